@@ -153,6 +153,9 @@ pub struct ReplicaReport {
     /// True if the replica's log has a seal (rule J2), or if it is taking over the rows of a merged
     /// shard and the engine has not flushed that yet (J5).
     pub is_merging: bool,
+    /// True while the engine still moves the shard's expiry entries after a split or a merge. A
+    /// merge that ends the shard would have to wait for that while requests are paused.
+    pub is_handing_over: bool,
 }
 
 /// The latencies of a peer, as measured by its neighbor in a chain.

@@ -4,9 +4,9 @@ Each round fills the one shard of a new cluster, splits it in the middle, and ru
 keys twice: without a merge, and with one. Both shards are on the same nodes. Every writer soon
 sends a put to a paused shard, so the slowest put bounds the pause.
 
-The right shard of `ttl` also has many keys with TTLs. In `ttl-rewrite`, the clocks of the shards
-differ too, so the merge rewrites each deadline. Fails if a put is refused, or if the slowest put of
-another case exceeds 250 ms. Takes about 4 minutes.
+The right shard of `ttl` also has many keys with TTLs. In `ttl-shift`, the clocks of the shards
+differ too, so the merge moves each deadline. Fails if a put fails or takes more than 250 ms. Takes
+about 3 minutes.
 
 examples:
   bench/run merge target/release/catena
@@ -23,14 +23,12 @@ from runner.report import Row, Rows, note, spread
 
 WARM_UP_S, MERGE_AT_S = 1, 1
 SLOWEST_PUT_MS_MAX = 250
-# More than the difference of the clocks that a merge bridges without a rewrite.
+# More than the difference of the clocks that a merge bridges without moving deadlines.
 CLOCK_GAP_S = 3
-# A run must outlast its merge, and one that rewrites deadlines takes seconds.
-REWRITE_RUN_FACTOR = 4
 
 
 def add_flags(parser: Parser) -> None:
-    parser.names("--cases", ["plain", "ttl", "ttl-rewrite"])
+    parser.names("--cases", ["plain", "ttl", "ttl-shift"])
     parser.numbers("--keys", "100000,1000000", "sizes of both shards; the TTL cases use the first")
     parser.number("--ttl-seconds", 4, "time for which keys with TTLs are written")
     parser.number("--rounds", 2, "rounds for each case and size")
@@ -45,13 +43,10 @@ def delay_left_clock(cluster: Cluster) -> None:
     sleep(CLOCK_GAP_S)
     for order in ([*others, head], [head, *others]):
         cluster.run("chain", "reorder", 1, *order, yes=True)
-    # Without a TTL of its own, the left shard would adopt the other clock.
-    cluster.run("put", "a", "a", ttl="1h")
 
 
 def measure(args: Namespace, case: str, keys: int) -> Row:
-    seconds = args.seconds * (REWRITE_RUN_FACTOR if case == "ttl-rewrite" else 1)
-    options, ttl_keys = dict(keys=keys, clients=args.clients, seconds=seconds), 0
+    options, ttl_keys = dict(keys=keys, clients=args.clients, seconds=args.seconds), 0
     with small_dev(args.binary) as cluster:
         cluster.run("scaling", "disable")
         cluster.preload(keys=keys)
@@ -60,14 +55,14 @@ def measure(args: Namespace, case: str, keys: int) -> Row:
             # These keys follow those that the puts overwrite.
             expiring = dict(workload="expiring", ttl="1h", keys=keys, clients=256)
             ttl_keys = cluster.bench(**expiring, seconds=args.ttl_seconds)["ops"]
-        if case == "ttl-rewrite":
+        if case == "ttl-shift":
             delay_left_clock(cluster)
         calm, load = cluster.bench(**options), cluster.start("bench", **options)
         sleep(WARM_UP_S + MERGE_AT_S)
         began = time.monotonic()
         cluster.run("chain", "merge", 1, yes=True)
         took = time.monotonic() - began
-        if took > seconds - MERGE_AT_S - 0.5:
+        if took > args.seconds - MERGE_AT_S - 0.5:
             raise BenchError(f"the merge took {took:.1f} s, too long for the load: raise --seconds")
         [merge] = load.lines()
     return {
@@ -75,7 +70,6 @@ def measure(args: Namespace, case: str, keys: int) -> Row:
         "merge_ms": round(took * 1e3),
         "slowest_put_ms": round(merge["max_us"] / 1e3),
         "slowest_put_without_merge_ms": round(calm["max_us"] / 1e3),
-        # A merge closes the sessions, so a put that was being repeated may end as unknown.
         "unknown": calm["unknown"] + merge["unknown"],
         "failed": calm["errors"] + merge["errors"],
     }
@@ -92,9 +86,9 @@ def run(args: Namespace) -> Rows:
             counts = {name: sum(it.pop(name) for it in rounds) for name in ("unknown", "failed")}
             spreads = {name: spread(it[name] for it in rounds) for name in rounds[0]}
             yield {"case": case, "keys": keys} | spreads | counts
-            if counts["failed"]:
+            if counts["failed"] or counts["unknown"]:
                 faults.append(f"{case}: puts failed, which a merge must not cause")
-            if case != "ttl-rewrite" and spreads["slowest_put_ms"]["max"] > SLOWEST_PUT_MS_MAX:
+            if spreads["slowest_put_ms"]["max"] > SLOWEST_PUT_MS_MAX:
                 faults.append(f"{case}: a put took more than {SLOWEST_PUT_MS_MAX} ms")
     if faults:
         raise BenchError("; ".join(faults))

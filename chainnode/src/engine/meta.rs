@@ -1,5 +1,6 @@
-//! Encoding of the metadata key space: the format version, and each shard's progress, sessions,
-//! open transactions, dependencies, expiry index, unfinished wipe and unfinished handovers.
+//! Encoding of the metadata key space: the format version, the shifts of deadlines, and each
+//! shard's progress, sessions, open transactions, dependencies, expiry index, unfinished wipe and
+//! unfinished handovers.
 //!
 //! A key is a tag followed by big-endian numbers, so that a shard's sessions are adjacent and
 //! ordered, each before its owner and its slots. An entry is `crc32 | payload`; the checksum also
@@ -27,6 +28,7 @@ const TAG_SESSION: u8 = 2;
 const TAG_WIPE: u8 = 3;
 const TAG_EXPIRY: u8 = 4;
 const TAG_HANDOVER: u8 = 6;
+const TAG_SHIFT: u8 = 7;
 
 /// The byte that follows a session's key in the key of its owner. A slot's number has two bytes.
 const OWNER_SUFFIX: u8 = 0;
@@ -179,6 +181,12 @@ pub(super) fn wipes_prefix() -> Vec<u8> {
 /// Returns the prefix of all unfinished handovers.
 pub(super) fn handovers_prefix() -> Vec<u8> {
     vec![TAG_HANDOVER]
+}
+
+/// Returns the key of the shift of deadlines that applies from the row `start` on. Written only at
+/// level 5.
+pub(super) fn shift_key(start: &[u8]) -> Vec<u8> {
+    [&[TAG_SHIFT], start].concat()
 }
 
 /// Returns the prefix of a shard's expiry index, which is ordered by deadline and then by key.

@@ -365,22 +365,11 @@ pub trait View: Send {
     }
 }
 
-/// The result of [`Engine::merge`].
-#[doc(hidden)]
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum MergeStep {
-    /// The next step starts from this position.
-    Continue(ExpiryPosition),
-    /// The merge record is applied.
-    Done,
-}
-
 /// A storage engine. Writes are serialized, and reads run concurrently with them.
 ///
 /// Calls may wait for the disk, so async tasks must not make them. The exceptions are `name`,
-/// `get_cached`, `get_cached_with`, `prefetch`, `wipes`, `is_untouched`, `estimate_size`,
-/// `disk_usage`, `stats` and `corruption`.
+/// `get_cached`, `get_cached_with`, `prefetch`, `wipes`, `is_untouched`, `is_handing_over`,
+/// `estimate_size`, `disk_usage`, `stats` and `corruption`.
 pub trait Engine: Send + Sync {
     /// Returns the name used in settings and errors.
     fn name(&self) -> &'static str;
@@ -453,12 +442,13 @@ pub trait Engine: Send + Sync {
         })
     }
 
-    /// Takes one bounded step of applying a merge record to `left`, whose `progress` is then the
-    /// given one. The first step starts `from` the default position, and so may any later one.
+    /// Takes one bounded step of applying a merge record to `left`, which starts at `left_start`
+    /// and whose `progress` is then the given one. Returns true after the last step.
     ///
-    /// The last step is atomic: it ends the sessions of both shards and the progress of the right
-    /// one, whose expiry entries are handed over as after a split. The cost depends only on the
-    /// rows with a TTL. No other call may write either shard in between.
+    /// That step is atomic: it moves the right shard's deadlines to the new clock, and ends the
+    /// sessions of both shards and the progress of the right one, whose expiry entries are handed
+    /// over as after a split. It is the only step, unless [`Engine::is_handing_over`] is true of the
+    /// right shard. No other call may write either shard in between.
     ///
     /// # Errors
     /// [`EngineError`]. The default suits an engine that cannot merge, and always fails.
@@ -466,10 +456,10 @@ pub trait Engine: Send + Sync {
     fn merge(
         &self,
         _left: ShardId,
+        _left_start: &Bytes,
         _progress: &Progress,
         _merge: &MergeRecord,
-        _from: ExpiryPosition,
-    ) -> Result<MergeStep, EngineError> {
+    ) -> Result<bool, EngineError> {
         Err(EngineError::Failed {
             engine: self.name(),
             what: "merge two shards",
@@ -484,6 +474,12 @@ pub trait Engine: Send + Sync {
     /// [`EngineError`].
     fn continue_handover(&self, _shard: ShardId) -> Result<bool, EngineError> {
         Ok(false)
+    }
+
+    /// Returns true if [`Engine::continue_handover`] has work to do for `shard`.
+    #[doc(hidden)]
+    fn is_handing_over(&self, _shard: ShardId) -> bool {
+        false
     }
 
     /// Returns the number of wipes begun since the engine was opened.

@@ -54,20 +54,16 @@ pub(super) fn put_row(buf: &mut BytesMut, key: &[u8], row: &StoredRow) {
     buf[start..start + 4].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Returns the digest of an encoded row, which may be corrupt. An intact row's digest does not
-/// depend on the engine or format.
-pub(super) fn digest_raw(key: &[u8], raw: &Bytes) -> RowDigest {
-    match parse(key, raw) {
-        Some(row) => row_digest(&row),
-        None => RowDigest {
-            version: Seq::ZERO,
-            sum: xxh3_64(raw),
-            damaged: true,
-        },
+/// Returns the digest of an encoded row that is corrupt.
+pub(super) fn corrupt_digest(raw: &Bytes) -> RowDigest {
+    RowDigest {
+        version: Seq::ZERO,
+        sum: xxh3_64(raw),
+        damaged: true,
     }
 }
 
-/// Returns the digest of a row, for comparing replicas.
+/// Returns the digest of a row, for comparing replicas. It depends on no engine or format.
 pub fn row_digest(row: &StoredRow) -> RowDigest {
     let mut sum = Xxh3::new();
     sum.update(&row.version.get().to_le_bytes());

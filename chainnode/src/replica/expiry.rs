@@ -53,11 +53,6 @@ impl Expiry {
         self.schedule.note(seq, now, expires);
     }
 
-    /// Returns true if any key is known to have a deadline.
-    pub(super) const fn has_waiting_keys(&self) -> bool {
-        self.schedule.has_waiting_keys()
-    }
-
     fn bytes_after(&self, seq: Seq) -> usize {
         let records = self.records.iter().rev().take_while(|(at, _)| *at > seq);
         records.map(|(_, bytes)| bytes).sum()

@@ -130,6 +130,8 @@ impl Replica {
             data_range: rows.filter(|rows| *rows != chain.range || self.is_orphan()),
             copied_bytes: Some(status.copied.state_bytes + status.copied.log_bytes),
             is_merging: self.is_merging(),
+            // Once the engine has applied the split, the node asks the engine.
+            is_handing_over: self.ancestry.is_forking(),
         })
     }
 

@@ -62,6 +62,8 @@ conforms! {
         a_crash_keeps_all_of_a_split_or_none_and_the_handover_resumes;
     merge: the_left_shard_finds_all_keys_at_their_deadlines,
         sessions_end_and_dependencies_pass_to_the_left_shard,
+        a_merge_after_the_handover_takes_one_step,
+        later_writes_repairs_and_wipes_keep_their_deadlines,
         a_shift_resumes_after_a_crash_at_any_step,
         a_split_can_undo_a_merge_during_its_handover;
     transactions: a_split_copies_open_records_a_wipe_removes_them_and_a_restart_keeps_them,

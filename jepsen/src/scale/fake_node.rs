@@ -245,6 +245,7 @@ impl FakeNode {
             data_range: None,
             copied_bytes: None,
             is_merging: false,
+            is_handing_over: false,
             copying: false,
             why: String::new(),
         }

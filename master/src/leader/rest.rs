@@ -122,7 +122,7 @@ pub(super) fn is_routine(seen: &ObservedNode, report: &Report, now: Mono) -> boo
     let replica = |replica: &ReplicaReport| {
         let place = (replica.shard, replica.epoch, replica.joined_epoch);
         let sync = (replica.synced, replica.in_sync, replica.copying);
-        let flags = (replica.fenced, replica.is_merging);
+        let flags = (replica.fenced, replica.is_merging, replica.is_handing_over);
         (place, replica.standing, sync, flags)
     };
     let alarms = last.alarms.iter().map(|(name, _)| name);

@@ -159,6 +159,7 @@ impl Cluster {
                 data_range: None,
                 copied_bytes: None,
                 is_merging: false,
+                is_handing_over: false,
                 copying: false,
                 why: String::new(),
             })

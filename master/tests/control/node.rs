@@ -50,6 +50,8 @@ pub(super) struct Node {
     /// True while its initial catch-up from the source is in progress.
     pub(super) copying: bool,
     pub(super) is_stuck: bool,
+    /// True while its engine moves expiry entries between shards.
+    pub(super) is_handing_over: bool,
     pub(super) copied_bytes: u64,
     pub(super) acked: ConfigPosition,
     pub(super) effective: ConfigPosition,
@@ -109,6 +111,7 @@ impl Node {
                 data_range: None,
                 copying: self.copying,
                 is_merging: false,
+                is_handing_over: self.is_handing_over,
                 copied_bytes: (self.newest >= Level::RELEASE_0_5)
                     .then_some(self.copied_bytes * u64::from(chain.shard.get() <= TRANSFERS_MAX)),
                 why: if has_ceded { RANGE_CEDED } else { "" }.to_owned(),

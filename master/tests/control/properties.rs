@@ -380,6 +380,7 @@ fn observe(world: &World, all: &[Observation], now: u64) -> Observed {
                 data_range: None,
                 copied_bytes: None,
                 is_merging: false,
+                is_handing_over: false,
                 copying: false,
                 why: String::new(),
             })

@@ -148,6 +148,7 @@ fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
         ["overload", n, on @ ("on" | "off")] => world.overload(node(n)?, *on == "on"),
         ["throttle", n, on @ ("on" | "off")] => world.throttle(node(n)?, *on == "on"),
         ["bulk", n, on @ ("on" | "off")] => world.bulk_traffic(node(n)?, *on == "on"),
+        ["handover", n, on @ ("on" | "off")] => world.hand_over(node(n)?, *on == "on"),
         ["lag", n, records] => world.lag(node(n)?, number(records)?),
         ["slow", "log", n, ms] => world.slow_log(node(n)?, number(ms)?),
         ["slow", "link", n, ms] => world.slow_link(node(n)?, number(ms)?),

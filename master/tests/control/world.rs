@@ -178,6 +178,7 @@ impl World {
             is_throttled: false,
             has_bulk_traffic: false,
             copying: false,
+            is_handing_over: false,
             is_stuck: false,
             copied_bytes: 0,
             acked: ConfigPosition::default(),

@@ -113,6 +113,7 @@ impl From<ReplicaReport> for wire::ReplicaReport {
             data_end_key: replica.data_range.and_then(|range| range.end),
             copied_bytes: replica.copied_bytes,
             merging: replica.is_merging,
+            handing_over: replica.is_handing_over,
         }
     }
 }
@@ -140,6 +141,7 @@ impl TryFrom<wire::ReplicaReport> for ReplicaReport {
             data_range,
             copied_bytes: from.copied_bytes,
             is_merging: from.merging,
+            is_handing_over: from.handing_over,
             why: bounded("why", from.why, limits::REFUSAL_MESSAGE_BYTES_MAX)?,
         })
     }

@@ -141,39 +141,26 @@ pub struct MergeRecord {
     pub range: KeyRange,
     /// The log time from which the shard continues. It may be earlier than the record's own.
     pub log_time: LogTime,
-    /// The deadlines that move to that clock, if the two clocks were far apart.
-    pub shift: Option<DeadlineShift>,
-}
-
-/// The move of one side's deadlines to the other side's clock. Versions stay as they are.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DeadlineShift {
-    /// The shard whose deadlines move.
-    pub side: Side,
-    /// That shard's log time at the merge.
-    pub from: LogTime,
-}
-
-/// One of the two shards of a merge.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Side {
-    /// The shard that continues.
-    Left,
-    /// The shard that ends.
-    Right,
+    /// The time on the right shard's clock that becomes `log_time`. Its deadlines move by the
+    /// difference, and its versions stay as they are.
+    pub shifted_from: LogTime,
 }
 
 impl MergeRecord {
+    /// Returns the milliseconds by which the right shard's deadlines move.
+    #[must_use]
+    pub const fn shift_ms(&self) -> i64 {
+        let (from, to) = (self.shifted_from.get(), self.log_time.get());
+        to.wrapping_sub(from).cast_signed()
+    }
+
     /// Returns the deadline after the merge of a row of either shard that had `expires` before it.
     #[must_use]
     pub fn deadline_after(&self, key: &[u8], expires: LogTime) -> LogTime {
-        let is_left = key < &self.range.start[..];
-        match self.shift {
-            Some(DeadlineShift { side, from }) if is_left == (side == Side::Left) => {
-                let moved = expires.plus_ms(self.log_time.get()).get();
-                LogTime::new(moved.saturating_sub(from.get()).max(1))
-            }
-            _ => expires,
+        if key < &self.range.start[..] {
+            return expires;
         }
+        // Log time zero stands for no deadline.
+        LogTime::new(expires.get().saturating_add_signed(self.shift_ms()).max(1))
     }
 }

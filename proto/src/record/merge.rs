@@ -9,7 +9,7 @@ use super::split::{decode_chain, encode_chain};
 use super::{Group, GroupBuilder, RecordError, put_bytes, put_varint};
 use crate::config::KeyRange;
 use crate::ids::{Epoch, Incarnation, LogTime, Origin, Seq, ShardId};
-use crate::internal::merge::{DeadlineShift, MergePlan, MergeRecord, SealPosition, Side};
+use crate::internal::merge::{MergePlan, MergeRecord, SealPosition};
 use crate::limits;
 
 const SEAL: [u8; 2] = [0, 1];
@@ -36,11 +36,6 @@ impl GroupBuilder {
     /// # Panics
     /// If the current group has not been taken.
     pub fn merge(&mut self, merge: &MergeRecord, at: LogTime) -> Group {
-        let (side, from) = match merge.shift {
-            None => (0, LogTime::ZERO),
-            Some(shift) if shift.side == Side::Left => (1, shift.from),
-            Some(shift) => (2, shift.from),
-        };
         let (mut out, seal) = (MERGE.to_vec(), merge.seal);
         for number in [
             seal.shard.get(),
@@ -49,8 +44,7 @@ impl GroupBuilder {
             seal.origin.epoch.get(),
             seal.origin.incarnation.get(),
             merge.log_time.get(),
-            side,
-            from.get(),
+            merge.shifted_from.get(),
         ] {
             put_varint(&mut out, number);
         }
@@ -117,12 +111,6 @@ fn decode_merge(mut from: &[u8]) -> Result<MergeRecord, RecordError> {
         },
     };
     let log_time = LogTime::new(get_varint(&mut from)?);
-    let side = match get_varint(&mut from)? {
-        0 => None,
-        1 => Some(Side::Left),
-        2 => Some(Side::Right),
-        _ => return Err(INVALID),
-    };
     let shifted_from = LogTime::new(get_varint(&mut from)?);
     let range = KeyRange {
         start: get_key(&mut from)?,
@@ -136,10 +124,7 @@ fn decode_merge(mut from: &[u8]) -> Result<MergeRecord, RecordError> {
         seal,
         range,
         log_time,
-        shift: side.map(|side| DeadlineShift {
-            side,
-            from: shifted_from,
-        }),
+        shifted_from,
     })
 }
 
@@ -169,7 +154,7 @@ mod tests {
         }
     }
 
-    fn merge_record(side: Option<Side>) -> MergeRecord {
+    fn merge_record(shifted_from: u64) -> MergeRecord {
         MergeRecord {
             seal: SealPosition {
                 shard: ShardId::new(2),
@@ -179,10 +164,7 @@ mod tests {
             },
             range: chain(2, 9, "m", "").range,
             log_time: LogTime::new(5_000),
-            shift: side.map(|side| DeadlineShift {
-                side,
-                from: LogTime::new(9_000),
-            }),
+            shifted_from: LogTime::new(shifted_from),
         }
     }
 
@@ -196,11 +178,11 @@ mod tests {
         let seal = builder().seal(&plan, LogTime::new(9));
         assert_eq!((seal.seal(), seal.merge()), (Some(plan), None));
         let mut groups = vec![seal];
-        for side in [None, Some(Side::Left), Some(Side::Right)] {
-            let group = builder().merge(&merge_record(side), LogTime::new(9));
+        for from in [0, 9_000] {
+            let group = builder().merge(&merge_record(from), LogTime::new(9));
             assert_eq!(
                 (group.seal(), group.merge()),
-                (None, Some(merge_record(side)))
+                (None, Some(merge_record(from)))
             );
             groups.push(group);
         }
@@ -220,16 +202,16 @@ mod tests {
     }
 
     #[test]
-    fn a_shift_keeps_the_time_left_on_its_side_only() {
-        let after = |side, key: &str, expires| {
-            let merge = merge_record(side);
+    fn a_shift_keeps_the_time_left_of_the_right_keys() {
+        let after = |from, key: &str, expires| {
+            let merge = merge_record(from);
             (merge.deadline_after(key.as_bytes(), LogTime::new(expires))).get()
         };
-        assert_eq!(after(Some(Side::Right), "m", 9_500), 5_500);
-        assert_eq!(after(Some(Side::Right), "l", 9_500), 9_500);
-        assert_eq!(after(Some(Side::Left), "l", 9_500), 5_500);
-        assert_eq!(after(Some(Side::Left), "l", 10), 1);
-        assert_eq!(after(None, "m", 9_500), 9_500);
+        assert_eq!(after(9_000, "m", 9_500), 5_500);
+        assert_eq!(after(1_000, "m", 1_500), 5_500);
+        assert_eq!(after(9_000, "l", 9_500), 9_500);
+        assert_eq!(after(9_000, "m", 10), 1);
+        assert_eq!(after(5_000, "m", 9_500), 9_500);
     }
 
     #[test]

@@ -3,12 +3,14 @@
 mod expiry_index;
 mod handover;
 mod merge;
+mod shifts;
 mod size;
 mod split;
 mod view;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
@@ -16,9 +18,10 @@ use catena_proto::config::KeyRange;
 use catena_proto::ids::ShardId;
 use catena_proto::internal::merge::MergeRecord;
 use catena_proto::load::SizeProfile;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 
 use self::handover::Handover;
+use self::shifts::Shifts;
 use self::view::StoreView;
 use super::blocking::{self, WriterLock};
 use super::meta::{self, MetaKey};
@@ -29,9 +32,7 @@ use super::{
     Batch, Engine, EngineError, ExpirySearch, ExpirySearchResult, PageLimit, Progress,
     RepairOutcome, RowChange, RowRepair, SessionRowChange,
 };
-use super::{
-    CompactionProgress, DiskUsage, EngineStats, ExpiryPosition, MergeStep, StoredRow, View,
-};
+use super::{CompactionProgress, DiskUsage, EngineStats, StoredRow, View};
 
 /// Typical size of a metadata entry with its key, for preallocation.
 const META_ENTRY_BYTES: usize = 64;
@@ -52,6 +53,9 @@ pub(super) struct StoreEngine<S> {
     watched_key: Mutex<Option<Bytes>>,
     /// The unfinished handovers, as they are in the store. Changed only under `writer`.
     handovers: Mutex<Vec<Handover>>,
+    /// The shifts, as they are in the store. Changed only under `writer`, and locked until that
+    /// change is committed.
+    shifts: RwLock<Arc<Shifts>>,
 }
 
 impl<S: Store> StoreEngine<S> {
@@ -67,10 +71,12 @@ impl<S: Store> StoreEngine<S> {
             wipes: AtomicU64::new(0),
             watched_key: Mutex::new(None),
             handovers: Mutex::default(),
+            shifts: RwLock::default(),
         };
         engine.resize_cache();
         engine.check_format()?;
         engine.load_handovers()?;
+        *engine.shifts.write() = Arc::new(Shifts::load(&engine.store.snapshot())?);
         for (shard, range) in engine.unfinished_wipes()? {
             engine.finish_wipe(shard, &range)?;
         }
@@ -134,7 +140,7 @@ impl<S: Store> StoreEngine<S> {
         Ok(found)
     }
 
-    /// Removes the shard's sessions, expiry index and rows, then the record of the wipe.
+    /// Removes the shard's sessions, expiry index and rows, then its shifts and the record of the wipe.
     fn finish_wipe(&self, shard: ShardId, range: &KeyRange) -> Result<(), EngineError> {
         let sessions = prefix_range(&meta::sessions_prefix(shard));
         let due = prefix_range(&meta::expiry_prefix(shard));
@@ -152,7 +158,9 @@ impl<S: Store> StoreEngine<S> {
         removed?;
         let mut changes = ChangeList::with_capacity(1, META_ENTRY_BYTES);
         changes.meta(&MetaKey::Wipe(shard).encode(), None);
-        changes.commit_to(&self.store)
+        let mut shifts = Shifts::clone(&self.shifts());
+        shifts.clear(range);
+        self.commit_with_shifts(changes, shifts)
     }
 
     /// Removes changed rows from the cache: see [`RowCache`].
@@ -162,7 +170,16 @@ impl<S: Store> StoreEngine<S> {
         }
     }
 
-    /// Reads a row from the store, bypassing the cache.
+    /// Returns a view of the current state.
+    fn snapshot_view(&self) -> StoreView<impl Reads + Send + '_> {
+        let shifts = self.shifts.read();
+        StoreView {
+            reads: self.store.snapshot(),
+            shifts: Arc::clone(&shifts),
+        }
+    }
+
+    /// Reads a row from the store, bypassing the cache. Its deadline is not shifted.
     fn stored(&self, key: &[u8]) -> Result<Option<StoredRow>, EngineError> {
         blocking::may_read_disk();
         match self.store.get(Space::Rows, key)? {
@@ -191,11 +208,18 @@ impl<S: Store> StoreEngine<S> {
         let bytes =
             batch.rows.iter().map(size).sum::<usize>() + META_ENTRY_BYTES * (sessions.len() + 2);
         let mut changes = ChangeList::with_capacity(batch.rows.len() + sessions.len() + 1, bytes);
+        let shifts = self.shifts();
         for change in &batch.rows {
             if batch.merge && self.is_newer_than(change)? {
                 continue;
             }
-            put_row(&mut changes, shard, &change.key, change.row.as_ref());
+            put_row(
+                &mut changes,
+                &shifts,
+                shard,
+                &change.key,
+                change.row.as_ref(),
+            );
         }
         for (key, payload) in sessions {
             changes.meta(key, payload.as_deref());
@@ -218,7 +242,7 @@ impl<S: Store> StoreEngine<S> {
         self.resize_cache();
         match &self.cache {
             // A merge may have skipped rows, so its keys are invalidated instead.
-            Some(cache) if !batch.merge => cache.update(&batch.rows),
+            Some(cache) if !batch.merge => cache.update(&self.shifts().all_to_stored(&batch.rows)),
             _ => self.invalidate(rows()),
         }
         self.invalidate(unknown());
@@ -287,8 +311,14 @@ impl<S: Store> StoreEngine<S> {
 }
 
 /// Sets or removes a row, and adds an expiry index entry if it has a deadline.
-fn put_row(changes: &mut ChangeList, shard: ShardId, key: &[u8], row: Option<&StoredRow>) {
-    changes.row(key, row);
+fn put_row(
+    changes: &mut ChangeList,
+    shifts: &Shifts,
+    shard: ShardId,
+    key: &[u8],
+    row: Option<&StoredRow>,
+) {
+    changes.row(key, row.map(|row| shifts.to_stored(key, row)).as_deref());
     if let Some(row) = row
         && let Some(expires) = row.expires
     {
@@ -309,10 +339,12 @@ impl<S: Store> Engine for StoreEngine<S> {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<StoredRow>, EngineError> {
-        match &self.cache {
+        let shifts = self.shifts.read();
+        let stored = match &self.cache {
             Some(cache) => cache.get(key, || self.stored(key)),
             None => self.stored(key),
-        }
+        };
+        Ok(stored?.map(|row| shifts.read(key, row)))
     }
 
     fn get_cached(&self, key: &[u8]) -> Option<Option<StoredRow>> {
@@ -329,9 +361,16 @@ impl<S: Store> Engine for StoreEngine<S> {
             let row = raw.map(|raw| rows::read_row(key, &raw));
             row.transpose().map_err(drop)
         };
-        match &self.cache {
-            Some(cache) => cache.get_with(key, copy, buffered).ok(),
-            None => buffered().ok(),
+        let stored = match &self.cache {
+            Some(cache) => cache.get_with(key, copy, buffered),
+            None => buffered(),
+        };
+        match stored.ok()? {
+            // The lock is held during a commit, for which this thread must not wait.
+            Some(row) if row.expires.is_some() => {
+                Some(Some(self.shifts.try_read()?.read(key, row)))
+            }
+            other => Some(other),
         }
     }
 
@@ -343,7 +382,7 @@ impl<S: Store> Engine for StoreEngine<S> {
 
     fn view(&self) -> Result<Box<dyn View + '_>, EngineError> {
         blocking::may_block();
-        Ok(Box::new(StoreView(self.store.snapshot())))
+        Ok(Box::new(self.snapshot_view()))
     }
 
     fn apply(&self, shard: ShardId, batch: Batch) -> Result<(), EngineError> {
@@ -366,11 +405,15 @@ impl<S: Store> Engine for StoreEngine<S> {
     fn merge(
         &self,
         left: ShardId,
+        left_start: &Bytes,
         progress: &Progress,
         merge: &MergeRecord,
-        from: ExpiryPosition,
-    ) -> Result<MergeStep, EngineError> {
-        self.merge_shards(left, progress, merge, from)
+    ) -> Result<bool, EngineError> {
+        self.merge_shards(left, left_start, progress, merge)
+    }
+
+    fn is_handing_over(&self, shard: ShardId) -> bool {
+        self.has_handover(shard)
     }
 
     fn continue_handover(&self, shard: ShardId) -> Result<bool, EngineError> {
@@ -396,16 +439,23 @@ impl<S: Store> Engine for StoreEngine<S> {
         if self.wipes() != repair.wipes || !self.is_untouched(&repair.key) {
             return Ok(RepairOutcome::Overtaken);
         }
-        if StoreView(self.store.snapshot()).progress(shard)?.applied < repair.as_of {
+        if self.snapshot_view().progress(shard)?.applied < repair.as_of {
             return Ok(RepairOutcome::TooEarly);
         }
         let raw = self.store.get(Space::Rows, &repair.key)?;
-        if raw.map(|raw| rows::digest_raw(&repair.key, &raw)) != repair.found {
+        let shifts = self.shifts();
+        if raw.map(|raw| shifts.digest(&repair.key, &raw)) != repair.found {
             return Ok(RepairOutcome::Overtaken);
         }
         let bytes = repair.key.len() + repair.row.as_ref().map_or(0, rows::row_len);
         let mut changes = ChangeList::with_capacity(2, bytes + META_ENTRY_BYTES);
-        put_row(&mut changes, shard, &repair.key, repair.row.as_ref());
+        put_row(
+            &mut changes,
+            &shifts,
+            shard,
+            &repair.key,
+            repair.row.as_ref(),
+        );
         changes.commit_to(&self.store)?;
         self.invalidate(std::iter::once(&repair.key));
         Ok(RepairOutcome::Done)

@@ -21,6 +21,7 @@ impl<S: Store> StoreEngine<S> {
         range: &KeyRange,
     ) -> Result<(), EngineError> {
         let _writer = self.writer.lock();
+        self.finish_merge_of(child, parent)?;
         let sessions = self.session_entries(parent, &batch.sessions)?;
         let mut changes = self.encode_batch(parent, batch, &sessions)?;
         put_progress(&mut changes, child, &batch.progress);

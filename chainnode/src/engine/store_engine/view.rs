@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_proto::access::SessionOwner;
@@ -9,14 +10,19 @@ use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, SessionId, ShardId};
 use catena_proto::internal::transaction::{LogPosition, OpenRecord};
 
+use super::shifts::Shifts;
 use super::{span_of, walk_prefix};
 use crate::engine::meta::{self, MetaKey};
 use crate::engine::store::{Reads, Space};
 use crate::engine::{EngineError, Page, PageLimit, PageStep, Progress, RowDigests};
-use crate::engine::{StoredRow, StoredSession, View, blocking, rows};
+use crate::engine::{StoredRow, StoredSession, View, blocking};
 
 /// A view over a store's snapshot.
-pub(super) struct StoreView<R>(pub(super) R);
+pub(super) struct StoreView<R> {
+    pub(super) reads: R,
+    /// The shifts at the time of the snapshot.
+    pub(super) shifts: Arc<Shifts>,
+}
 
 impl<R: Reads> StoreView<R> {
     /// Returns a page, and the tombstone at which it stopped if it met `tombstones_max` of them.
@@ -31,7 +37,7 @@ impl<R: Reads> StoreView<R> {
         let mut page = Page::default();
         let mut bytes_left = limit.bytes;
         let visit = &mut |key: Bytes, raw| {
-            let row = rows::read_row(&key, &raw)?;
+            let row = self.shifts.decode_row(&key, &raw)?;
             let bytes = key.len() + row.value.len();
             let first = page.rows.is_empty();
             if page.rows.len() >= limit.rows || (bytes > bytes_left && !first) {
@@ -44,7 +50,7 @@ impl<R: Reads> StoreView<R> {
         };
         let span = span_of(range);
         let stopped = self
-            .0
+            .reads
             .walk_step(Space::Rows, span, reverse, tombstones_max, visit)?;
         Ok((page, stopped))
     }
@@ -52,8 +58,8 @@ impl<R: Reads> StoreView<R> {
 
 impl<R: Reads + Send> View for StoreView<R> {
     fn get(&self, key: &[u8]) -> Result<Option<StoredRow>, EngineError> {
-        match self.0.get(Space::Rows, key)? {
-            Some(raw) => rows::read_row(key, &raw).map(Some),
+        match self.reads.get(Space::Rows, key)? {
+            Some(raw) => self.shifts.decode_row(key, &raw).map(Some),
             None => Ok(None),
         }
     }
@@ -77,7 +83,7 @@ impl<R: Reads + Send> View for StoreView<R> {
 
     fn prints(&self, range: &KeyRange, limit: PageLimit) -> Result<RowDigests, EngineError> {
         let mut found = RowDigests::default();
-        self.0
+        self.reads
             .walk(Space::Rows, span_of(range), false, &mut |key, raw| {
                 let bytes = key.len() + raw.len();
                 let is_full = found.rows.len() >= limit.rows || found.bytes + bytes > limit.bytes;
@@ -86,7 +92,7 @@ impl<R: Reads + Send> View for StoreView<R> {
                     return Ok(ControlFlow::Break(()));
                 }
                 found.bytes += bytes;
-                let print = rows::digest_raw(&key, &raw);
+                let print = self.shifts.digest(&key, &raw);
                 found.rows.push((key, print));
                 Ok(ControlFlow::Continue(()))
             })?;
@@ -95,7 +101,7 @@ impl<R: Reads + Send> View for StoreView<R> {
 
     fn progress(&self, shard: ShardId) -> Result<Progress, EngineError> {
         let key = MetaKey::Progress(shard).encode();
-        let Some(raw) = self.0.get(Space::Meta, &key)? else {
+        let Some(raw) = self.reads.get(Space::Meta, &key)? else {
             return Ok(Progress::default());
         };
         meta::decode_progress(meta::payload(&key, &raw)?).ok_or_else(|| meta::corrupt(&key))
@@ -103,24 +109,29 @@ impl<R: Reads + Send> View for StoreView<R> {
 
     fn sessions(&self, shard: ShardId) -> Result<Vec<StoredSession>, EngineError> {
         let mut found: Vec<StoredSession> = Vec::new();
-        walk_prefix(&self.0, &meta::sessions_prefix(shard), &mut |key, raw| {
-            let payload = meta::payload(&key, &raw)?;
-            match MetaKey::decode(&key) {
-                Some(MetaKey::Session(_, session)) => {
-                    let used = meta::decode_used(&payload).ok_or_else(|| meta::corrupt(&key))?;
-                    session_of(&mut found, session).used = used;
+        walk_prefix(
+            &self.reads,
+            &meta::sessions_prefix(shard),
+            &mut |key, raw| {
+                let payload = meta::payload(&key, &raw)?;
+                match MetaKey::decode(&key) {
+                    Some(MetaKey::Session(_, session)) => {
+                        let used =
+                            meta::decode_used(&payload).ok_or_else(|| meta::corrupt(&key))?;
+                        session_of(&mut found, session).used = used;
+                    }
+                    Some(MetaKey::Slot(_, session, slot)) => {
+                        let row = meta::decode_slot(session, slot, &payload)
+                            .ok_or_else(|| meta::corrupt(&key))?;
+                        session_of(&mut found, session).slots.push(row);
+                    }
+                    Some(MetaKey::Owner(..)) if meta::decode_owner(&payload).is_some() => {}
+                    Some(MetaKey::Transaction(..) | MetaKey::Dependency { .. }) => {}
+                    _ => return Err(meta::corrupt(&key)),
                 }
-                Some(MetaKey::Slot(_, session, slot)) => {
-                    let row = meta::decode_slot(session, slot, &payload)
-                        .ok_or_else(|| meta::corrupt(&key))?;
-                    session_of(&mut found, session).slots.push(row);
-                }
-                Some(MetaKey::Owner(..)) if meta::decode_owner(&payload).is_some() => {}
-                Some(MetaKey::Transaction(..) | MetaKey::Dependency { .. }) => {}
-                _ => return Err(meta::corrupt(&key)),
-            }
-            Ok(ControlFlow::Continue(()))
-        })?;
+                Ok(ControlFlow::Continue(()))
+            },
+        )?;
         Ok(found)
     }
 
@@ -129,20 +140,24 @@ impl<R: Reads + Send> View for StoreView<R> {
         shard: ShardId,
     ) -> Result<BTreeMap<SessionId, SessionOwner>, EngineError> {
         let mut found = BTreeMap::new();
-        walk_prefix(&self.0, &meta::sessions_prefix(shard), &mut |key, raw| {
-            if let Some(MetaKey::Owner(_, session)) = MetaKey::decode(&key) {
-                let owner = meta::decode_owner(&meta::payload(&key, &raw)?);
-                found.insert(session, owner.ok_or_else(|| meta::corrupt(&key))?);
-            }
-            Ok(ControlFlow::Continue(()))
-        })?;
+        walk_prefix(
+            &self.reads,
+            &meta::sessions_prefix(shard),
+            &mut |key, raw| {
+                if let Some(MetaKey::Owner(_, session)) = MetaKey::decode(&key) {
+                    let owner = meta::decode_owner(&meta::payload(&key, &raw)?);
+                    found.insert(session, owner.ok_or_else(|| meta::corrupt(&key))?);
+                }
+                Ok(ControlFlow::Continue(()))
+            },
+        )?;
         Ok(found)
     }
 
     fn transactions(&self, shard: ShardId) -> Result<Vec<OpenRecord>, EngineError> {
         let mut found = Vec::new();
         walk_prefix(
-            &self.0,
+            &self.reads,
             &meta::transactions_prefix(shard),
             &mut |key, raw| {
                 if let Some(MetaKey::Transaction(_, seq)) = MetaKey::decode(&key) {
@@ -159,7 +174,7 @@ impl<R: Reads + Send> View for StoreView<R> {
 
     fn dependencies(&self, shard: ShardId) -> Result<Vec<LogPosition>, EngineError> {
         let (prefix, mut found) = (meta::dependencies_prefix(shard), Vec::new());
-        walk_prefix(&self.0, &prefix, &mut |key, raw| {
+        walk_prefix(&self.reads, &prefix, &mut |key, raw| {
             if let Some(MetaKey::Dependency { named, .. }) = MetaKey::decode(&key) {
                 let position = meta::decode_dependency(named, &meta::payload(&key, &raw)?);
                 found.push(position.ok_or_else(|| meta::corrupt(&key))?);

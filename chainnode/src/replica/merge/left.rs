@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use catena_proto::ids::{LogTime, Seq, ShardId};
-use catena_proto::internal::merge::{DeadlineShift, MergePlan, MergeRecord, Side};
+use catena_proto::internal::merge::{MergePlan, MergeRecord};
 use catena_proto::record::Group;
 use catena_proto::time::Mono;
 
@@ -17,7 +17,8 @@ use crate::replica::log::descent::Descent;
 use crate::replica::{Apply, Event, Meta, MetaNo, Mutant, Outputs, Recovered, Replica};
 
 /// The largest difference between the two clocks, in milliseconds, that a merge bridges by taking
-/// the earlier one. That delays the other side's expiry by as much, and spares rewriting its rows.
+/// the earlier one. That delays the other side's expiry by as much, but the engine needs no record
+/// of a shift.
 const CLOCK_GAP_MS_MAX: u64 = 1_000;
 
 #[derive(Clone, Debug, Default)]
@@ -291,30 +292,26 @@ impl Replica {
         if seal.position.seq >= batch.next && !self.has_mutant(Mutant::MergeWithoutSkip) {
             batch.skip_to(seal.position.seq);
         }
-        let (log_time, shift) = self.merged_clock(at, seal.log_time);
+        let (log_time, shifted_from) = self.merged_clock(at, seal.log_time);
         let merge = MergeRecord {
             seal: seal.position,
             range: seal.plan.right_range(),
             log_time,
-            shift,
+            shifted_from,
         };
         self.push_merge_record(batch.change_range(|builder| builder.merge(&merge, at)));
         self.finish(batch, out);
     }
 
-    /// J4: returns the log time after the merge, and the deadlines that must move so that no key
-    /// expires early or much too late. Moving them takes time for each key with a TTL.
-    fn merged_clock(&self, left: LogTime, right: LogTime) -> (LogTime, Option<DeadlineShift>) {
-        let shift = |side, from| Some(DeadlineShift { side, from });
+    /// J4: returns the log time after the merge, and the time on the right clock that corresponds
+    /// to it, so that no key expires early or much too late.
+    fn merged_clock(&self, left: LogTime, right: LogTime) -> (LogTime, LogTime) {
         if self.has_mutant(Mutant::MergeIgnoresClocks) {
-            (left.max(right), None)
+            (left.max(right), left.max(right))
         } else if left.get().abs_diff(right.get()) <= CLOCK_GAP_MS_MAX {
-            (left.min(right), None)
-        } else if self.expiry.has_waiting_keys() || self.has_open_transactions() {
-            // The deadlines in an open prepare cannot move.
-            (left, shift(Side::Right, right))
+            (left.min(right), left.min(right))
         } else {
-            (right, shift(Side::Left, left))
+            (left, right)
         }
     }
 

@@ -16,7 +16,7 @@ impl Replica {
     }
 
     /// Returns true if a prepare or a decision has no committed record that closes it.
-    pub(in crate::replica) fn has_open_transactions(&self) -> bool {
+    fn has_open_transactions(&self) -> bool {
         !self.transactions.table.is_empty()
     }
 

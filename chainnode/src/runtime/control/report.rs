@@ -20,6 +20,7 @@ use super::alarms::{self, FENCED};
 use super::load_report::node_load;
 use super::throttle::ThrottleWatch;
 use crate::control::acceptor::truncate;
+use crate::engine::SharedEngine;
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::base::metrics::Metrics;
 use crate::runtime::config::settings::SettingsStore;
@@ -52,6 +53,7 @@ pub(crate) struct ReportContext {
     pub(crate) backup: Option<Arc<Shipper>>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) disk: Arc<DiskWatch>,
+    pub(crate) engine: SharedEngine,
 }
 
 /// The builder of one incarnation's reports, which also detects whether anything changed.
@@ -145,7 +147,8 @@ impl Reporter {
     fn build(&self, now: Mono) -> Report {
         let ctx = &self.ctx;
         let shards: Vec<_> = ctx.topology.shards.read().values().cloned().collect();
-        let replicas: Vec<_> = shards.iter().filter_map(|s| replica(s, now)).collect();
+        let replicas = shards.iter().filter_map(|shard| replica(ctx, shard, now));
+        let replicas: Vec<_> = replicas.collect();
         let fenced = replicas.iter().filter(|r| r.fenced);
         let fenced = fenced.map(|r| {
             let why = truncate(format!("shard {}: {}", r.shard, r.why));
@@ -228,8 +231,9 @@ fn stable_link(link: &LinkReport, link_silence: Duration) -> LinkReport {
     }
 }
 
-fn replica(shard: &Shard, now: Mono) -> Option<ReplicaReport> {
+fn replica(ctx: &ReportContext, shard: &Shard, now: Mono) -> Option<ReplicaReport> {
     let mut report = shard.replica.read().report(now)?;
     report.why = truncate(report.why);
+    report.is_handing_over |= ctx.engine.is_handing_over(report.shard);
     Some(report)
 }

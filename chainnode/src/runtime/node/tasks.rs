@@ -126,7 +126,7 @@ pub(super) fn start_data_path(
         unflushed_bytes: 0,
         pending_inputs: PendingInputs::default(),
         waiting: BTreeMap::new(),
-        merge_cursors: BTreeMap::new(),
+        merging: BTreeSet::new(),
         flush_at: None,
     };
     let mut threads = vec![
@@ -288,6 +288,7 @@ pub(super) fn new_control(
         backup: parts.backup.clone(),
         peers: Arc::clone(&parts.peers),
         disk: Arc::clone(&parts.disk),
+        engine: Arc::clone(&parts.storage.engine),
     });
     Control {
         ctx: Arc::new(ctx),

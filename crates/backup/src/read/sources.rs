@@ -47,7 +47,10 @@ impl ShardPlan {
     pub(super) fn sources_of(&self, keys: KeyRange) -> Result<Vec<Source<'_>>, Seq> {
         let (mut sources, mut rest) = (Vec::new(), vec![(self, keys, Vec::new(), None)]);
         while let Some((plan, keys, later, via)) = rest.pop() {
-            let shifts = plan.merges.iter().filter(|it| it.record.shift.is_some());
+            let shifts = plan
+                .merges
+                .iter()
+                .filter(|merge| merge.record.shift_ms() != 0);
             let shifts = shifts.chain(later).collect();
             let source = Source { plan, keys, shifts };
             for merge in plan.merges.iter() {

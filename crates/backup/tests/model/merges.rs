@@ -11,7 +11,7 @@ use super::transactions::{ALL, OTHER, created, transaction};
 use super::world::{CLUSTER, Clock, SHARD};
 use super::{RETENTION_MS, Rig, settle};
 
-const CLOCKS: [Clock; 3] = [Clock::Earlier, Clock::Left, Clock::Right];
+const CLOCKS: [Clock; 2] = [Clock::Earlier, Clock::Left];
 
 impl Rig {
     pub(super) fn split_some(&self) {
@@ -124,7 +124,7 @@ async fn the_present_is_listed_after_a_gap_has_hidden_the_second_merge_of_a_shar
 
 #[tokio::test]
 async fn a_merge_needs_no_new_copy_and_keeps_every_ttl_with_and_without_masters() {
-    for (clock, has_masters) in CLOCKS.into_iter().zip([true, false, true]) {
+    for (clock, has_masters) in CLOCKS.into_iter().cycle().zip([true, false, false, true]) {
         let (rig, node, since_ms) = Rig::with_neighbors(1).await;
         let before_ms = rig.now_ms();
         rig.merge(OTHER, clock);
@@ -148,8 +148,8 @@ async fn a_merge_needs_no_new_copy_and_keeps_every_ttl_with_and_without_masters(
 async fn skips_merges_and_splits_without_stamps_leave_every_time_restorable() {
     for (clock, later_writes, splits) in [
         (Clock::Left, 0, false),
-        (Clock::Right, 4, false),
-        (Clock::Right, 0, true),
+        (Clock::Left, 4, false),
+        (Clock::Left, 0, true),
         (Clock::Left, 4, true),
     ] {
         let (rig, node, _) = Rig::with_neighbors(1).await;
@@ -208,8 +208,8 @@ async fn every_range_has_its_rows_across_merges_of_the_same_keys() {
     let again = rig.split(middle, "k06");
     rig.world.lock().drift(again, 2000);
     pass();
-    rig.merge(middle, Clock::Right);
-    rig.merge(again, Clock::Right);
+    rig.merge(middle, Clock::Left);
+    rig.merge(again, Clock::Left);
     pass();
     rig.split(SHARD, "k08");
     rig.publish();
@@ -296,7 +296,7 @@ async fn a_merge_that_a_gap_hides_never_brings_the_right_shard_back() {
         let (rig, node, _) = Rig::with_neighbors(6).await;
         ship(&node).await;
         let before_ms = rig.now_ms();
-        rig.merge(OTHER, Clock::Right);
+        rig.merge(OTHER, Clock::Left);
         if has_masters {
             rig.publish();
         }
@@ -313,7 +313,7 @@ async fn a_merge_that_a_gap_hides_never_brings_the_right_shard_back() {
 
 #[tokio::test]
 async fn a_copy_that_a_merge_overtakes_moves_no_deadline_twice() {
-    for clock in [Clock::Left, Clock::Right] {
+    for clock in CLOCKS {
         let (rig, node, _) = Rig::with_neighbors(7).await;
         // The first part must have a deadline.
         while rig.world.lock().rows_at(u64::MAX)[0].ttl.is_none() {
@@ -372,7 +372,7 @@ async fn a_merge_that_was_undone_applies_only_to_its_own_times() {
     for (by_thaw, is_published) in [(false, false), (false, true), (true, false), (true, true)] {
         let (rig, node, _) = Rig::with_neighbors(10).await;
         let mut times = vec![Some(rig.now_ms()), None];
-        rig.merge(OTHER, Clock::Right);
+        rig.merge(OTHER, Clock::Left);
         if is_published {
             rig.publish();
         }
@@ -406,7 +406,10 @@ async fn ended_shards_leave_the_store_once_no_retained_time_needs_them() {
         if no % 3 > 0 {
             settle(&node).await;
         }
-        rig.merge(std::mem::replace(&mut right, next), CLOCKS[no % 3]);
+        rig.merge(
+            std::mem::replace(&mut right, next),
+            CLOCKS[no % CLOCKS.len()],
+        );
         rig.publish();
         rig.wait(300);
         settle(&node).await;

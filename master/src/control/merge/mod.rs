@@ -33,7 +33,7 @@ enum Next {
     Wait(String),
     /// A change of the members of this shard.
     Align(ShardId, Step),
-    /// The end of such a change.
+    /// The end of such a change, or of other work that the members finish by themselves.
     AwaitMembers(String),
     Plan,
     AwaitSeal,
@@ -79,9 +79,26 @@ impl Next {
                     let (node, why) = unready_member(pair.observed, chain, None, pair.now)?;
                     Some(format!("node {node} of shard {} {why}", chain.shard))
                 });
-                unready.map_or(Self::Plan, Self::Wait)
+                let handover = || Self::unfinished_handover(pair).map(Self::AwaitMembers);
+                (unready.map(Self::Wait).or_else(handover)).unwrap_or(Self::Plan)
             }
         }
+    }
+
+    /// J1: a member must finish the right shard's handovers before it can take the rows over. It
+    /// should do so now, and not while both shards are paused.
+    fn unfinished_handover(pair: &Pair<'_>) -> Option<String> {
+        let right = pair.right.shard;
+        pair.right.members.iter().find_map(|member| {
+            let node = member.node;
+            let replica = pair.observed.node(node)?.replica(right)?;
+            replica.is_handing_over.then(|| {
+                format!(
+                    "node {node} is still indexing the TTLs of shard {right} after its last split \
+                     or merge"
+                )
+            })
+        })
     }
 
     fn with_plan(pair: &Pair<'_>, request: &MergeRequest, plan: &MergePlan) -> Self {

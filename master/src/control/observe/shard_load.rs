@@ -113,6 +113,7 @@ mod tests {
             data_range: None,
             copied_bytes: None,
             is_merging: false,
+            is_handing_over: false,
             copying: false,
             why: String::new(),
         };

@@ -145,6 +145,7 @@ impl World {
             data_range: Some(chain.range.clone()),
             copying: false,
             is_merging: false,
+            is_handing_over: false,
             copied_bytes: Some(0),
             why: String::new(),
         }));

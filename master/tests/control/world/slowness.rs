@@ -10,6 +10,10 @@ impl World {
         self.node(id).is_stuck = is_stuck;
     }
 
+    pub(crate) fn hand_over(&mut self, id: NodeId, is_handing_over: bool) {
+        self.node(id).is_handing_over = is_handing_over;
+    }
+
     pub(crate) fn lag(&mut self, id: NodeId, lag: u64) {
         self.node(id).lag = lag;
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use catena_proto::config::key_after;
 use catena_proto::ids::{LogTime, Seq, ShardId};
 
-use super::{StoreEngine, StoreView};
+use super::StoreEngine;
 use crate::engine::store::{ChangeList, Reads, Space, Span, Store};
 use crate::engine::{EngineError, ExpiryPosition, ExpirySearch, ExpirySearchResult, View, meta};
 
@@ -167,10 +167,10 @@ impl<S: Store> StoreEngine<S> {
         shard: ShardId,
         search: &ExpirySearch,
     ) -> Result<ExpirySearchResult, EngineError> {
-        let view = StoreView(self.store.snapshot());
+        let view = self.snapshot_view();
         let as_of = view.progress(shard)?.applied;
         let index = Index {
-            reads: view.0,
+            reads: view.reads,
             shard,
         };
         let mut found = ExpirySearchResult {
@@ -201,7 +201,7 @@ impl<S: Store> StoreEngine<S> {
     ) -> Result<Option<Range<ExpiryPosition>>, EngineError> {
         let (mut rest, reverse) = (search.span.clone(), search.newest_first);
         let mut value_bytes = 0;
-        let outgoing = self.handovers_from(index.shard);
+        let (outgoing, shifts) = (self.handovers_from(index.shard), self.shifts());
         for _ in 0..ENTRIES_MAX / CHUNK_ENTRIES {
             let chunk = index.chunk(&rest, reverse, CHUNK_ENTRIES)?;
             for entry in chunk.entries {
@@ -215,7 +215,8 @@ impl<S: Store> StoreEngine<S> {
                     continue;
                 }
                 let Entry { position, version } = entry;
-                let row = self.stored(&position.key);
+                let stored = self.stored(&position.key);
+                let row = stored.map(|row| row.map(|row| shifts.read(&position.key, row)));
                 value_bytes += row
                     .iter()
                     .flatten()

@@ -9,12 +9,18 @@ use std::ops::ControlFlow;
 use bytes::{Buf, BufMut, Bytes};
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, ShardId};
+use catena_proto::internal::merge::MergeRecord;
 
 use super::expiry_index::{CHUNK_ENTRIES, ENTRIES_MAX, Entry, Index, advance, version_of};
+use super::shifts::Shift;
 use super::{StoreEngine, span_of, walk_prefix};
 use crate::engine::meta::{self, MetaKey};
 use crate::engine::store::{ChangeList, Reads, Space, Store};
-use crate::engine::{EngineError, ExpiryPosition, rows};
+use crate::engine::{EngineError, ExpiryPosition};
+
+/// The byte that precedes a stored handover's shift, if it has one. Without a shift the range
+/// follows here, which begins with 0 or 1. Written only at level 5.
+const HAS_SHIFT: u8 = 2;
 
 /// Expiry entries that a shard has yet to take from the index of one of its ancestors, or of a
 /// shard that was merged into it.
@@ -26,9 +32,36 @@ pub(super) struct Handover {
     range: KeyRange,
     /// The source's index has no entry of `range` before this position.
     cursor: ExpiryPosition,
+    /// The distance from the source's clock to the child's.
+    shift_ms: i64,
 }
 
 impl Handover {
+    /// Returns the handover from the right shard of a merge to `left`.
+    pub(super) fn of_merge(left: ShardId, merge: &MergeRecord) -> Self {
+        Self {
+            child: left,
+            source: merge.seal.shard,
+            range: merge.range.clone(),
+            cursor: ExpiryPosition::default(),
+            shift_ms: merge.shift_ms(),
+        }
+    }
+
+    /// Adds the handover's entry to `changes`.
+    pub(super) fn put(&self, changes: &mut ChangeList) {
+        changes.meta(&self.key(), Some(&self.encode()));
+    }
+
+    /// Returns the position in the child's index before which no entry is still to come.
+    fn progress(&self) -> ExpiryPosition {
+        match self.shift_ms {
+            0 => self.cursor.clone(),
+            // Different deadlines can become the same one, so the cursor's key means nothing.
+            ms => ExpiryPosition::first_at(Shift::by(ms).apply(self.cursor.expires)),
+        }
+    }
+
     fn key(&self) -> Vec<u8> {
         let Self { child, source, .. } = *self;
         MetaKey::Handover { child, source }.encode()
@@ -39,6 +72,10 @@ impl Handover {
         buf.put_u64_le(self.cursor.expires.get());
         buf.put_u64_le(self.cursor.key.len() as u64);
         buf.put_slice(&self.cursor.key);
+        if self.shift_ms != 0 {
+            buf.put_u8(HAS_SHIFT);
+            buf.put_i64_le(self.shift_ms);
+        }
         buf.put_slice(&meta::encode_wipe(&self.range));
         buf
     }
@@ -50,9 +87,15 @@ impl Handover {
         let expires = LogTime::new(payload.try_get_u64_le().ok()?);
         let key_len = usize::try_from(payload.try_get_u64_le().ok()?).ok()?;
         let key = (key_len <= payload.len()).then(|| payload.split_to(key_len))?;
+        let mut shift_ms = 0;
+        if payload.first() == Some(&HAS_SHIFT) {
+            payload.advance(1);
+            shift_ms = payload.try_get_i64_le().ok()?;
+        }
         Some(Self {
             child,
             source,
+            shift_ms,
             range: meta::decode_wipe(payload)?,
             cursor: ExpiryPosition { expires, key },
         })
@@ -77,7 +120,7 @@ impl Handover {
         let ExpiryPosition { expires, key } = &entry.position;
         changes.meta(&meta::expiry_key(self.source, *expires, key), None);
         // An increment or append keeps the deadline, so the child may have a newer entry here.
-        let in_child = meta::expiry_key(self.child, *expires, key);
+        let in_child = meta::expiry_key(self.child, Shift::by(self.shift_ms).apply(*expires), key);
         let existing = reads.get(Space::Meta, &in_child)?;
         let existing = existing
             .map(|raw| version_of(&in_child, &raw))
@@ -119,6 +162,7 @@ impl<S: Store> StoreEngine<S> {
             source: parent,
             range: range.clone(),
             cursor: ExpiryPosition::default(),
+            shift_ms: 0,
         }];
         for old in &before {
             if (old.child, old.source) == (child, parent) {
@@ -129,12 +173,11 @@ impl<S: Store> StoreEngine<S> {
                 && let Some(taken) = old.range.overlap(range)
             {
                 kept.range.end = Some(taken.start.clone());
-                // A split that undoes a merge leaves those entries where they are.
-                after.extend((old.source != child).then(|| Handover {
+                after.push(Handover {
                     child,
                     range: taken,
                     ..old.clone()
-                }));
+                });
             }
             if kept.range.is_empty() {
                 changes.meta(&kept.key(), None);
@@ -143,29 +186,15 @@ impl<S: Store> StoreEngine<S> {
             }
         }
         for new in after.iter().filter(|new| !before.contains(new)) {
-            changes.meta(&new.key(), Some(&new.encode()));
+            new.put(changes);
         }
         after
     }
 
-    /// Commits `changes`, and with them starts to move the entries of `range` to `child`.
-    pub(super) fn commit_with_handover(
-        &self,
-        child: ShardId,
-        source: ShardId,
-        range: KeyRange,
-        mut changes: ChangeList,
-    ) -> Result<(), EngineError> {
-        let handover = Handover {
-            child,
-            source,
-            range,
-            cursor: ExpiryPosition::default(),
-        };
-        changes.meta(&handover.key(), Some(&handover.encode()));
-        changes.commit_to(&self.store)?;
-        self.handovers.lock().push(handover);
-        Ok(())
+    /// Returns true if a handover to or from `shard` is unfinished. Needs no writer lock.
+    pub(super) fn has_handover(&self, shard: ShardId) -> bool {
+        let all = self.handovers.lock();
+        all.iter().any(|handover| handover.involves(shard))
     }
 
     /// Takes one step of a handover to or from `shard`. Returns false if there is none.
@@ -182,11 +211,11 @@ impl<S: Store> StoreEngine<S> {
         all.iter().filter(|h| h.source == source).cloned().collect()
     }
 
-    /// Returns the selected handover with the earliest cursor.
+    /// Returns the selected handover that has come least far.
     fn earliest_handover(&self, select: impl Fn(&Handover) -> bool) -> Option<Handover> {
         let all = self.handovers.lock();
         let selected = all.iter().filter(|handover| select(handover));
-        selected.min_by_key(|handover| &handover.cursor).cloned()
+        selected.min_by_key(|handover| handover.progress()).cloned()
     }
 
     /// Takes one step if the child's index may lack entries before `end`. Returns the position up
@@ -197,23 +226,32 @@ impl<S: Store> StoreEngine<S> {
         end: &ExpiryPosition,
     ) -> Result<Option<ExpiryPosition>, EngineError> {
         let earliest = || self.earliest_handover(|handover| handover.child == child);
-        if let Some(handover) = earliest().filter(|handover| handover.cursor < *end) {
+        if let Some(handover) = earliest().filter(|handover| handover.progress() < *end) {
             self.step_handover(&handover)?;
         }
-        Ok(earliest().map(|handover| handover.cursor))
+        Ok(earliest().map(|handover| handover.progress()))
     }
 
     /// See [`crate::engine::Engine::continue_handover`]. Takes the writer lock if there is work.
     pub(super) fn step_handovers(&self, shard: ShardId) -> Result<bool, EngineError> {
-        let earliest = || self.earliest_handover(|handover| handover.involves(shard));
-        if earliest().is_some() {
+        if self.has_handover(shard) {
             let _writer = self.writer.lock();
             self.step_handover_of(shard)?;
         }
-        Ok(earliest().is_some())
+        Ok(self.has_handover(shard))
     }
 
-    /// Finishes the handovers to and from a shard that is about to be wiped.
+    /// Finishes the handover of the merge that has ended `shard`, because a recovery brings that
+    /// shard back. Its index would otherwise have deadlines of two clocks.
+    pub(super) fn finish_merge_of(&self, shard: ShardId, left: ShardId) -> Result<(), EngineError> {
+        let is_of_merge = |handover: &Handover| (handover.source, handover.child) == (shard, left);
+        match self.earliest_handover(is_of_merge) {
+            Some(_) => self.finish_handovers(shard),
+            None => Ok(()),
+        }
+    }
+
+    /// Finishes the handovers to and from a shard that is about to be wiped or started again.
     pub(super) fn finish_handovers(&self, shard: ShardId) -> Result<(), EngineError> {
         while let Some(handover) = self.earliest_handover(|handover| handover.involves(shard)) {
             match self.step_handover(&handover) {
@@ -275,7 +313,7 @@ impl<S: Store> StoreEngine<S> {
     /// Writes the index entries of a range from its rows, when the source's index is corrupt.
     /// Corrupt rows get their entries when they are repaired.
     fn index_rows(&self, shard: ShardId, range: &KeyRange) -> Result<(), EngineError> {
-        let mut rest = Some(range.clone());
+        let (mut rest, shifts) = (Some(range.clone()), self.shifts());
         while let Some(range) = rest.take() {
             let (mut changes, mut count) = (ChangeList::default(), 0);
             let snapshot = self.store.snapshot();
@@ -286,7 +324,7 @@ impl<S: Store> StoreEngine<S> {
                     return Ok(ControlFlow::Break(()));
                 }
                 count += 1;
-                if let Ok(row) = rows::read_row(&key, &raw)
+                if let Ok(row) = shifts.decode_row(&key, &raw)
                     && let Some(expires) = row.expires
                 {
                     let version = row.version.get().to_le_bytes();

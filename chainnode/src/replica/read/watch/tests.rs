@@ -156,7 +156,7 @@ fn merge_of(start: &'static str, seal: u64) -> [Group; 2] {
             end: None,
         },
         log_time: LogTime::new(1),
-        shift: None,
+        shifted_from: LogTime::new(1),
     };
     let merge = GroupBuilder::new(before.origin, Seq::new(6)).merge(&merge, LogTime::new(1));
     [before, merge]

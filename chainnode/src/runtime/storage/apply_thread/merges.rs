@@ -1,14 +1,15 @@
 //! The apply thread's part of a merge (rule J5). It takes one bounded step at a time, so that the
-//! node's other shards continue while the deadlines of many keys move.
+//! node's other shards continue if the engine must first finish a handover.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use catena_proto::ids::ShardId;
 use catena_proto::internal::merge::MergeRecord;
 use catena_proto::record::Group;
 
 use super::ApplyThread;
-use crate::engine::{EngineError, MergeStep, Progress};
+use crate::engine::{EngineError, Progress};
 use crate::runtime::base::clock;
 
 /// Delay of the flush after a merge. The next split, merge or repair waits for that flush, but it
@@ -20,6 +21,7 @@ impl ApplyThread {
     pub(super) fn apply_merge(
         &mut self,
         left: ShardId,
+        left_start: &Bytes,
         record: &Group,
         merge: &MergeRecord,
     ) -> Result<bool, EngineError> {
@@ -29,12 +31,12 @@ impl ApplyThread {
             log_time: merge.log_time,
             ..self.progress.get(&left).cloned().unwrap_or_default()
         };
-        // Without a cursor, as after a failure, the engine starts at the first key that is left.
-        let from = self.merge_cursors.remove(&left).unwrap_or_default();
-        let step = self.storage.engine.merge(left, &progress, merge, from)?;
+        // After a failure the thread waits before it retries.
+        self.merging.remove(&left);
+        let is_done = (self.storage.engine).merge(left, left_start, &progress, merge)?;
         self.unflushed_bytes += record.weight();
-        if let MergeStep::Continue(next) = step {
-            self.merge_cursors.insert(left, next);
+        if !is_done {
+            self.merging.insert(left);
             return Ok(false);
         }
         self.progress.remove(&merge.seal.shard);

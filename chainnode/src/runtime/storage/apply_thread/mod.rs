@@ -10,7 +10,7 @@ mod session_rows;
 mod splits;
 mod steps;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -30,8 +30,8 @@ use super::corruption::CorruptRows;
 use super::disk_space::SpaceState;
 use super::prev_values::PrevValues;
 use crate::engine::{
-    Batch, EngineError, ExpiryPosition, Progress, RowChange, SessionRowChange, StoredRow,
-    TransferProgress, index_gc,
+    Batch, EngineError, Progress, RowChange, SessionRowChange, StoredRow, TransferProgress,
+    index_gc,
 };
 use crate::replica::{self, Apply, Input, StateProgress};
 use crate::runtime::base::clock;
@@ -135,8 +135,8 @@ pub(crate) struct ApplyThread {
     /// Work that waits for disk space or for the next step of a merge, by shard. It is bounded like
     /// the queue.
     pub(crate) waiting: BTreeMap<ShardId, VecDeque<ApplyWork>>,
-    /// The position of each merge that has further steps to take.
-    pub(crate) merge_cursors: BTreeMap<ShardId, ExpiryPosition>,
+    /// The left shards of the merges that have further steps to take.
+    pub(crate) merging: BTreeSet<ShardId>,
     /// The time of an early flush, which finishes a merge.
     pub(crate) flush_at: Option<Mono>,
 }
@@ -187,7 +187,7 @@ impl ApplyThread {
         let mut flushed_at = clock::now();
         while self.queue.inbox.take(&mut taken, Some(self.idle_timeout())) {
             let mut work: Vec<ApplyWork> = taken.drain(..).flatten().collect();
-            if !work.is_empty() && self.merge_cursors.is_empty() {
+            if !work.is_empty() && self.merging.is_empty() {
                 self.wait_for_more(&mut work, &mut taken);
             }
             let began = clock::now();
@@ -253,7 +253,7 @@ impl ApplyThread {
 
     /// Returns how long the thread may wait for more work.
     fn idle_timeout(&self) -> Duration {
-        if !self.merge_cursors.is_empty() {
+        if !self.merging.is_empty() {
             return Duration::ZERO;
         }
         let has_failed = self.space.flush_failed.load(Ordering::Relaxed);

@@ -53,7 +53,8 @@ impl ApplyThread {
                     range,
                 } => self.apply_split(shard, record, *child, range)?,
                 Apply::Merge { record, merge } => {
-                    if !self.apply_merge(shard, record, merge)? {
+                    let start = &range.as_deref().unwrap_or(&merge.range).start;
+                    if !self.apply_merge(shard, start, record, merge)? {
                         return Ok(());
                     }
                 }

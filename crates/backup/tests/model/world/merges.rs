@@ -1,9 +1,7 @@
 //! Merges of the model's shards, and the events that undo them.
 
 use catena_proto::ids::{ConfigVersion, Epoch, LogTime, Origin, Seq, ShardId};
-use catena_proto::internal::merge::{
-    DeadlineShift, MergePlan, MergeRecord, RetiredShard, SealPosition, Side,
-};
+use catena_proto::internal::merge::{MergePlan, MergeRecord, RetiredShard, SealPosition};
 use catena_proto::internal::transaction::{Dependencies, TransactionRecord};
 use catena_proto::record::{Group, GroupBuilder, ORIGIN_NONE};
 use catena_proto::shared_map::SharedMap;
@@ -18,7 +16,6 @@ const RETIRED_MAX: usize = 2;
 pub(crate) enum Clock {
     Earlier,
     Left,
-    Right,
 }
 
 impl Shard {
@@ -70,7 +67,7 @@ impl World {
         );
         let is_in_the_way = |record: &TransactionRecord| match record {
             TransactionRecord::Prepare(prepare) => {
-                clock == Clock::Right || prepare.locks.keys.iter().any(|(key, _)| *key >= start)
+                prepare.locks.keys.iter().any(|(key, _)| *key >= start)
             }
             _ => true,
         };
@@ -91,23 +88,15 @@ impl World {
         let (seal, recovered, epochs) = (sealed.log.len(), sealed.recovered, sealed.epochs);
 
         let (at, from) = (state.log_time, right.log_time);
-        let (log_time, shift) = match clock {
-            Clock::Earlier => (at.min(from), None),
-            Clock::Left => (at, Some((Side::Right, &mut right))),
-            Clock::Right => (from, Some((Side::Left, &mut state))),
+        let (log_time, shifted_from) = match clock {
+            Clock::Earlier => (at.min(from), at.min(from)),
+            Clock::Left => (at, from),
         };
-        let shift = shift.map(|(side, moved)| {
-            let from = moved.log_time;
-            for expires in moved
-                .rows
-                .values_mut()
-                .filter_map(|row| row.expires.as_mut())
-            {
-                let at = (expires.get() + log_time.get()).saturating_sub(from.get());
-                *expires = LogTime::new(at.max(1));
-            }
-            DeadlineShift { side, from }
-        });
+        let rows = right.rows.values_mut();
+        for expires in rows.filter_map(|row| row.expires.as_mut()) {
+            let at = (expires.get() + log_time.get()).saturating_sub(shifted_from.get());
+            *expires = LogTime::new(at.max(1));
+        }
         let record = MergeRecord {
             seal: SealPosition {
                 shard: right_id,
@@ -120,7 +109,7 @@ impl World {
             },
             range: plan.right_range(),
             log_time,
-            shift,
+            shifted_from,
         };
         state.rows.append(&mut right.rows);
         let named = (state.dependencies.positions()).chain(right.dependencies.positions());
