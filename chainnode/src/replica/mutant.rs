@@ -91,6 +91,8 @@ catena_proto::named! {
         ForkBeforeCommit = "fork-before-commit",
         /// P5: a replica replaces its rows while another may still write them.
         WipeWithoutCede = "wipe-without-cede",
+        /// P5: the member that a recovery has chosen reports that it is not synced once it cedes.
+        ChosenMemberUnsynced = "chosen-member-unsynced",
         /// P6: the child of a split does not inherit the results of sessions.
         SplitLosesSessions = "split-loses-sessions",
         /// P6: both halves of a split use positions as session IDs.

@@ -7,7 +7,6 @@
 use std::path::Path;
 
 use catena_chainnode::sim;
-use catena_proto::ids::ShardId;
 use catena_proto::report::RANGE_CEDED;
 use catena_testkit::transcripts;
 
@@ -50,21 +49,4 @@ fn a_member_that_has_ceded_reports_that_it_is_not_synced_until_it_rejoins() {
         report_after("config 1; run 100; config 1,2; run 3000"),
         synced
     );
-}
-
-/// The masters cannot remove the only member, so its chain would never get another one.
-#[test]
-fn a_member_that_cedes_in_its_recovery_reports_that_it_is_synced() {
-    let mut world = sim::World::default();
-    // Node 2 has only old rows of shard 3, and becomes a learner of the merged shard 2.
-    let script = "nodes 1,2; chain 1; split g; run 500; s2 split m; run 500; s3 config 1,2; \
-                  run 2000; crash 2; s3 config 1; run 700; s3 merge; stabilize; s3 merged; \
-                  crash 1; restart 2; s2 learn 2; run 100; s3 thaw; s2 recover 2 lossy; run 3000";
-    for command in script.split("; ") {
-        sim::execute(&mut world, command).expect("a valid command");
-    }
-    assert_eq!(world.oracle.violation(), None);
-    let replica = world.replicas(2)[&ShardId::new(2)];
-    let report = replica.report(world.now).expect("the replica has a config");
-    assert!(report.synced && report.in_sync, "{report:?}");
 }

@@ -134,6 +134,7 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(LeaseOutlivesSplit, "lease-outlives-split", "no stale read"),
     schedule!(ForkBeforeCommit, "fork-before-commit", "P4"),
     schedule!(WipeWithoutCede, "wipe-without-cede", "P5"),
+    schedule!(ChosenMemberUnsynced, "chosen-member-unsynced", "P5"),
     schedule!(SplitLosesSessions, "split-loses-sessions", "exactly once"),
     schedule!(SessionIdsCollide, "session-ids-collide", "linearizability"),
     schedule!(

@@ -431,6 +431,7 @@ impl Replica {
         // M3: the chain's history starts with the data of the member that a recovery chooses, so
         // no other member could fork, and the masters could never remove this one.
         let chosen = self.newest_config().and_then(|chain| self.chosen_in(chain));
+        let chosen = chosen.filter(|_| !self.has_mutant(Mutant::ChosenMemberUnsynced));
         let period = chosen.map_or(self.newest_period(), |_| Epoch::ZERO);
         self.change_meta(out, |meta| {
             (meta.data_end, meta.ceded_for) = (Some(start.clone()), period);
@@ -457,7 +458,7 @@ impl Replica {
 
     /// P5: returns true if this member has ceded keys. It goes on serving the rest, but must not
     /// count as synced at the masters: they could remove every member that can still fork.
-    pub(in crate::replica) fn has_ceded_as_member(&self) -> bool {
+    pub(crate) fn has_ceded_as_member(&self) -> bool {
         let both = self.meta.newest().zip(self.membership());
         both.is_some_and(|(meta, member)| meta.ceded_for == member.joined_epoch)
     }

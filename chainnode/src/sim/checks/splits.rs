@@ -46,10 +46,26 @@ impl Oracle {
 }
 
 impl World {
+    /// Checks that the masters could replace node `n` if it has ceded keys as a member. They never
+    /// remove the member that a recovery has chosen, and add none while that one is not synced.
+    fn check_ceded_member(&mut self, n: u64) {
+        let replica = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
+        let is_stuck = replica.is_some_and(|replica| {
+            let chosen = replica.chain().and_then(ChainConfig::recovered_member);
+            chosen.is_some_and(|member| member.node.get() == n) && replica.has_ceded_as_member()
+        });
+        if is_stuck {
+            let what = format!("node {n} is the only member, and will never report being synced");
+            self.oracle
+                .report_violation("P5: a recovered chain can get members", what);
+        }
+    }
+
     /// Tells the oracle what node `n` has committed, and checks its forks.
     ///
     /// The oracle otherwise learns of records when they are applied, which a fork delays.
     pub(in crate::sim) fn check_splits(&mut self, n: u64, epoch: Epoch, handovers: &[Handover]) {
+        self.check_ceded_member(n);
         let Some(node) = self.nodes.get(&n) else {
             return;
         };

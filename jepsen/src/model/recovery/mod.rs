@@ -1,4 +1,4 @@
-//! An abstract model of recoveries and forced thaws after a split (rules P7 to P9 of
+//! An abstract model of recoveries and forced thaws after a split (rules P5 and P7 to P9 of
 //! `docs/internals/protocol.md`).
 //!
 //! It relies on the [model of a split](super::split) for crashes and for the order of a fork's
@@ -14,6 +14,8 @@ pub use self::rules::Rules;
 pub use self::state::{State, Step};
 
 mutations! {
+    /// P5: the member that a recovery has chosen reports that it is not synced once it cedes.
+    ChosenMemberUnsynced = "chosen-member-unsynced" in "recovery-empty";
     /// P7: a fork takes a recovery of the parent for the child's recovery in the same epoch.
     RecoveryEpochShared = "recovery-epoch-shared" in "recovery";
     /// P8: a recovered child waits until the parent is recovered on its node too.
@@ -40,6 +42,8 @@ pub struct Bounds {
     recoveries: u8,
     /// The number of splits that a forced thaw loses. Each allows another split.
     thaws: u8,
+    /// The number of replicas of the parent that lose their data while they are no members.
+    losses: u8,
 }
 
 /// A named set of bounds.
@@ -56,19 +60,21 @@ pub struct Scenario {
 impl Scenario {
     /// All scenarios.
     pub const ALL: &'static [Self] = &[
-        Self::new("recovery", false, [2, 1, 2, 2, 0]),
-        Self::new("recovery-thaw", false, [2, 1, 1, 1, 1]),
-        Self::new("recovery-three", true, [3, 1, 3, 2, 0]),
+        Self::new("recovery", false, [2, 1, 2, 2, 0, 0]),
+        Self::new("recovery-thaw", false, [2, 1, 1, 1, 1, 0]),
+        Self::new("recovery-empty", false, [2, 0, 2, 2, 0, 1]),
+        Self::new("recovery-three", true, [3, 1, 3, 2, 0, 0]),
     ];
 
-    const fn new(name: &'static str, is_slow: bool, bounds: [u8; 5]) -> Self {
-        let [nodes, writes, changes, recoveries, thaws] = bounds;
+    const fn new(name: &'static str, is_slow: bool, bounds: [u8; 6]) -> Self {
+        let [nodes, writes, changes, recoveries, thaws, losses] = bounds;
         let bounds = Bounds {
             nodes,
             writes,
             changes,
             recoveries,
             thaws,
+            losses,
         };
         Self {
             name,

@@ -40,7 +40,13 @@ impl Rules {
         if lacks_keys {
             replica.descent = Descent::Diverged;
         }
-        if is_new && chain.chooses(node) && replica.descent != Descent::Empty {
+        if is_new && chain.chooses(node) && shard == Parent && replica.descent == Descent::Empty {
+            // P5: a parent without data starts empty, and cedes the keys beyond its config.
+            let cedes = replica.has_upper && !chain.has_upper;
+            replica.has_ceded = cedes && self.is(Mutation::ChosenMemberUnsynced);
+            replica.has_upper = chain.has_upper;
+            replica.descent = Descent::Recovery(chain.recovered);
+        } else if is_new && chain.chooses(node) && replica.descent != Descent::Empty {
             if lacks_keys {
                 (replica.log, replica.has_upper) = (Vec::new(), true);
             }
@@ -127,6 +133,7 @@ impl Rules {
         let source = state.replica(members[0], shard)?.clone();
         // P5: a member of the parent cedes nothing. A source has appended its split record.
         let is_ready = source.has_upper == source.chain.has_upper
+            && !source.has_ceded
             && (shard == Parent || !state.may_fork_in_chain(node));
         is_ready.then_some(())?;
         let chain = source.chain.next(source.chain.members | 1 << node);
@@ -214,6 +221,12 @@ impl Rules {
                 let recovered = next.epoch;
                 state.chains[shard] = Some(Chain { recovered, ..next });
             }
+            Step::Lose(node) => {
+                spend(&mut state.losses, bounds.losses)?;
+                let replica = state.slot(node, Parent).as_mut()?;
+                (!parent.lists(node) && !replica.chain.lists(node)).then_some(())?;
+                (replica.descent, replica.log) = (Descent::Empty, Vec::new());
+            }
             Step::Write(shard) => {
                 spend(&mut state.writes, bounds.writes)?;
                 self.write(state, shard)?;
@@ -232,6 +245,20 @@ impl Rules {
         of_nodes.chain([Step::Fork])
     }
 
+    /// Returns true if the nodes can do no more, and none could join a parent that was split and then
+    /// recovered.
+    fn is_left_alone(self, state: &State) -> bool {
+        let can_join = |node| self.join(&mut state.clone(), node, Parent).is_some();
+        state.chains[Parent].is_some_and(|chain| chain.recovered == chain.epoch && !chain.has_upper)
+            && state.serving(Parent).is_some()
+            && self.is_at_rest(state)
+            && !state.ids().any(can_join)
+    }
+
+    fn is_at_rest(self, state: &State) -> bool {
+        Self::progress_steps(state).all(|step| self.next_state(state, step).is_none())
+    }
+
     /// Returns true if the nodes can do no more, although a chain that was just recovered does not
     /// serve. A child may wait for a parent that is blocked on its node, as `catena why` reports.
     fn is_stuck(self, state: &State) -> bool {
@@ -242,8 +269,7 @@ impl Rules {
             let waits = |node| shard == Child && state.may_fork_in_chain(node);
             chosen.is_some_and(|node| !waits(node)) && state.serving(shard).is_none()
         };
-        (is_blocked(Parent) || is_blocked(Child))
-            && Self::progress_steps(state).all(|step| self.next_state(state, step).is_none())
+        (is_blocked(Parent) || is_blocked(Child)) && self.is_at_rest(state)
     }
 }
 
@@ -259,6 +285,7 @@ impl Model for Rules {
         steps.extend(Self::progress_steps(state));
         steps.extend([Step::Split, Step::Thaw]);
         steps.extend(state.ids().map(Step::Learn));
+        steps.extend(state.ids().map(Step::Lose));
         for shard in [Parent, Child] {
             steps.push(Step::Write(shard));
             for step in [Step::Remove, Step::Join, Step::Recover] {
@@ -280,6 +307,9 @@ impl Model for Rules {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
+            Property::<Self>::always("P5: a recovered chain can get members", |rules, state| {
+                !rules.is_left_alone(state)
+            }),
             Property::<Self>::always("P7, P8: no false alarm", |_, state| !state.has_fenced),
             Property::<Self>::always("P8: a recovered shard serves", |rules, state| {
                 !rules.is_stuck(state)

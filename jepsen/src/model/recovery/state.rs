@@ -63,6 +63,8 @@ pub(super) struct Replica {
     pub(super) log: Vec<Record>,
     /// True if the data range includes the upper key.
     pub(super) has_upper: bool,
+    /// True if it reports that it is not synced, because it has ceded as a member (P5).
+    pub(super) has_ceded: bool,
 }
 
 impl Replica {
@@ -72,6 +74,7 @@ impl Replica {
             descent: Descent::Empty,
             log: Vec::new(),
             has_upper: true,
+            has_ceded: false,
         }
     }
 
@@ -97,6 +100,7 @@ pub struct State {
     pub(super) changes: u8,
     pub(super) recoveries: u8,
     pub(super) thaws: u8,
+    pub(super) losses: u8,
     pub(super) has_fenced: bool,
     pub(super) has_wiped_last_rows: bool,
     pub(super) has_dropped_write: bool,
@@ -179,6 +183,8 @@ pub enum Step {
     Join(u8, Shard),
     /// An operator recovers a chain on a node (M3).
     Recover(u8, Shard),
+    /// A replica of the parent that is no member loses its data, as in a state transfer that fails.
+    Lose(u8),
     /// A chain commits a write, of the upper key if it has that.
     Write(Shard),
     /// A node receives the parent's newest config from a peer (C3).
@@ -201,6 +207,7 @@ impl fmt::Display for Step {
             Self::Remove(n, shard) => (n, format!("is removed from the {shard} (M2)")),
             Self::Join(n, shard) => (n, format!("catches up and joins the {shard} (M4)")),
             Self::Recover(n, shard) => (n, format!("is chosen to recover the {shard} (M3)")),
+            Self::Lose(n) => (n, "loses its data of the parent".to_owned()),
             Self::Learn(n) => (n, "learns the parent's config from a peer (C3)".to_owned()),
             Self::Deliver(n) => (n, "receives the cluster config".to_owned()),
             Self::Salvage(n) => (n, "starts the recovered child (P8)".to_owned()),
