@@ -16,6 +16,7 @@ use catena_testkit::{eventually, http};
 use serde_json::{Value, json};
 use tonic::Code;
 
+use crate::etcd::locks::{Observer, Waiting, campaign, grant_all, leader, lock, unlock};
 use crate::etcd::port::{Port, Unary, address};
 use crate::etcd::requests::{
     compact, delete, get, grant, op, put, put_leased, span, time_to_live, txn, watch,
@@ -257,6 +258,36 @@ async fn rights_on_the_rest(owner: &Port, web: &Port, reader: &Port, outsider: &
     assert_eq!(outsider.stream(watch("/ro/x", 0)).await.err(), Some(denied));
 }
 
+/// Users share a lock, and each wait has the rights of its own user.
+async fn rights_on_locks(secure: &Secure, owner: &Port, web: &Port) {
+    grant_all(owner, 11..=13).await;
+    for name in ["/ro/m", "/wo/m", "/other"] {
+        denies(web, lock(name, 11)).await;
+        denies(web, campaign(name, 11, "")).await;
+    }
+    owner.ok(campaign("/ro/m", 12, "owner")).await;
+    denies(web, unlock("/ro/m/c")).await;
+    web.ok(leader("/ro/m")).await;
+    denies(web, leader("/wo/m")).await;
+    let refusal = Observer::start(web, "/wo/m").await.err();
+    assert_eq!(refusal, Some(Code::PermissionDenied));
+
+    secure.add_user("guest", "--read-write @/app/m/ --read @/ro/");
+    let guest = secure.with_certificate("guest");
+    guest.once_served(get("/ro/x")).await;
+    owner.ok(campaign("/app/m", 12, "owner")).await;
+    let mut observer = Observer::start(&guest, "/app/m").await.expect("a stream");
+    assert_eq!(observer.next().await, Ok("owner".into()));
+    let revoked = Waiting::start(&guest, lock("/app/m", 13), "/app/m/d").await;
+    let kept = Waiting::start(web, lock("/app/m", 11), "/app/m/b").await;
+    secure.admin("role revoke guest --read-write etcd/default/k//app/m/");
+    let denied = (Code::PermissionDenied, DENIED.to_owned());
+    assert_eq!(revoked.end().await, Err(denied));
+    assert_eq!(observer.next().await, Err(Code::PermissionDenied));
+    owner.ok(unlock("/app/m/c")).await;
+    kept.end().await.expect("a grant");
+}
+
 async fn revocations(secure: &Secure, owner: &Port, web: &Port) {
     let mut watches = web.watch(watch("/ro/*", 0)).await;
     watches.send(RequestUnion::CreateRequest(watch("/app/*", 0)));
@@ -292,5 +323,6 @@ async fn each_call_needs_credentials_and_the_rights_that_the_guide_lists() {
     credentials(&secure, &token).await;
     rights_on_keys(&web).await;
     Box::pin(rights_on_the_rest(&owner, &web, &reader, &outsider)).await;
+    Box::pin(rights_on_locks(&secure, &owner, &web)).await;
     revocations(&secure, &owner, &web).await;
 }

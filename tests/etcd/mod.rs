@@ -9,6 +9,8 @@ mod access;
 mod bounds;
 mod clients;
 mod differential;
+mod locks;
 mod operations;
 mod port;
 mod requests;
+mod status;

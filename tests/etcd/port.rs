@@ -6,8 +6,10 @@ use std::net::SocketAddr;
 
 use catena_etcd::internal::wire::auth_client::AuthClient;
 use catena_etcd::internal::wire::cluster_client::ClusterClient;
+use catena_etcd::internal::wire::election_client::ElectionClient;
 use catena_etcd::internal::wire::kv_client::KvClient;
 use catena_etcd::internal::wire::lease_client::LeaseClient;
+use catena_etcd::internal::wire::lock_client::LockClient;
 use catena_etcd::internal::wire::maintenance_client::MaintenanceClient;
 use catena_etcd::internal::wire::request_op::Request;
 use catena_etcd::internal::wire::watch_client::WatchClient;
@@ -69,6 +71,12 @@ unary! {
     MaintenanceClient alarm AlarmRequest AlarmResponse,
     MaintenanceClient defragment DefragmentRequest DefragmentResponse,
     AuthClient authenticate AuthenticateRequest AuthenticateResponse,
+    LockClient lock LockRequest LockResponse,
+    LockClient unlock UnlockRequest UnlockResponse,
+    ElectionClient campaign CampaignRequest CampaignResponse,
+    ElectionClient proclaim ProclaimRequest ProclaimResponse,
+    ElectionClient leader LeaderRequest LeaderResponse,
+    ElectionClient resign ResignRequest ResignResponse,
 }
 
 /// One connection, which clones share. It is opened again when needed.

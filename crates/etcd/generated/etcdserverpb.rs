@@ -640,7 +640,7 @@ pub struct Member {
     pub id: u64,
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
-    /// Empty.
+    /// The address at which other nodes reach the node.
     #[prost(string, repeated, tag = "3")]
     pub peer_ur_ls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(string, repeated, tag = "4")]
@@ -734,7 +734,7 @@ pub struct StatusResponse {
     /// The release of etcd whose behavior clients may assume.
     #[prost(string, tag = "2")]
     pub version: ::prost::alloc::string::String,
-    /// Bytes of keys and values, including the history.
+    /// Bytes of keys and values, including the history. It is never 0.
     #[prost(int64, tag = "3")]
     pub db_size: i64,
     /// The head of the namespace's chain.
@@ -752,6 +752,19 @@ pub struct StatusResponse {
     pub db_size_in_use: i64,
     #[prost(bool, tag = "10")]
     pub is_learner: bool,
+    /// The minor release of `version`.
+    #[prost(string, tag = "11")]
+    pub storage_version: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "13")]
+    pub downgrade_info: ::core::option::Option<DowngradeInfo>,
+}
+/// Always empty.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DowngradeInfo {
+    #[prost(bool, tag = "1")]
+    pub enabled: bool,
+    #[prost(string, tag = "2")]
+    pub target_version: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DefragmentRequest {}

@@ -36,6 +36,9 @@ pub trait Credentials {
 
     /// Returns a check of a user's name and password, or `None` if the cluster has no users.
     fn authenticator(&self) -> Option<Authenticator>;
+
+    /// Returns true if the connection uses TLS.
+    fn is_tls(&self) -> bool;
 }
 
 /// The caller of one request.

@@ -4,44 +4,52 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use catena_client::{Batch, Expect};
+use bytes::Bytes;
+use catena_client::{Batch, BatchOutcome, Expect};
 use tokio::time::sleep;
 
 use crate::call::Call;
 use crate::error::{Error, Result};
 use crate::namespace::{Namespace, RAFT_TERM};
 use crate::rows::{self, scan_of};
+use crate::space;
 use crate::store::Store;
 use crate::wire::alarm_request::AlarmAction;
 use crate::wire::{
-    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentResponse, Member,
+    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentResponse, DowngradeInfo, Member,
     MemberListResponse, StatusResponse,
 };
 
-/// The release whose behavior clients may assume. Kubernetes requests progress from 3.5.13 on.
-pub(crate) const VERSION: &str = "3.5.21";
-pub(crate) const CLUSTER_VERSION: &str = "3.5.0";
 /// Time after which a listener that has stopped is no longer a member.
 const MEMBER_TTL: Duration = Duration::from_secs(60);
 /// Time for the other listeners to announce themselves in a new namespace.
 const ANNOUNCE_WAIT: Duration = Duration::from_millis(300);
 /// Maximum members in a list. A client connects to all of them.
 const MEMBERS_MAX: u64 = 256;
+/// The size of an empty namespace. It is never 0 in etcd, and etcdctl 3.6 divides by it.
+const DB_BYTES_MIN: usize = 4096;
 
 /// Keeps this listener's row, once the namespace exists. It never returns.
 pub(crate) async fn announce(store: &Store) {
-    let (config, rows) = (&store.namespace.config, store.rows());
-    let member = rows::Member {
-        cluster: config.cluster.to_string(),
-        node: config.node.get(),
-        url: config.url.clone(),
-    };
-    let contents = serde_json::to_vec(&member).unwrap_or_default();
+    let member = own_row(&store.namespace);
+    let contents = Bytes::from(serde_json::to_vec(&member).unwrap_or_default());
+    let (state, row) = (&store.rows().state, store.rows().member(member.node));
+    let put = Batch::new().expect(state.clone(), Expect::Present);
+    let put = put.put_with_ttl(row.clone(), contents.clone(), MEMBER_TTL);
+    let put = put.within_one_shard();
+    // A full disk accepts a put only with this condition.
+    let renewal = put.clone().expect(row, Expect::Value(contents));
     let _ = store.exists.subscribe().wait_for(|exists| *exists).await;
     loop {
-        let batch = Batch::new().expect(rows.state.clone(), Expect::Present);
-        let batch = batch.put_with_ttl(rows.member(member.node), contents.clone(), MEMBER_TTL);
-        let is_done = store.client.batch(batch.within_one_shard()).await.is_ok();
+        let mut result = store.client.batch(put.clone()).await.map_err(Error::from);
+        if matches!(result, Err(Error::NoSpace)) {
+            result = store
+                .client
+                .batch(renewal.clone())
+                .await
+                .map_err(Error::from);
+        }
+        let is_done = result.is_ok_and(|put| matches!(put.done, BatchOutcome::Written(_)));
         sleep(if is_done {
             MEMBER_TTL / 3
         } else {
@@ -51,49 +59,63 @@ pub(crate) async fn announce(store: &Store) {
     }
 }
 
-pub(crate) async fn member_list(call: &Call) -> Result<MemberListResponse> {
+/// Lists the members for a caller that has connected with or without TLS.
+pub(crate) async fn member_list(call: &Call, is_tls: bool) -> Result<MemberListResponse> {
     call.check_user()?;
     let store = &*call.store;
     if !*store.exists.borrow() {
         store.create().await?;
         sleep(ANNOUNCE_WAIT).await;
     }
-    let config = &store.namespace.config;
-    let mut urls = BTreeMap::new();
+    let own = own_row(&store.namespace);
+    let mut members = BTreeMap::new();
     let mut scan = store
         .client
         .scan(scan_of(store.rows().all_members()).limited(MEMBERS_MAX));
     while let Some(row) = scan.next().await? {
-        let member = serde_json::from_slice::<rows::Member>(&row.value).ok();
-        let member = member.filter(|member| member.cluster == config.cluster.to_string());
-        urls.extend(member.map(|member| (member.node, member.url)));
+        let row = serde_json::from_slice::<rows::Member>(&row.value).ok();
+        let row = row.filter(|row| row.cluster == own.cluster);
+        members.extend(row.map(|row| (row.node, member(row, is_tls))));
     }
-    urls.insert(config.node.get(), config.url.clone());
+    members.insert(own.node, member(own, is_tls));
     Ok(MemberListResponse {
         header: store.newest_header(),
-        members: urls
-            .into_iter()
-            .map(|(node, url)| member(node, url))
-            .collect(),
+        members: members.into_values().collect(),
     })
 }
 
 /// Returns the list for a caller without credentials: the listener that it has reached. Patroni
 /// asks before it authenticates.
-pub(crate) fn own_member(namespace: &Namespace) -> MemberListResponse {
-    let config = &namespace.config;
+pub(crate) fn own_member(namespace: &Namespace, is_tls: bool) -> MemberListResponse {
     MemberListResponse {
         header: namespace.header(0),
-        members: vec![member(config.node.get(), config.url.clone())],
+        members: vec![member(own_row(namespace), is_tls)],
     }
 }
 
-fn member(node: u64, url: String) -> Member {
+fn own_row(namespace: &Namespace) -> rows::Member {
+    let config = &namespace.config;
+    rows::Member {
+        cluster: config.cluster.to_string(),
+        node: config.node.get(),
+        url: config.url.clone(),
+        peer_url: Some(config.peer_url.clone()),
+    }
+}
+
+fn member(row: rows::Member, is_tls: bool) -> Member {
+    // Clients replace their endpoints with these URLs. One that uses TLS must not be led to send
+    // its token in plaintext, which a member accepts until `tls` is `require`.
+    let url = match row.url.strip_prefix("http://") {
+        Some(address) if is_tls => format!("https://{address}"),
+        _ => row.url,
+    };
     Member {
-        id: node,
-        name: format!("node-{node}"),
+        id: row.node,
+        name: format!("node-{}", row.node),
+        peer_ur_ls: Vec::from_iter(row.peer_url),
         client_ur_ls: vec![url],
-        ..Member::default()
+        is_learner: false,
     }
 }
 
@@ -114,11 +136,17 @@ pub(crate) async fn status(call: &Call) -> Result<StatusResponse> {
         errors.push(Error::NoLeader.to_string());
     }
     let revision = store.local_revision().await?;
-    errors.extend(store.is_full()?.then(|| Error::NoSpace.to_string()));
-    let bytes = i64::try_from(store.index()?.totals().stored_bytes).unwrap_or(i64::MAX);
+    let config = &store.namespace.config;
+    if space::is_exceeded(store).await {
+        errors.push(Error::NoSpace.to_string());
+        // etcd lists its alarms in this form, and tools look for the name.
+        errors.push(format!("memberID:{} alarm:NOSPACE ", config.node.get()));
+    }
+    let bytes = store.index()?.totals().stored_bytes.max(DB_BYTES_MIN);
+    let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
     Ok(StatusResponse {
         header: store.header(revision),
-        version: VERSION.into(),
+        version: config.version.to_string(),
         db_size: bytes,
         db_size_in_use: bytes,
         leader,
@@ -127,10 +155,12 @@ pub(crate) async fn status(call: &Call) -> Result<StatusResponse> {
         raft_term: RAFT_TERM,
         errors,
         is_learner: false,
+        storage_version: config.version.of_cluster().to_string(),
+        downgrade_info: Some(DowngradeInfo::default()),
     })
 }
 
-pub(crate) fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmResponse> {
+pub(crate) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmResponse> {
     call.check_user()?;
     if request.action != AlarmAction::Get as i32 {
         let why = "alarms are raised and cleared by themselves: see `catena status`";
@@ -140,9 +170,10 @@ pub(crate) fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmResponse>
         member_id: call.store.namespace.config.node.get(),
         alarm: AlarmType::Nospace.into(),
     };
+    let is_exceeded = space::is_exceeded(&call.store).await;
     Ok(AlarmResponse {
         header: call.store.newest_header(),
-        alarms: Vec::from_iter(call.store.is_full()?.then_some(no_space)),
+        alarms: Vec::from_iter(is_exceeded.then_some(no_space)),
     })
 }
 

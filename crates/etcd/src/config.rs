@@ -1,5 +1,6 @@
 //! The settings of one listener.
 
+use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -18,12 +19,66 @@ pub struct Config {
     pub namespace: String,
     /// The URL at which clients reach the listener.
     pub url: String,
+    /// The URL at which other nodes reach the node.
+    pub peer_url: String,
+    /// The release of etcd that the listener reports.
+    pub version: Version,
     /// The age beyond which revisions are compacted; `None` leaves that to the clients.
     pub history: Option<Duration>,
     /// The memory that the index may take.
     pub index_bytes_max: usize,
     /// A deliberate bug, for tests of the checkers.
     pub mutant: Option<Mutant>,
+}
+
+/// A release of etcd 3. It changes only what a listener reports, not how it behaves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Version {
+    minor: u16,
+    patch: u16,
+}
+
+/// The error for a text that is no [`Version`].
+#[derive(Debug, thiserror::Error)]
+#[error("`{0}` is no release of etcd 3: give three numbers, such as 3.5.24")]
+pub struct InvalidVersion(String);
+
+impl Version {
+    /// Returns the first release of the same minor version, which etcd reports for a cluster.
+    pub(crate) const fn of_cluster(self) -> Self {
+        Self { patch: 0, ..self }
+    }
+}
+
+impl Default for Version {
+    /// kubeadm 1.34 needs 3.5.24, and clientv3 3.7 needs 3.6 if it rejects old clusters. Release
+    /// 3.7 has `RangeStream`, which the listener lacks.
+    fn default() -> Self {
+        Self {
+            minor: 6,
+            patch: 13,
+        }
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "3.{}.{}", self.minor, self.patch)
+    }
+}
+
+impl FromStr for Version {
+    type Err = InvalidVersion;
+
+    /// Accepts no suffix, because Patroni parses each part as a number.
+    fn from_str(text: &str) -> Result<Self, InvalidVersion> {
+        let parse = || {
+            let (minor, patch) = text.strip_prefix("3.")?.split_once('.')?;
+            let (minor, patch) = (minor.parse().ok()?, patch.parse().ok()?);
+            Some(Self { minor, patch })
+        };
+        parse().ok_or_else(|| InvalidVersion(text.into()))
+    }
 }
 
 /// A deliberate bug that a checker must catch.

@@ -62,6 +62,15 @@ pub(crate) enum Error {
     InvalidToken,
     #[error("etcdserver: permission denied")]
     PermissionDenied,
+    /// The key of a `Lock` that waits is gone.
+    #[error("mutex: session is expired")]
+    SessionExpired,
+    #[error("election: not leader")]
+    NotElected,
+    #[error("election: no leader")]
+    NobodyElected,
+    #[error("\"leader\" field must be provided")]
+    LeaderKeyMissing,
     #[error("catena: the key has {0} bytes; at most {KEY_BYTES_MAX} are allowed")]
     KeyTooLarge(usize),
     #[error("catena: the response would exceed {} MiB: read fewer keys at a time", .0 >> 20)]
@@ -112,6 +121,10 @@ impl Error {
             Self::PermissionDenied => Code::PermissionDenied,
             Self::Unimplemented(_) => Code::Unimplemented,
             Self::Internal(_) => Code::Internal,
+            Self::SessionExpired
+            | Self::NotElected
+            | Self::NobodyElected
+            | Self::LeaderKeyMissing => Code::Unknown,
         }
     }
 

@@ -1,14 +1,14 @@
 //! The listener for etcd clients: the v3 API, over gRPC and JSON, as a layer over the SDK.
 //!
 //! ```text
-//! http ─▶ kv, lease, watch, cluster ─▶ store ─▶ SDK
-//!                                       └▶ index ◀─ feed ◀─ one SDK watch
+//! http ─▶ kv, lease, watch, locks, cluster ─▶ store ─▶ SDK
+//!                                              └▶ index ◀─ feed ◀─ one SDK watch
 //! ```
 //!
 //! A *namespace* keeps its keys, their history and its leases in ordinary `rows` of one shard, so a
 //! revision is a log position. Each listener has an `index` of them in memory, without values.
 //! Listeners never talk to each other or to a master. `docs/internals/etcd.md` has the rules, which
-//! comments cite as K1 to K14.
+//! comments cite as K1 to K16.
 
 #![allow(
     clippy::disallowed_methods,
@@ -27,10 +27,12 @@ mod index;
 mod kv;
 mod lease;
 mod limits;
+mod locks;
 mod metrics;
 mod namespace;
 mod rows;
 mod server;
+mod space;
 mod store;
 mod upkeep;
 mod watch;
@@ -40,7 +42,7 @@ mod wire;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::access::{Authenticator, Caller, Credentials, Need};
-    pub use crate::config::{Config, Mutant, parse_namespace};
+    pub use crate::config::{Config, Mutant, Version, parse_namespace};
     pub use crate::limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
     pub use crate::rows::{is_ephemeral_row, namespace_divided_by};
     pub use crate::server::{Connect, Server};

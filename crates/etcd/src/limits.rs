@@ -35,6 +35,9 @@ pub(crate) const LEASE_TTL_MAX: i64 = 9_000_000_000;
 pub(crate) const CALLS_MAX: usize = 8192;
 /// Maximum open streams. One that is not read holds two frames.
 pub(crate) const STREAMS_MAX: usize = 10_000;
+/// Maximum calls that wait for a lock or a leadership. They count apart from other calls, so that
+/// they cannot keep a holder from renewing its lease or unlocking.
+pub(crate) const WAITERS_MAX: usize = 10_000;
 /// Maximum watches, of which each counts once more for every [`WATCH_KEY_BYTES`] of its keys.
 pub(crate) const WATCHES_MAX: usize = 100_000;
 pub(crate) const WATCH_KEY_BYTES: usize = 512;

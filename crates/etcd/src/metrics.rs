@@ -11,7 +11,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
 use crate::error::Error;
 use crate::index::Totals;
-use crate::limits::{STREAMS_MAX, WATCHES_MAX};
+use crate::limits::{STREAMS_MAX, WAITERS_MAX, WATCHES_MAX};
 use crate::server::Server;
 
 type Labels<const N: usize> = [(&'static str, &'static str); N];
@@ -172,8 +172,13 @@ impl Collector for Server {
             ),
             (
                 "streams",
-                "Open watch and keep-alive streams of etcd clients.",
+                "Open watch, keep-alive and observe streams of etcd clients.",
                 count(STREAMS_MAX - namespace.streams.available_permits()),
+            ),
+            (
+                "waiters",
+                "Calls of etcd clients that wait for a lock or a leadership.",
+                count(WAITERS_MAX - namespace.waiters.available_permits()),
             ),
             (
                 "watches",

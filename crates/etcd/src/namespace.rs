@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
 
 use crate::budget::Budget;
 use crate::config::{Config, Mutant};
 use crate::limits::{
-    CALLS_MAX, REQUEST_BUDGET_BYTES, RESPONSE_BUDGET_BYTES, STREAMS_MAX, WATCHES_MAX,
+    CALLS_MAX, REQUEST_BUDGET_BYTES, RESPONSE_BUDGET_BYTES, STREAMS_MAX, WAITERS_MAX, WATCHES_MAX,
 };
 use crate::metrics::Counters;
 use crate::rows::Rows;
+use crate::space::DiskProbe;
 use crate::wire::ResponseHeader;
 
 /// The Raft term of every response. Patroni rejects a member whose term falls (K13).
@@ -27,6 +28,8 @@ pub(crate) struct Namespace {
     pub(crate) calls: Arc<Semaphore>,
     pub(crate) streams: Arc<Semaphore>,
     pub(crate) watches: Arc<Semaphore>,
+    pub(crate) waiters: Arc<Semaphore>,
+    pub(crate) disk_probe: Mutex<DiskProbe>,
     pub(crate) counters: Counters,
 }
 
@@ -40,6 +43,8 @@ impl Namespace {
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
             streams: Arc::new(Semaphore::new(STREAMS_MAX)),
             watches: Arc::new(Semaphore::new(WATCHES_MAX)),
+            waiters: Arc::new(Semaphore::new(WAITERS_MAX)),
+            disk_probe: Mutex::default(),
             counters: Counters::default(),
         }
     }

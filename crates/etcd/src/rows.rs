@@ -299,6 +299,9 @@ pub(crate) struct Member {
     pub(crate) cluster: String,
     pub(crate) node: u64,
     pub(crate) url: String,
+    /// Listeners of release 0.4 neither write nor read it.
+    #[serde(default)]
+    pub(crate) peer_url: Option<String>,
 }
 
 #[cfg(test)]

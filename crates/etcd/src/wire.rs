@@ -8,7 +8,17 @@ pub(crate) use self::generated::*;
 #[allow(missing_docs, unreachable_pub, clippy::all, clippy::allow_attributes_without_reason, reason = "generated")]
 #[rustfmt::skip]
 pub(crate) mod generated {
-    include!("../generated/etcdserverpb.rs");
+    pub use self::{etcdserverpb::*, v3electionpb::*, v3lockpb::*};
+
+    mod etcdserverpb {
+        include!("../generated/etcdserverpb.rs");
+    }
+    mod v3electionpb {
+        include!("../generated/v3electionpb.rs");
+    }
+    mod v3lockpb {
+        include!("../generated/v3lockpb.rs");
+    }
 }
 
 /// The encoded file descriptors, for the JSON mapping.

@@ -1,6 +1,6 @@
-//! Generates `generated/` from `proto/etcd.proto`, and fails if the checked-in copy differs.
+//! Generates `generated/` from the files in `proto/`, and fails if the checked-in copy differs.
 //!
-//! After a change to that file, run `UPDATE=1 cargo test --workspace generated::`.
+//! After a change to one, run `UPDATE=1 cargo test --workspace generated::`.
 
 #![allow(
     clippy::disallowed_methods,
@@ -14,12 +14,15 @@ use std::path::Path;
 use prost::Message;
 
 #[test]
-fn the_generated_code_matches_the_proto_file() -> Result<(), Box<dyn Error>> {
+fn the_generated_code_matches_the_proto_files() -> Result<(), Box<dyn Error>> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let fresh = tempfile::tempdir()?;
-    let descriptors = protox::compile(["etcd.proto"], [root.join("proto")])?;
+    let files = ["etcd.proto", "lock.proto", "election.proto"];
+    let descriptors = protox::compile(files, [root.join("proto")])?;
     let mut bare = descriptors.clone();
-    bare.file[0].source_code_info = None;
+    for file in &mut bare.file {
+        file.source_code_info = None;
+    }
     fs::write(fresh.path().join("descriptors.bin"), bare.encode_to_vec())?;
     // The clients are for tests and benchmarks. The listener frames its messages itself.
     tonic_prost_build::configure()
@@ -28,7 +31,12 @@ fn the_generated_code_matches_the_proto_file() -> Result<(), Box<dyn Error>> {
         .build_server(false)
         .bytes(".")
         .compile_fds(descriptors)?;
-    for name in ["etcdserverpb.rs", "descriptors.bin"] {
+    for name in [
+        "etcdserverpb.rs",
+        "v3lockpb.rs",
+        "v3electionpb.rs",
+        "descriptors.bin",
+    ] {
         let expected = fs::read(fresh.path().join(name))?;
         let checked_in = root.join("generated").join(name);
         if fs::read(&checked_in).is_ok_and(|current| current == expected) {

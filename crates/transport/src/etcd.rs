@@ -101,12 +101,18 @@ impl Credentials {
         self.connection.admit(&self.security, Rule::Data, &headers)
     }
 
+    /// Returns true if the connection uses TLS.
+    #[must_use]
+    pub fn is_tls(&self) -> bool {
+        self.connection.presented != Presented::Plaintext
+    }
+
     /// Checks that `password` is a token of `user`.
     ///
     /// # Errors
     /// The refusal to send.
     pub fn authenticate(&self, user: &[u8], password: &[u8]) -> Result<(), Refusal> {
-        if self.connection.presented == Presented::Plaintext {
+        if !self.is_tls() {
             let why = "a token is accepted only over TLS: connect with TLS, and replace this token";
             return Err(Refusal::new(Reason::TlsRequired, why));
         }

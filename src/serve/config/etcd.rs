@@ -1,9 +1,10 @@
 //! Configuration of a node's listener for etcd clients.
 
 use std::net::SocketAddr;
+use std::str::FromStr;
 use std::time::Duration;
 
-use catena_etcd::internal::parse_namespace;
+use catena_etcd::internal::{Version, parse_namespace};
 use catena_input::{address, quantity};
 
 use super::common::{key, listen_key};
@@ -33,6 +34,10 @@ pub(super) struct EtcdFlags {
     /// [default: 0]
     #[arg(long, env = "CATENA_ETCD_HISTORY", value_name = "DURATION", value_parser = history)]
     etcd_history: Option<Duration>,
+    /// Release of etcd to report, for clients that demand a certain one; it changes no behavior
+    /// [default: 3.6.13]
+    #[arg(long, env = "CATENA_ETCD_VERSION", value_name = "VERSION")]
+    etcd_version: Option<Version>,
     /// Run without etcd clients if their port is not free
     #[arg(long, hide = true)]
     etcd_optional: bool,
@@ -47,6 +52,7 @@ pub(crate) struct EtcdStartup {
     pub(crate) namespace: String,
     /// `None` if only clients compact.
     pub(crate) history: Option<Duration>,
+    pub(crate) version: Version,
     /// True if the node also starts when it cannot listen.
     pub(crate) is_optional: bool,
 }
@@ -96,11 +102,16 @@ impl EtcdFlags {
             file.etcd_history.take(),
             history,
         )?;
+        let version = file.etcd_version.take();
+        let version = key("etcd_version", self.etcd_version, version, |text| {
+            Version::from_str(text).map_err(|why| why.to_string())
+        })?;
         Ok(listen.map(|listen| EtcdStartup {
             listen,
             advertise,
             namespace: namespace.unwrap_or_else(|| NAMESPACE_DEFAULT.into()),
             history: history.filter(|history| !history.is_zero()),
+            version: version.unwrap_or_default(),
             is_optional: self.etcd_optional,
         }))
     }

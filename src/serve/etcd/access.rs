@@ -42,6 +42,10 @@ impl etcd::Credentials for Access<'_> {
             credentials.authenticate(user.as_bytes(), password.as_bytes())
         }))
     }
+
+    fn is_tls(&self) -> bool {
+        self.credentials.is_tls()
+    }
 }
 
 impl etcd::Caller for User {

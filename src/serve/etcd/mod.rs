@@ -94,6 +94,10 @@ impl BoundListener {
         } else {
             "http"
         };
+        let peer_scheme = match security.tls() {
+            TlsMode::Off | TlsMode::Accept => "http",
+            TlsMode::Dial | TlsMode::Require => "https",
+        };
         let memory_bytes = start.memory_budget.unwrap_or_else(default_memory_budget);
         let mutant = std::env::var("CATENA_TESTING_ETCD_MUTANT").ok();
         let server = Server::new(Config {
@@ -101,6 +105,8 @@ impl BoundListener {
             node: start.node,
             namespace: etcd.namespace.clone(),
             url: format!("{scheme}://{host}:{port}"),
+            peer_url: format!("{peer_scheme}://{}", start.advertise),
+            version: etcd.version,
             history: etcd.history,
             index_bytes_max: usize::try_from(memory_bytes).unwrap_or(usize::MAX),
             mutant: mutant

@@ -6,6 +6,8 @@ use rustix::process::Signal;
 use super::{
     Etcdctl, add_user_with_password, endpoint, endpoints, isolated, retry_until, wait_printed,
 };
+use crate::etcd::locks::{Waiting, campaign, grant_all, leader, lock, unlock};
+use crate::etcd::port::Port;
 use crate::harness::{Cluster, finish, signal};
 
 /// Runs the `etcdctl` line that `catena dev` printed, which must show three members and one leader.
@@ -113,6 +115,44 @@ fn elections(etcdctl: &Etcdctl) {
     wait_printed(&observer, "second");
 }
 
+#[tokio::test]
+#[ignore = "slow"]
+async fn etcdctl_shares_locks_and_elections_with_the_services() {
+    let Some(program) = Etcdctl::find() else {
+        return;
+    };
+    let cluster = Cluster::start(&["--nodes", "2"]);
+    let etcdctl = Etcdctl::new(&program, &endpoint(&cluster, 1));
+    let port = Port::of(&cluster, 2).await;
+    grant_all(&port, [0xa]).await;
+
+    let holder = etcdctl.start("lock mutex");
+    wait_printed(&holder, "mutex/");
+    let waiting = Waiting::start(&port, lock("mutex", 0xa), "mutex/a").await;
+    assert!(waiting.is_pending());
+    signal(holder.pid(), Signal::INT);
+    waiting.end().await.expect("a grant");
+    let mut waiter = etcdctl.start("lock mutex /bin/echo locked");
+    wait_candidates(&etcdctl, "mutex");
+    assert_eq!(waiter.log(), "");
+    port.ok(unlock("mutex/a")).await;
+    assert_eq!(waiter.wait_exit(), Some(0));
+    assert_eq!(waiter.log(), "locked\n");
+
+    port.ok(campaign("vote", 0xa, "service")).await;
+    wait_printed(&etcdctl.start("elect --listen vote"), "vote/a\nservice\n");
+    let candidate = etcdctl.start("elect vote recipe");
+    wait_candidates(&etcdctl, "vote");
+    assert_eq!(candidate.log(), "");
+    port.ok(unlock("vote/a")).await;
+    wait_printed(&candidate, "recipe");
+    let waiting = Waiting::start(&port, campaign("vote", 0xa, "again"), "vote/a").await;
+    let elected = port.ok(leader("vote")).await.kv.expect("a leader");
+    assert!(elected.value == "recipe" && waiting.is_pending());
+    signal(candidate.pid(), Signal::INT);
+    waiting.end().await.expect("elected");
+}
+
 fn maintenance(etcdctl: &Etcdctl, cluster: &Cluster) {
     wait_until("every listener is a member", || {
         let members = etcdctl.run("member list");
@@ -122,7 +162,7 @@ fn maintenance(etcdctl: &Etcdctl, cluster: &Cluster) {
     // With `--cluster`, etcdctl sends each member's URL as the `:authority`.
     for (args, line) in [
         ("endpoint health --cluster", "is healthy"),
-        ("endpoint status --cluster", ", 3.5."),
+        ("endpoint status --cluster", ", 3.6."),
         ("defrag", "Finished defragmenting"),
     ] {
         let finished = etcdctl.run_with_input(args, b"").ended(0);

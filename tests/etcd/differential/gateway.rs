@@ -49,7 +49,7 @@ fn normalize(value: &mut Value, translate: &dyn Fn(i64) -> i64) {
     for (name, field) in fields {
         match name.as_str() {
             "cluster_id" | "member_id" | "raft_term" => *field = json!(field.is_string()),
-            name if name.ends_with("revision") => *field = json!(number(field).map(translate)),
+            name if name.ends_with("revision") || name == "rev" => *field = json!(number(field).map(translate)),
             _ => normalize(field, translate),
         }
     }

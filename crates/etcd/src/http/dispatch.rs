@@ -13,13 +13,14 @@ use tonic::codegen::http::HeaderMap;
 use super::input::{Input, decode};
 use super::methods::Method;
 use crate::access::{Authenticator, Caller, Credentials, denied};
-use crate::budget::Chunk;
+use crate::budget::{Charge, Chunk};
 use crate::call::{Call, Reply};
 use crate::error::{Error, Result};
 use crate::limits::RECEIVE_TIMEOUT;
+use crate::locks::Waiter;
 use crate::server::Server;
 use crate::wire::{AuthenticateRequest, AuthenticateResponse};
-use crate::{cluster, kv, lease, watch};
+use crate::{cluster, kv, lease, locks, watch};
 
 /// The caller and the options of a call, from its headers and its connection.
 pub(super) struct Head {
@@ -27,6 +28,7 @@ pub(super) struct Head {
     who: Who,
     has_token: bool,
     requires_leader: bool,
+    is_tls: bool,
 }
 
 enum Who {
@@ -61,6 +63,7 @@ impl Head {
             },
             has_token,
             requires_leader: leader.is_some_and(|value| value == "true"),
+            is_tls: credentials.is_tls(),
         }
     }
 }
@@ -72,10 +75,10 @@ pub(super) async fn dispatch(
     input: Input,
 ) -> Result<(Reply, OwnedSemaphorePermit)> {
     let (namespace, method) = (server.namespace(), head.method);
-    let permits = if method.is_stream() {
-        &namespace.streams
-    } else {
-        &namespace.calls
+    let permits = match method {
+        Method::Lock | Method::Campaign => &namespace.waiters,
+        _ if method.is_stream() => &namespace.streams,
+        _ => &namespace.calls,
     };
     let permit = Arc::clone(permits)
         .try_acquire_owned()
@@ -99,7 +102,7 @@ pub(super) async fn dispatch(
         }
         Who::Caller(Err(Error::NoCredentials)) if method == Method::MemberList => {
             receive(input).await?;
-            let response = cluster::own_member(namespace);
+            let response = cluster::own_member(namespace, head.is_tls);
             return Ok((Reply::of(&response, namespace.responses.charge()), permit));
         }
         Who::Caller(caller) => caller.map_err(resumable)?,
@@ -124,12 +127,43 @@ pub(super) async fn dispatch(
             call.check_writer()?;
             until_closing(server, lease::keep_alive(call, input.stream()))
         }
-        _ => unary(method, call, receive(input).await?).await?,
+        Method::Observe => {
+            let request = decode(receive(input).await?)?;
+            let observing = Box::pin(locks::observe(server, call, request));
+            until_closing(server, observing.await.map_err(resumable)?)
+        }
+        Method::Lock | Method::Campaign => {
+            let request = receive(input).await?;
+            let waiter = Waiter {
+                server: server.clone(),
+                call,
+                permit,
+            };
+            return Box::pin(wait(method, waiter, request, request_charge)).await;
+        }
+        _ => unary(method, call, receive(input).await?, head.is_tls).await?,
     };
     Ok((reply, permit))
 }
 
-async fn unary(method: Method, call: Call, request: Bytes) -> Result<Reply> {
+/// Runs a call that waits for a lock or a leadership.
+async fn wait(
+    method: Method,
+    waiter: Waiter,
+    request: Bytes,
+    request_charge: Charge,
+) -> Result<(Reply, OwnedSemaphorePermit)> {
+    let charge = waiter.call.charge();
+    if method == Method::Lock {
+        let (response, permit) = locks::lock(waiter, decode(request)?, request_charge).await?;
+        Ok((Reply::of(&response, charge), permit))
+    } else {
+        let (response, permit) = locks::campaign(waiter, decode(request)?, request_charge).await?;
+        Ok((Reply::of(&response, charge), permit))
+    }
+}
+
+async fn unary(method: Method, call: Call, request: Bytes, is_tls: bool) -> Result<Reply> {
     let mut charge = call.charge();
     /// Awaits a handler on the heap, so that the future of every call is not as large as the largest.
     macro_rules! reply {
@@ -154,13 +188,22 @@ async fn unary(method: Method, call: Call, request: Bytes) -> Result<Reply> {
             reply!(lease::time_to_live(&call, decode(request)?, &mut charge))
         }
         Method::LeaseLeases => reply!(lease::list(&call, &mut charge)),
-        Method::MemberList => reply!(cluster::member_list(&call)),
+        Method::MemberList => reply!(cluster::member_list(&call, is_tls)),
         Method::Status => reply!(cluster::status(&call)),
-        Method::Alarm => Ok(Reply::of(&cluster::alarm(&call, decode(request)?)?, charge)),
+        Method::Alarm => reply!(cluster::alarm(&call, decode(request)?)),
         Method::Defragment => Ok(Reply::of(&cluster::defragment(&call)?, charge)),
-        Method::Watch | Method::LeaseKeepAlive | Method::Authenticate => Err(Error::Internal(
-            format!("{method:?} is not a plain unary call"),
-        )),
+        Method::Unlock => reply!(locks::unlock(&call, decode(request)?)),
+        Method::Proclaim => reply!(locks::proclaim(&call, decode(request)?)),
+        Method::Leader => reply!(locks::leader(&call, decode(request)?, &mut charge)),
+        Method::Resign => reply!(locks::resign(&call, decode(request)?)),
+        Method::Watch
+        | Method::LeaseKeepAlive
+        | Method::Authenticate
+        | Method::Lock
+        | Method::Campaign
+        | Method::Observe => Err(Error::Internal(format!(
+            "{method:?} is not a plain unary call"
+        ))),
     }
 }
 

@@ -26,7 +26,7 @@ static POOL: LazyLock<DescriptorPool> =
 fn descriptor(route: &Route) -> Result<MethodDescriptor> {
     let service = POOL
         .services()
-        .find(|service| service.name() == route.service);
+        .find(|service| service.full_name() == route.service);
     let method =
         service.and_then(|service| service.methods().find(|method| method.name() == route.name));
     method.ok_or_else(|| Error::Internal(format!("{} has no descriptor", route.name)))

@@ -19,12 +19,20 @@ pub(super) enum Method {
     Status,
     Defragment,
     Authenticate,
+    Lock,
+    Unlock,
+    Campaign,
+    Proclaim,
+    Leader,
+    Observe,
+    Resign,
 }
 
 /// A method with its names.
 #[derive(Debug)]
 pub(super) struct Route {
     pub(super) method: Method,
+    /// The service, with its package.
     pub(super) service: &'static str,
     pub(super) name: &'static str,
     /// The path in the JSON gateway, below the version.
@@ -43,22 +51,29 @@ macro_rules! routes {
 }
 
 pub(super) const ROUTES: &[Route] = routes![
-    "KV" Range "kv/range",
-    "KV" Txn "kv/txn",
-    "KV" Put "kv/put",
-    "KV" DeleteRange "kv/deleterange",
-    "KV" Compact "kv/compaction",
-    "Watch" Watch "watch",
-    "Lease" LeaseGrant "lease/grant",
-    "Lease" LeaseRevoke "lease/revoke",
-    "Lease" LeaseKeepAlive "lease/keepalive",
-    "Lease" LeaseTimeToLive "lease/timetolive",
-    "Lease" LeaseLeases "lease/leases",
-    "Cluster" MemberList "cluster/member/list",
-    "Maintenance" Alarm "maintenance/alarm",
-    "Maintenance" Status "maintenance/status",
-    "Maintenance" Defragment "maintenance/defragment",
-    "Auth" Authenticate "auth/authenticate",
+    "etcdserverpb.KV" Range "kv/range",
+    "etcdserverpb.KV" Txn "kv/txn",
+    "etcdserverpb.KV" Put "kv/put",
+    "etcdserverpb.KV" DeleteRange "kv/deleterange",
+    "etcdserverpb.KV" Compact "kv/compaction",
+    "etcdserverpb.Watch" Watch "watch",
+    "etcdserverpb.Lease" LeaseGrant "lease/grant",
+    "etcdserverpb.Lease" LeaseRevoke "lease/revoke",
+    "etcdserverpb.Lease" LeaseKeepAlive "lease/keepalive",
+    "etcdserverpb.Lease" LeaseTimeToLive "lease/timetolive",
+    "etcdserverpb.Lease" LeaseLeases "lease/leases",
+    "etcdserverpb.Cluster" MemberList "cluster/member/list",
+    "etcdserverpb.Maintenance" Alarm "maintenance/alarm",
+    "etcdserverpb.Maintenance" Status "maintenance/status",
+    "etcdserverpb.Maintenance" Defragment "maintenance/defragment",
+    "etcdserverpb.Auth" Authenticate "auth/authenticate",
+    "v3lockpb.Lock" Lock "lock/lock",
+    "v3lockpb.Lock" Unlock "lock/unlock",
+    "v3electionpb.Election" Campaign "election/campaign",
+    "v3electionpb.Election" Proclaim "election/proclaim",
+    "v3electionpb.Election" Leader "election/leader",
+    "v3electionpb.Election" Observe "election/observe",
+    "v3electionpb.Election" Resign "election/resign",
 ];
 
 /// Parts of lowercase paths, each with the advice for a method that has it. The first match counts.
@@ -88,14 +103,6 @@ const ADVICE: &[(&str, &str)] = &[
         "auth",
         "use `catena user` to change users, and the config key `auth` to require them",
     ),
-    (
-        "lock",
-        "use `catena lock`, or the locks of a client library, which need only `KV`",
-    ),
-    (
-        "election",
-        "use `catena lock`, or the elections of a client library, which need only `KV`",
-    ),
     ("leader", "use `catena chain` to change the head of a chain"),
     ("rangestream", "use `Range`, or `catena scan`"),
     ("metrics", "the node's `http` address has the metrics"),
@@ -103,20 +110,25 @@ const ADVICE: &[(&str, &str)] = &[
 
 impl Method {
     pub(super) const fn is_stream(self) -> bool {
-        matches!(self, Self::Watch | Self::LeaseKeepAlive)
+        matches!(self, Self::Watch | Self::LeaseKeepAlive | Self::Observe)
     }
 
     /// Returns true if a request can hold values or many keys.
     pub(super) const fn may_be_large(self) -> bool {
         matches!(
             self,
-            Self::Range | Self::Put | Self::DeleteRange | Self::Txn
+            Self::Range
+                | Self::Put
+                | Self::DeleteRange
+                | Self::Txn
+                | Self::Campaign
+                | Self::Proclaim
         )
     }
 }
 
 pub(super) fn grpc_route(path: &str) -> Option<&'static Route> {
-    let (service, name) = path.strip_prefix("/etcdserverpb.")?.split_once('/')?;
+    let (service, name) = path.strip_prefix('/')?.split_once('/')?;
     ROUTES
         .iter()
         .find(|route| route.name == name && route.service == service)

@@ -29,9 +29,9 @@ use self::methods::{Route, advice, grpc_route, json_route};
 use self::output::Output;
 use crate::access::Credentials;
 use crate::call::Reply;
-use crate::cluster::{CLUSTER_VERSION, VERSION};
 use crate::error::{Error, Result};
 use crate::server::Server;
+use crate::space;
 
 const GRPC: &str = "application/grpc";
 const JSON: &str = "application/json";
@@ -111,10 +111,6 @@ async fn gateway(
 async fn other(server: Server, parts: http::request::Parts) -> Response<Body> {
     let content_type = parts.headers.get(CONTENT_TYPE);
     let is_grpc = content_type.is_some_and(|value| value.as_bytes().starts_with(GRPC.as_bytes()));
-    let is_local = parts
-        .uri
-        .query()
-        .is_some_and(|query| query.contains("serializable=true"));
     let text = |is_ok: bool, content_type, text: String| {
         let mut response = fixed(&server, text.into(), content_type);
         if !is_ok {
@@ -124,7 +120,13 @@ async fn other(server: Server, parts: http::request::Parts) -> Response<Body> {
     };
     match parts.uri.path() {
         "/version" => {
-            let versions = json!({"etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION});
+            let version = server.namespace().config.version;
+            let cluster = version.of_cluster().to_string();
+            let versions = json!({
+                "etcdserver": version.to_string(),
+                "etcdcluster": cluster,
+                "storage": cluster,
+            });
             text(true, JSON, versions.to_string())
         }
         "/livez" => text(true, "text/plain", "ok\n".into()),
@@ -137,12 +139,8 @@ async fn other(server: Server, parts: http::request::Parts) -> Response<Body> {
             )
         }
         "/health" => {
-            let is_ok = is_healthy(&server, is_local).await;
-            let reason = match server.serving() {
-                _ if is_ok => "",
-                Some(_) => "RAFT NO LEADER",
-                None => "the namespace is being loaded, or is refused: see the node's log",
-            };
+            let reason = health_problem(&server, parts.uri.query().unwrap_or_default()).await;
+            let (is_ok, reason) = (reason.is_none(), reason.unwrap_or_default());
             text(
                 is_ok,
                 JSON,
@@ -169,6 +167,19 @@ async fn other(server: Server, parts: http::request::Parts) -> Response<Body> {
             response
         }
     }
+}
+
+/// Returns the reason for which `/health` fails. As in etcd, alarms count only there, so that a
+/// readiness probe does not keep clients from compacting.
+async fn health_problem(server: &Server, query: &str) -> Option<&'static str> {
+    let has = |option| query.split('&').any(|given| given == option);
+    let Some(store) = server.serving() else {
+        return Some("the namespace is being loaded, or is refused: see the node's log");
+    };
+    if !has("exclude=NOSPACE") && space::is_exceeded(&store).await {
+        return Some("ALARM NOSPACE");
+    }
+    (!is_healthy(server, has("serializable=true")).await).then_some("RAFT NO LEADER")
 }
 
 async fn is_healthy(server: &Server, is_local: bool) -> bool {

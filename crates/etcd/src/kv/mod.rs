@@ -22,7 +22,7 @@ use crate::wire::{
 };
 
 /// Attempts of a read that compactions overtake.
-const READ_ATTEMPTS_MAX: usize = 3;
+pub(crate) const READ_ATTEMPTS_MAX: usize = 3;
 
 pub(crate) async fn put(
     call: &Call,

@@ -1,6 +1,7 @@
 //! The control plane of Kubernetes, over mutual TLS as a user who is not an admin.
 
 mod control_plane;
+mod kubeadm;
 
 use serde_json::{Value, json};
 
