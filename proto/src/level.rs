@@ -129,6 +129,8 @@ pub const LEVELS: &[(Level, &[&str])] = &[
             "shard merges: pending merges and retired shards in the cluster config, the seal, the \
              merge record, the last merge in a replica's metadata, and the commands and state of \
              merges in the masters",
+            "tombstones and pins in the namespace of the listeners for etcd clients",
+            "`Sentinels.Probe` between the listeners for Redis clients",
         ],
     ),
 ];

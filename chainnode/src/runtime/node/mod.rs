@@ -31,6 +31,7 @@ use crate::engine::{EngineError, EngineKind};
 use crate::runtime::access::AccessStore;
 use crate::runtime::base::clock;
 use crate::runtime::config::settings::SettingsStore;
+use crate::runtime::peer::sentinels::{ProbeHandler, Prober};
 use crate::runtime::server::pipe::LocalPipes;
 use crate::runtime::state::lifecycle::Fatal;
 use crate::runtime::state::topology::Topology;
@@ -88,6 +89,9 @@ pub struct NodeOptions {
     pub http_routes: axum::Router,
     /// Further metrics for `/metrics`.
     pub metrics: Arc<prometheus_client::registry::Registry>,
+    /// The listener for Redis clients, as the receiver of other listeners' probes.
+    #[doc(hidden)]
+    pub probe_handler: Option<Arc<dyn ProbeHandler>>,
 }
 
 /// The reason why a node did not start.
@@ -161,6 +165,7 @@ pub struct RunningNode {
     /// The bound HTTP address.
     pub http: SocketAddr,
     pipes: LocalPipes,
+    prober: Arc<Prober>,
     stop: watch::Sender<bool>,
     threads: Vec<std::thread::JoinHandle<()>>,
     server: tokio::task::JoinHandle<()>,
@@ -263,7 +268,13 @@ impl Node {
             services::start_http(&parts, &configs, http_socket, extras, stopping.clone()).await?;
         let (ctx, masters) = (parts.server_context(), config.masters);
         let pipes = LocalPipes::new(&ctx);
-        let server = services::serve_grpc(&parts, ctx, configs, masters, grpc, health, stopping);
+        let prober = Prober::new(
+            parts.identity.node,
+            Arc::clone(&parts.topology),
+            parts.security.clone(),
+        );
+        let extras = (health, limits.probe_handler);
+        let server = services::serve_grpc(&parts, ctx, configs, masters, grpc, extras, stopping);
         let server = essential::spawn("grpc server", server);
         threads.push(tasks::start_spare_thread(&parts, options)?);
         Ok(RunningNode {
@@ -271,6 +282,7 @@ impl Node {
             addr,
             http,
             pipes,
+            prober: Arc::new(prober),
             stop,
             threads,
             server,
@@ -309,6 +321,13 @@ impl RunningNode {
     #[must_use]
     pub fn local_pipes(&self) -> LocalPipes {
         self.pipes.clone()
+    }
+
+    /// Returns the sender of probes for the listener for Redis clients.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn prober(&self) -> Arc<Prober> {
+        Arc::clone(&self.prober)
     }
 
     /// Returns true if the node failed on a corrupt state that its next start rebuilds from healthy

@@ -22,6 +22,7 @@ use crate::runtime::base::grpc::WINDOW_BYTES;
 use crate::runtime::base::limits::STREAMS_MAX;
 use crate::runtime::config::store::ConfigStore;
 use crate::runtime::peer::inbound::ChainService;
+use crate::runtime::peer::sentinels::{ProbeHandler, SentinelService};
 use crate::runtime::server::forward::Forwarder;
 use crate::runtime::server::measured::Measured;
 use crate::runtime::server::pipe::PipeService;
@@ -93,7 +94,7 @@ pub(super) fn serve_grpc(
     configs: Arc<ConfigStore>,
     masters: Vec<String>,
     socket: TcpListener,
-    health: Health,
+    (health, probe_handler): (Health, Option<Arc<dyn ProbeHandler>>),
     stop: watch::Receiver<bool>,
 ) -> impl Future<Output = ()> + Send + use<> {
     let metrics = Arc::clone(&parts.metrics);
@@ -124,6 +125,7 @@ pub(super) fn serve_grpc(
     let chain = wire::chain_server::ChainServer::new(links.clone())
         .max_decoding_message_size(limits::LINK_FRAME_BYTES_MAX);
     let access = AccessSyncService::server(Arc::clone(&parts.access), Arc::clone(&parts.lifecycle));
+    let sentinels = SentinelService::server(parts.identity.cluster, probe_handler);
     let maintenance = MaintenanceService::new(
         parts.identity,
         Arc::clone(&parts.lifecycle),
@@ -171,6 +173,7 @@ pub(super) fn serve_grpc(
         .add_service(admission.guard(chain, Callers::Peers))
         .add_service(admission.guard(snapshots, Callers::Peers))
         .add_service(admission.guard(access, Callers::Peers))
+        .add_service(admission.guard(sentinels, Callers::Peers))
         .add_service(admission.guard(maintenance, Callers::Operators))
         .add_service(admission.guard(recovery, Callers::Operators))
         .add_service(admission.guard(admin, Callers::Operators));

@@ -9,6 +9,7 @@ pub(crate) mod liveness;
 pub(crate) mod outbound;
 mod queue;
 mod rtt;
+pub(crate) mod sentinels;
 pub(crate) mod state_transfer;
 pub(crate) mod tcp;
 
