@@ -19,7 +19,8 @@ pub(super) fn address(
     (host, local.port())
 }
 
-fn split(address: &str) -> Option<(String, u16)> {
+/// Returns the host, without brackets, and the port of `host:port`.
+pub(super) fn split(address: &str) -> Option<(String, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
 }

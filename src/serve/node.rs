@@ -47,6 +47,7 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     resp.iter().for_each(|resp| resp.register(&mut metrics));
     etcd.iter().for_each(|etcd| etcd.register(&mut metrics));
     options.metrics = metrics.into();
+    options.probe_handler = resp.as_ref().map(resp::BoundListener::probe_handler);
     options.backup = start.backup.map(BackupConfig::open).transpose()?;
     let config = NodeConfig {
         cluster: start.common.cluster,
@@ -72,7 +73,7 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     if resp.is_some() || etcd.is_some() {
         is_held = super::hold::follow(&cluster, is_held).await;
     }
-    let resp = resp.map(|bound| bound.start(is_held.clone()));
+    let resp = resp.map(|bound| bound.start(is_held.clone(), node.prober()));
     let etcd = etcd.map(|bound| bound.start(is_held));
     tracing::info!(addr = %node.addr, http = %node.http, "{what} is listening");
     notify(

@@ -91,43 +91,6 @@ fn client_list_shows_the_state_of_each_open_connection() {
 }
 
 #[test]
-fn a_sentinel_names_its_own_node_and_accepts_only_its_own_events() {
-    let cluster = Cluster::start_with_resp(3);
-    let addr = cluster.resp_addr(1);
-    let mut client = Connection::open(addr);
-    let own = Value::bulks(&["127.0.0.1", &addr.port().to_string()]);
-    assert_eq!(client.run("SENTINEL get-master-addr-by-name catena"), own);
-    let master = client.run("SENTINEL MASTER catena");
-    let others = [Value::bulk("num-other-sentinels"), Value::bulk("2")];
-    assert!(master.items().chunks(2).any(|field| field == others));
-    assert_eq!(client.run("ROLE").items()[0], Value::bulk("master"));
-    let unknown = client.run("SENTINEL MASTER mymaster").expect_error("ERR");
-    assert!(unknown.contains("use 'catena'"), "{unknown}");
-    client.run("SENTINEL FAILOVER catena").expect_error("ERR");
-    let refusal = client.run("SUBSCRIBE +sdown news");
-    refusal.expect_error("ERR unknown command 'subscribe'");
-
-    let confirmation = |command, name, count| {
-        vec![
-            Value::bulk(command),
-            Value::bulk(name),
-            Value::Integer(count),
-        ]
-    };
-    let subscribed = client.run("SUBSCRIBE +switch-master");
-    let expected = confirmation("subscribe", "+switch-master", 1);
-    assert_eq!(subscribed, Value::Array(expected));
-    assert_eq!(client.run("PING"), Value::bulks(&["pong", ""]));
-    client.run("GET k").expect_error("ERR Can't execute 'get'");
-    let expected = confirmation("unsubscribe", "+switch-master", 0);
-    assert_eq!(client.run("UNSUBSCRIBE"), Value::Array(expected));
-    client.run("HELLO 3");
-    let expected = confirmation("psubscribe", "[-+]sdown", 1);
-    assert_eq!(client.run("PSUBSCRIBE [-+]sdown"), Value::Push(expected));
-    assert_eq!(client.run("GET k"), Value::Null);
-}
-
-#[test]
 #[ignore = "slow"]
 fn a_node_that_cannot_read_names_no_master_and_still_reports_info() {
     let cluster = Cluster::start_with_resp(2);

@@ -14,4 +14,5 @@ mod failures;
 mod interop;
 mod introspection;
 mod listener;
+mod sentinel;
 mod shards;

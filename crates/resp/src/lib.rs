@@ -25,6 +25,7 @@ mod memory;
 mod node;
 mod reply;
 pub mod request;
+mod sentinel;
 mod server;
 mod stats;
 mod store;
@@ -42,5 +43,6 @@ pub use self::store::Store;
 pub mod internal {
     pub use crate::keyspace::database_prefix;
     pub use crate::node::Node;
-    pub use crate::server::server_of;
+    pub use crate::sentinel::{Address, Peers, Report};
+    pub use crate::server::{on_probe, server_of, watch_peers};
 }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use catena_proto::ids::NodeId;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -10,6 +11,7 @@ use tokio::sync::watch;
 use crate::connection::{self, Socket};
 use crate::info::Listener;
 use crate::node::Node;
+use crate::sentinel::{Address, Peers, Report};
 use crate::store::Resources;
 use crate::{Access, Stats, Store};
 
@@ -30,6 +32,21 @@ pub fn server_of(internal: Store, node: Node) -> Server {
         listener: Arc::new(Listener::new(internal, node)),
         is_draining: watch::Sender::new(false),
     }
+}
+
+/// Returns the task with which `server` watches the other nodes for Sentinel's clients. Without
+/// it, the server names only itself.
+#[must_use]
+pub fn watch_peers(server: &Server, peers: Box<dyn Peers>) -> BoxFuture<'static, ()> {
+    let listener = Arc::clone(&server.listener);
+    listener.sentinel.set_peers(peers);
+    async move { listener.sentinel.run().await }.boxed()
+}
+
+/// Handles a probe in which the node `from` names `master`. Returns a report if `server` serves.
+#[must_use]
+pub fn on_probe(server: &Server, from: NodeId, master: Option<Address>) -> Option<Report> {
+    server.listener.sentinel.on_probe(from, master)
 }
 
 impl Server {
@@ -56,13 +73,14 @@ impl Server {
     /// Makes each connection finish the commands that it has received, and waits until all are
     /// closed. The caller should set a time limit.
     pub async fn drain(&self) {
-        self.is_draining.send_replace(true);
+        self.set_closing(true);
         self.is_draining.closed().await;
     }
 
     /// While `is_closing`, each connection ends after the commands that it has received.
     #[doc(hidden)]
     pub fn set_closing(&self, is_closing: bool) {
+        self.listener.sentinel.set_serving(!is_closing);
         self.is_draining.send_replace(is_closing);
     }
 

@@ -3,6 +3,7 @@
 
 mod access;
 mod metrics;
+mod peers;
 mod stores;
 
 use std::net::SocketAddr;
@@ -10,9 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use catena_chainnode::runtime::{ProbeHandler, Prober};
 use catena_daemon::essential;
 use catena_platform::process::Process;
-use catena_resp::internal::{Node, server_of};
+use catena_resp::internal::{Node, server_of, watch_peers};
 use catena_resp::{Access, OpenAccess, Server};
 use catena_security::{Security, TlsMode};
 use catena_transport::{Login, RespConnection, RespLimits, RespService, open_files_max};
@@ -24,6 +26,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use self::access::UserAccess;
+use self::peers::OtherListeners;
 use self::stores::Stores;
 use super::advertise;
 use super::client_port::REDIS;
@@ -115,8 +118,17 @@ impl BoundListener {
         registry.register_collector(Box::new(metrics::Sampler(Arc::clone(&self.service))));
     }
 
+    /// Returns the receiver of the other listeners' probes.
+    pub(super) fn probe_handler(&self) -> Arc<dyn ProbeHandler> {
+        Arc::<Service>::clone(&self.service)
+    }
+
     /// Starts accepting connections, except while `is_held`. The node must be listening.
-    pub(super) fn start(self, mut is_held: watch::Receiver<bool>) -> RunningListener {
+    pub(super) fn start(
+        self,
+        mut is_held: watch::Receiver<bool>,
+        prober: Arc<Prober>,
+    ) -> RunningListener {
         let service = self.service;
         let followed = Arc::clone(&service);
         // A Redis client moves to another node only when its connection fails.
@@ -125,6 +137,7 @@ impl BoundListener {
             followed.server.set_closing(is_held);
         };
         hold(*is_held.borrow_and_update());
+        let watching = watch_peers(&service.server, Box::new(OtherListeners(prober)));
         let (security, served) = (&service.security, Arc::clone(&service));
         let accepting = catena_transport::serve_resp(self.socket, self.limits, security, served);
         let following = async move {
@@ -132,11 +145,11 @@ impl BoundListener {
                 hold(*is_held.borrow());
             }
         };
-        let both = async {
-            tokio::join!(accepting, following);
+        let all = async {
+            tokio::join!(accepting, following, watching);
         };
         RunningListener {
-            accepting: essential::spawn("resp listener", both),
+            accepting: essential::spawn("resp listener", all),
             service,
         }
     }

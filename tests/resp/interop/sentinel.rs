@@ -9,7 +9,16 @@ use super::{path, port};
 use crate::harness::daemon::Daemon;
 use crate::harness::{Cluster, signal, tools, write};
 
-const CLIENTS: [&str; 4] = ["redis-py", "ioredis", "node-redis/2", "node-redis/3"];
+const CLIENTS: [&str; 8] = [
+    "redis-py",
+    "redis-py/replica",
+    "django-redis",
+    "ioredis",
+    "ioredis/one-sentinel",
+    "ioredis/replica",
+    "node-redis/2",
+    "node-redis/3",
+];
 
 /// One client of each kind, all with the same sentinels.
 struct Clients {
@@ -24,14 +33,13 @@ impl Clients {
             let mut command = command.expect("an interpreter");
             command.arg(path(&format!("scripts/follow_sentinels.{kind}")));
             command.args(["certs/ca.pem", "certs/app.token"].map(|file| dir.join(file)));
-            let log = dir.join(format!("{kind}-{}.log", ports[0]));
+            let log = dir.join(format!("{kind}.log"));
             Daemon::start(command.args(&ports), log)
         });
         Self { ports, programs }
     }
 
-    /// Waits until every client writes at a node after the first `failed`. A busy machine can make
-    /// a client time out and move early.
+    /// Waits until every client writes at a node after the first `failed`.
     fn wait_for_writes_after(&self, failed: usize) {
         let ports = &self.ports[failed..];
         for client in CLIENTS {
@@ -72,19 +80,26 @@ fn clients_leave_a_killed_a_silent_and_a_cut_off_node_with_every_master_dead() {
         });
     }
     cluster.kill_master(1);
+    // The oldest listener is the master, so each failure below hits the current one.
+    let nodes = [killed, silent, cut_off, member];
+    for node in &nodes[1..] {
+        cluster.kill(*node);
+        cluster.restart(*node);
+        wait_until("the node is ready", || {
+            cluster.http_get(*node, "/readyz").status == 200
+        });
+    }
 
-    // The two groups wait for their timeouts at the same time.
-    let first = Clients::start(&cluster, dir.path(), &[killed, silent, member]);
-    let second = Clients::start(&cluster, dir.path(), &[cut_off, member]);
-    first.wait_for_writes_after(0);
-    second.wait_for_writes_after(0);
+    let clients = Clients::start(&cluster, dir.path(), &nodes);
+    clients.wait_for_writes_after(0);
+    cluster.kill(killed);
+    clients.wait_for_writes_after(1);
+    signal(cluster.pid(silent), Signal::STOP);
+    clients.wait_for_writes_after(2);
+    // Its clients would otherwise wait for it once more after the next failure.
+    cluster.kill(silent);
     // Clients still reach this node, but the member no longer accepts it.
     let denied = format!("node/{cut_off}\n");
     write(&cluster.node(member).dir, "deny.txt", &denied);
-    cluster.kill(killed);
-    first.wait_for_writes_after(1);
-    signal(cluster.pid(silent), Signal::STOP);
-    first.wait_for_writes_after(2);
-    second.wait_for_writes_after(1);
-    cluster.kill(silent);
+    clients.wait_for_writes_after(3);
 }

@@ -46,11 +46,12 @@ impl Connection {
                     executor: self.executor()?.clone(),
                     readable: self.access.readable(&DATABASE_ROWS),
                     is_monitor: self.access.is_monitor(),
+                    hides_role: args.len() == 1 && self.may_check_role(),
                 };
                 Ok(Box::pin(self.listener.info(&args[1..], viewer)).await)
             }
             Local::Latency => introspection::latency(args),
-            Local::Role => Ok(sentinel::role()),
+            Local::Role => Ok(sentinel::role(&self.listener.sentinel)),
             Local::Script => self.script(args).await,
             Local::Select => {
                 self.session.database = Database::new(integer(&args[1])?)?;

@@ -8,6 +8,7 @@ mod multi;
 mod scripts;
 mod sentinel;
 mod session;
+mod subscriptions;
 mod wire;
 
 use std::collections::VecDeque;
@@ -111,7 +112,15 @@ impl Drop for Open<'_> {
 
 impl Connection {
     async fn run(&mut self) -> io::Result<()> {
-        while !self.is_closing && self.wire.receive().await? {
+        while !self.is_closing {
+            let has_input = if self.session.subscriptions.count() == 0 {
+                self.wire.receive().await?
+            } else {
+                Box::pin(self.receive_as_subscriber()).await?
+            };
+            if !has_input {
+                break;
+            }
             self.authorize();
             let arrived = Instant::now();
             while !self.is_closing {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::sentinel::Subscriptions;
+use super::subscriptions::Subscriptions;
 use crate::commands::introspection::REDIS_VERSION;
 use crate::commands::numbers::parse_integer;
 use crate::commands::{Outcome, bad_subcommand, quoted, syntax_error, word};
@@ -119,6 +119,16 @@ impl Session {
         description.is_in_multi = is_in_multi;
         description.channels = self.subscriptions.channels.len();
         description.patterns = self.subscriptions.patterns.len();
+    }
+
+    pub(super) fn has_library_name(&self) -> bool {
+        !self.registration.description().library_name.is_empty()
+    }
+
+    /// Returns true if the client is ioredis, or its fork for Valkey.
+    pub(super) fn is_ioredis(&self) -> bool {
+        let library = &self.registration.description().library_name;
+        library.starts_with("ioredis") || library.starts_with("iovalkey")
     }
 
     const fn protocol_version(&self) -> i64 {

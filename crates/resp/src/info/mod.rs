@@ -25,6 +25,7 @@ use crate::Store;
 use crate::commands::introspection::REDIS_VERSION;
 use crate::node::Node;
 use crate::reply::Reply;
+use crate::sentinel::{Address, Sentinel};
 use crate::store::Executor;
 
 /// Time for which `INFO` waits for the cluster before it reports what it knew before.
@@ -38,6 +39,7 @@ pub(crate) struct Listener {
     pub(crate) internal: Store,
     pub(crate) clients: Arc<Clients>,
     pub(crate) totals: Arc<Totals>,
+    pub(crate) sentinel: Sentinel,
     census: Census,
     replicas: Replicas,
     started: Instant,
@@ -51,11 +53,18 @@ pub(crate) struct Viewer {
     pub(crate) readable: Vec<KeyRange>,
     /// True if the user may read the node's metrics.
     pub(crate) is_monitor: bool,
+    /// True if the reply must not have the field `role`.
+    pub(crate) hides_role: bool,
 }
 
 impl Listener {
     pub(crate) fn new(internal: Store, node: Node) -> Self {
+        let address = Address {
+            host: node.host.clone(),
+            port: node.port,
+        };
         Self {
+            sentinel: Sentinel::new(address),
             node,
             internal,
             clients: Arc::default(),
@@ -141,7 +150,9 @@ impl Listener {
             commands = self.totals.command_fields();
         }
         let persistence = "loading:0 async_loading:0 aof_enabled:1".to_owned();
-        let replication = format!("role:master connected_slaves:{replicas}");
+        // Every node accepts writes, which standalone clients and load balancers read from this.
+        let role = if viewer.hides_role { "" } else { "role:master" };
+        let replication = format!("{role} connected_slaves:{replicas}");
         [
             ("Server", server),
             ("Clients", clients),

@@ -137,7 +137,7 @@ impl Interpreter {
     }
 }
 
-fn sha1_hex(data: &[u8]) -> String {
+pub(crate) fn sha1_hex(data: &[u8]) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, data);
     let mut hex = String::with_capacity(40);
     for byte in digest.as_ref() {

@@ -40,6 +40,7 @@ use self::failure::Failure;
 use self::lanes::Lanes;
 use self::ordered::Window;
 use self::outage::Outage;
+pub(crate) use self::outage::is_blocked;
 use self::scripts::Scripts;
 use self::workers::{Allowance, Workers};
 use crate::commands::{Call, Outcome, VERSION};
@@ -335,7 +336,7 @@ impl Executor {
 }
 
 /// Returns the Unix time in microseconds.
-fn now_us() -> i64 {
+pub(crate) fn now_us() -> i64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     since.map_or(0, |since| since.as_micros() as i64)
 }

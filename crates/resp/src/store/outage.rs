@@ -99,7 +99,7 @@ impl Outage {
 }
 
 /// Returns true if the shard of `row` does not commit a batch that no lock delays.
-async fn is_blocked(store: &Store, row: Bytes) -> bool {
+pub(crate) async fn is_blocked(store: &Store, row: Bytes) -> bool {
     let batch = Batch::new().expect([&row, PROBE_SUFFIX].concat(), Expect::Absent);
     let committing = async { store.client().await?.batch(batch).await };
     match timeout(PATIENCE, committing).await {

@@ -27,20 +27,26 @@ async function follow(name, client, write, connect) {
   }
 }
 
-const io = new Redis({
-  name: "catena",
-  sentinels: nodes,
-  socketTimeout: timeout,
-  connectTimeout: timeout,
-  sentinelCommandTimeout: timeout,
-  failoverDetector: true,
-  password,
-  sentinelPassword: password,
-  tls: { ca },
-  sentinelTLS: { ca },
-  enableTLSForSentinelMode: true,
-});
-follow("ioredis", io, async () => (await io.multi().set("io", 1).info("server").exec())[1][1]);
+for (const [name, options] of [
+  ["ioredis", { failoverDetector: true }],
+  ["ioredis/one-sentinel", { sentinels: nodes.slice(0, 1) }],
+  ["ioredis/replica", { role: "slave" }],
+]) {
+  const io = new Redis({
+    name: "catena",
+    sentinels: nodes,
+    socketTimeout: timeout,
+    connectTimeout: timeout,
+    sentinelCommandTimeout: timeout,
+    password,
+    sentinelPassword: password,
+    tls: { ca },
+    sentinelTLS: { ca },
+    enableTLSForSentinelMode: true,
+    ...options,
+  });
+  follow(name, io, async () => (await io.multi().set(name, 1).info("server").exec())[1][1]);
+}
 
 for (const RESP of [2, 3]) {
   const socket = { tls: true, ca, socketTimeout: timeout, connectTimeout: timeout };

@@ -1,0 +1,170 @@
+//! The node as a sentinel: which listeners serve, and which of them clients are told is the master.
+//!
+//! Every node serves every command, so the choice of a master affects no result. It exists because
+//! client libraries expect one, and leave a failed node only when a sentinel names another. The
+//! listeners probe each other directly, so this needs neither a master nor a chain.
+
+mod monitor;
+#[cfg(test)]
+mod tests;
+mod view;
+
+use std::fmt::Debug;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use catena_proto::ids::NodeId;
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+pub use self::monitor::Report;
+use self::monitor::{Monitor, Now, PROBE_TIMEOUT};
+pub use self::view::Address;
+pub(crate) use self::view::{Event, SERVICE_NAME, View};
+use crate::store::now_us;
+
+/// Time between two checks for probes that are due.
+const TICK: Duration = Duration::from_millis(250);
+/// Time for which a query waits: for a probe in flight, and for the next.
+const QUERY_TIMEOUT: Duration = PROBE_TIMEOUT.saturating_mul(2);
+
+/// The way to the listeners of the other nodes.
+pub trait Peers: Debug + Send + Sync {
+    /// Returns the other nodes of the cluster, in ascending order.
+    fn nodes(&self) -> Vec<NodeId>;
+
+    /// Sends this sentinel's choice of a master to `node`, and returns its report if it serves.
+    fn probe(&self, node: NodeId, master: Option<Address>) -> BoxFuture<'static, Option<Report>>;
+}
+
+/// Drives a [`Monitor`], and shares its results with the connections.
+#[derive(Debug)]
+pub(crate) struct Sentinel {
+    pub(crate) address: Address,
+    peers: OnceLock<Box<dyn Peers>>,
+    monitor: Mutex<Monitor>,
+    wake: Notify,
+    /// The latest view. It has only this node until the others have been probed.
+    view: watch::Sender<Arc<View>>,
+    /// The latest result of [`Monitor::confirmed_at`].
+    confirmed_at: watch::Sender<Option<Instant>>,
+}
+
+fn now() -> Now {
+    Now {
+        instant: Instant::now(),
+        unix_us: now_us().cast_unsigned(),
+    }
+}
+
+impl Sentinel {
+    pub(crate) fn new(address: Address) -> Self {
+        let mut monitor = Monitor::new(address.clone());
+        // The port is open, so a client that is sent here before the first accept only waits.
+        monitor.set_serving(now(), true);
+        Self {
+            peers: OnceLock::new(),
+            monitor: Mutex::new(monitor),
+            wake: Notify::new(),
+            view: watch::Sender::new(Arc::new(View::alone(&address))),
+            confirmed_at: watch::Sender::new(None),
+            address,
+        }
+    }
+
+    /// Gives the sentinel its peers. [`Sentinel::run`] must then be running.
+    pub(crate) fn set_peers(&self, peers: Box<dyn Peers>) {
+        self.peers.get_or_init(|| peers);
+    }
+
+    pub(crate) fn set_serving(&self, is_serving: bool) {
+        self.monitor.lock().set_serving(now(), is_serving);
+    }
+
+    /// Handles the probe of another node.
+    pub(crate) fn on_probe(&self, from: NodeId, master: Option<Address>) -> Option<Report> {
+        let mut monitor = self.monitor.lock();
+        if !monitor.is_active() {
+            self.wake.notify_one();
+        }
+        monitor.on_probe(now(), from, master)
+    }
+
+    /// Returns the master if it is another node, for `ROLE`.
+    pub(crate) fn replica_of(&self) -> Option<Address> {
+        self.monitor.lock().replica_of().cloned()
+    }
+
+    /// Waits until every node in the view has just responded, and knows the view's master.
+    pub(crate) async fn refresh(&self) {
+        if self.peers.get().is_none() {
+            return;
+        }
+        let since = self.monitor.lock().on_query(now());
+        self.wake.notify_one();
+        let mut confirmed_at = self.confirmed_at.subscribe();
+        let confirming = confirmed_at.wait_for(|at| *at >= Some(since));
+        let _ = timeout(QUERY_TIMEOUT, confirming).await;
+    }
+
+    pub(crate) fn view(&self) -> Arc<View> {
+        Arc::clone(&self.view.borrow())
+    }
+
+    /// Waits for a view that differs from `seen`, and returns it.
+    pub(crate) async fn view_after(&self, seen: &View) -> Arc<View> {
+        // It cannot fail, because `self` has the sender.
+        let _ = self.view.subscribe().wait_for(|view| **view != *seen).await;
+        self.view()
+    }
+
+    /// Probes the peers. It sends nothing until some client of the cluster has used Sentinel.
+    pub(crate) async fn run(&self) {
+        let Some(peers) = self.peers.get() else {
+            return;
+        };
+        while !self.monitor.lock().is_active() {
+            self.wake.notified().await;
+        }
+        // The monitor keeps at most one probe in flight for each peer.
+        let mut probes = FuturesUnordered::new();
+        loop {
+            let (due, master) = self.step(&peers.nodes());
+            for node in due {
+                let probing = timeout(PROBE_TIMEOUT, peers.probe(node, master.clone()));
+                probes.push(async move { (node, probing.await.ok().flatten()) });
+            }
+            tokio::select! {
+                Some((node, report)) = probes.next() => {
+                    self.monitor.lock().on_report(now(), node, report);
+                }
+                () = self.wake.notified() => {}
+                () = sleep(TICK) => {}
+            }
+        }
+    }
+
+    /// Publishes the monitor's state. Returns the nodes to probe, and the master to name to them.
+    fn step(&self, nodes: &[NodeId]) -> (Vec<NodeId>, Option<Address>) {
+        let mut monitor = self.monitor.lock();
+        let due = monitor.step(now(), nodes);
+        if let Some(view) = monitor.view() {
+            if **self.view.borrow() != *view {
+                self.publish(view);
+            }
+            self.confirmed_at.send_replace(monitor.confirmed_at());
+        }
+        (due, monitor.view().map(|view| view.master.clone()))
+    }
+
+    fn publish(&self, view: &View) {
+        let old = self.view.send_replace(Arc::new(view.clone()));
+        if old.master != view.master {
+            tracing::info!(master = %view.master, "Sentinel clients are sent to another node");
+        }
+    }
+}

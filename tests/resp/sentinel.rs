@@ -1,0 +1,237 @@
+//! Sentinel's lists and events, with the calls of clients that the tests cannot install.
+
+use std::collections::BTreeSet;
+
+use catena_testkit::wait_until;
+use rustix::process::Signal;
+
+use crate::harness::wire::{Connection, Value};
+use crate::harness::{Cluster, signal};
+
+const NODES: [u64; 3] = [1, 2, 3];
+
+fn open(cluster: &Cluster, node: u64) -> Connection {
+    Connection::open_when_serving(cluster.resp_addr(node))
+}
+
+fn node_at(cluster: &Cluster, port: &str) -> u64 {
+    let mut nodes = cluster.node_ids().into_iter();
+    let node = nodes.find(|node| cluster.resp_addr(*node).port().to_string() == port);
+    node.expect("the port of a node")
+}
+
+/// Returns the master that `sentinel` names, once it can read.
+fn master(cluster: &Cluster, sentinel: &mut Connection) -> u64 {
+    let mut reply = Value::Null;
+    wait_until("the sentinel names a master", || {
+        reply = sentinel.run("SENTINEL get-master-addr-by-name catena");
+        !reply.is_error("UNAVAILABLE")
+    });
+    node_at(cluster, &reply.items()[1].text())
+}
+
+/// Returns the `replicas` or the `sentinels`. Like Predis, it finds the fields by position.
+fn listed(cluster: &Cluster, sentinel: &mut Connection, list: &str) -> Option<BTreeSet<u64>> {
+    let reply = sentinel.run(&format!("SENTINEL {list} catena"));
+    if reply.is_error("UNAVAILABLE") {
+        return None;
+    }
+    let flags = if list == "sentinels" {
+        "sentinel"
+    } else {
+        "slave"
+    };
+    let nodes = reply.items().iter().map(|node| {
+        assert_eq!(node.items()[9].text(), flags);
+        node_at(cluster, &node.items()[5].text())
+    });
+    Some(nodes.collect())
+}
+
+/// Waits until `nodes` name one master, list each other, and have their roles. Returns the master.
+fn wait_for_agreement(cluster: &Cluster, nodes: &[u64]) -> u64 {
+    let without = |left: u64| nodes.iter().copied().filter(|node| *node != left).collect();
+    let mut chosen = 0;
+    wait_until("the sentinels agree", || {
+        chosen = master(cluster, &mut open(cluster, nodes[0]));
+        nodes.iter().all(|node| {
+            let sentinel = &mut open(cluster, *node);
+            let role = if *node == chosen { "master" } else { "slave" };
+            master(cluster, sentinel) == chosen
+                && listed(cluster, sentinel, "replicas") == Some(without(chosen))
+                && listed(cluster, sentinel, "sentinels") == Some(without(*node))
+                && sentinel.run("ROLE").items()[0].text() == role
+        })
+    });
+    chosen
+}
+
+/// Reads messages until a `+switch-master` names another node than `failed`, and returns that node.
+fn follow(cluster: &Cluster, subscriber: &mut Connection, failed: u64) -> u64 {
+    loop {
+        let message = subscriber.read();
+        let [.., channel, text] = message.items() else {
+            panic!("{message:?}");
+        };
+        if channel.text() == "+switch-master" {
+            let text = text.text();
+            let ["catena", _, _, _, port] = Vec::from_iter(text.split(' '))[..] else {
+                panic!("{text}");
+            };
+            if node_at(cluster, port) != failed {
+                return node_at(cluster, port);
+            }
+        }
+    }
+}
+
+#[test]
+fn sentinels_agree_on_a_master_and_every_replica_accepts_writes() {
+    let cluster = Cluster::start_with_resp(3);
+    for node in NODES {
+        let mut client = open(&cluster, node);
+        assert_eq!(client.run("ROLE").items()[0].text(), "master");
+        assert!(client.run("INFO").text().contains("role:master"));
+    }
+    let replica = wait_for_agreement(&cluster, &NODES) % 3 + 1;
+    let mut client = open(&cluster, replica);
+    assert_eq!(client.run("SET k 1"), Value::ok());
+    let master = client.run("SENTINEL MASTER catena");
+    let others = [Value::bulk("num-other-sentinels"), Value::bulk("2")];
+    assert!(master.items().chunks(2).any(|field| field == others));
+    let unknown = client.run("SENTINEL MASTER mymaster").expect_error("ERR");
+    assert!(unknown.contains("use 'catena'"), "{unknown}");
+    for line in ["SENTINEL FAILOVER catena", "SENTINEL REPLICAS", "SENTINEL"] {
+        client.run(line).expect_error("ERR");
+    }
+
+    wait_until("a replica shows no role to an unnamed library", || {
+        let mut unnamed = open(&cluster, wait_for_agreement(&cluster, &NODES) % 3 + 1);
+        !unnamed.run("INFO").text().contains("role:")
+    });
+    for (library, shows_role) in [("redis-py", true), ("ioredis", false)] {
+        client.run(&format!("CLIENT SETINFO LIB-NAME {library}"));
+        assert_eq!(client.run("INFO").text().contains("role:"), shows_role);
+        let replication = client.run("INFO replication").text();
+        assert!(replication.contains("\r\nrole:master\r\n"));
+    }
+}
+
+#[test]
+fn only_a_bounded_number_of_sentinels_events_can_be_subscribed_to() {
+    let cluster = Cluster::start_with_resp(1);
+    let mut client = open(&cluster, 1);
+    for line in ["SUBSCRIBE +sdown news", "SUBSCRIBE *", "PSUBSCRIBE news.*"] {
+        client.run(line).expect_error("ERR unknown command");
+    }
+    let confirmation = |command, name, count| {
+        vec![
+            Value::bulk(command),
+            Value::bulk(name),
+            Value::Integer(count),
+        ]
+    };
+    let subscribed = client.run("SUBSCRIBE +switch-master");
+    let expected = confirmation("subscribe", "+switch-master", 1);
+    assert_eq!(subscribed, Value::Array(expected));
+    assert_eq!(client.run("PING"), Value::bulks(&["pong", ""]));
+    client.run("GET k").expect_error("ERR Can't execute 'get'");
+    let expected = confirmation("unsubscribe", "+switch-master", 0);
+    assert_eq!(client.run("UNSUBSCRIBE"), Value::Array(expected));
+    client.run("HELLO 3");
+    let expected = confirmation("psubscribe", "[-+]sdown", 1);
+    assert_eq!(client.run("PSUBSCRIBE [-+]sdown"), Value::Push(expected));
+    assert_eq!(client.run("GET k"), Value::Null);
+
+    // Newer releases of Lettuce name these channels instead of a pattern.
+    let channels = "+elected-leader +reset-master +switch-master +slave +sdown -sdown \
+                    fix-slave-config +convert-to-slave +role-change failover-end \
+                    failover-end-for-timeout +sentinel -odown";
+    let mut count = 1;
+    for channel in channels.split(' ') {
+        count += 1;
+        let expected = Value::Push(confirmation("subscribe", channel, count));
+        assert_eq!(client.run(&format!("SUBSCRIBE {channel}")), expected);
+    }
+    for index in count..256 {
+        assert!(!client.run(&format!("PSUBSCRIBE [+{index}]*")).is_error(""));
+    }
+    let refusal = client.run("PSUBSCRIBE *");
+    refusal.expect_error("ERR a connection may have at most 256");
+}
+
+#[test]
+fn a_lone_node_is_a_replica_only_for_ioredis() {
+    let cluster = Cluster::start_with_resp(1);
+    let mut client = open(&cluster, 1);
+    assert_eq!(listed(&cluster, &mut client, "slaves"), Some([].into()));
+    client.run("CLIENT SETINFO LIB-NAME ioredis");
+    assert_eq!(listed(&cluster, &mut client, "slaves"), Some([1].into()));
+}
+
+#[test]
+#[ignore = "slow"]
+fn subscribers_follow_a_killed_a_frozen_and_a_stopped_master() {
+    let mut cluster = Cluster::start_with_masters(&[]);
+    let mut failures = vec![Signal::TERM, Signal::STOP, Signal::KILL];
+    while let Some(failure) = failures.pop() {
+        cluster.wait_healthy();
+        let failed = wait_for_agreement(&cluster, &NODES);
+        let others = [failed % 3 + 1, (failed + 1) % 3 + 1];
+        let [mut jedis, mut late] = others.map(|node| open(&cluster, node));
+        let [mut prompt, mut lettuce] = others.map(|node| open(&cluster, node));
+        if master(&cluster, &mut jedis) != failed || master(&cluster, &mut late) != failed {
+            // A busy machine has paused the master, so its failure would cause no event.
+            failures.push(failure);
+            continue;
+        }
+        jedis.run("SUBSCRIBE +switch-master");
+        lettuce.run("HELLO 3");
+        lettuce.run("PSUBSCRIBE *");
+        let mut writer = open(&cluster, failed);
+        match failure {
+            Signal::KILL => cluster.kill(failed),
+            Signal::TERM => cluster.stop_node(failed),
+            _ => signal(cluster.pid(failed), failure),
+        }
+
+        // Even the first reply after the failure leaves the node out.
+        assert_ne!(master(&cluster, &mut prompt), failed);
+        // This client's query came before the change, and its subscription comes after it.
+        wait_for_agreement(&cluster, &others);
+        late.run("SUBSCRIBE +switch-master");
+        for subscriber in [&mut jedis, &mut lettuce, &mut late] {
+            let mut client = open(&cluster, follow(&cluster, subscriber, failed));
+            wait_until("a write", || client.run("SET k 1") == Value::ok());
+        }
+
+        if failure == Signal::STOP {
+            signal(cluster.pid(failed), Signal::CONT);
+            // A client that has missed the events loses nothing by staying.
+            wait_until("a write", || writer.run("SET k 2") == Value::ok());
+            assert_eq!(open(&cluster, others[0]).run("GET k"), Value::bulk("2"));
+        } else {
+            cluster.restart(failed);
+        }
+        let returned = format!(" {} @ catena ", cluster.resp_addr(failed).port());
+        let is_return = |message: &[Value]| {
+            message[2].text() == "+sentinel" && message[3].text().contains(&returned)
+        };
+        while !is_return(lettuce.read().items()) {}
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_node_that_cannot_commit_does_not_call_clients_to_itself() {
+    let cluster = Cluster::start_with_resp(2);
+    let frozen = wait_for_agreement(&cluster, &[1, 2]);
+    let [mut client, mut subscriber] = [(); 2].map(|()| open(&cluster, 3 - frozen));
+    subscriber.run("SUBSCRIBE +switch-master");
+    signal(cluster.pid(frozen), Signal::STOP);
+    let reply = client.run("SENTINEL MASTERS");
+    let pong = subscriber.run("PING");
+    signal(cluster.pid(frozen), Signal::CONT);
+    reply.expect_error("UNAVAILABLE this node cannot read");
+    assert_eq!(pong, Value::bulks(&["pong", ""]));
+}
