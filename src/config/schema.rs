@@ -91,6 +91,7 @@ server_files! {
         etcd_advertise: Scalar,
         etcd_namespace: Scalar,
         etcd_history: Scalar,
+        etcd_txn_ops_max: Scalar,
         etcd_version: Scalar,
         zone: Scalar,
         engine: Scalar,

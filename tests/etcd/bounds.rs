@@ -153,7 +153,7 @@ fn malformed_json(cluster: &Cluster) {
             r#"{"key": "aw\r\n==", "unknown": 1}"#,
             r#""count":"1""#,
         ),
-        ("election/leader", "{}", "elections of a client library"),
+        ("election/leader", "{}", "election: no leader"),
         ("watch", "nonsense", "not the JSON"),
         ("lease/keepalive", r#"{"ID": "#, "ends within a message"),
     ] {
@@ -204,10 +204,12 @@ async fn large_ranges(cluster: &Cluster, port: &Port, values: u8) {
         ..delete("*")
     };
     port.refuses(with_values, EXHAUSTED, "64 MiB").await;
-    let ten = txn([Request::RequestDeleteRange(delete("large/0*"))]);
-    port.refuses(ten, INVALID, TOO_LARGE).await;
-    let json = post(cluster, "kv/range", r#"{"key":"AA==","range_end":"AA=="}"#);
+    let everything = r#"{"success":[{"request_range":{"key":"AA==","range_end":"AA=="}}]}"#;
+    let json = post(cluster, "kv/txn", everything);
     assert!(json.status == 429 && json.body.contains("16 MiB"));
+    let overwrite = |number| Request::RequestPut(put(&format!("large/0{number}"), ""));
+    port.refuses(txn((0..10).map(overwrite)), INVALID, TOO_LARGE)
+        .await;
     assert_eq!(port.count("*").await, all.count);
 }
 
@@ -253,7 +255,7 @@ async fn fragments(port: &Port) {
     assert!(previous.map(|kv| kv.value).eq([2, 1, 0].map(large_value)));
 }
 
-/// Opens watches that are owed 20 GiB in all, and reads none of them.
+/// Opens watches that are owed 50 GiB in all, and reads none of them.
 async fn stalled_watchers(cluster: &Cluster, port: &Port) {
     let buffered = || cluster.gauge(1, "catena_etcd_buffered_bytes") as usize;
     let resident = || memory_kib(cluster.pid(1), "VmRSS") as usize * 1024;
@@ -261,17 +263,25 @@ async fn stalled_watchers(cluster: &Cluster, port: &Port) {
     let mut reader = port.watch(watch("live/*", 0)).await;
     let connection = Port::of(cluster, 1).await;
     let mut stalled = Vec::new();
-    for _ in 0..300 {
+    for _ in 0..800 {
         let stream = connection.stream(watch("large/*", 1)).await;
         stalled.push(stream.expect("a stream"));
     }
     eventually("responses wait", async || buffered() > 64 * MIB).await;
+    // Writes and reads have memory of their own, so each of them succeeds.
+    for number in 0..10 {
+        port.ok(put("other", large_value(number))).await;
+        assert_eq!(
+            port.ok(get("other")).await.kvs[0].value,
+            large_value(number)
+        );
+    }
     // The large value needs memory that the stalled streams hold.
     for value in [Bytes::new(), large_value(1), Bytes::new()] {
         port.ok(put("live/k", value.clone())).await;
         let event = reader.next().await.events.remove(0);
         assert!(event.kv.is_some_and(|kv| kv.value == value));
-        assert!(buffered() <= (64 + 256) * MIB);
+        assert!(buffered() <= (64 + 128) * MIB);
         let grown = resident().saturating_sub(before) / MIB;
         assert!(grown < 600, "the node has grown by {grown} MiB");
     }

@@ -91,6 +91,11 @@ pub(crate) fn revision(header: Option<wire::ResponseHeader>) -> i64 {
     header.expect("a header").revision
 }
 
+/// Returns a value of this length that differs from those of nearby numbers.
+pub(crate) fn value_of(number: usize, bytes: usize) -> Vec<u8> {
+    vec![(number % 251) as u8; bytes]
+}
+
 impl Port {
     pub(crate) fn at(addr: SocketAddr, credentials: &Credentials) -> Self {
         Self(credentials.channel(&addr.to_string()))
@@ -158,6 +163,17 @@ impl Port {
         let nested = |numbers: &[usize]| Request::RequestTxn(txn(numbers.iter().map(one)));
         for numbers in Vec::from_iter(0..count).chunks(1000) {
             self.ok(txn(numbers.chunks(50).map(nested))).await;
+        }
+    }
+
+    /// Puts `count` keys with a prefix, each with the [`value_of`] its number.
+    pub(crate) async fn fill_sized(&self, prefix: &str, count: usize, bytes: usize, lease: i64) {
+        let one = |number: &usize| {
+            let request = put(&format!("{prefix}{number:05}"), value_of(*number, bytes));
+            Request::RequestPut(wire::PutRequest { lease, ..request })
+        };
+        for numbers in Vec::from_iter(0..count).chunks(((1 << 20) / bytes).clamp(1, 128)) {
+            self.ok(txn(numbers.iter().map(one))).await;
         }
     }
 

@@ -41,6 +41,8 @@ pub(crate) struct Charge {
     bytes: usize,
     /// The memory that each added byte takes.
     factor: usize,
+    /// True if it waits for memory without a time limit.
+    is_patient: bool,
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -78,6 +80,7 @@ impl Budget {
             budget: Arc::clone(self),
             bytes: 0,
             factor: 1,
+            is_patient: false,
             permit: None,
         }
     }
@@ -86,12 +89,12 @@ impl Budget {
         self.bytes_max - self.free.available_permits()
     }
 
-    async fn acquire(&self, bytes: usize) -> Result<OwnedSemaphorePermit> {
+    async fn acquire(&self, bytes: usize, is_patient: bool) -> Result<OwnedSemaphorePermit> {
         let bytes = u32::try_from(bytes).map_err(|_| Error::TooManyRequests)?;
         // One future for all rounds, which keeps its place in the queue.
         let mut acquiring = pin!(Arc::clone(&self.free).acquire_many_owned(bytes));
         let deadline = Instant::now() + WAIT_TIMEOUT;
-        while Instant::now() < deadline {
+        while is_patient || Instant::now() < deadline {
             if let Ok(Ok(permit)) = timeout(STALL_MAX / 8, &mut acquiring).await {
                 return Ok(permit);
             }
@@ -114,7 +117,7 @@ impl Charge {
             .as_ref()
             .map_or(0, OwnedSemaphorePermit::num_permits);
         if total > FRAME_BYTES && total > held {
-            let more = Box::pin(self.budget.acquire(total - held)).await?;
+            let more = Box::pin(self.budget.acquire(total - held, self.is_patient)).await?;
             match &mut self.permit {
                 Some(permit) => permit.merge(more),
                 None => self.permit = Some(more),
@@ -144,6 +147,13 @@ impl Charge {
         self
     }
 
+    /// Removes the time limit, for a response that has begun. It must reserve all its memory in one
+    /// step, or two such charges could wait for each other.
+    pub(crate) const fn patient(mut self) -> Self {
+        self.is_patient = true;
+        self
+    }
+
     pub(crate) fn holding(self, bytes: impl Into<Bytes>) -> Chunk {
         Chunk {
             bytes: bytes.into(),
@@ -154,7 +164,11 @@ impl Charge {
 
 impl Chunk {
     /// Leaves the chunk with its budget, from which [`Sending`] takes it frame by frame.
-    pub(crate) fn send(self) -> Sending {
+    pub(crate) fn send(mut self) -> Sending {
+        // The memory for building it is free again, however slowly it is read.
+        if let Some(permit) = &mut self.charge.permit {
+            drop(permit.split(permit.num_permits().saturating_sub(self.bytes.len())));
+        }
         let budget = Arc::clone(&self.charge.budget);
         let id = {
             let mut unsent = budget.unsent.lock();
@@ -217,6 +231,18 @@ mod tests {
         assert_eq!(bytes, MIB);
         assert!(stalled.next_frame().is_err());
         drop(slow);
+        assert_eq!(budget.used_bytes(), MIB);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_patient_charge_outlasts_any_number_of_stalled_responses() {
+        let budget = Budget::new(2 * MIB);
+        let stall = async |_| {
+            let mut charge = budget.charge().patient();
+            charge.add(2 * MIB).await.expect("room");
+            charge.holding(vec![7; MIB]).send()
+        };
+        let _stalled = futures::future::join_all((0..10).map(stall)).await;
         assert_eq!(budget.used_bytes(), MIB);
     }
 

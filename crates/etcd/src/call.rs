@@ -8,7 +8,7 @@ use catena_proto::range::KeyRange;
 use futures::stream::BoxStream;
 
 use crate::access::{Caller, Need, denied};
-use crate::budget::{Charge, Chunk};
+use crate::budget::{Budget, Charge, Chunk};
 use crate::error::Result;
 use crate::limits::JSON_FACTOR;
 use crate::rows::Rows;
@@ -36,7 +36,7 @@ pub(crate) struct Call {
     /// `None` if rights are not checked.
     pub(crate) caller: Option<Box<dyn Caller>>,
     pub(crate) has_token: bool,
-    /// True if the response will be converted to JSON, which needs all of it in memory.
+    /// True if the response will be converted to JSON.
     pub(crate) is_json: bool,
     /// True if the client wants a stream to end while the listener is not current (K9).
     pub(crate) requires_leader: bool,
@@ -45,8 +45,13 @@ pub(crate) struct Call {
 impl Call {
     /// Returns an empty charge for the call's values and response.
     pub(crate) fn charge(&self) -> Charge {
+        self.charge_in(&self.store.namespace.responses)
+    }
+
+    /// Returns the same in the budget for writes or for watches.
+    pub(crate) fn charge_in(&self, budget: &Arc<Budget>) -> Charge {
         let factor = if self.is_json { JSON_FACTOR } else { 1 };
-        self.store.namespace.responses.charge().times(factor)
+        budget.charge().times(factor)
     }
 
     pub(crate) fn check_read(&self, key: &Bytes, range_end: &Bytes) -> Result<()> {

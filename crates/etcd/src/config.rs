@@ -2,9 +2,11 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use catena_proto::ids::{ClusterId, NodeId};
+use catena_proto::level::Level;
 
 use crate::limits::NAMESPACE_BYTES_MAX;
 
@@ -27,6 +29,13 @@ pub struct Config {
     pub history: Option<Duration>,
     /// The memory that the index may take.
     pub index_bytes_max: usize,
+    /// Maximum comparisons of a transaction, and operations in each of its branches.
+    pub txn_ops_max: usize,
+    /// The source of the cluster's protocol level.
+    pub level: Arc<dyn LevelSource>,
+    /// True if every deletion writes tombstones (K17), whose values are then moved only on demand.
+    /// Tests thus reach that state with small requests.
+    pub defers_all_deletions: bool,
     /// A deliberate bug, for tests of the checkers.
     pub mutant: Option<Mutant>,
 }
@@ -79,6 +88,12 @@ impl FromStr for Version {
         };
         parse().ok_or_else(|| InvalidVersion(text.into()))
     }
+}
+
+/// A source of the cluster's protocol level, which rises at the end of an upgrade.
+pub trait LevelSource: std::fmt::Debug + Send + Sync {
+    /// Returns a level that every process of the cluster supports.
+    fn level(&self) -> Level;
 }
 
 /// A deliberate bug that a checker must catch.

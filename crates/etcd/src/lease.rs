@@ -4,11 +4,11 @@
 //! delete the keys, and the lease's row with the last of them. No client is told that a lease has
 //! ended before that.
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_client::internal::Contender;
 use catena_client::{Batch, Expect};
 use catena_proto::limits::TTL_MAX;
 use futures::stream::BoxStream;
@@ -20,9 +20,7 @@ use crate::call::Call;
 use crate::config::Mutant;
 use crate::error::{Error, Result};
 use crate::index::{Key, Record};
-use crate::limits::{
-    LEASE_KEYS_PER_REVISION, LEASE_TTL_MAX, LEASE_TTL_MIN, VISITS_PER_TURN, WRITE_TIMEOUT,
-};
+use crate::limits::{LEASE_TTL_MAX, LEASE_TTL_MIN, VISITS_PER_TURN, WRITE_TIMEOUT};
 use crate::rows::{Name, scan_of};
 use crate::store::{Changes, Commit, Footprint, Outcome, Store, foreign_row};
 use crate::wire::{
@@ -155,7 +153,16 @@ pub(crate) async fn revoke(
 pub(crate) async fn finish(store: &Store, id: i64) -> Result<Option<i64>> {
     let timer = store.rows().timer(id);
     let mut deadline = Instant::now() + WRITE_TIMEOUT;
+    let mut contender = Contender::new(Instant::now());
+    // The time that the next attempt will need, if it must take a turn.
+    let mut wanted = None;
     while Instant::now() < deadline {
+        let mut turn = None;
+        if let Some(work) = wanted.take() {
+            let claim = store.claim_of_namespace();
+            turn = Box::pin(contender.take_turn(&store.client, &claim, work, deadline)).await;
+        }
+        let began = Instant::now();
         let Some(lease) = Lease::read(store, id).await? else {
             return Ok(None);
         };
@@ -164,62 +171,77 @@ pub(crate) async fn finish(store: &Store, id: i64) -> Result<Option<i64>> {
         }
         // Every key was attached before the timer ended, so the index then has them all.
         store.wait_for(store.current_revision().await?).await?;
-        let (footprint, _) = first_keys(store, id, |_, _| ())?;
-        let mut charge = store.namespace.responses.charge();
-        charge.add(footprint.bytes).await?;
-        let mut records = Vec::new();
-        let (_, is_last) = first_keys(store, id, |key, record| {
-            records.push((key.clone(), *record))
-        })?;
-        let entries = match store.entries(records).await {
-            Err(Error::Purged) => continue,
-            entries => entries?,
-        };
         let mut changes = Changes::new(store);
         changes.with(|batch| {
             lease
                 .require(store, batch)
                 .expect(timer.clone(), Expect::Absent)
         });
-        for entry in &entries {
-            changes.require_key(&entry.key, Some(entry.record.modified));
-            changes.delete(entry)?;
+        let mut charge = store.namespace.writes.charge();
+        let bytes = Part::of(store, id)?.footprint.bytes;
+        charge.add(bytes).await?;
+        let part = Part::of(store, id)?;
+        // Like a deletion of a range, a large part requires that no key at all has changed (K7).
+        let is_large = !part.footprint.has_room_for_conditions();
+        if is_large {
+            changes.require_revision(part.revision);
         }
-        if is_last {
+        for (key, record) in &part.records {
+            if !is_large {
+                changes.require_key(key, Some(record.modified))?;
+            }
+            changes.delete(key.clone(), record, None)?;
+        }
+        match Box::pin(changes.seal(&mut charge)).await {
+            Err(Error::Purged) => continue,
+            sealed => sealed?,
+        }
+        if part.is_last {
             changes.with(|batch| batch.delete(store.rows().lease(id)));
         }
-        match changes.commit(None).await? {
-            Commit::Done(revision) if is_last => {
+        let work = began.elapsed();
+        match changes.commit(turn).await? {
+            Commit::Done(revision) if part.is_last => {
                 store.namespace.counters.leases_ended.inc();
-                return Ok((!entries.is_empty()).then_some(revision));
+                return Ok((!part.records.is_empty()).then_some(revision));
             }
             Commit::Done(_) => deadline = Instant::now() + WRITE_TIMEOUT,
-            Commit::Conflict | Commit::LeaseEnded(_) => {}
+            Commit::Conflict | Commit::LeaseEnded(_) => wanted = is_large.then_some(work),
         }
     }
     Err(Error::NoLeader)
 }
 
-/// Visits the keys of a lease that fit into one revision. Returns true if those are all.
-fn first_keys(
-    store: &Store,
-    id: i64,
-    mut visit: impl FnMut(&Key, &Record),
-) -> Result<(Footprint, bool)> {
-    let mut footprint = Footprint::default();
-    let flow = store
-        .index()?
-        .attached(id, &[])
-        .try_for_each(|(key, record)| {
-            if footprint.keys == LEASE_KEYS_PER_REVISION
-                || !footprint.add(key, record.value_bytes as usize)
-            {
-                return ControlFlow::Break(());
+/// The first keys of a lease, as many as one revision deletes.
+struct Part {
+    records: Vec<(Key, Record)>,
+    footprint: Footprint,
+    /// The revision at which the keys were read.
+    revision: i64,
+    is_last: bool,
+}
+
+impl Part {
+    fn of(store: &Store, id: i64) -> Result<Self> {
+        let index = store.index()?;
+        let mut part = Self {
+            records: Vec::new(),
+            footprint: Footprint::new(&store.namespace),
+            revision: index.revision(),
+            is_last: true,
+        };
+        for (key, record) in index.attached(id, &[]) {
+            let mut larger = part.footprint;
+            larger.add_deletion(key, record.value_bytes);
+            if !larger.fits() {
+                part.is_last = false;
+                break;
             }
-            visit(key, record);
-            ControlFlow::Continue(())
-        });
-    Ok((footprint, flow.is_continue()))
+            part.footprint = larger;
+            part.records.push((key.clone(), *record));
+        }
+        Ok(part)
+    }
 }
 
 /// Checks that the caller may write every key of a lease, so that no user can prolong, end or take

@@ -8,7 +8,7 @@
 //! A *namespace* keeps its keys, their history and its leases in ordinary `rows` of one shard, so a
 //! revision is a log position. Each listener has an `index` of them in memory, without values.
 //! Listeners never talk to each other or to a master. `docs/internals/etcd.md` has the rules, which
-//! comments cite as K1 to K16.
+//! comments cite as K1 to K19.
 
 #![allow(
     clippy::disallowed_methods,
@@ -42,8 +42,10 @@ mod wire;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::access::{Authenticator, Caller, Credentials, Need};
-    pub use crate::config::{Config, Mutant, Version, parse_namespace};
-    pub use crate::limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
+    pub use crate::config::{Config, LevelSource, Mutant, Version, parse_namespace};
+    pub use crate::limits::{
+        CONNECTION_WINDOW_BYTES, REVISION_KEYS_MAX, STREAM_WINDOW_BYTES, TXN_OPS_DEFAULT,
+    };
     pub use crate::rows::{is_ephemeral_row, namespace_divided_by};
     pub use crate::server::{Connect, Server};
     pub use crate::store::mark_raised;

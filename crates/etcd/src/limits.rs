@@ -13,18 +13,19 @@ pub(crate) const REQUEST_BYTES_MAX: usize = 1536 << 10;
 pub(crate) const MESSAGE_BYTES_MAX: usize = 2 << 20;
 /// Maximum size of a request on a stream, which holds two keys at most.
 pub(crate) const STREAM_REQUEST_BYTES_MAX: usize = 32 << 10;
-/// Maximum comparisons of a transaction, and operations in each branch, as in etcd.
-pub(crate) const TXN_OPS_MAX: usize = 128;
-/// Maximum comparisons and operations of a transaction with all nested ones. An empty one takes two
-/// bytes on the wire and over a hundred in memory.
+/// Default for the comparisons of a transaction, and the operations in each branch, as in etcd.
+pub const TXN_OPS_DEFAULT: usize = 128;
+/// Maximum comparisons and operations of a transaction with all nested ones, unless one level may
+/// have more. An empty one takes two bytes on the wire and over a hundred in memory.
 pub(crate) const TXN_PARTS_MAX: usize = 8192;
 
-/// Maximum keys that one revision changes. Each takes two of a batch's 30,000 operations.
-pub(crate) const REVISION_KEYS_MAX: usize = 10_000;
+/// Maximum keys that one revision changes. Each takes at least one of a batch's 30,000 operations.
+pub const REVISION_KEYS_MAX: usize = 20_000;
 /// Maximum bytes of one revision, which must fit into a batch of 8 MiB.
 pub(crate) const REVISION_BYTES_MAX: usize = 7680 << 10;
-/// Maximum keys per revision when a lease ends. Each also takes a condition.
-pub(crate) const LEASE_KEYS_PER_REVISION: usize = 9000;
+/// Maximum bytes of deleted values that a revision moves itself (K17). Beyond that, reading and
+/// logging them would hold back the other writers for longer than a second step takes.
+pub(crate) const DELETED_BYTES_INLINE_MAX: usize = 2 << 20;
 
 /// Shortest TTL of a lease in seconds, as in etcd. It outlasts a failover.
 pub(crate) const LEASE_TTL_MIN: i64 = 2;
@@ -44,8 +45,11 @@ pub(crate) const WATCH_KEY_BYTES: usize = 512;
 
 /// Memory for requests that are larger than a frame.
 pub(crate) const REQUEST_BUDGET_BYTES: usize = 64 << 20;
-/// Memory for values and responses that are larger than a frame.
-pub(crate) const RESPONSE_BUDGET_BYTES: usize = 256 << 20;
+/// Memory for values and responses that are larger than a frame. Reads, writes and watches each
+/// have as much.
+pub(crate) const RESPONSE_BUDGET_BYTES: usize = 128 << 20;
+/// Maximum size of a watch response that is built in memory. Any single event fits.
+pub(crate) const WATCH_RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of a response that is built in memory. A range in key order is not.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The memory of a response that the gateway converts to JSON, as a multiple of its size.
@@ -77,5 +81,9 @@ pub(crate) const STALL_MAX: Duration = Duration::from_secs(2);
 pub(crate) const FEED_SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Interval of `progress_notify`, which is what kubeadm configures for etcd.
 pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// Time for which a response that is not read keeps its old values from being purged (K19).
+pub(crate) const PIN_TTL: Duration = Duration::from_secs(60);
+/// Time limit of each step of taking a pin, after which a read goes on without it.
+pub(crate) const PIN_WAIT: Duration = Duration::from_secs(1);
 /// Time for which compacted rows stay, so that the reads and watches in flight can finish.
 pub(crate) const PURGE_DELAY: Duration = Duration::from_secs(10);

@@ -123,7 +123,10 @@ impl Collector for Server {
         let (revision, compacted, totals, index_bytes) =
             index.unwrap_or((0, 0, Totals::default(), 0));
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        let buffered = namespace.requests.used_bytes() + namespace.responses.used_bytes();
+        let buffered = namespace.buffered_bytes();
+        let unmoved = store
+            .as_ref()
+            .and_then(|store| Some(store.index().ok()?.unmoved_count()));
         for (name, help, value) in [
             (
                 "ready",
@@ -149,6 +152,11 @@ impl Collector for Server {
                 "old_values",
                 "Replaced and deleted values that the etcd namespace keeps.",
                 count(totals.records - totals.live_keys),
+            ),
+            (
+                "unmoved_values",
+                "Values of large etcd deletions that are still in the rows of their keys.",
+                count(unmoved.unwrap_or(0)),
             ),
             (
                 "stored_bytes",

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use catena_proto::level::Level;
 use tokio::sync::{Mutex, Semaphore};
 
 use crate::budget::Budget;
@@ -22,9 +23,12 @@ pub(crate) const RAFT_TERM: u64 = 1;
 pub(crate) struct Namespace {
     pub(crate) config: Config,
     pub(crate) rows: Rows,
-    /// Two budgets, so that calls that hold their requests cannot block each other's responses.
+    /// Separate budgets, so that calls that hold their requests cannot block each other's
+    /// responses, and so that clients that do not read delay only calls of their own kind.
     pub(crate) requests: Arc<Budget>,
     pub(crate) responses: Arc<Budget>,
+    pub(crate) writes: Arc<Budget>,
+    pub(crate) events: Arc<Budget>,
     pub(crate) calls: Arc<Semaphore>,
     pub(crate) streams: Arc<Semaphore>,
     pub(crate) watches: Arc<Semaphore>,
@@ -40,6 +44,8 @@ impl Namespace {
             config,
             requests: Budget::new(REQUEST_BUDGET_BYTES),
             responses: Budget::new(RESPONSE_BUDGET_BYTES),
+            writes: Budget::new(RESPONSE_BUDGET_BYTES),
+            events: Budget::new(RESPONSE_BUDGET_BYTES),
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
             streams: Arc::new(Semaphore::new(STREAMS_MAX)),
             watches: Arc::new(Semaphore::new(WATCHES_MAX)),
@@ -51,6 +57,17 @@ impl Namespace {
 
     pub(crate) fn has_mutant(&self, mutant: Mutant) -> bool {
         self.config.mutant == Some(mutant)
+    }
+
+    /// Returns true if every listener knows tombstones and pins (K17, K19).
+    pub(crate) fn has_rows_of_0_5(&self) -> bool {
+        self.config.level.level() >= Level::RELEASE_0_5
+    }
+
+    /// Returns the memory that calls have reserved.
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        let budgets = [&self.requests, &self.responses, &self.writes, &self.events];
+        budgets.iter().map(|budget| budget.used_bytes()).sum()
     }
 
     pub(crate) fn header(&self, revision: i64) -> Option<ResponseHeader> {

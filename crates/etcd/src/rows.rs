@@ -16,12 +16,14 @@ use crate::index::{LIVE, Record};
 pub(crate) const FORMAT: u32 = 4;
 
 const ANCHOR: &[u8] = b"anchor";
+const DEFERRED: &[u8] = b"deferred";
 const GATE: &[u8] = b"gate";
 const REPLACED: &[u8] = b"h/";
 const KEYS: &[u8] = b"k/";
 const LEASES: &[u8] = b"l/";
 const TIMER_SUFFIX: &[u8] = b"/timer";
 const MEMBERS: &[u8] = b"members/";
+const PINS: &[u8] = b"pins/";
 const REVISION: &[u8] = b"revision";
 const STATE: &[u8] = b"state";
 /// The value of the anchor, if it was last written to record a raise of the shard's versions.
@@ -48,7 +50,8 @@ pub fn is_ephemeral_row(key: &[u8], value: &Bytes) -> bool {
     if name.starts_with(KEYS) {
         return StoredValue::decode(value.clone()).is_ok_and(|stored| stored.lease != 0);
     }
-    name == GATE || name.starts_with(MEMBERS) || name.strip_prefix(LEASES).and_then(hex).is_some()
+    let is_claim = name == GATE || name.starts_with(MEMBERS) || name.starts_with(PINS);
+    is_claim || name.strip_prefix(LEASES).and_then(hex).is_some()
 }
 
 /// The names of one namespace's rows.
@@ -57,6 +60,8 @@ pub(crate) struct Rows {
     pub(crate) prefix: Bytes,
     /// A row whose version [`State`] records. A copy with new versions therefore shows.
     pub(crate) anchor: Bytes,
+    /// An empty row whose version is the latest revision that left deleted values unmoved (K17).
+    pub(crate) deferred: Bytes,
     /// A row that holds back all writes but one (K7).
     pub(crate) gate: Bytes,
     /// An empty row whose version is the current revision (K2).
@@ -68,7 +73,8 @@ pub(crate) struct Rows {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Name<'a> {
     Anchor,
-    /// The value that `key` had from the revision `modified` until the row's version.
+    Deferred,
+    /// The value that `key` had from the revision `modified` on, and no longer has.
     Replaced {
         modified: i64,
         key: &'a [u8],
@@ -79,6 +85,8 @@ pub(crate) enum Name<'a> {
     Lease(i64),
     /// An empty row that expires with a lease.
     Timer(i64),
+    /// A running read of this revision (K19).
+    Pin(i64),
     Revision,
     State,
     Other,
@@ -90,6 +98,7 @@ impl Rows {
         let named = |name: &[u8]| Bytes::from([&prefix[..], name].concat());
         Self {
             anchor: named(ANCHOR),
+            deferred: named(DEFERRED),
             gate: named(GATE),
             revision: named(REVISION),
             state: named(STATE),
@@ -129,6 +138,12 @@ impl Rows {
         [&self.prefix[..], MEMBERS, node.as_bytes()].concat().into()
     }
 
+    /// Returns the row of one read of `revision`. `nonce` tells it from the others.
+    pub(crate) fn pin(&self, revision: i64, nonce: u64) -> Bytes {
+        let name = format!("{revision:016x}/{nonce:016x}");
+        [&self.prefix[..], PINS, name.as_bytes()].concat().into()
+    }
+
     /// Returns the rows of a range of keys.
     pub(crate) fn keys(&self, span: &KeyRange) -> KeyRange {
         let end = span.end.as_ref().map(|end| self.key(end));
@@ -154,6 +169,10 @@ impl Rows {
         self.all(MEMBERS)
     }
 
+    pub(crate) fn all_pins(&self) -> KeyRange {
+        self.all(PINS)
+    }
+
     fn all(&self, kind: &[u8]) -> KeyRange {
         KeyRange::prefix([&self.prefix[..], kind].concat().into())
     }
@@ -166,10 +185,14 @@ impl Rows {
         if let Some((modified, [b'/', key @ ..])) = name.strip_prefix(REPLACED).and_then(hex) {
             return Name::Replaced { modified, key };
         }
+        if let Some((revision, _)) = name.strip_prefix(PINS).and_then(hex) {
+            return Name::Pin(revision);
+        }
         match (name, name.strip_prefix(LEASES).and_then(hex)) {
             (_, Some((id, []))) => Name::Lease(id),
             (_, Some((id, TIMER_SUFFIX))) => Name::Timer(id),
             (ANCHOR, _) => Name::Anchor,
+            (DEFERRED, _) => Name::Deferred,
             (REVISION, _) => Name::Revision,
             (STATE, _) => Name::State,
             _ => Name::Other,
@@ -205,42 +228,97 @@ struct StoredValue {
     end_position: u32,
     #[prost(bytes = "bytes", tag = "6")]
     value: Bytes,
+    /// The length of a deleted value that is still in its key's row (K17).
+    #[prost(uint32, optional, tag = "7")]
+    unmoved_bytes: Option<u32>,
+    /// The revision that deleted a value which was moved here later, or 0 for the row's version.
+    #[prost(int64, tag = "8")]
+    ended: i64,
+}
+
+impl StoredValue {
+    fn new(record: &Record, value: Bytes) -> Self {
+        Self {
+            created: record.created,
+            version: record.version,
+            lease: record.lease,
+            position: record.position.into(),
+            end_position: record.end_position.into(),
+            value,
+            unmoved_bytes: None,
+            ended: 0,
+        }
+    }
+
+    fn record(&self, modified: i64, ended: i64) -> Option<Record> {
+        let record = Record {
+            modified,
+            ended,
+            // A copy from another cluster can have lower versions than the revisions in its rows.
+            created: match self.created {
+                0 => modified,
+                created => created.min(modified),
+            },
+            version: self.version,
+            lease: self.lease,
+            value_bytes: self
+                .unmoved_bytes
+                .or(u32::try_from(self.value.len()).ok())?,
+            position: u16::try_from(self.position).ok()?,
+            end_position: match ended {
+                LIVE => 0,
+                _ => u16::try_from(self.end_position).ok()?,
+            },
+        };
+        (record.version > 0).then_some(record)
+    }
 }
 
 /// Returns the contents of a value's row. The revisions in `record` are its name and version.
 pub(crate) fn encode_value(record: &Record, value: Bytes) -> Bytes {
+    StoredValue::new(record, value).encode_to_vec().into()
+}
+
+/// Returns the contents of a tombstone: the row of a deleted value that is not moved yet (K17).
+pub(crate) fn encode_tombstone(record: &Record) -> Bytes {
     let stored = StoredValue {
-        created: record.created,
-        version: record.version,
-        lease: record.lease,
-        position: record.position.into(),
-        end_position: record.end_position.into(),
-        value,
+        unmoved_bytes: Some(record.value_bytes),
+        ..StoredValue::new(record, Bytes::new())
     };
     stored.encode_to_vec().into()
 }
 
-/// Parses the row of a value that was current from `modified` until `ended`, which may be [`LIVE`].
-pub(crate) fn decode_value(contents: Bytes, modified: i64, ended: i64) -> Option<(Record, Bytes)> {
-    let stored = StoredValue::decode(contents).ok()?;
-    let record = Record {
-        modified,
-        ended,
-        // A copy from another cluster can have lower versions than the revisions in its rows.
-        created: match stored.created {
-            0 => modified,
-            created => created.min(modified),
-        },
-        version: stored.version,
-        lease: stored.lease,
-        value_bytes: u32::try_from(stored.value.len()).ok()?,
-        position: u16::try_from(stored.position).ok()?,
-        end_position: match ended {
-            LIVE => 0,
-            _ => u16::try_from(stored.end_position).ok()?,
-        },
+/// Returns the contents that replace a tombstone (K18).
+pub(crate) fn encode_moved(record: &Record, value: Bytes) -> Bytes {
+    let stored = StoredValue {
+        ended: record.ended,
+        ..StoredValue::new(record, value)
     };
-    (record.version > 0).then_some((record, stored.value))
+    stored.encode_to_vec().into()
+}
+
+/// Parses the row of a key, whose version is `modified`.
+pub(crate) fn decode_current(contents: Bytes, modified: i64) -> Option<(Record, Bytes)> {
+    let stored = StoredValue::decode(contents).ok()?;
+    Some((stored.record(modified, LIVE)?, stored.value))
+}
+
+/// Parses the row of a replaced value, which has this `version`. A tombstone has no value.
+pub(crate) fn decode_replaced(
+    contents: Bytes,
+    modified: i64,
+    version: i64,
+) -> Option<(Record, Option<Bytes>)> {
+    let stored = StoredValue::decode(contents).ok()?;
+    let ended = match stored.ended {
+        0 => version,
+        ended => ended.min(version),
+    };
+    let record = stored.record(modified, ended)?;
+    Some((
+        record,
+        stored.unmoved_bytes.is_none().then_some(stored.value),
+    ))
 }
 
 /// The contents of the row `state`, as JSON.
@@ -329,6 +407,12 @@ mod tests {
                 Name::Timer(7),
             ),
             (rows.anchor.clone(), "etcd/n/anchor", Name::Anchor),
+            (rows.deferred.clone(), "etcd/n/deferred", Name::Deferred),
+            (
+                rows.pin(26, 1),
+                "etcd/n/pins/000000000000001a/0000000000000001",
+                Name::Pin(26),
+            ),
             (rows.gate.clone(), "etcd/n/gate", Name::Other),
             (rows.member(3), "etcd/n/members/3", Name::Other),
             (rows.revision.clone(), "etcd/n/revision", Name::Revision),
@@ -343,12 +427,21 @@ mod tests {
     #[test]
     fn contents_keep_their_stored_form() {
         let stored = Bytes::from_static(b"\x08\x05\x10\x02\x18\x09\x20\x01\x28\x03\x32\x01v");
-        let (record, value) = decode_value(stored.clone(), 7, 8).expect("a value");
+        let (record, value) = decode_replaced(stored.clone(), 7, 8).expect("a value");
         assert_eq!((record.created, record.version, record.lease), (5, 2, 9));
         assert_eq!((record.position, record.end_position), (1, 3));
-        assert_eq!(encode_value(&record, value), stored);
+        assert_eq!(
+            encode_value(&record, value.clone().expect("a value")),
+            stored
+        );
+        let tombstone = encode_tombstone(&record);
+        assert_eq!(tombstone, [&stored[..10], b"\x38\x01"].concat());
+        assert_eq!(decode_replaced(tombstone, 7, 8), Some((record, None)));
+        let moved = encode_moved(&record, "v".into());
+        assert_eq!(moved, [&stored[..], b"\x40\x08"].concat());
+        assert_eq!(decode_replaced(moved, 7, 20), Some((record, value)));
         for foreign in ["", "plain text"] {
-            assert!(decode_value(foreign.into(), 7, LIVE).is_none());
+            assert!(decode_current(foreign.into(), 7).is_none());
         }
 
         let stored = r#"{"format":4,"cluster":"2a","recovered":1,"anchor":2,"compaction":{"revision":9,"watch_from":6}}"#;

@@ -9,10 +9,10 @@ use catena_client::{Batch, Expect};
 use futures::StreamExt;
 use tokio::time::{Instant, sleep};
 
-use crate::error::{Error, Result};
-use crate::index::{FIRST_REVISION, Key, Record};
-use crate::limits::{PURGE_DELAY, VISITS_PER_TURN, WAIT_TIMEOUT};
-use crate::store::{Outcome, Store};
+use crate::error::Result;
+use crate::index::FIRST_REVISION;
+use crate::limits::{PURGE_DELAY, VISITS_PER_TURN};
+use crate::store::{Outcome, Store, Vacate, first_batch};
 use crate::{cluster, lease};
 
 /// Interval between checks for work, and the pause after a failure.
@@ -22,11 +22,8 @@ const EXPIRY_STAGGER: Duration = Duration::from_millis(100);
 /// Leases that are ended at a time, and per round.
 const EXPIRIES_AT_ONCE: usize = 64;
 const EXPIRIES_PER_ROUND: usize = 1024;
-/// Maximum rows and bytes that one batch purges. The head reads each row that it deletes.
-const PURGE_ROWS_MAX: usize = 1000;
-const PURGE_BYTES_MAX: usize = 4 << 20;
-/// Interval at which a purge looks for its deletions in the index.
-const PURGE_POLL: Duration = Duration::from_millis(3);
+/// Maximum changes that one round of a purge looks at.
+const PURGE_CHANGES_MAX: usize = 1000;
 /// The history exceeds its configured age by at most one of this many parts.
 const HISTORY_PARTS: u32 = 20;
 /// Interval between attempts to put a compaction on record while the disk is full.
@@ -36,6 +33,7 @@ const ANCHOR_RETRY: Duration = Duration::from_secs(5);
 pub(crate) async fn run(store: &Store) {
     tokio::join!(
         Box::pin(end_leases(store)),
+        Box::pin(move_deleted(store)),
         Box::pin(purge_compacted(store)),
         Box::pin(compact(store)),
         Box::pin(anchor(store)),
@@ -80,6 +78,20 @@ async fn end_leases(store: &Store) {
     }
 }
 
+/// Moves the values of large deletions (K18). If another listener does the same, it gives way.
+async fn move_deleted(store: &Store) {
+    while !store.namespace.config.defers_all_deletions {
+        sleep(TICK / 2 + jitter(TICK)).await;
+        loop {
+            let unmoved = store.index().map(|index| first_batch(index.unmoved()));
+            let unmoved = unmoved.unwrap_or_default();
+            if unmoved.is_empty() || store.vacate(&unmoved, Vacate::Move).await != Ok(true) {
+                break;
+            }
+        }
+    }
+}
+
 async fn purge_compacted(store: &Store) {
     loop {
         sleep(TICK).await;
@@ -93,21 +105,27 @@ async fn purge_compacted(store: &Store) {
 
 /// Deletes the values that were replaced before a compacted revision (K11). If another listener
 /// does the same, it gives way for the time `pause`.
-pub(crate) async fn purge(store: &Store, before: i64, pause: Duration) -> Result<()> {
+pub(crate) async fn purge(store: &Store, mut before: i64, pause: Duration) -> Result<()> {
+    // K19: a slow reader must not keep the writers from getting room.
+    let needs_room = store.is_crowded()? || store.is_unanchored.load(Ordering::Relaxed);
+    if !needs_room && let Some(pinned) = store.oldest_pin().await? {
+        before = before.min(pinned);
+    }
     loop {
         let trimmed = store.update(|index| index.trim(before, VISITS_PER_TURN))?;
-        let mut bytes = 0;
-        let garbage: Vec<_> = {
+        let (unmoved, garbage): (Vec<_>, Vec<_>) = {
             let index = store.index()?;
-            let garbage = index.garbage(before, PURGE_ROWS_MAX);
+            let garbage = index.garbage(before, PURGE_CHANGES_MAX);
             let garbage = garbage.filter_map(|event| Some((event.key, event.previous?)));
-            let fits = |(key, record): &(Key, Record)| {
-                let has_room = bytes < PURGE_BYTES_MAX;
-                bytes += key.len() + record.value_bytes as usize;
-                has_room
-            };
-            garbage.take_while(fits).collect()
+            let garbage = first_batch(garbage).into_iter();
+            garbage.partition(|(key, record)| index.is_unmoved(key, record.modified))
         };
+        if !unmoved.is_empty() {
+            if !store.vacate(&unmoved, Vacate::Purge).await? {
+                sleep(pause).await;
+            }
+            continue;
+        }
         let Some((key, first)) = garbage.first() else {
             if trimmed == 0 {
                 return Ok(());
@@ -123,13 +141,9 @@ pub(crate) async fn purge(store: &Store, before: i64, pause: Duration) -> Result
         if store.execute(names.fold(batch, Batch::delete)).await? == Outcome::Conflict(0) {
             sleep(pause).await;
         }
-        let deadline = Instant::now() + WAIT_TIMEOUT;
-        while store.index()?.knows(key, first.modified) {
-            if Instant::now() > deadline {
-                return Err(Error::NoLeader);
-            }
-            sleep(PURGE_POLL).await;
-        }
+        store
+            .wait_until(|index| !index.knows(key, first.modified))
+            .await?;
     }
 }
 
@@ -139,8 +153,8 @@ async fn compact(store: &Store) {
     let mut samples = VecDeque::<(Instant, i64)>::new();
     loop {
         sleep(TICK).await;
+        let is_crowded = store.is_crowded() == Ok(true);
         let Ok((revision, compacted, crowded)) = store.index().map(|index| {
-            let is_crowded = index.memory_bytes() > config.index_bytes_max / 4 * 3;
             let crowded = index
                 .middle_revision()
                 .filter(|_| is_crowded && index.unpurged().is_none());

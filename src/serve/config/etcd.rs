@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
-use catena_etcd::internal::{Version, parse_namespace};
+use catena_etcd::internal::{REVISION_KEYS_MAX, TXN_OPS_DEFAULT, Version, parse_namespace};
 use catena_input::{address, quantity};
 
 use super::common::{key, listen_key};
@@ -38,6 +38,10 @@ pub(super) struct EtcdFlags {
     /// [default: 3.6.13]
     #[arg(long, env = "CATENA_ETCD_VERSION", value_name = "VERSION")]
     etcd_version: Option<Version>,
+    /// Maximum operations in each branch of an etcd transaction, like etcd's --max-txn-ops
+    /// [default: 128]
+    #[arg(long, env = "CATENA_ETCD_TXN_OPS_MAX", value_name = "COUNT", value_parser = txn_ops)]
+    etcd_txn_ops_max: Option<usize>,
     /// Run without etcd clients if their port is not free
     #[arg(long, hide = true)]
     etcd_optional: bool,
@@ -53,6 +57,7 @@ pub(crate) struct EtcdStartup {
     /// `None` if only clients compact.
     pub(crate) history: Option<Duration>,
     pub(crate) version: Version,
+    pub(crate) txn_ops_max: usize,
     /// True if the node also starts when it cannot listen.
     pub(crate) is_optional: bool,
 }
@@ -83,6 +88,17 @@ fn history(text: &str) -> Result<Duration, String> {
     Ok(history)
 }
 
+fn txn_ops(text: &str) -> Result<usize, String> {
+    let count = usize::try_from(quantity::number(text)?).unwrap_or(usize::MAX);
+    if !(1..=REVISION_KEYS_MAX).contains(&count) {
+        return Err(format!(
+            "`{text}` is out of range: use 1 to {REVISION_KEYS_MAX}, the most keys that a \
+             transaction can change"
+        ));
+    }
+    Ok(count)
+}
+
 impl EtcdFlags {
     /// Merges the flags over the file. Returns `None` if the listener is off.
     pub(super) fn resolve(self, file: &mut NodeFile) -> Result<Option<EtcdStartup>, Failure> {
@@ -106,12 +122,15 @@ impl EtcdFlags {
         let version = key("etcd_version", self.etcd_version, version, |text| {
             Version::from_str(text).map_err(|why| why.to_string())
         })?;
+        let ops_max = file.etcd_txn_ops_max.take();
+        let ops_max = key("etcd_txn_ops_max", self.etcd_txn_ops_max, ops_max, txn_ops)?;
         Ok(listen.map(|listen| EtcdStartup {
             listen,
             advertise,
             namespace: namespace.unwrap_or_else(|| NAMESPACE_DEFAULT.into()),
             history: history.filter(|history| !history.is_zero()),
             version: version.unwrap_or_default(),
+            txn_ops_max: ops_max.unwrap_or(TXN_OPS_DEFAULT),
             is_optional: self.etcd_optional,
         }))
     }

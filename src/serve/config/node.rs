@@ -267,6 +267,8 @@ mod tests {
             "etcd_namespace = 'a/b'",
             "etcd_history = '1 fortnight'",
             "etcd_history = '10ms'",
+            "etcd_txn_ops_max = 0",
+            "etcd_txn_ops_max = 20001",
             "etcd_version = '3.6'",
             "etcd_version = '2.3.8'",
             "etcd_version = '3.6.0-rc.1'",

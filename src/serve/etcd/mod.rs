@@ -7,12 +7,13 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_chainnode::runtime::{TESTING, default_memory_budget};
+use catena_chainnode::runtime::{LocalPipes, TESTING, default_memory_budget};
 use catena_daemon::essential;
 use catena_etcd::internal::{
-    CONNECTION_WINDOW_BYTES, Config, Connect, STREAM_WINDOW_BYTES, Server,
+    CONNECTION_WINDOW_BYTES, Config, Connect, LevelSource, STREAM_WINDOW_BYTES, Server,
 };
 use catena_proto::access::Identity;
+use catena_proto::level::Level;
 use catena_security::{Security, TlsMode};
 use catena_transport::internal::{Credentials, EtcdLimits, EtcdService, PortState, serve_etcd};
 use catena_transport::open_files_max;
@@ -109,6 +110,10 @@ impl BoundListener {
             version: etcd.version,
             history: etcd.history,
             index_bytes_max: usize::try_from(memory_bytes).unwrap_or(usize::MAX),
+            txn_ops_max: etcd.txn_ops_max,
+            level: Arc::new(cluster.clone()),
+            defers_all_deletions: TESTING
+                && std::env::var_os("CATENA_TESTING_ETCD_DEFER").is_some(),
             mutant: mutant
                 .filter(|_| TESTING)
                 .and_then(|name| name.parse().ok()),
@@ -197,6 +202,12 @@ impl Service {
                 else => return,
             }
         }
+    }
+}
+
+impl LevelSource for LocalCluster {
+    fn level(&self) -> Level {
+        self.pipes.get().map_or(Level::OLDEST, LocalPipes::level)
     }
 }
 

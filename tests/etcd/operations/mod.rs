@@ -2,9 +2,11 @@
 //! and writes that are large or contended.
 
 mod chains;
+mod deletions;
 mod disk;
 mod namespaces;
 mod pressure;
+mod readers;
 mod restores;
 mod writes;
 
@@ -13,6 +15,7 @@ use catena_etcd::internal::wire::KeyValue;
 
 use crate::etcd::port::{Port, revision, revision_of};
 use crate::etcd::requests::{delete, get, grant, put_leased, time_to_live, watch};
+use crate::harness::Cluster;
 
 /// The lease of the key `leased`, and its TTL in seconds.
 const LEASE: i64 = 7;
@@ -60,6 +63,26 @@ impl Seen {
         let values = events.filter_map(|event| Some(&event.kv.as_ref()?.value));
         assert_eq!(Vec::from_iter(values), ["1", "2", "3", "", "4", "leased"]);
     }
+}
+
+fn restart_with(cluster: &mut Cluster, node: u64, variables: &[(&str, &str)]) {
+    let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
+    cluster.kill(node);
+    cluster.restart_with_env(node, &[], &Vec::from_iter(variables.iter().map(owned)));
+}
+
+/// Returns the number of rows of one kind, such as `h/`.
+fn rows(cluster: &Cluster, kind: &str) -> usize {
+    let prefix = format!("etcd/default/{kind}");
+    let scan = [
+        "scan",
+        "--prefix",
+        &prefix,
+        "--keys-only",
+        "--output",
+        "json",
+    ];
+    cluster.run(&scan).ended(0).lines().len()
 }
 
 async fn assert_lease_lives(port: &Port) {

@@ -3,17 +3,11 @@
 use catena_etcd::internal::wire::MemberListRequest;
 use tonic::Code;
 
-use super::{Seen, assert_writable};
+use super::{Seen, assert_writable, restart_with};
 use crate::etcd::port::{COMPACTED, Port, address};
 use crate::etcd::requests::{get, get_at, put, watch};
 use crate::harness::Cluster;
 use crate::security::client::Credentials;
-
-fn restart_with(cluster: &mut Cluster, node: u64, variables: &[(&str, &str)]) {
-    let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
-    cluster.kill(node);
-    cluster.restart_with_env(node, &[], &Vec::from_iter(variables.iter().map(owned)));
-}
 
 #[tokio::test]
 #[ignore = "slow"]

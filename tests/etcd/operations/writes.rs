@@ -15,7 +15,11 @@ use crate::etcd::requests::{delete, get, grant, put, put_leased, time_to_live, t
 use crate::harness::Cluster;
 
 /// Runs `work` while four writers put new keys with a prefix. Returns their number with the result.
-async fn under_writers<T>(port: &Port, prefix: &str, work: impl Future<Output = T>) -> (T, i64) {
+pub(super) async fn under_writers<T>(
+    port: &Port,
+    prefix: &str,
+    work: impl Future<Output = T>,
+) -> (T, i64) {
     let (is_done, count) = (Cell::new(false), Cell::new(0));
     let write = async || {
         while !is_done.get() {
@@ -61,7 +65,7 @@ async fn a_large_deletion_takes_several_revisions_but_not_in_a_transaction() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_lease_with_many_keys_has_ended_only_once_all_are_gone() {
-    const KEYS: usize = 20_000;
+    const KEYS: usize = 21_000;
     let cluster = Cluster::start(&["--nodes", "2", "--replicas", "1"]);
     let (port, other) = (Port::of(&cluster, 1).await, Port::of(&cluster, 2).await);
     port.ok(grant(1, 3600)).await;
@@ -71,7 +75,7 @@ async fn a_lease_with_many_keys_has_ended_only_once_all_are_gone() {
     // This put names no lease, so it either finds the key or does not.
     let update = PutRequest {
         ignore_lease: true,
-        ..put("k/19999", "1")
+        ..put("k/20999", "1")
     };
     let updating = async {
         let error = loop {

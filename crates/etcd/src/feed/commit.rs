@@ -1,10 +1,12 @@
 //! The meaning of one log record for a namespace.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use catena_client::{KeyChange, WatchEvent};
 
-use crate::index::{LIVE, Record};
-use crate::rows::{Name, Rows, State, decode_value};
+use crate::index::{Index, Record};
+use crate::rows::{Name, Rows, State, decode_current, decode_replaced};
 use crate::store::revision_of;
 
 /// The changes of one log record.
@@ -13,8 +15,11 @@ pub(super) struct Commit<'a> {
     pub(super) position: i64,
     /// True if the position is a revision.
     pub(super) is_revision: bool,
-    /// The values that were written or replaced, each with its key.
-    pub(super) values: Vec<(&'a [u8], Record, Bytes)>,
+    /// The values that were written or replaced, each with its key. A tombstone has no bytes.
+    pub(super) values: Vec<(&'a [u8], Record, Option<Bytes>)>,
+    /// The values that have replaced their tombstones, as key and revision (K18).
+    pub(super) moved: Vec<(&'a [u8], i64)>,
+    is_deferred: bool,
     /// The replaced values that were deleted, as key and revision.
     pub(super) purged: Vec<(&'a [u8], i64)>,
     pub(super) state: Option<State>,
@@ -32,7 +37,8 @@ impl<'a> Commit<'a> {
             position,
             ..Self::default()
         };
-        let (mut changes_keys, mut puts_anchor) = (false, false);
+        let mut deleted = BTreeSet::new();
+        let mut puts_anchor = false;
         for event in events {
             let contents = match &event.now {
                 KeyChange::Put(contents) => Some(contents.clone()),
@@ -41,30 +47,53 @@ impl<'a> Commit<'a> {
             };
             match (rows.parse(&event.key), contents) {
                 (Name::Key(key), Some(contents)) => {
-                    let (record, value) = decode_value(contents, position, LIVE)?;
-                    commit.values.push((key, record, value));
+                    let (record, value) = decode_current(contents, position)?;
+                    commit.values.push((key, record, Some(value)));
                 }
                 (Name::Replaced { modified, key }, Some(contents)) => {
-                    let (record, value) = decode_value(contents, modified, position)?;
-                    commit.values.push((key, record, value));
+                    let (record, value) = decode_replaced(contents, modified, position)?;
+                    if record.ended == position {
+                        commit.values.push((key, record, value));
+                    } else {
+                        commit.moved.push((key, modified));
+                    }
                 }
                 // The row of the replaced value has all that the index needs.
-                (Name::Key(_), None) => changes_keys = true,
+                (Name::Key(key), None) => drop(deleted.insert(key)),
                 (Name::Replaced { modified, key }, None) => commit.purged.push((key, modified)),
                 (Name::Revision, Some(_)) => commit.is_revision = true,
                 (Name::State, Some(contents)) => commit.state = Some(State::decode(&contents)?),
-                (Name::Revision | Name::State, None) => return None,
+                (Name::Deferred, Some(_)) => commit.is_deferred = true,
+                (Name::Revision | Name::State | Name::Deferred, None) => return None,
                 (Name::Anchor, Some(_)) => puts_anchor = true,
                 (Name::Anchor, None) => commit.is_anchor_deleted = true,
                 (Name::Timer(id), None) => commit.ended_timers.push(id),
                 (Name::Lease(id), None) => commit.deleted_leases.push(id),
-                (Name::Timer(_) | Name::Lease(_), Some(_)) | (Name::Other, _) => {}
+                (Name::Timer(_) | Name::Lease(_), Some(_)) | (Name::Pin(_) | Name::Other, _) => {}
             }
         }
-        changes_keys |= !commit.values.is_empty();
+        // Without a revision, the row of a key is deleted only together with its tombstone (K18).
+        let are_moves_complete = commit.moved.iter().all(|(key, _)| deleted.remove(key));
+        for (key, _) in &commit.purged {
+            deleted.remove(key);
+        }
+        let changes_keys = !deleted.is_empty() || !commit.values.is_empty() || commit.is_deferred;
         let is_write = commit.is_revision && commit.state.is_none();
         let is_own = (is_write || !changes_keys) && (events.len() == 1 || !puts_anchor);
-        is_own.then_some(commit)
+        (is_own && are_moves_complete).then_some(commit)
+    }
+
+    /// Records the tombstones in an index that has the values.
+    pub(super) fn mark_tombstones(&self, index: &mut Index) {
+        if !self.is_deferred {
+            return;
+        }
+        index.mark_deferred(self.position);
+        for (key, record, value) in &self.values {
+            if value.is_none() {
+                index.mark_unmoved(key, record.modified);
+            }
+        }
     }
 }
 
@@ -94,6 +123,12 @@ mod tests {
         assert!(is_own(&[("state", STATE), ("revision", EMPTY)]));
         assert!(is_own(&[("h/0000000000000002/a", None)]));
         assert!(is_own(&[("anchor", EMPTY)]));
+        let moved = ("h/0000000000000002/a", Some("\x10\x01\x40\x05"));
+        assert!(is_own(&[moved, ("k/a", None)]));
+        assert!(is_own(&[(moved.0, None), ("k/a", None)]));
+        assert!(!is_own(&[moved]));
+        assert!(!is_own(&[(moved.0, None), ("k/b", None)]));
+        assert!(!is_own(&[("deferred", EMPTY)]));
         assert!(!is_own(&[("k/a", VALUE)]));
         assert!(!is_own(&[("k/a", None)]));
         assert!(!is_own(&[("k/a", Some("text")), ("revision", EMPTY)]));

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use catena_client::{Batch, Client, Expect, ScanRow, Swap};
+use catena_client::{Batch, BatchOutcome, Client, Expect, ScanRow, Swap};
 use catena_proto::internal::VERSION_MARGIN;
 use catena_proto::range::printable;
 use futures::{StreamExt, TryStreamExt};
@@ -17,11 +17,11 @@ use tokio::time::{Instant, sleep};
 
 use super::{End, Feed, parse};
 use crate::error::Error;
-use crate::index::{FIRST_REVISION, Index, Key, LIVE};
+use crate::index::{FIRST_REVISION, Index, Key, Record};
 use crate::limits::LEASE_TTL_MIN;
 use crate::namespace::Namespace;
-use crate::rows::{Compaction, Name, RAISED, Rows, decode_value, scan_of};
-use crate::store::{StateRow, Store, foreign_row, reset, revision_of};
+use crate::rows::{Compaction, Name, RAISED, Rows, decode_current, decode_replaced, scan_of};
+use crate::store::{StateRow, Store, first_batch, foreign_row, reset, revision_of};
 
 /// Time without a foreign change before a reset, so that a restore or a deletion has ended.
 const QUIET: Duration = Duration::from_secs(1);
@@ -39,6 +39,10 @@ struct Loader<'a> {
     index: Index,
     /// The rows whose deletion the feed has shown. A page that was read earlier may still have them.
     purged: Vec<(Key, i64)>,
+    /// The same for the tombstones that were replaced by their values.
+    moved: Vec<(Key, i64)>,
+    /// True if the rows come from an import or a restore, and may have new versions.
+    is_copy: bool,
     ended_leases: BTreeSet<i64>,
     /// The highest version of a scanned value.
     newest: i64,
@@ -49,6 +53,7 @@ struct Loader<'a> {
 struct Summary {
     state: Option<StateRow>,
     anchor: Option<i64>,
+    deferred: Option<i64>,
     revision: Option<i64>,
 }
 
@@ -64,6 +69,8 @@ pub(crate) async fn load(
         feed: Feed::open(client, &namespace.rows).await?,
         index: Index::default(),
         purged: Vec::new(),
+        moved: Vec::new(),
+        is_copy: false,
         ended_leases: BTreeSet::new(),
         newest: 0,
         reported_at: Instant::now(),
@@ -99,7 +106,7 @@ pub(crate) async fn load(
 impl Loader<'_> {
     /// Refuses a namespace that an operator must attend to. Returns true if the shard's versions
     /// have been raised since its last revision, as after a restore.
-    async fn check(&self) -> Result<bool, End> {
+    async fn check(&mut self) -> Result<bool, End> {
         let prefix = printable(&self.rows.prefix);
         // Before the state, which precedes every value.
         let any = scan_of(self.rows.all_keys()).keys_only().limited(1);
@@ -114,6 +121,10 @@ impl Loader<'_> {
                  finished, or set `etcd_namespace` to a name that is not in use"
             ))));
         };
+        self.is_copy = row.state.cluster != self.client.cluster().to_string()
+            || summary
+                .anchor
+                .is_some_and(|anchor| anchor != row.state.anchor);
         let last = summary.revision.unwrap_or(0).max(row.version);
         let anchor = self.client.get(self.rows.anchor.clone()).await?;
         let is_marked =
@@ -141,6 +152,7 @@ impl Loader<'_> {
         Ok(Summary {
             state: StateRow::read(self.client, self.rows).await?,
             anchor: version(self.rows.anchor.clone()).await?,
+            deferred: version(self.rows.deferred.clone()).await?,
             revision: version(self.rows.revision.clone()).await?,
         })
     }
@@ -162,7 +174,9 @@ impl Loader<'_> {
 
     async fn scan_all(&mut self) -> Result<(), End> {
         let rows = self.rows;
-        for range in [rows.all_keys(), rows.all_replaced(), rows.all_leases()] {
+        // A tombstone is deleted together with its key's row. In the other order, the scans could
+        // find the row and miss the tombstone.
+        for range in [rows.all_replaced(), rows.all_keys(), rows.all_leases()] {
             let mut scan = self.client.scan(scan_of(range));
             let mut failures = 0;
             loop {
@@ -182,33 +196,40 @@ impl Loader<'_> {
 
     async fn add_page(&mut self, page: Vec<ScanRow>) -> Result<(), End> {
         let mut impossible = Vec::new();
+        let mut copied = Vec::new();
         let mut timers = BTreeSet::new();
         let mut leases = Vec::new();
         for row in page {
             let version = revision_of(row.version);
-            let (key, modified, ended) = match self.rows.parse(&row.key) {
-                Name::Key(key) => (key, version, LIVE),
-                Name::Replaced { modified, key } if modified < version => (key, modified, version),
-                // An import from another cluster has given it a version before its own revision.
-                Name::Replaced { .. } => {
-                    impossible.push(row.key);
-                    continue;
+            let foreign = || foreign_row(&row.key);
+            match self.rows.parse(&row.key) {
+                Name::Key(key) => {
+                    let (record, _) = decode_current(row.value, version).ok_or_else(foreign)?;
+                    self.index.insert(key, record);
+                    self.newest = self.newest.max(version);
                 }
-                Name::Lease(id) => {
-                    leases.push(id);
-                    continue;
+                Name::Replaced { modified, key } => {
+                    let decoded = decode_replaced(row.value, modified, version);
+                    let (record, value) = decoded.ok_or_else(foreign)?;
+                    if value.is_none() && self.is_copy {
+                        copied.push((Key::from(key), record));
+                    } else if modified >= record.ended {
+                        // An import has given it a version before its own revision.
+                        impossible.push(row.key.clone());
+                    } else {
+                        self.index.insert(key, record);
+                        self.newest = self.newest.max(record.ended);
+                        if value.is_none() {
+                            self.index.mark_unmoved(key, modified);
+                        }
+                    }
                 }
-                Name::Timer(id) => {
-                    timers.insert(id);
-                    continue;
-                }
-                _ => continue,
-            };
-            let decoded = decode_value(row.value, modified, ended);
-            let (record, _) = decoded.ok_or_else(|| foreign_row(&row.key))?;
-            self.index.insert(key, record);
-            self.newest = self.newest.max(version);
+                Name::Lease(id) => leases.push(id),
+                Name::Timer(id) => drop(timers.insert(id)),
+                _ => {}
+            }
         }
+        self.delete_copied(&copied).await?;
         // A timer on the next page makes a false hint, which costs one read.
         leases.retain(|id| !timers.contains(id));
         self.ended_leases.extend(leases);
@@ -221,6 +242,31 @@ impl Loader<'_> {
             let totals = self.index.totals();
             let (values, bytes) = (totals.records, totals.stored_bytes);
             tracing::info!(values, bytes, "loading the etcd namespace");
+        }
+        Ok(())
+    }
+
+    /// Deletes imported tombstones with the rows of their keys. With new versions, the
+    /// deleted values would pass for current ones (K18).
+    async fn delete_copied(&mut self, mut copied: &[(Key, Record)]) -> Result<(), End> {
+        if !copied.is_empty() {
+            // An import that is still running could write a key's row after its tombstone is gone.
+            self.beside_feed(sleep(QUIET)).await?;
+        }
+        while !copied.is_empty() {
+            let part = first_batch(copied.iter().cloned());
+            copied = &copied[part.len()..];
+            let mut batch = Batch::new().within_one_shard();
+            for (key, record) in part {
+                let tombstone = self.rows.replaced(record.modified, &key);
+                batch = batch.expect(tombstone.clone(), Expect::Present);
+                batch = batch.delete(tombstone).delete(self.rows.key(&key));
+            }
+            let outcome = self.client.batch(batch).await?.done;
+            if !matches!(outcome, BatchOutcome::Written(_)) {
+                // Another listener was faster, and its clients may have put the keys again.
+                return Err(Error::NoLeader.into());
+            }
         }
         Ok(())
     }
@@ -259,9 +305,13 @@ impl Loader<'_> {
             events => events?,
         };
         for commit in parse(self.rows, &events)? {
-            for (key, record, _) in commit.values {
-                self.index.insert(key, record);
+            for (key, record, _) in &commit.values {
+                self.index.insert(key, *record);
             }
+            commit.mark_tombstones(&mut self.index);
+            let moved = commit.moved.into_iter();
+            self.moved
+                .extend(moved.map(|(key, modified)| (key.into(), modified)));
             let purged = commit.purged.into_iter();
             self.purged
                 .extend(purged.map(|(key, modified)| (key.into(), modified)));
@@ -295,8 +345,14 @@ impl Loader<'_> {
             Some(row) => row.compaction(),
             None => Compaction::default(),
         };
-        let (mut index, purged) = (self.index, self.purged);
+        let (mut index, moved, purged) = (self.index, self.moved, self.purged);
+        if let Some(deferred) = summary.deferred {
+            index.mark_deferred(deferred);
+        }
         let building = tokio::task::spawn_blocking(move || {
+            for (key, modified) in moved {
+                index.mark_moved(&key, modified);
+            }
             for (key, modified) in purged {
                 index.forget(&key, modified);
             }

@@ -100,7 +100,9 @@ impl Feed {
         {
             let mut recent = store.recent.lock();
             for (key, record, value) in commits.iter().flat_map(|commit| &commit.values) {
-                recent.insert(key, record, value);
+                if let Some(value) = value {
+                    recent.insert(key, record, value);
+                }
             }
         }
         store.update(|index| {
@@ -108,6 +110,10 @@ impl Feed {
                 if commit.is_revision {
                     let records = commit.values.iter().map(|(key, record, _)| (*key, *record));
                     index.apply(commit.position, records);
+                    commit.mark_tombstones(index);
+                }
+                for (key, modified) in &commit.moved {
+                    index.mark_moved(key, *modified);
                 }
                 match commit.state.as_ref().map(|state| state.compaction) {
                     Some(Some(compaction)) => index.compact(compaction),

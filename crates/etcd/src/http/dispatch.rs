@@ -177,7 +177,7 @@ async fn unary(method: Method, call: Call, request: Bytes, is_tls: bool) -> Resu
         Method::Put => reply!(kv::put(&call, decode(request)?, &mut charge)),
         Method::DeleteRange => reply!(kv::delete_range(&call, decode(request)?, &mut charge)),
         Method::Txn => {
-            kv::count_parts(&request)?;
+            kv::count_parts(&request, call.store.namespace.config.txn_ops_max)?;
             let request = decode(request)?;
             reply!(kv::txn(&call, &request, &mut charge))
         }

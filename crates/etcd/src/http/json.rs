@@ -6,8 +6,11 @@ use bytes::{Buf, Bytes};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use prost::Message;
-use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MethodDescriptor, SerializeOptions};
+use prost_reflect::{
+    DescriptorPool, DynamicMessage, Kind, MessageDescriptor, MethodDescriptor, SerializeOptions,
+};
 use serde_json::{Value, json};
+use tokio::sync::Semaphore;
 use tonic::Code;
 use tonic::codegen::http::StatusCode;
 
@@ -22,6 +25,13 @@ const VALUES_MAX: usize = 16 * TXN_PARTS_MAX;
 
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).unwrap_or_default());
+
+/// The large chunks of streams that are converted at a time. One put can wake thousands of watches,
+/// whose threads must leave processors to the node.
+static STREAM_CONVERSIONS: LazyLock<Semaphore> = LazyLock::new(|| {
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    Semaphore::new(processors.div_ceil(2))
+});
 
 fn descriptor(route: &Route) -> Result<MethodDescriptor> {
     let service = POOL
@@ -90,60 +100,110 @@ pub(super) async fn parse(route: &'static Route, text: Vec<u8>) -> Result<Bytes>
     .await
 }
 
-/// Converts complete gRPC messages to JSON, each between `before` and `after`.
-async fn print(
+/// The conversion of gRPC messages to JSON. A large message arrives as its other fields, followed
+/// by pages that each have some elements of its one list.
+#[derive(Clone, Copy)]
+struct Printer {
     route: &'static Route,
-    mut messages: Bytes,
-    (before, after): (&'static str, &'static str),
-) -> Result<Vec<u8>> {
-    convert(messages.len(), move || {
-        let internal = |error: &dyn std::error::Error| Error::Internal(error.to_string());
-        let options = SerializeOptions::new().use_proto_field_name(true);
-        let output = descriptor(route)?.output();
-        let mut text = Vec::new();
-        while messages.len() >= PREFIX_BYTES {
-            let bytes = messages.split_to(PREFIX_BYTES).split_off(1).get_u32() as usize;
-            let message = messages.split_to(bytes.min(messages.len()));
-            let message = DynamicMessage::decode(output.clone(), message);
-            let message = message.map_err(|error| internal(&error))?;
-            text.extend(before.bytes());
-            let mut writer = serde_json::Serializer::new(&mut text);
-            let written = message.serialize_with_options(&mut writer, &options);
-            written.map_err(|error| internal(&error))?;
-            text.extend(after.bytes());
+    /// The bytes of the current message that have not arrived.
+    bytes_left: usize,
+    is_in_list: bool,
+}
+
+impl Printer {
+    const fn new(route: &'static Route) -> Self {
+        Self {
+            route,
+            bytes_left: 0,
+            is_in_list: false,
         }
+    }
+
+    async fn print(&mut self, Chunk { bytes, charge }: Chunk) -> Result<Chunk> {
+        let mut printer = *self;
+        let printing = convert(bytes.len(), move || Ok((printer.text_of(bytes)?, printer)));
+        let (text, printer) = printing.await?;
+        *self = printer;
+        Ok(charge.holding(text))
+    }
+
+    fn text_of(&mut self, mut bytes: Bytes) -> Result<Vec<u8>> {
+        let output = descriptor(self.route)?.output();
+        let (before, after) = if self.route.method.is_stream() {
+            ("{\"result\":", "}\n")
+        } else {
+            ("", "")
+        };
+        let mut text = Vec::new();
+        while !bytes.is_empty() {
+            let is_first = self.bytes_left == 0;
+            if is_first {
+                self.bytes_left = bytes.split_to(PREFIX_BYTES).split_off(1).get_u32() as usize;
+                text.extend(before.bytes());
+            }
+            let part = bytes.split_to(self.bytes_left.min(bytes.len()));
+            self.bytes_left -= part.len();
+            let start = text.len();
+            write_object(&output, part, &mut text)?;
+            if !is_first {
+                // The page is `{"name":[elements]}`, of which only the first keeps the name.
+                let list = text[start..].iter().position(|byte| *byte == b'[');
+                let skipped = list.filter(|_| self.is_in_list).unwrap_or(0);
+                text.splice(start..=start + skipped, *b",");
+            }
+            self.is_in_list = !is_first;
+            match self.bytes_left {
+                0 => text.extend(after.bytes()),
+                _ if is_first => text.truncate(text.len() - "}".len()),
+                _ => text.truncate(text.len() - "]}".len()),
+            }
+        }
+        text.shrink_to_fit();
         Ok(text)
-    })
-    .await
+    }
+}
+
+fn write_object(kind: &MessageDescriptor, message: Bytes, text: &mut Vec<u8>) -> Result<()> {
+    let internal = |error: &dyn std::error::Error| Error::Internal(error.to_string());
+    let message =
+        DynamicMessage::decode(kind.clone(), message).map_err(|error| internal(&error))?;
+    let options = SerializeOptions::new().use_proto_field_name(true);
+    let written = message.serialize_with_options(&mut serde_json::Serializer::new(text), &options);
+    written.map_err(|error| internal(&error))
 }
 
 /// Returns the body of a unary response.
-pub(super) async fn unary(route: &'static Route, Chunk { bytes, charge }: Chunk) -> Result<Chunk> {
-    Ok(charge.holding(print(route, bytes, ("", "")).await?))
+pub(super) async fn unary(route: &'static Route, chunk: Chunk) -> Result<Chunk> {
+    Printer::new(route).print(chunk).await
 }
 
-/// Returns the body of a streaming response: one object per line, and the error as the last.
+/// Returns the body of a large response, or that of a streaming call: one object per line, and the
+/// error as the last. An error within an object aborts the body.
 pub(super) fn stream(
     route: &'static Route,
     chunks: BoxStream<'static, Result<Chunk>>,
     budget: Arc<Budget>,
 ) -> BoxStream<'static, Result<Chunk>> {
-    let next = move |chunks: Option<BoxStream<'static, Result<Chunk>>>| {
+    let next = move |state: Option<(BoxStream<'static, Result<Chunk>>, Printer)>| {
         let budget = Arc::clone(&budget);
         async move {
-            let mut chunks = chunks?;
-            let chunk = chunks.next().await?;
-            let printed = async {
-                let Chunk { bytes, charge } = chunk?;
-                Ok(charge.holding(print(route, bytes, ("{\"result\":", "}\n")).await?))
+            let (mut chunks, mut printer) = state?;
+            let printed = match chunks.next().await? {
+                Ok(chunk) if chunk.bytes.len() > FRAME_BYTES => {
+                    let _permit = STREAM_CONVERSIONS.acquire().await;
+                    printer.print(chunk).await
+                }
+                Ok(chunk) => printer.print(chunk).await,
+                failed => failed,
             };
-            Some(match printed.await {
-                Ok(chunk) => (Ok(chunk), Some(chunks)),
+            Some(match printed {
+                Ok(chunk) => (Ok(chunk), Some((chunks, printer))),
+                Err(error) if printer.bytes_left > 0 => (Err(error), None),
                 Err(error) => (Ok(budget.charge().holding(stream_error(&error))), None),
             })
         }
     };
-    futures::stream::unfold(Some(chunks), next).boxed()
+    futures::stream::unfold(Some((chunks, Printer::new(route))), next).boxed()
 }
 
 pub(super) fn unary_error(error: &Error) -> String {

@@ -9,9 +9,10 @@ use futures::stream::BoxStream;
 use http_body::Frame;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
+use tonic::codegen::StdError;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
 
-use crate::budget::{Chunk, Evicted, Sending};
+use crate::budget::{Chunk, Sending};
 use crate::call::Reply;
 use crate::error::Result;
 use crate::limits::FRAME_BYTES;
@@ -53,12 +54,12 @@ impl Output {
 
 impl http_body::Body for Output {
     type Data = Bytes;
-    type Error = Evicted;
+    type Error = StdError;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Evicted>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, StdError>>> {
         let error = loop {
             let mut data = self.small.take();
             if let Some(large) = &self.large {
@@ -79,7 +80,8 @@ impl http_body::Body for Output {
         };
         self.rest = None;
         if !std::mem::take(&mut self.needs_trailers) {
-            return Poll::Ready(None);
+            // JSON has no trailers, so the client sees an error as an incomplete body.
+            return Poll::Ready(error.map(|error| Err(error.into())));
         }
         let mut trailers = HeaderMap::new();
         match error {

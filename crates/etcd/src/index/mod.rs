@@ -4,6 +4,7 @@
 mod history;
 #[cfg(test)]
 pub(crate) mod tests;
+mod unmoved;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -36,6 +37,10 @@ pub(crate) struct Index {
     log: VecDeque<Change>,
     /// The current keys that have a lease, by lease.
     attached: BTreeSet<(i64, Key)>,
+    /// The deleted values that are still in the rows of their keys, as key and revision (K17).
+    unmoved: BTreeSet<(Key, i64)>,
+    /// The version of the row `deferred`.
+    deferred: Option<i64>,
     revision: i64,
     /// The limit for new reads and watches.
     compaction: Compaction,
@@ -97,7 +102,7 @@ impl Index {
             + self.totals.key_bytes
             + (self.totals.records - self.keys.len()) * OLDER_RECORD_BYTES
             + self.log.len() * CHANGE_BYTES
-            + self.attached.len() * ATTACHMENT_BYTES
+            + (self.attached.len() + self.unmoved.len()) * ATTACHMENT_BYTES
     }
 
     pub(crate) fn get(&self, key: &[u8], at: Moment) -> Option<Record> {
@@ -279,6 +284,7 @@ impl Index {
             self.keys.remove(key);
             self.totals.key_bytes -= key.len();
         }
+        self.mark_moved(key, modified);
         self.totals.records -= 1;
         self.totals.stored_bytes -= key.len() + record.value_bytes as usize;
         self.purged = self.purged.max(record.ended);

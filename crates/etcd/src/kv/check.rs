@@ -1,6 +1,6 @@
 //! The checks of a request that need no data, in the order in which etcd makes them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -8,7 +8,7 @@ use catena_proto::range::KeyRange;
 
 use crate::call::Call;
 use crate::error::{Error, Result};
-use crate::limits::{KEY_BYTES_MAX, TXN_OPS_MAX, TXN_PARTS_MAX};
+use crate::limits::{KEY_BYTES_MAX, TXN_PARTS_MAX};
 use crate::wire::range_request::{SortOrder, SortTarget};
 use crate::wire::request_op::Request;
 use crate::wire::{PutRequest, RangeRequest, RequestOp, TxnRequest, span};
@@ -27,11 +27,11 @@ pub(super) struct Reach<'a> {
     pub(super) compares_ranges: bool,
 }
 
-/// The keys that a list of operations may change.
+/// The keys that a list of operations may change, each with the index of its operation.
 #[derive(Default)]
 struct Writes<'a> {
-    puts: BTreeSet<&'a [u8]>,
-    deletes: Vec<KeyRange>,
+    puts: BTreeMap<&'a [u8], usize>,
+    deletes: Vec<(KeyRange, usize)>,
 }
 
 pub(super) fn check_range(request: &RangeRequest) -> Result<()> {
@@ -41,9 +41,9 @@ pub(super) fn check_range(request: &RangeRequest) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn check_txn(request: &TxnRequest) -> Result<Reach<'_>> {
+pub(super) fn check_txn(request: &TxnRequest, ops_max: usize) -> Result<Reach<'_>> {
     let mut reach = Reach::default();
-    check_level(request, TXN_OPS_MAX, &mut reach)?;
+    check_level(request, ops_max, &mut reach)?;
     if reach.keys.len() + usize::from(reach.deletes_ranges) > 1 {
         writes_of(&request.success)?;
         writes_of(&request.failure)?;
@@ -138,46 +138,43 @@ fn check_put(request: &PutRequest) -> Result<()> {
 /// Deletions may overlap, and so may the two branches of a nested transaction.
 fn writes_of(ops: &[RequestOp]) -> Result<Writes<'_>> {
     let mut all = Writes::default();
-    for op in ops {
-        let mut own = Writes::default();
+    for (at, op) in ops.iter().enumerate() {
+        let mut puts = Vec::new();
         match &op.request {
-            Some(Request::RequestPut(put)) => own.puts.extend([&put.key[..]]),
+            Some(Request::RequestPut(put)) => puts.push(&put.key[..]),
             Some(Request::RequestDeleteRange(delete)) => {
-                own.deletes.push(span(&delete.key, &delete.range_end));
+                all.deletes.push((span(&delete.key, &delete.range_end), at));
             }
             Some(Request::RequestTxn(nested)) => {
-                own.extend(writes_of(&nested.success)?);
-                own.extend(writes_of(&nested.failure)?);
+                for branch in [writes_of(&nested.success)?, writes_of(&nested.failure)?] {
+                    puts.extend(branch.puts.into_keys());
+                    let deletes = branch.deletes.into_iter();
+                    all.deletes.extend(deletes.map(|(span, _)| (span, at)));
+                }
             }
             Some(Request::RequestRange(_)) | None => {}
         }
-        if !own.puts.is_disjoint(&all.puts) || own.undoes(&all) || all.undoes(&own) {
+        for key in puts {
+            if all.puts.insert(key, at).is_some_and(|other| other != at) {
+                return Err(Error::DuplicateKey);
+            }
+        }
+    }
+    for (span, at) in &all.deletes {
+        let from = (Bound::Included(&span.start[..]), Bound::Unbounded);
+        let puts = all.puts.range::<[u8], _>(from);
+        let mut within = puts.take_while(|(key, _)| span.contains(key));
+        if within.any(|(_, other)| other != at) {
             return Err(Error::DuplicateKey);
         }
-        all.extend(own);
     }
     Ok(all)
 }
 
-impl Writes<'_> {
-    fn extend(&mut self, other: Self) {
-        self.puts.extend(other.puts);
-        self.deletes.extend(other.deletes);
-    }
-
-    /// Returns true if this deletes a key that `other` puts.
-    fn undoes(&self, other: &Self) -> bool {
-        self.deletes.iter().any(|span| {
-            let from = (Bound::Included(&span.start[..]), Bound::Unbounded);
-            let next = other.puts.range::<[u8], _>(from).next();
-            next.is_some_and(|key| span.contains(key))
-        })
-    }
-}
-
 /// Refuses an encoded `TxnRequest` with too many parts, before they take memory.
-pub(crate) fn count_parts(request: &[u8]) -> Result<()> {
-    let mut left = TXN_PARTS_MAX;
+pub(crate) fn count_parts(request: &[u8], ops_max: usize) -> Result<()> {
+    // The comparisons and both branches may each be as long as the setting allows.
+    let mut left = TXN_PARTS_MAX.max(3 * ops_max);
     count_in(request, 0, &mut left)
 }
 
@@ -262,10 +259,12 @@ mod tests {
             (vec![put("b"), delete("a", "b"), delete("c", "a")], true),
             (vec![delete("a", "c"), delete("b", "")], true),
             (vec![either(put("b"), put("b"))], true),
+            (vec![either(put("b"), delete("a", "c"))], true),
+            (vec![either(put("a"), delete("a", "c")), put("b")], false),
         ] {
             let request = txn(ops, vec![put("b")]);
             let expected = (!is_valid).then_some(Error::DuplicateKey);
-            assert_eq!(check_txn(&request).err(), expected, "{request:?}");
+            assert_eq!(check_txn(&request, 128).err(), expected, "{request:?}");
         }
     }
 
@@ -275,11 +274,14 @@ mod tests {
             let inner = op(Request::RequestTxn(txn(vec![put("k"); 63], Vec::new())));
             txn(vec![inner; count], Vec::new()).encode_to_vec()
         };
-        assert_eq!(count_parts(&nested(TXN_PARTS_MAX / 64)), Ok(()));
+        assert_eq!(count_parts(&nested(TXN_PARTS_MAX / 64), 128), Ok(()));
         assert_eq!(
-            count_parts(&nested(TXN_PARTS_MAX / 64 + 1)),
+            count_parts(&nested(TXN_PARTS_MAX / 64 + 1), 128),
             Err(Error::TooManyOps)
         );
-        assert!(matches!(count_parts(&[0x12, 9, 0]), Err(Error::Invalid(_))));
+        assert!(matches!(
+            count_parts(&[0x12, 9, 0], 128),
+            Err(Error::Invalid(_))
+        ));
     }
 }

@@ -10,7 +10,6 @@ use crate::budget::Charge;
 use crate::call::Call;
 use crate::error::{Error, Result};
 use crate::index::{Key, Moment, Record};
-use crate::limits::{REVISION_BYTES_MAX, REVISION_KEYS_MAX};
 use crate::store::Footprint;
 use crate::wire::request_op::Request;
 use crate::wire::response_op::Response;
@@ -95,14 +94,14 @@ async fn in_parts(
 
 /// Returns the first key beyond half a revision, which leaves room for keys written meanwhile.
 async fn end_of_part(call: &Call, rest: &DeleteRangeRequest) -> Result<Option<Bytes>> {
-    let mut footprint = Footprint::default();
+    let mut footprint = Footprint::new(&call.store.namespace);
     let mut end = None;
     let visit = |key: &Key, record: &Record| {
-        if footprint.keys >= REVISION_KEYS_MAX / 2 || footprint.bytes >= REVISION_BYTES_MAX / 2 {
+        if !footprint.fits_times(2) {
             end = Some(Bytes::copy_from_slice(key));
             return ControlFlow::Break(());
         }
-        footprint.add(key, record.value_bytes as usize);
+        footprint.add_deletion(key, record.value_bytes);
         ControlFlow::Continue(())
     };
     let at = Moment::after(call.store.current_revision().await?);

@@ -1,5 +1,6 @@
 //! The service `KV`. Puts and deletions run as transactions of one operation.
 
+mod attempt;
 mod check;
 mod compare;
 mod delete;
@@ -8,7 +9,7 @@ mod txn;
 
 pub(crate) use self::check::count_parts;
 pub(crate) use self::delete::delete_range;
-pub(crate) use self::range::range;
+pub(crate) use self::range::{GRPC_BYTES_MAX, encoded_bytes, range};
 pub(crate) use self::txn::txn;
 use crate::budget::Charge;
 use crate::call::Call;

@@ -16,15 +16,15 @@ use crate::budget::{Charge, Chunk};
 use crate::call::{Call, Reply};
 use crate::error::{Error, Result};
 use crate::index::{Key, Moment, Record};
-use crate::limits::{PAGE_BYTES, REQUEST_BYTES_MAX, WAIT_TIMEOUT};
-use crate::store::{Entry, Store};
+use crate::limits::{PAGE_BYTES, PIN_WAIT, REQUEST_BYTES_MAX, WAIT_TIMEOUT};
+use crate::store::{Entry, Pin, Store};
 use crate::wire::range_request::{SortOrder, SortTarget};
 use crate::wire::{KeyValue, RangeRequest, RangeResponse, put_fields, put_prefix, span};
 
 /// The memory of a key on its way into a response, beside its encoding.
 pub(super) const ENTRY_BYTES: usize = 256;
 /// The largest message that a gRPC client can accept.
-const GRPC_BYTES_MAX: usize = i32::MAX as usize;
+pub(crate) const GRPC_BYTES_MAX: usize = i32::MAX as usize;
 
 /// The keys that a request returns in key order.
 #[derive(Debug, Default)]
@@ -44,6 +44,8 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Reply> {
     call.check_read(&request.key, &request.range_end)?;
     let store = &*call.store;
     let mut attempts = 1;
+    // It also covers the revisions of later attempts, which no purge can have passed (K19).
+    let mut pin = None;
     loop {
         let revision = if request.serializable {
             store.local_revision().await?
@@ -58,22 +60,37 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Reply> {
         }
         let at = moment_of(&request, Moment::after(revision));
         let (mut charge, header) = (call.charge(), store.header(revision));
-        let found = if call.is_json {
-            Box::pin(read(store, &request, at, &mut charge))
-                .await
-                .map(Found::All)
-        } else {
-            read_first(store, &request, at, &mut charge).await
-        };
-        match found {
+        match read_first(store, &request, at, &mut charge).await {
             Ok(Found::All(response)) => {
                 return Ok(Reply::of(&RangeResponse { header, ..response }, charge));
             }
-            Ok(Found::Large(selection)) => return stream(call, request, at, revision, &selection),
+            Ok(Found::Large(selection)) => {
+                let pin = match pin.take() {
+                    Some(earlier) => earlier,
+                    None => {
+                        let new = Box::pin(store.pin(at.revision)).await;
+                        if Box::pin(is_compacted(store, at.revision)).await? {
+                            pin = Some(new);
+                            continue;
+                        }
+                        new
+                    }
+                };
+                return stream(call, request, at, revision, &selection, pin);
+            }
             Err(Error::Purged) if attempts < READ_ATTEMPTS_MAX => attempts += 1,
             Err(error) => return Err(error),
         }
     }
+}
+
+/// Returns true if a purge of `revision` may have begun, and so have missed a new pin.
+async fn is_compacted(store: &Store, revision: i64) -> Result<bool> {
+    // A serializable read needs no other node, so it makes do with what the index knows.
+    if store.is_fed() {
+        let _ = timeout(PIN_WAIT, store.refresh_state()).await;
+    }
+    Ok(revision < store.index()?.compaction().revision)
 }
 
 /// Checks a requested revision against the current one and the compaction that the index knows.
@@ -231,6 +248,7 @@ fn stream(
     at: Moment,
     revision: i64,
     selection: &Selection,
+    pin: Pin,
 ) -> Result<Reply> {
     let head = RangeResponse {
         header: call.store.header(revision),
@@ -250,6 +268,7 @@ fn stream(
         call,
         request,
         at,
+        pin,
     };
     let pages = futures::stream::try_unfold(pages, |mut pages| async move {
         Ok(pages.next().await?.map(|chunk| (chunk, pages)))
@@ -264,6 +283,7 @@ struct Pages {
     at: Moment,
     span: KeyRange,
     keys_left: usize,
+    pin: Pin,
 }
 
 impl Pages {
@@ -273,7 +293,8 @@ impl Pages {
         }
         let (store, request) = (&*self.call.store, &self.request);
         self.call.check_read(&request.key, &request.range_end)?;
-        let mut charge = self.call.charge();
+        self.pin.renew().await;
+        let mut charge = self.call.charge().patient();
         // The last key may exceed the page by one value. Reserving that too saves a second wait.
         charge.add(PAGE_BYTES + REQUEST_BYTES_MAX).await?;
         let span = self.span.clone();
@@ -399,7 +420,7 @@ async fn key_values(
 }
 
 /// Returns the size of one element of `kvs`.
-pub(super) fn encoded_bytes(key: &[u8], record: &Record, keys_only: bool) -> usize {
+pub(crate) fn encoded_bytes(key: &[u8], record: &Record, keys_only: bool) -> usize {
     let field = |bytes: usize| match bytes {
         0 => 0,
         _ => 1 + length_delimiter_len(bytes) + bytes,

@@ -7,45 +7,27 @@ use bytes::Bytes;
 use catena_client::internal::Turn;
 use catena_client::{Batch, Expect};
 
-use super::{Entry, Outcome, Store, version_of};
+use super::{Entry, Footprint, Outcome, Store, version_of};
+use crate::budget::Charge;
 use crate::config::Mutant;
 use crate::error::{Error, Result};
-use crate::index::{FIRST_REVISION, Record};
-use crate::limits::{KEY_BYTES_MAX, REVISION_BYTES_MAX, REVISION_KEYS_MAX};
-use crate::rows::encode_value;
-
-/// The bytes that a change takes beside its key and values: three operations with the longest
-/// prefix, and two headers.
-const CHANGE_OVERHEAD_BYTES: usize = 3 * (96 + 96) + 2 * 48;
+use crate::index::{FIRST_REVISION, Key, Record};
+use crate::limits::KEY_BYTES_MAX;
+use crate::rows::{encode_tombstone, encode_value};
 
 /// The pause of a write that has met the gate of a listener of release 0.4. Most last as long.
 const GATE_PAUSE: Duration = Duration::from_millis(10);
-
-/// The share of a batch that some changes take.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Footprint {
-    pub(crate) keys: usize,
-    pub(crate) bytes: usize,
-}
-
-impl Footprint {
-    /// Adds a change with this many bytes of old and new value. Returns false if it does not fit.
-    pub(crate) const fn add(&mut self, key: &[u8], value_bytes: usize) -> bool {
-        let bytes = self.bytes + 3 * key.len() + value_bytes + CHANGE_OVERHEAD_BYTES;
-        let fits = self.keys < REVISION_KEYS_MAX && bytes <= REVISION_BYTES_MAX;
-        if fits {
-            self.keys += 1;
-            self.bytes = bytes;
-        }
-        fits
-    }
-}
 
 /// The changes of one revision, and the conditions under which they hold.
 pub(crate) struct Changes<'a> {
     store: &'a Store,
     batch: Batch,
     footprint: Footprint,
+    /// The deletions that are not in the batch yet, each with its value if that has been read.
+    deletions: Vec<(Key, Record, Option<Bytes>)>,
+    /// The row `deferred` as the index had it before any key was read. `None` if the condition on
+    /// the row `revision` covers it.
+    deferred: Option<Expect>,
     /// The leases that must not have ended.
     leases: Vec<i64>,
     has_puts: bool,
@@ -61,11 +43,15 @@ pub(crate) enum Commit {
 }
 
 impl<'a> Changes<'a> {
+    /// Begins a revision. Its keys must be read afterwards (K17).
     pub(crate) fn new(store: &'a Store) -> Self {
+        let deferred = store.index().ok().and_then(|index| index.deferred());
         Self {
             store,
             batch: Batch::new(),
-            footprint: Footprint::default(),
+            footprint: Footprint::new(&store.namespace),
+            deletions: Vec::new(),
+            deferred: Some(written_at(deferred)),
             leases: Vec::new(),
             has_puts: false,
         }
@@ -94,14 +80,15 @@ impl<'a> Changes<'a> {
     }
 
     /// Requires that `key` still has the value of the revision `modified`, or none.
-    pub(crate) fn require_key(&mut self, key: &[u8], modified: Option<i64>) {
+    pub(crate) fn require_key(&mut self, key: &[u8], modified: Option<i64>) -> Result<()> {
         // No row can have such a name.
         if key.len() > KEY_BYTES_MAX {
-            return;
+            return Ok(());
         }
-        let expect = modified.map_or(Expect::Absent, |at| Expect::Version(version_of(at)));
         let row = self.store.rows().key(key);
-        self.with(|batch| batch.expect(row, expect));
+        self.with(|batch| batch.expect(row, written_at(modified)));
+        self.footprint.add_op(key, 0);
+        self.check_size()
     }
 
     /// Requires that no key has changed since `revision`.
@@ -112,6 +99,7 @@ impl<'a> Changes<'a> {
         };
         let row = self.store.rows().revision.clone();
         self.with(|batch| batch.expect(row, expect));
+        self.deferred = None;
     }
 
     /// Writes a value in place of `old`, which must be the current one.
@@ -122,11 +110,16 @@ impl<'a> Changes<'a> {
         value: Bytes,
         lease: i64,
     ) -> Result<()> {
-        let position = self.reserve(key, value.len() + old.map_or(0, |old| old.value.len()))?;
+        let position = self.count();
+        self.footprint.keys += 1;
+        self.footprint.add_op(key, value.len());
         if let Some(old) = old
             && !self.store.namespace.has_mutant(Mutant::NoHistory)
         {
-            self.keep(old, position);
+            self.footprint.add_op(key, old.value.len());
+            let record = ended_at(&old.record, position);
+            let row = self.store.rows().replaced(record.modified, key);
+            self.with(|batch| batch.put(row, encode_value(&record, old.value.clone())));
         }
         let record = Record {
             created: old.map_or(0, |old| old.record.created),
@@ -140,27 +133,64 @@ impl<'a> Changes<'a> {
         self.has_puts = true;
         if lease != 0 && !self.leases.contains(&lease) {
             self.leases.push(lease);
+            self.footprint.add_op(&lease.to_be_bytes(), 0);
         }
-        Ok(())
+        self.check_size()
     }
 
-    /// Deletes a key, whose current value must be `old`.
-    pub(crate) fn delete(&mut self, old: &Entry) -> Result<()> {
-        let position = self.reserve(&old.key, old.value.len())?;
-        self.keep(old, position);
-        let row = self.store.rows().key(&old.key);
-        self.with(|batch| batch.delete(row));
+    /// Deletes a key, whose current value must be that of `record`.
+    pub(crate) fn delete(&mut self, key: Key, record: &Record, value: Option<Bytes>) -> Result<()> {
+        let record = ended_at(record, self.count());
+        self.footprint.add_deletion(&key, record.value_bytes);
+        self.deletions.push((key, record, value));
+        self.check_size()
+    }
+
+    /// Adds the deletions to the batch, after all else: as tombstones if they are large (K17), and
+    /// otherwise with their values, which it reads.
+    pub(crate) async fn seal(&mut self, charge: &mut Charge) -> Result<()> {
+        let (store, rows) = (self.store, self.store.rows());
+        let deletions = std::mem::take(&mut self.deletions);
+        if self.footprint.is_deferred() {
+            for (key, record, _) in deletions {
+                let row = rows.replaced(record.modified, &key);
+                self.with(|batch| batch.put(row, encode_tombstone(&record)));
+                tokio::task::coop::consume_budget().await;
+            }
+            self.with(|batch| batch.put(rows.deferred.clone(), Bytes::new()));
+            return Ok(());
+        }
+        let mut unread = Vec::new();
+        for (key, record, value) in deletions {
+            match value {
+                Some(value) => self.move_deleted(&key, &record, value),
+                None => unread.push((key, record)),
+            }
+        }
+        if !unread.is_empty() {
+            let bytes = unread.iter().map(|(_, record)| record.value_bytes as usize);
+            charge.add(bytes.sum()).await?;
+            for entry in Box::pin(store.entries(unread)).await? {
+                self.move_deleted(&entry.key, &entry.record, entry.value);
+            }
+        }
         Ok(())
     }
 
     /// Commits the changes, and ends `turn` with them.
     pub(crate) async fn commit(self, turn: Option<Turn>) -> Result<Commit> {
+        assert!(self.deletions.is_empty(), "K17: the changes are not sealed");
         let (store, rows) = (self.store, self.store.rows());
         let required = store.lead.lock().required_revision();
         store.wait_for(required).await?;
         let mut batch = self.batch;
-        let gate_condition = batch.conditions().count();
         let has_changes = self.footprint.keys > 0;
+        let mut deferred_condition = None;
+        if let Some(deferred) = self.deferred.filter(|_| has_changes) {
+            deferred_condition = Some(batch.conditions().count());
+            batch = batch.expect(rows.deferred.clone(), deferred);
+        }
+        let gate_condition = batch.conditions().count();
         if has_changes {
             // A listener of release 0.4 takes no turns. It puts this row for a write of a range,
             // which would starve if the others did not wait.
@@ -180,7 +210,8 @@ impl<'a> Changes<'a> {
             Outcome::Written(position) => {
                 if has_changes {
                     store.newest.fetch_max(position, Ordering::Relaxed);
-                    store.lead.lock().record(position, self.footprint.bytes);
+                    let (_, bytes) = self.footprint.batch_size();
+                    store.lead.lock().record(position, bytes);
                 }
                 Ok(Commit::Done(position))
             }
@@ -190,27 +221,40 @@ impl<'a> Changes<'a> {
             Outcome::Conflict(condition) => {
                 if condition == gate_condition {
                     Box::pin(tokio::time::sleep(GATE_PAUSE)).await;
+                } else if Some(condition) == deferred_condition {
+                    // The next attempt must know which keys have tombstones.
+                    store
+                        .wait_for(Box::pin(store.current_revision()).await?)
+                        .await?;
                 }
                 Ok(Commit::Conflict)
             }
         }
     }
 
-    /// Returns the position of the next change.
-    fn reserve(&mut self, key: &[u8], value_bytes: usize) -> Result<u16> {
-        let position = self.count();
-        if !self.footprint.add(key, value_bytes) {
-            return Err(Error::RequestTooLarge);
+    fn check_size(&self) -> Result<()> {
+        if self.footprint.fits() {
+            Ok(())
+        } else {
+            Err(Error::RequestTooLarge)
         }
-        Ok(position)
     }
 
-    fn keep(&mut self, old: &Entry, end_position: u16) {
-        let record = Record {
-            end_position,
-            ..old.record
-        };
-        let row = self.store.rows().replaced(record.modified, &old.key);
-        self.with(|batch| batch.put(row, encode_value(&record, old.value.clone())));
+    fn move_deleted(&mut self, key: &[u8], record: &Record, value: Bytes) {
+        let rows = self.store.rows();
+        let (from, to) = (rows.key(key), rows.replaced(record.modified, key));
+        self.with(|batch| batch.put(to, encode_value(record, value)).delete(from));
+    }
+}
+
+/// Returns the condition that a row has this version, or does not exist.
+fn written_at(revision: Option<i64>) -> Expect {
+    revision.map_or(Expect::Absent, |at| Expect::Version(version_of(at)))
+}
+
+const fn ended_at(record: &Record, end_position: u16) -> Record {
+    Record {
+        end_position,
+        ..*record
     }
 }

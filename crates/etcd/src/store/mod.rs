@@ -3,7 +3,10 @@
 //! A store closes when its feed ends, and its calls then fail. The listener loads another.
 
 mod changes;
+mod footprint;
 mod lead;
+mod moves;
+mod pin;
 mod read;
 mod recent;
 mod state;
@@ -14,15 +17,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
+use catena_client::internal::Claim;
 use catena_client::{Batch, BatchOutcome, Client, Seq};
 use catena_proto::ids::Epoch;
 use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-pub(crate) use self::changes::{Changes, Commit, Footprint};
+pub(crate) use self::changes::{Changes, Commit};
+pub(crate) use self::footprint::Footprint;
 use self::lead::Lead;
-pub(crate) use self::read::{Entry, foreign_row};
+pub(crate) use self::moves::{Vacate, first_batch};
+pub(crate) use self::pin::Pin;
+pub(crate) use self::read::{Entry, READS_PER_CALL, foreign_row};
 use self::recent::Recent;
 pub use self::state::mark_raised;
 pub(crate) use self::state::{StateRow, reset};
@@ -39,6 +46,8 @@ use crate::wire::ResponseHeader;
 const VALUE_READS_MAX: usize = 2048;
 /// Maximum ranges whose first page is selected and not charged yet.
 const SELECTIONS_MAX: usize = 256;
+/// Interval at which a batch that is no revision is looked for in the index.
+const INDEX_POLL: Duration = Duration::from_millis(3);
 
 /// One load of a namespace.
 #[derive(Debug)]
@@ -193,6 +202,19 @@ impl Store {
         Ok(self.index()?.memory_bytes() > self.namespace.config.index_bytes_max)
     }
 
+    /// Returns true if the index is so large that history must go.
+    pub(crate) fn is_crowded(&self) -> Result<bool> {
+        Ok(self.index()?.memory_bytes() > self.namespace.config.index_bytes_max / 4 * 3)
+    }
+
+    /// Returns the claim for a turn that holds back all changes of keys (K7).
+    pub(crate) fn claim_of_namespace(&self) -> Claim {
+        Claim {
+            writes: [self.rows().revision.clone()].into(),
+            ..Claim::default()
+        }
+    }
+
     /// Reads the current revision, linearizably (K4).
     pub(crate) async fn current_revision(&self) -> Result<i64> {
         if self.namespace.has_mutant(Mutant::NoWait) {
@@ -233,6 +255,18 @@ impl Store {
             Ok(_) => Err(Error::Stopped),
             Err(_) => Err(Error::NoLeader),
         }
+    }
+
+    /// Waits until the index shows the effect of a batch that is no revision.
+    pub(crate) async fn wait_until(&self, has_effect: impl Fn(&Index) -> bool) -> Result<()> {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        while !has_effect(&*self.index()?) {
+            if Instant::now() > deadline {
+                return Err(Error::NoLeader);
+            }
+            sleep(INDEX_POLL).await;
+        }
+        Ok(())
     }
 
     /// Commits a batch, at most once.

@@ -11,11 +11,11 @@ use super::{Store, revision_of};
 use crate::error::{Error, Result};
 use crate::index::{Key, LIVE, Moment, Record};
 use crate::limits::{KEY_BYTES_MAX, VISITS_PER_TURN};
-use crate::rows::decode_value;
+use crate::rows::{decode_current, decode_replaced};
 use crate::wire::KeyValue;
 
 /// Reads of values that one call has in flight.
-const READS_PER_CALL: usize = 256;
+pub(crate) const READS_PER_CALL: usize = 256;
 /// A value never changes, so any member that has its row may serve it.
 const ANY_STATE: Consistency = Consistency::Stale { lag_ms_max: None };
 
@@ -42,7 +42,7 @@ impl Store {
         Ok(record.map_or(0, |record| record.value_bytes as usize))
     }
 
-    /// Reads a key's row, linearizably.
+    /// Reads a key's row, linearizably. Its value may have a tombstone (K17).
     pub(crate) async fn latest(&self, key: &Bytes) -> Result<Option<Entry>> {
         if key.len() > KEY_BYTES_MAX {
             return Ok(None);
@@ -56,7 +56,7 @@ impl Store {
         let Some(row) = row else {
             return Ok(None);
         };
-        let decoded = decode_value(row.value, revision_of(row.version), LIVE);
+        let decoded = decode_current(row.value, revision_of(row.version));
         let (record, value) = decoded.ok_or_else(|| foreign_row(&self.rows().key(key)))?;
         let key = key.clone();
         Ok(Some(Entry { key, record, value }))
@@ -67,8 +67,16 @@ impl Store {
         // The feed is a few milliseconds behind. Most keys have not changed since the revision,
         // which the rows can show sooner.
         if !self.has_applied(revision) {
-            match self.latest(key).await? {
-                Some(entry) if entry.record.modified <= revision => return Ok(Some(entry)),
+            let deferred = async { Ok(self.client.get(self.rows().deferred.clone()).await?) };
+            let (latest, deferred) = tokio::try_join!(self.latest(key), deferred)?;
+            let deferred = deferred.map_or(0, |row| revision_of(row.version));
+            let is_current = |entry: &Entry| {
+                let modified = entry.record.modified;
+                let has_survived = self.index()?.has_survived(key, modified, deferred);
+                Ok::<_, Error>(modified <= revision && has_survived)
+            };
+            match latest {
+                Some(entry) if is_current(&entry)? => return Ok(Some(entry)),
                 None if self.current_revision().await? == revision => return Ok(None),
                 _ => self.wait_for(revision).await?,
             }
@@ -188,13 +196,15 @@ impl Store {
     /// tried in that order (K3).
     async fn read_value(&self, key: &[u8], record: &Record) -> Result<Bytes> {
         let (current, replaced) = (true, false);
-        let attempts: &[_] = match record.ended {
-            LIVE => &[
+        let may_be_current = record.ended == LIVE || self.index()?.is_unmoved(key, record.modified);
+        let attempts: &[_] = if may_be_current {
+            &[
                 (current, ANY_STATE),
                 (current, Consistency::Linearizable),
                 (replaced, Consistency::Linearizable),
-            ],
-            _ => &[(replaced, ANY_STATE), (replaced, Consistency::Linearizable)],
+            ]
+        } else {
+            &[(replaced, ANY_STATE), (replaced, Consistency::Linearizable)]
         };
         for &(is_current, consistency) in attempts {
             let name = if is_current {
@@ -204,10 +214,19 @@ impl Store {
             };
             let row = self.client.get_with(name.clone(), consistency).await?;
             let row = row.filter(|row| !is_current || revision_of(row.version) == record.modified);
-            if let Some(row) = row {
-                let decoded = decode_value(row.value, record.modified, record.ended);
-                let value = decoded.filter(|(found, _)| found.value_bytes == record.value_bytes);
-                return Ok(value.ok_or_else(|| foreign_row(&name))?.1);
+            let Some(row) = row else {
+                continue;
+            };
+            let decoded = if is_current {
+                decode_current(row.value, record.modified)
+                    .map(|(found, value)| (found, Some(value)))
+            } else {
+                decode_replaced(row.value, record.modified, revision_of(row.version))
+            };
+            let decoded = decoded.filter(|(found, _)| found.value_bytes == record.value_bytes);
+            // A member that is behind may still have the tombstone.
+            if let (_, Some(value)) = decoded.ok_or_else(|| foreign_row(&name))? {
+                return Ok(value);
             }
         }
         Err(Error::Purged)

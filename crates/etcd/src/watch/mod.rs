@@ -1,6 +1,8 @@
 //! The service `Watch`. A stream does its work only when the connection asks for the next response,
 //! so a client that does not read costs nothing.
 
+mod events;
+mod large;
 mod watchers;
 
 use std::sync::Arc;
@@ -10,22 +12,21 @@ use bytes::Bytes;
 use catena_proto::range::KeyRange;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
-use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
+use self::events::{Wants, with_values};
+use self::large::Large;
 use self::watchers::{Round, Watcher, Watchers};
 use crate::budget::{Charge, Chunk};
 use crate::call::Call;
 use crate::config::Mutant;
 use crate::error::{Error, Result};
-use crate::index::{Event, Index, Record};
-use crate::limits::{FRAME_BYTES, PROGRESS_INTERVAL, REQUEST_BYTES_MAX, WATCH_KEY_BYTES};
-use crate::store::Store;
-use crate::wire::event::EventType;
+use crate::index::Index;
+use crate::limits::{FRAME_BYTES, PROGRESS_INTERVAL, WATCH_KEY_BYTES};
 use crate::wire::watch_create_request::FilterType;
 use crate::wire::watch_request::RequestUnion;
-use crate::wire::{self, WatchCreateRequest, WatchRequest, WatchResponse, put_message, span};
+use crate::wire::{WatchCreateRequest, WatchRequest, WatchResponse, put_message, span};
 
 /// The ID of a response for all watches, or for one that was not created.
 const NO_WATCH: i64 = -1;
@@ -33,16 +34,6 @@ const NO_WATCH: i64 = -1;
 const REQUESTS_AT_ONCE: usize = 128;
 /// Interval at which an idle stream checks its caller and the feed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The options in the request of a watch.
-#[derive(Clone, Copy, Debug)]
-struct Wants {
-    puts: bool,
-    deletes: bool,
-    previous: bool,
-    fragments: bool,
-    progress: bool,
-}
 
 #[derive(Debug)]
 struct Options {
@@ -57,6 +48,8 @@ struct Stream {
     requests: BoxStream<'static, Vec<Result<WatchRequest>>>,
     watchers: Watchers<Options>,
     round: Option<Round>,
+    /// The response that is being sent in pages. Nothing else may be sent before its end.
+    large: Option<Box<Large>>,
     /// The revision that a requested progress report must reach.
     progress_from: Option<i64>,
     notified_at: Instant,
@@ -79,6 +72,7 @@ pub(crate) fn watch(
         requests: requests.chain(futures::stream::pending()).boxed(),
         watchers: Watchers::new(),
         round: None,
+        large: None,
         progress_from: None,
         notified_at: Instant::now(),
         grants_version: call.grants_version(),
@@ -99,7 +93,16 @@ pub(crate) fn watch(
 impl Stream {
     async fn next(&mut self) -> Result<Chunk> {
         loop {
-            let mut charge = self.call.charge();
+            // A watch that gave up would only come back, and queue again.
+            let mut charge = self
+                .call
+                .charge_in(&self.call.store.namespace.events)
+                .patient();
+            if let Some(mut large) = self.large.take() {
+                let page = Box::pin(large.next_page(&self.call, &mut charge)).await?;
+                self.large = (!large.is_complete()).then_some(large);
+                return Ok(charge.holding(page));
+            }
             self.check()?;
             if self.round.is_none() {
                 if let Some(Some(requests)) = self.requests.next().now_or_never() {
@@ -281,57 +284,40 @@ impl Stream {
             self.cancel_purged(&index);
             round.window(&index)
         };
-        while let Some((id, options, mut events)) = self.watchers.deliver(&mut round, &window) {
-            let wants = options.wants;
-            events.retain(|event| {
-                if event.put.is_some() {
-                    wants.puts
-                } else {
-                    wants.deletes
-                }
-            });
+        while let Some((id, watcher, mut events)) = self.watchers.deliver(&mut round, &window) {
+            let wants = watcher.options.wants;
+            events.retain(|event| wants.includes(event));
             if events.is_empty() {
                 tokio::task::coop::consume_budget().await;
                 continue;
             }
-            options.is_quiet = false;
-            match with_values(&store, &events, wants.previous).await {
-                Ok(events) => self.send_events(id, events, round.end, wants.fragments),
+            watcher.options.is_quiet = false;
+            let span = large::needs_pages(&events, wants).then(|| watcher.span.clone());
+            let response = WatchResponse {
+                watch_id: id,
+                ..self.response(round.end)
+            };
+            let sent = if let Some(span) = span {
+                let large = Large::begin(&store, response, span, wants, &events, &mut self.out);
+                let large = Box::pin(large).await;
+                large.map(|large| self.large = Some(Box::new(large)))
+            } else {
+                let events = with_values(&store, &events, wants).await;
+                events.map(|events| self.send(WatchResponse { events, ..response }))
+            };
+            match sent {
                 Err(Error::Purged) => {
                     store.refresh_state().await?;
                     self.watchers.remove(id);
                     self.send_compacted(id, &*store.index()?);
                 }
-                Err(error) => return Err(error),
+                sent => sent?,
             }
-            if self.out.len() >= FRAME_BYTES / 2 {
+            if self.large.is_some() || self.out.len() >= FRAME_BYTES / 2 {
                 return Ok(Some(round));
             }
         }
         Ok(None)
-    }
-
-    fn send_events(&mut self, id: i64, events: Vec<wire::Event>, end: i64, may_fragment: bool) {
-        let mut response = self.response(end);
-        response.watch_id = id;
-        let mut bytes = 0;
-        for event in events {
-            let event_bytes = if may_fragment {
-                event.encoded_len() + 8
-            } else {
-                0
-            };
-            if bytes > 0 && bytes + event_bytes > REQUEST_BYTES_MAX {
-                response.fragment = true;
-                put_message(&response, &mut self.out);
-                response.events.clear();
-                bytes = 0;
-            }
-            bytes += event_bytes;
-            response.events.push(event);
-        }
-        response.fragment = false;
-        self.send(response);
     }
 
     /// Reports progress where it was requested or is due, between two rounds (K9).
@@ -396,40 +382,4 @@ impl Stream {
 /// Returns an error as etcd writes it into `cancel_reason`.
 fn reason(error: &Error) -> String {
     format!("rpc error: code = {:?} desc = {error}", error.code())
-}
-
-async fn with_values(
-    store: &Store,
-    events: &[&Event],
-    wants_previous: bool,
-) -> Result<Vec<wire::Event>> {
-    let previous = |event: &Event| event.previous.filter(|_| wants_previous);
-    let mut records = Vec::with_capacity(events.len());
-    for event in events {
-        let both = event.put.into_iter().chain(previous(event));
-        records.extend(both.map(|record| (event.key.clone(), record)));
-    }
-    let mut values = store.shared_values(&records).await?.into_iter();
-    let convert = |event: &&Event| {
-        let key = Bytes::copy_from_slice(&event.key);
-        let mut key_value =
-            |record: Record| record.key_value(key.clone(), values.next().unwrap_or_default());
-        let (kind, kv) = match event.put {
-            Some(record) => (EventType::Put, key_value(record)),
-            None => {
-                let tombstone = wire::KeyValue {
-                    key: key.clone(),
-                    mod_revision: event.revision,
-                    ..wire::KeyValue::default()
-                };
-                (EventType::Delete, tombstone)
-            }
-        };
-        wire::Event {
-            r#type: kind.into(),
-            kv: Some(kv),
-            prev_kv: previous(event).map(key_value),
-        }
-    };
-    Ok(events.iter().map(convert).collect())
 }

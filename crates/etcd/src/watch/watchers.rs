@@ -9,12 +9,22 @@ use std::ops::Bound;
 use catena_proto::range::KeyRange;
 
 use crate::index::{Event, Index};
-use crate::limits::VISITS_PER_TURN;
+use crate::limits::{VISITS_PER_TURN, WATCH_RESPONSE_BYTES_MAX};
 
 /// A round ends with the revision that takes its events beyond this size.
 const ROUND_BYTES: usize = 256 << 10;
 /// The memory of an event on its way into a response, beside its keys and values.
 const EVENT_BYTES: usize = 512;
+/// The part of that which an event takes in a [`Window`].
+const WINDOW_EVENT_BYTES: usize = 192;
+
+/// Returns the memory of an event on its way into a response.
+pub(super) fn memory_bytes(event: &Event, with_previous: bool) -> usize {
+    let previous = event.previous.iter().filter(|_| with_previous);
+    let values = event.put.iter().chain(previous);
+    let values = values.map(|record| record.value_bytes as usize);
+    EVENT_BYTES + 2 * event.key.len() + values.sum::<usize>()
+}
 
 /// One watch.
 #[derive(Debug)]
@@ -41,7 +51,7 @@ pub(super) struct Watchers<T> {
 pub(super) struct Round {
     pub(super) from: i64,
     pub(super) end: i64,
-    /// A bound on the memory of its events, with their values.
+    /// A bound on the memory of its window, and of a response that is not sent in pages.
     pub(super) bytes: usize,
     /// A range with all keys that are watched.
     hull: KeyRange,
@@ -139,6 +149,7 @@ impl<T> Watchers<T> {
         };
         let mut end = from;
         let mut bytes = 0;
+        let mut events = 0;
         let mut is_cut = false;
         for (visited, change) in index.changes_after(from).enumerate() {
             is_cut = change.revision > end && (visited >= VISITS_PER_TURN || bytes >= ROUND_BYTES);
@@ -147,16 +158,14 @@ impl<T> Watchers<T> {
             }
             end = change.revision;
             if hull.contains(&change.key) {
-                let event = index.event(change);
-                let values = event.put.iter().chain(&event.previous);
-                let values = values.map(|record| record.value_bytes as usize);
-                bytes += EVENT_BYTES + 2 * event.key.len() + values.sum::<usize>();
+                bytes += memory_bytes(&index.event(change), true);
+                events += 1;
             }
         }
         Some(Round {
             from,
             end: if is_cut { end } else { current },
-            bytes,
+            bytes: bytes.min(events * WINDOW_EVENT_BYTES + WATCH_RESPONSE_BYTES_MAX),
             hull,
             served: Bound::Unbounded,
         })
@@ -168,7 +177,7 @@ impl<T> Watchers<T> {
         &mut self,
         round: &mut Round,
         window: &'w Window,
-    ) -> Option<(i64, &mut T, Vec<&'w Event>)> {
+    ) -> Option<(i64, &mut Watcher<T>, Vec<&'w Event>)> {
         for (id, watcher) in self.by_id.range_mut((round.served, Bound::Unbounded)) {
             if !(round.from..round.end).contains(&watcher.cursor) {
                 continue;
@@ -177,7 +186,7 @@ impl<T> Watchers<T> {
             let events = window.events_of(&watcher.span, after);
             if !events.is_empty() {
                 round.served = Bound::Excluded(*id);
-                return Some((*id, &mut watcher.options, events));
+                return Some((*id, watcher, events));
             }
         }
         if round.from <= self.cursor_min {
@@ -250,7 +259,7 @@ mod tests {
                 for _ in 0..if is_last { 1000 } else { rounds[step] } {
                     let Some(mut round) = watchers.begin_round(&index) else { break };
                     let window = round.window(&index);
-                    while let Some((id, (), events)) = watchers.deliver(&mut round, &window) {
+                    while let Some((id, _, events)) = watchers.deliver(&mut round, &window) {
                         let events = events.iter().map(|event| (event.revision, event.key.clone()));
                         sent.get_mut(&id).expect("known").2.extend(events);
                     }

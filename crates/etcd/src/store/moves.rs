@@ -1,0 +1,82 @@
+//! The second step of a large deletion: each value leaves its key's row, and replaces its
+//! tombstone (K18). No client can see this step, so any listener may take it, at any time.
+
+use bytes::Bytes;
+use catena_client::{Batch, Expect};
+use futures::{StreamExt, TryStreamExt};
+
+use super::read::READS_PER_CALL;
+use super::{Outcome, Store, version_of};
+use crate::error::Result;
+use crate::index::{Key, Record};
+use crate::rows::encode_moved;
+
+/// Maximum rows and bytes that one batch moves or purges. The head reads each row that it deletes.
+const BATCH_ROWS_MAX: usize = 1000;
+const BATCH_BYTES_MAX: usize = 4 << 20;
+
+/// The fate of a value that leaves its key's row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Vacate {
+    Move,
+    /// The value is compacted. The batch only deletes, so a full disk accepts it.
+    Purge,
+}
+
+/// Returns the first values, as many as one batch moves or purges.
+pub(crate) fn first_batch(values: impl Iterator<Item = (Key, Record)>) -> Vec<(Key, Record)> {
+    let mut bytes = 0;
+    let fits = |(key, record): &(Key, Record)| {
+        let has_room = bytes < BATCH_BYTES_MAX;
+        bytes += bytes_of(key, record);
+        has_room
+    };
+    values.take(BATCH_ROWS_MAX).take_while(fits).collect()
+}
+
+const fn bytes_of(key: &[u8], record: &Record) -> usize {
+    3 * key.len() + record.value_bytes as usize
+}
+
+impl Store {
+    /// Frees the rows of unmoved values, which come from [`first_batch`]. Returns once the index
+    /// has fewer of them, with false if that is the work of somebody else.
+    pub(crate) async fn vacate(&self, unmoved: &[(Key, Record)], fate: Vacate) -> Result<bool> {
+        let mut charge = self.namespace.writes.charge();
+        let bytes = unmoved.iter().map(|(key, record)| bytes_of(key, record));
+        charge.add(bytes.sum()).await?;
+        let read = |at: usize| async move {
+            let key = Bytes::copy_from_slice(&unmoved[at].0);
+            self.latest(&key).await
+        };
+        let reads = futures::stream::iter(0..unmoved.len()).map(read);
+        let found: Vec<_> = reads.buffered(READS_PER_CALL).try_collect().await?;
+        let mut batch = Batch::new();
+        for ((key, record), entry) in unmoved.iter().zip(found) {
+            let tombstone = self.rows().replaced(record.modified, key);
+            let Some(entry) = entry.filter(|entry| entry.record.modified == record.modified) else {
+                // Either the value has been moved, and this fails, or an operator has changed the
+                // row, and the value is lost.
+                let unchanged = Expect::Version(version_of(record.ended));
+                batch = batch.expect(tombstone.clone(), unchanged).delete(tombstone);
+                continue;
+            };
+            let row = self.rows().key(key);
+            let unchanged = Expect::Version(version_of(record.modified));
+            batch = batch.expect(row.clone(), unchanged).delete(row);
+            batch = match fate {
+                Vacate::Move => batch.put(tombstone, encode_moved(record, entry.value)),
+                Vacate::Purge => batch.delete(tombstone),
+            };
+        }
+        let (gone, is_own) = match self.execute(batch).await? {
+            Outcome::Written(_) => (0, true),
+            Outcome::Conflict(condition) => (condition, false),
+        };
+        drop(charge);
+        let (key, record) = &unmoved[gone];
+        self.wait_until(|index| !index.is_unmoved(key, record.modified))
+            .await?;
+        Ok(is_own)
+    }
+}
