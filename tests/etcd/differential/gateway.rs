@@ -49,7 +49,9 @@ fn normalize(value: &mut Value, translate: &dyn Fn(i64) -> i64) {
     for (name, field) in fields {
         match name.as_str() {
             "cluster_id" | "member_id" | "raft_term" => *field = json!(field.is_string()),
-            name if name.ends_with("revision") || name == "rev" => *field = json!(number(field).map(translate)),
+            name if name.ends_with("revision") || name == "rev" => {
+                *field = json!(number(field).map(translate))
+            }
             _ => normalize(field, translate),
         }
     }
@@ -68,8 +70,17 @@ fn with_revisions(body: &str, translate: &dyn Fn(i64) -> i64) -> String {
 }
 
 #[tokio::test]
-async fn the_gateway_gives_the_same_json_as_that_of_etcd() {
-    let Some(etcd) = Etcd::start().await else {
+async fn the_gateway_gives_the_same_json_as_that_of_etcd_3_4() {
+    compare_with("etcd").await;
+}
+
+#[tokio::test]
+async fn the_gateway_gives_the_same_json_as_that_of_etcd_3_5() {
+    compare_with("etcd-3.5").await;
+}
+
+async fn compare_with(requirement: &str) {
+    let Some(etcd) = Etcd::start(requirement).await else {
         return;
     };
     let cluster = Cluster::start(&["--nodes", "2"]);
@@ -98,6 +109,15 @@ async fn the_gateway_gives_the_same_json_as_that_of_etcd() {
         // The gateway of etcd 3.4 has a wrong status for `FAILED_PRECONDITION`; 3.5 has 400.
         if expected.0 == "412" {
             expected.0 = "400".into();
+        }
+        // Clients of etcd 3.4 read the message from `error`, which Debian's 3.5 leaves out.
+        if let (Some(Value::Object(found)), Some(expected)) =
+            (found.1.first_mut(), expected.1.first())
+            && requirement == "etcd-3.5"
+            && expected.get("error").is_none()
+            && found.get("error") == found.get("message")
+        {
+            found.remove("error");
         }
         if found != expected {
             let (found, expected) = (json!(found), json!(expected));

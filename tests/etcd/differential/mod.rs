@@ -25,7 +25,7 @@ use self::watches::{History, Streams};
 use crate::etcd::port::{Failure, Port, Unary, revision};
 use crate::etcd::requests::{get, grant, watch};
 use crate::harness::daemon::Daemon;
-use crate::harness::{Cluster, tools};
+use crate::harness::{Cluster, catena, tools};
 use crate::security::client::Credentials;
 
 const SEEDS_DEFAULT: u64 = 1;
@@ -44,8 +44,9 @@ struct Etcd {
 }
 
 impl Etcd {
-    async fn start() -> Option<Self> {
-        let program = tools::program("etcd", "etcd")?;
+    /// Starts the etcd of a test requirement: `etcd` is release 3.4, and `etcd-3.5` that release.
+    async fn start(requirement: &str) -> Option<Self> {
+        let program = tools::program(requirement, requirement)?;
         let dir = tempfile::tempdir().expect("a temporary directory");
         let addr = ports::free();
         let [client, peer] = [addr, ports::free()].map(|addr| format!("http://{addr}"));
@@ -73,14 +74,34 @@ impl Etcd {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn random_requests_get_the_same_responses_as_from_etcd() {
+async fn random_requests_get_the_same_responses_as_from_etcd_3_4() {
+    Box::pin(compare_with("etcd", &[])).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn random_requests_get_the_same_responses_as_from_etcd_3_5() {
+    Box::pin(compare_with("etcd-3.5", &[])).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn tombstones_change_no_response() {
+    let defer = ("CATENA_TESTING_ETCD_DEFER".to_owned(), "1".to_owned());
+    Box::pin(compare_with("etcd-3.5", &[defer])).await;
+}
+
+/// Runs each seed against listeners that have these environment variables.
+async fn compare_with(requirement: &str, variables: &[(String, String)]) {
     let number = |name| Some(std::env::var(name).ok()?.parse::<u64>().expect(name));
     let first = number("CATENA_TEST_SEED").unwrap_or(0);
     for seed in first..first + number("CATENA_TEST_SEEDS").unwrap_or(SEEDS_DEFAULT) {
-        let Some(etcd) = Etcd::start().await else {
+        let Some(etcd) = Etcd::start(requirement).await else {
             return;
         };
-        let mut cluster = Cluster::start(&[]);
+        let mut program = catena();
+        program.envs(variables.iter().cloned());
+        let mut cluster = Cluster::start_with_program(program, &["--masters", "0"]);
         let mut run = Run {
             seed,
             log: Vec::new(),
@@ -97,7 +118,7 @@ async fn random_requests_get_the_same_responses_as_from_etcd() {
         for node in 1..=PHASES {
             if node > 1 {
                 cluster.kill(node);
-                cluster.restart(node);
+                cluster.restart_with_env(node, &[], variables);
                 cluster.wait_healthy();
             }
             run.listeners.clear();
@@ -110,6 +131,8 @@ async fn random_requests_get_the_same_responses_as_from_etcd() {
             }
             run.compare_events(&mut streams).await;
         }
+        let has_deferred = cluster.run(&["get", "etcd/default/deferred"]).status == 0;
+        assert_eq!(has_deferred, !variables.is_empty());
         let (requests, revisions) = (run.log.len(), run.revisions.current());
         println!("seed {seed}: compared {requests} requests, which made {revisions} revisions");
     }
