@@ -164,3 +164,40 @@ proptest! {
         }
     }
 }
+
+/// Runs the world while the capacity of all nodes wanders between a fifth and twice its usual
+/// value, as that of machines whose neighbors take their CPU time.
+fn run_unsteadily(world: &mut World, seconds: u64, rng: &mut Rng) {
+    let usual = world.traffic.capacity;
+    let mut factor = 1.0_f64;
+    for _ in 0..seconds {
+        factor = (factor * [0.5, 0.8, 1.25, 2.0][rng.index(4)]).clamp(0.2, 2.0);
+        world.traffic.capacity = usual * factor;
+        world.run(1_000);
+    }
+    world.traffic.capacity = usual;
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_load_that_swings_causes_no_needless_split() {
+    // With these seeds, the load changes much while a shard moves.
+    for seed in (0..24).filter(|seed| is_long_run() || [9, 10].contains(seed)) {
+        let (mut world, mut rng) = (saturated(seed, |_| ""), Rng::new(!seed));
+        world.traffic.capacity = 8_000.0;
+        world.traffic.head_cost = 1.35;
+        world.traffic.bytes = 12 << 20;
+        world.run(20_000);
+        let of_three = world.throughput();
+        for (nodes, factor, splits_max) in [(4..=6, 1.85, 1), (7..=9, 2.7, 5)] {
+            start(&mut world, nodes, |_| "");
+            run_unsteadily(&mut world, 135, &mut rng);
+            let grown = world.throughput() / of_three;
+            assert!(
+                grown >= factor && world.count(&["split"]) <= splits_max,
+                "seed {seed}: {grown:.2} times the throughput\n{}",
+                world.transcript
+            );
+        }
+    }
+}

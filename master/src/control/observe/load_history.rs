@@ -23,6 +23,11 @@ const READING_INTERVAL: Duration = Duration::from_millis(900);
 const RATES_IGNORED_FOR: Duration = Duration::from_secs(4);
 /// The number of readings that the moving average spans, which cuts their noise to a quarter.
 const READINGS_AVERAGED: u32 = 8;
+/// The largest factor by which one reading of the other shards changes a shard that has none. A
+/// burst on one of them says little about it.
+const TREND_MAX: f64 = 1.25;
+/// The share of a shard's rate that the others must have, so that their trend is more than noise.
+const TREND_SHARE_MIN: f64 = 0.25;
 /// The number of readings after which a shard counts as measured.
 const READINGS_MIN: u32 = 3;
 /// The number of request samples kept per shard. Their median has a standard error of 1.6 %.
@@ -129,7 +134,10 @@ pub(crate) struct ShardHistory {
     epoch_since: Mono,
     /// The number of readings of the rates, up to [`READINGS_AVERAGED`].
     readings: u32,
-    /// The moving average. After a split, it is an estimate until the first reading.
+    /// Like `readings`, but with those of the parent. The halves of a split continue its average,
+    /// so that they cover the same time as the shards that they are compared with.
+    averaged: u32,
+    /// The moving average. After a split, it starts from an estimate.
     pub(crate) weight: Weight,
     /// Sorted keys that divide the data into parts of equal size.
     pub(crate) size_samples: Vec<Bytes>,
@@ -145,6 +153,7 @@ impl ShardHistory {
             epoch: chain.epoch,
             epoch_since: now,
             readings: 0,
+            averaged: 0,
             weight: Weight::default(),
             size_samples: Vec::new(),
             request_samples: RequestSamples::default(),
@@ -182,16 +191,23 @@ impl ShardHistory {
         let inside = samples.filter(|(key, _)| chain.range.contains(key));
         Self {
             weight: self.weight_of(&chain.range),
+            averaged: self.averaged,
             request_samples: inside.collect(),
             ..Self::new(chain, now)
         }
     }
 
+    /// Returns true just after a reconfiguration.
+    fn ignores_rates(&self, now: Mono) -> bool {
+        now.since(self.epoch_since) < RATES_IGNORED_FOR
+    }
+
     fn read(&mut self, load: &ShardLoad, now: Mono) {
         self.weight.bytes = load.bytes as f64;
-        if now.since(self.epoch_since) >= RATES_IGNORED_FOR {
+        if !self.ignores_rates(now) {
             self.readings = READINGS_AVERAGED.min(self.readings + 1);
-            let readings = f64::from(self.readings);
+            self.averaged = READINGS_AVERAGED.min(self.averaged + 1);
+            let readings = f64::from(self.averaged);
             let average = |held: &mut f64, rate: u64| {
                 *held += (rate as f64 - *held) / readings;
                 // The average would otherwise never reach zero.
@@ -251,16 +267,46 @@ impl LoadHistory {
         self.follow(config, now);
         if is_due {
             self.read_at = Some(now);
-            for chain in config.chains.values() {
-                if let Some((history, load)) = self.shards.get_mut(&chain.shard).zip(load_of(chain))
-                {
-                    history.read(&load, now);
-                }
-            }
+            self.read(config, now, load_of);
             self.drop_samples(now);
         }
         let weights = self.shards.iter().map(|(shard, it)| (*shard, it.weight));
         self.weights = Arc::new(weights.filter(|(_, it)| *it != Weight::default()).collect());
+    }
+
+    /// Takes a reading of each shard. One whose rates are ignored follows the trend of the others.
+    ///
+    /// Clients often use many shards, whose rates then rise and fall together. A move is a series
+    /// of reconfigurations, and slows those clients down. If the moving shard kept its old rate, it
+    /// would look much busier than the others, and afterwards much less busy.
+    fn read(
+        &mut self,
+        config: &ClusterConfig,
+        now: Mono,
+        load_of: impl Fn(&ChainConfig) -> Option<ShardLoad>,
+    ) {
+        let (mut before, mut after) = (0.0, 0.0);
+        for chain in config.chains.values() {
+            if let Some((history, load)) = self.shards.get_mut(&chain.shard).zip(load_of(chain)) {
+                let rate = history.weight.requests_per_s();
+                history.read(&load, now);
+                if !history.ignores_rates(now) {
+                    before += rate;
+                    after += history.weight.requests_per_s();
+                }
+            }
+        }
+        if before == 0.0 {
+            return;
+        }
+        let trend = (after / before).clamp(1.0 / TREND_MAX, TREND_MAX);
+        for history in self.shards.values_mut() {
+            let is_comparable = before >= TREND_SHARE_MIN * history.weight.requests_per_s();
+            if history.ignores_rates(now) && is_comparable {
+                history.weight.writes_per_s *= trend;
+                history.weight.reads_per_s *= trend;
+            }
+        }
     }
 
     /// Gives each chain of `config` a history. The halves of a split share that of their parent.
