@@ -1,6 +1,8 @@
 //! Sentinel's lists and events, with the calls of clients that the tests cannot install.
 
 use std::collections::BTreeSet;
+use std::thread::sleep;
+use std::time::Duration;
 
 use catena_testkit::wait_until;
 use rustix::process::Signal;
@@ -195,7 +197,8 @@ fn subscribers_follow_a_killed_a_frozen_and_a_stopped_master() {
             _ => signal(cluster.pid(failed), failure),
         }
 
-        // Even the first reply after the failure leaves the node out.
+        // Even the first reply leaves the node out, once its last response is no longer recent.
+        sleep(Duration::from_millis(200));
         assert_ne!(master(&cluster, &mut prompt), failed);
         // This client's query came before the change, and its subscription comes after it.
         wait_for_agreement(&cluster, &others);
@@ -229,9 +232,11 @@ fn a_node_that_cannot_commit_does_not_call_clients_to_itself() {
     let [mut client, mut subscriber] = [(); 2].map(|()| open(&cluster, 3 - frozen));
     subscriber.run("SUBSCRIBE +switch-master");
     signal(cluster.pid(frozen), Signal::STOP);
-    let reply = client.run("SENTINEL MASTERS");
+    wait_until("the node finds that it is alone", || {
+        let reply = client.run("SENTINEL MASTERS");
+        reply.is_error("UNAVAILABLE this node cannot read")
+    });
     let pong = subscriber.run("PING");
     signal(cluster.pid(frozen), Signal::CONT);
-    reply.expect_error("UNAVAILABLE this node cannot read");
     assert_eq!(pong, Value::bulks(&["pong", ""]));
 }

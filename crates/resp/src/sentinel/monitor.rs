@@ -1,8 +1,8 @@
 //! Decides which peers to probe, and which listener is the master. It does no I/O.
 //!
 //! The master is the listener that has served for the longest time. Each listener reports when it
-//! began, so sentinels that reach the same listeners choose the same one, whatever their clocks show.
-//! A listener that returns after a failure is the youngest, and clients stay where they are.
+//! began, so sentinels that reach the same listeners choose the same one, whatever their clocks
+//! show. A listener that returns after a failure is the youngest, and clients stay where they are.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
