@@ -60,8 +60,10 @@ async fn a_node_that_stops_ends_its_waiters_and_deletes_their_keys() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn an_outage_ends_only_the_waits_that_require_a_leader() {
-    let mut cluster = Cluster::start(&["--nodes", "2", "--replicas", "1"]);
+    // A node without a serving replica would count as cut off, and end all its calls.
+    let mut cluster = Cluster::start(&["--nodes", "2", "--replicas", "1", "--split-keys", "z"]);
     let member = cluster.with_role(1, "solo");
+    assert_ne!(cluster.with_role(2, "solo"), member);
     let port = Port::of(&cluster, 3 - member).await;
     // jetcd sends this header with every call of the two services.
     let requiring = Credentials::default().header("hasleader", "true");

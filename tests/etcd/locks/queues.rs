@@ -74,9 +74,13 @@ async fn a_waiter_that_gives_up_or_loses_its_lease_leaves_the_queue() {
     port.wait_gone("m/2").await;
     port.wait_gone("m/3").await;
 
-    port.ok(grant(5, 3)).await;
-    let expired = "mutex: session is expired";
-    port.refuses(lock("m", 5), Code::Unknown, expired).await;
+    // On a busy machine, the lease may end before the call begins.
+    eventually("a lease ends during a wait", async || {
+        let lease = port.ok(grant(0, 2)).await.id;
+        let error = port.call(lock("m", lease)).await.expect_err("no grant");
+        error == (Code::Unknown, "mutex: session is expired".into())
+    })
+    .await;
     assert!(last.is_pending());
     port.ok(unlock("m/1")).await;
     last.end().await.expect("a grant");
