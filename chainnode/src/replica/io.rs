@@ -464,6 +464,8 @@ pub enum Apply {
         record: Group,
         /// Its contents.
         merge: Box<MergeRecord>,
+        /// The first key of the left shard.
+        start: Bytes,
     },
     /// Applies the earlier records without waiting for more to share their batch.
     #[doc(hidden)]

@@ -99,6 +99,26 @@ pub(crate) fn a_merge_after_the_handover_takes_one_step(kind: EngineKind) {
     }
 }
 
+pub(crate) fn overdue_keys_expire_although_their_entries_get_one_deadline(kind: EngineKind) {
+    let (_dir, engine) = filled(kind);
+    split(&*engine, SHARD, 2, CHILD, MIDDLE..KEYS);
+    // Each key keeps a stale entry with a later deadline.
+    let rows = (MIDDLE..KEYS).map(|no| put_expiring(&key(no), 3, 99));
+    let written = engine.apply(CHILD, batch(rows.collect(), 3));
+    written.expect("a batch");
+    assert!(merge(&*engine, &record(-199), 100));
+    assert!(expired(&*engine, SHARD, 2, false) == (MIDDLE..KEYS).map(key).collect());
+}
+
+pub(crate) fn a_deadline_before_the_shift_itself_still_expires(kind: EngineKind) {
+    let (_dir, engine) = filled(kind);
+    split(&*engine, SHARD, 2, CHILD, MIDDLE..KEYS);
+    assert!(merge(&*engine, &record(30), 100));
+    let early = vec![put_expiring(&key(MIDDLE), 10, 5)];
+    engine.apply(SHARD, batch(early, 10)).expect("a batch");
+    assert_eq!(expired(&*engine, SHARD, 50, false), [key(MIDDLE)].into());
+}
+
 pub(crate) fn later_writes_repairs_and_wipes_keep_their_deadlines(kind: EngineKind) {
     let (_dir, engine) = filled(kind);
     split(&*engine, SHARD, 2, CHILD, MIDDLE..KEYS);

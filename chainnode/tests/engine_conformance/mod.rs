@@ -63,6 +63,8 @@ conforms! {
     merge: the_left_shard_finds_all_keys_at_their_deadlines,
         sessions_end_and_dependencies_pass_to_the_left_shard,
         a_merge_after_the_handover_takes_one_step,
+        overdue_keys_expire_although_their_entries_get_one_deadline,
+        a_deadline_before_the_shift_itself_still_expires,
         later_writes_repairs_and_wipes_keep_their_deadlines,
         a_shift_resumes_after_a_crash_at_any_step,
         a_split_can_undo_a_merge_during_its_handover;

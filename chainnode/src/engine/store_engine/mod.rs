@@ -322,7 +322,7 @@ fn put_row(
     if let Some(row) = row
         && let Some(expires) = row.expires
     {
-        let index_key = meta::expiry_key(shard, expires, key);
+        let index_key = meta::expiry_key(shard, shifts.as_read(key, expires), key);
         changes.meta(&index_key, Some(&row.version.get().to_le_bytes()));
     }
 }
@@ -339,12 +339,14 @@ impl<S: Store> Engine for StoreEngine<S> {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<StoredRow>, EngineError> {
-        let shifts = self.shifts.read();
         let stored = match &self.cache {
             Some(cache) => cache.get(key, || self.stored(key)),
             None => self.stored(key),
         };
-        Ok(stored?.map(|row| shifts.read(key, row)))
+        Ok(stored?.map(|row| match row.expires {
+            Some(_) => self.shifts.read().read(key, row),
+            None => row,
+        }))
     }
 
     fn get_cached(&self, key: &[u8]) -> Option<Option<StoredRow>> {

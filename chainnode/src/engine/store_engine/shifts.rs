@@ -28,7 +28,7 @@ const TOMBSTONES_MAX: usize = 256;
 pub(super) struct Shift {
     ms: i64,
     /// The earliest result. A merge moves a long overdue deadline no further back than log time 1,
-    /// and later merges move it on from there. New deadlines are never before it.
+    /// and later merges move it on from there. It is at most a second ahead of the shard's clock.
     floor: u64,
 }
 
@@ -131,6 +131,11 @@ impl Shifts {
                 ..row.clone()
             }),
         }
+    }
+
+    /// Returns the deadline that a read finds after `real` was written: that one, or the floor.
+    pub(super) fn as_read(&self, key: &[u8], real: LogTime) -> LogTime {
+        real.max(LogTime::new(self.of(key).floor))
     }
 
     /// Like [`Self::to_stored`], for the rows of a batch.

@@ -392,11 +392,13 @@ impl Replica {
         let (group, merge) = (record.group.clone(), Box::new(record.merge.clone()));
         let last = self.commit().min(group.last.prev());
         self.apply_up_to(last, Some(merge.range.start.clone()), out);
+        let start = (self.newest_config()).map(|chain| chain.range.start.clone());
         if let Some(record) = self.merges.left.record.as_mut().filter(|_| is_ready) {
             record.stage = Stage::Sent;
             self.positions.on_sent(group.last);
             out.apply.push(Apply::Merge {
                 record: group,
+                start: start.unwrap_or_else(|| merge.range.start.clone()),
                 merge,
             });
         }

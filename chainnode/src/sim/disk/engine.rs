@@ -82,9 +82,14 @@ impl World {
                 let parent = disk.state.clone();
                 self.within(child, |world| world.node(n).disk.inherit(parent));
             }
-            Apply::Merge { record, merge } => {
+            Apply::Merge {
+                record,
+                merge,
+                start,
+            } => {
+                assert_eq!(start, self.range().start, "the left shard's first key");
                 let range = KeyRange {
-                    start: self.range().start,
+                    start,
                     end: merge.range.end.clone(),
                 };
                 self.node(n).disk.take_over(&record, &merge, &range);

@@ -275,17 +275,21 @@ impl<S: Store> StoreEngine<S> {
             shard: handover.source,
         };
         let mut rest = handover.cursor.clone()..ExpiryPosition::first_at(LogTime::new(u64::MAX));
-        let (mut changes, mut is_done) = (ChangeList::default(), false);
+        let (mut entries, mut is_done) = (Vec::new(), false);
         for _ in 0..ENTRIES_MAX / CHUNK_ENTRIES {
             let chunk = index.chunk(&rest, false, CHUNK_ENTRIES)?;
-            for entry in chunk.entries.iter().filter(|entry| handover.covers(entry)) {
-                handover.move_entry(&index.reads, entry, &mut changes)?;
-            }
+            entries.extend(chunk.entries);
             let Some(position) = chunk.stopped_at else {
                 is_done = true;
                 break;
             };
             advance(&mut rest, position, false);
+        }
+        // A shift can give two entries of a key the same deadline, and the last change wins.
+        entries.sort_by_key(|entry| entry.version);
+        let mut changes = ChangeList::default();
+        for entry in entries.iter().filter(|entry| handover.covers(entry)) {
+            handover.move_entry(&index.reads, entry, &mut changes)?;
         }
         drop(index);
         self.commit_step(handover, (!is_done).then_some(rest.start), changes)

@@ -52,8 +52,11 @@ impl ApplyThread {
                     child,
                     range,
                 } => self.apply_split(shard, record, *child, range)?,
-                Apply::Merge { record, merge } => {
-                    let start = &range.as_deref().unwrap_or(&merge.range).start;
+                Apply::Merge {
+                    record,
+                    merge,
+                    start,
+                } => {
                     if !self.apply_merge(shard, start, record, merge)? {
                         return Ok(());
                     }
