@@ -74,6 +74,7 @@ const MAY_SPAWN: &[&str] = &[
     "client/src/io_task.rs",
     "client/src/turn.rs",
     "crates/daemon/src/essential.rs",
+    "crates/etcd/src/locks/queue.rs:acquire",
     "master/src/runtime/admin/mod.rs",
     "master/src/runtime/relay/follower.rs",
     "master/src/runtime/subscriptions/mod.rs",
