@@ -8,7 +8,7 @@
 //! A *namespace* keeps its keys, their history and its leases in ordinary `rows` of one shard, so a
 //! revision is a log position. Each listener has an `index` of them in memory, without values.
 //! Listeners never talk to each other or to a master. `docs/internals/etcd.md` has the rules, which
-//! comments cite as K1 to K19.
+//! comments cite as K1 to K20.
 
 #![allow(
     clippy::disallowed_methods,
@@ -20,6 +20,7 @@ mod budget;
 mod call;
 mod cluster;
 mod config;
+mod copies;
 mod error;
 mod feed;
 mod http;
@@ -43,6 +44,7 @@ mod wire;
 pub mod internal {
     pub use crate::access::{Authenticator, Caller, Credentials, Need};
     pub use crate::config::{Config, LevelSource, Mutant, Version, parse_namespace};
+    pub use crate::copies::{DeletedValues, finish_deletions};
     pub use crate::limits::{
         CONNECTION_WINDOW_BYTES, REVISION_KEYS_MAX, STREAM_WINDOW_BYTES, TXN_OPS_DEFAULT,
     };

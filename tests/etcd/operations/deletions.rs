@@ -8,19 +8,17 @@ use catena_etcd::internal::wire::{
     Compare, DeleteRangeRequest, Event, KeyValue, LeaseRevokeRequest, PutRequest, TxnRequest,
     WatchCreateRequest,
 };
-use catena_testkit::{eventually_some, wait_until};
+use catena_testkit::{eventually, eventually_some, wait_until};
 use rustix::process::Signal;
 use tonic::Code;
 
 use super::writes::under_writers;
-use super::{restart_with, rows};
+use super::{DEFER, restart_with, rows};
 use crate::etcd::port::{Port, revision, revision_of, value_of};
 use crate::etcd::requests::{compact, delete, get, get_at, grant, put, txn, watch};
 use crate::harness::{Cluster, catena, signal};
 
 const MIB: usize = 1 << 20;
-/// Makes every deletion write tombstones, and stops the background moves.
-const DEFER: (&str, &str) = ("CATENA_TESTING_ETCD_DEFER", "1");
 
 fn with_previous(keys: &str, start: i64) -> WatchCreateRequest {
     WatchCreateRequest {
@@ -96,9 +94,10 @@ async fn a_transaction_and_a_lease_each_delete_10_000_values_in_one_revision() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn single_keys_with_more_values_than_a_response_holds_are_deleted_and_watched() {
+async fn single_keys_with_more_values_than_a_response_holds_are_deleted_watched_and_put_again() {
     const KEYS: usize = 70;
-    let cluster = Cluster::start(&["--nodes", "1"]);
+    let mut cluster = Cluster::start(&["--nodes", "1"]);
+    restart_with(&mut cluster, 1, &[DEFER]);
     let port = Port::of(&cluster, 1).await;
     port.fill_sized("large/", KEYS, MIB, 0).await;
     let kvs = port.ok(get("large/*")).await.kvs;
@@ -117,6 +116,20 @@ async fn single_keys_with_more_values_than_a_response_holds_are_deleted_and_watc
     let deleted = revision(port.ok(request).await.header);
     assert_eq!(plain.next().await.events.len(), KEYS);
     assert_history(&port, "large/*", &kvs, deleted).await;
+
+    // The unmoved values are not what the puts replace, so they count against no limit.
+    let one = |number| Request::RequestPut(put(&format!("large/{number:05}"), "new"));
+    eventually("the keys are put again", async || {
+        let failure = port.call(txn((0..KEYS).map(one))).await.err();
+        let timed_out =
+            |(code, text): &(Code, String)| assert_eq!(*code, Code::Unavailable, "{text}");
+        failure.inspect(timed_out).is_none()
+    })
+    .await;
+    let new = port.ok(get("large/*")).await.kvs;
+    let is_new = |kv: &KeyValue| kv.value == "new" && kv.create_revision > deleted;
+    assert!(new.len() == KEYS && new.iter().all(is_new));
+    assert!(port.ok(get_at("large/00069", deleted - 1)).await.kvs == kvs[69..]);
 }
 
 /// The second listener gets each request before its feed has delivered the tombstone.

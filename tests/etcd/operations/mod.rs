@@ -20,6 +20,8 @@ use crate::harness::Cluster;
 /// The lease of the key `leased`, and its TTL in seconds.
 const LEASE: i64 = 7;
 const TTL: i64 = 3600;
+/// Makes every deletion write tombstones, and stops the background moves.
+const DEFER: (&str, &str) = ("CATENA_TESTING_ETCD_DEFER", "1");
 
 /// A short history, as a client has seen it.
 struct Seen {

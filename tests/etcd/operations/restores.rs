@@ -2,16 +2,19 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::process::Command;
 use std::time::Duration;
 
 use catena_daemon::clock::wall_ms;
 use catena_proto::internal::RESTORE_KEY;
-use catena_testkit::{eventually_some, require, wait_until};
+use catena_testkit::{eventually, eventually_some, require, wait_until};
 
-use super::{LEASE, Seen, TTL, assert_lease_lives, assert_writable};
-use crate::etcd::port::{COMPACTED, Port, address, revision};
-use crate::etcd::requests::{compact, delete, get, get_at, grant, put_leased, time_to_live, watch};
-use crate::harness::{Cluster, run};
+use super::{DEFER, LEASE, Seen, TTL, assert_lease_lives, assert_writable, rows};
+use crate::etcd::port::{COMPACTED, Port, address, revision, value_of};
+use crate::etcd::requests::{
+    compact, delete, get, get_at, grant, put, put_leased, time_to_live, watch,
+};
+use crate::harness::{Cluster, catena, run};
 use crate::security::client::Credentials;
 
 /// A cluster with a backup.
@@ -23,12 +26,16 @@ struct Source {
 
 impl Source {
     fn start() -> Self {
+        Self::start_with(catena())
+    }
+
+    fn start_with(program: Command) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let store = dir.path().display().to_string();
         let backup = ["--backup-store", &store, "--backup-interval", "200ms"];
         let flags = [&["--masters", "1", "--nodes", "2"], &backup[..]].concat();
         Self {
-            cluster: Cluster::start(&flags),
+            cluster: Cluster::start_with_program(program, &flags),
             store,
             _dir: dir,
         }
@@ -201,4 +208,87 @@ async fn keys_that_are_put_back_or_imported_get_new_revisions() {
     assert_eq!(port.ok(get_at("replaced", written)).await.kvs[0].value, "2");
     port.ok(compact(replaced)).await;
     assert_eq!(port.count("*").await, 4);
+}
+
+/// Three deleted keys whose values are unmoved, and copies from before and after the deletion.
+struct Unmoved {
+    source: Source,
+    port: Port,
+    /// Each is a time in the backup and an export.
+    before: (String, String),
+    after: (String, String),
+    _dir: tempfile::TempDir,
+}
+
+impl Unmoved {
+    async fn start() -> Self {
+        let mut program = catena();
+        program.env(DEFER.0, DEFER.1);
+        let source = Source::start_with(program);
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let copy = |name| {
+            let file = dir.path().join(name).display().to_string();
+            source.cluster.run(&["export", &file]).ended(0);
+            (source.restorable_time(), file)
+        };
+        let port = Port::of(&source.cluster, 1).await;
+        port.fill_sized("app/", 3, 10, 0).await;
+        let before = copy("before.jsonl");
+        port.ok(delete("app/*")).await;
+        let after = copy("after.jsonl");
+        Self {
+            source,
+            port,
+            before,
+            after,
+            _dir: dir,
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_restore_and_an_import_undo_a_deletion_whose_values_are_unmoved() {
+    let unmoved = Unmoved::start().await;
+    let (source, port, (time, file)) = (&unmoved.source, &unmoved.port, &unmoved.before);
+    for prefix in [Some("etcd/default/"), Some("etcd/default/k/app/"), None] {
+        assert_eq!(rows(&source.cluster, "k/"), 3);
+        match prefix {
+            Some(prefix) => source.restore(&source.cluster, time, &["--prefix", prefix]),
+            None => drop(source.cluster.run(&["import", file]).ended(0)),
+        }
+        eventually(&format!("the keys are back: {prefix:?}"), async || {
+            let all = port.call(get("*")).await;
+            all.is_ok_and(|all| all.count == 3 && all.kvs[2].value == value_of(2, 10))
+        })
+        .await;
+        port.once_served(put("app/00000", "new")).await;
+        assert_eq!(port.once_served(get("app/00000")).await.kvs[0].value, "new");
+        port.once_served(delete("app/*")).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_unmoved_values_in_a_copy_neither_come_back_nor_replace_a_key() {
+    let unmoved = Unmoved::start().await;
+    let (source, port, (time, file)) = (&unmoved.source, &unmoved.port, &unmoved.after);
+    let written = port.put("app/00000", "new").await;
+    port.ok(compact(written)).await;
+    let assert_unchanged = async || {
+        assert_eq!(rows(&source.cluster, "k/"), 1);
+        assert_eq!(port.once_served(get("*")).await.kvs[0].value, "new");
+    };
+    for prefix in ["etcd/default/", "etcd/default/k/app/"] {
+        source.restore(&source.cluster, time, &["--prefix", prefix, "--overwrite"]);
+        assert_unchanged().await;
+    }
+    source.cluster.run(&["import", file]).ended(0);
+    port.once_refused(get_at("*", written), COMPACTED).await;
+    assert_unchanged().await;
+
+    let new = Cluster::start(&["--masters", "1", "--nodes", "1"]);
+    source.restore(&new, time, &[]);
+    assert_eq!((rows(&new, "k/"), rows(&new, "h/")), (0, 0));
+    assert_eq!(Port::of(&new, 1).await.once_served(get("*")).await.count, 0);
 }

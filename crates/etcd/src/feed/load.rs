@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use catena_client::{Batch, BatchOutcome, Client, Expect, ScanRow, Swap};
+use catena_client::{Batch, Client, Expect, ScanRow, Swap};
 use catena_proto::internal::VERSION_MARGIN;
 use catena_proto::range::printable;
 use futures::{StreamExt, TryStreamExt};
@@ -21,7 +21,7 @@ use crate::index::{FIRST_REVISION, Index, Key, Record};
 use crate::limits::LEASE_TTL_MIN;
 use crate::namespace::Namespace;
 use crate::rows::{Compaction, Name, RAISED, Rows, decode_current, decode_replaced, scan_of};
-use crate::store::{StateRow, Store, first_batch, foreign_row, reset, revision_of};
+use crate::store::{StateRow, Store, foreign_row, reset, revision_of};
 
 /// Time without a foreign change before a reset, so that a restore or a deletion has ended.
 const QUIET: Duration = Duration::from_secs(1);
@@ -41,8 +41,6 @@ struct Loader<'a> {
     purged: Vec<(Key, i64)>,
     /// The same for the tombstones that were replaced by their values.
     moved: Vec<(Key, i64)>,
-    /// True if the rows come from an import or a restore, and may have new versions.
-    is_copy: bool,
     ended_leases: BTreeSet<i64>,
     /// The highest version of a scanned value.
     newest: i64,
@@ -70,7 +68,6 @@ pub(crate) async fn load(
         index: Index::default(),
         purged: Vec::new(),
         moved: Vec::new(),
-        is_copy: false,
         ended_leases: BTreeSet::new(),
         newest: 0,
         reported_at: Instant::now(),
@@ -121,10 +118,6 @@ impl Loader<'_> {
                  finished, or set `etcd_namespace` to a name that is not in use"
             ))));
         };
-        self.is_copy = row.state.cluster != self.client.cluster().to_string()
-            || summary
-                .anchor
-                .is_some_and(|anchor| anchor != row.state.anchor);
         let last = summary.revision.unwrap_or(0).max(row.version);
         let anchor = self.client.get(self.rows.anchor.clone()).await?;
         let is_marked =
@@ -196,7 +189,6 @@ impl Loader<'_> {
 
     async fn add_page(&mut self, page: Vec<ScanRow>) -> Result<(), End> {
         let mut impossible = Vec::new();
-        let mut copied = Vec::new();
         let mut timers = BTreeSet::new();
         let mut leases = Vec::new();
         for row in page {
@@ -211,9 +203,7 @@ impl Loader<'_> {
                 Name::Replaced { modified, key } => {
                     let decoded = decode_replaced(row.value, modified, version);
                     let (record, value) = decoded.ok_or_else(foreign)?;
-                    if value.is_none() && self.is_copy {
-                        copied.push((Key::from(key), record));
-                    } else if modified >= record.ended {
+                    if modified >= record.ended {
                         // An import has given it a version before its own revision.
                         impossible.push(row.key.clone());
                     } else {
@@ -229,7 +219,6 @@ impl Loader<'_> {
                 _ => {}
             }
         }
-        self.delete_copied(&copied).await?;
         // A timer on the next page makes a false hint, which costs one read.
         leases.retain(|id| !timers.contains(id));
         self.ended_leases.extend(leases);
@@ -242,31 +231,6 @@ impl Loader<'_> {
             let totals = self.index.totals();
             let (values, bytes) = (totals.records, totals.stored_bytes);
             tracing::info!(values, bytes, "loading the etcd namespace");
-        }
-        Ok(())
-    }
-
-    /// Deletes imported tombstones with the rows of their keys. With new versions, the
-    /// deleted values would pass for current ones (K18).
-    async fn delete_copied(&mut self, mut copied: &[(Key, Record)]) -> Result<(), End> {
-        if !copied.is_empty() {
-            // An import that is still running could write a key's row after its tombstone is gone.
-            self.beside_feed(sleep(QUIET)).await?;
-        }
-        while !copied.is_empty() {
-            let part = first_batch(copied.iter().cloned());
-            copied = &copied[part.len()..];
-            let mut batch = Batch::new().within_one_shard();
-            for (key, record) in part {
-                let tombstone = self.rows.replaced(record.modified, &key);
-                batch = batch.expect(tombstone.clone(), Expect::Present);
-                batch = batch.delete(tombstone).delete(self.rows.key(&key));
-            }
-            let outcome = self.client.batch(batch).await?.done;
-            if !matches!(outcome, BatchOutcome::Written(_)) {
-                // Another listener was faster, and its clients may have put the keys again.
-                return Err(Error::NoLeader.into());
-            }
         }
         Ok(())
     }

@@ -189,6 +189,8 @@ impl<'s, 'a> Attempt<'s, 'a> {
             let delivered = turn.and_then(|turn| delivered_row(store, turn, key));
             match (revision, delivered) {
                 (Some(revision), _) => Box::pin(store.entry_at(key, revision)).await,
+                // K17: the value is deleted, and no memory is reserved for it.
+                (None, _) if store.has_unmoved(key)? => Ok(None),
                 (None, Some(row)) => store.entry_of(key, row.clone()),
                 (None, None) => store.latest(key).await,
             }

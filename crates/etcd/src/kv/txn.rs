@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bytes::Bytes;
 use catena_client::internal::{Claim, Contender};
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout};
@@ -18,7 +19,7 @@ use super::{READ_ATTEMPTS_MAX, range};
 use crate::budget::Charge;
 use crate::call::Call;
 use crate::error::{Error, Result};
-use crate::index::Moment;
+use crate::index::{Key, Moment, Record};
 use crate::lease;
 use crate::limits::{KEY_BYTES_MAX, WRITE_TIMEOUT};
 use crate::store::{Commit, Store, Vacate, first_batch};
@@ -124,14 +125,11 @@ async fn decide<'r>(
         store.create().await?;
         let Attempt { changes, keys, .. } = attempt;
         // K17: the row of one of the keys may hold a deleted value, which must be moved first.
-        let unmoved = {
-            let index = store.index()?;
-            first_batch(keys.keys().filter_map(|key| index.unmoved_of(key)))
-        };
-        if !unmoved.is_empty() {
-            drop((turn, changes, keys));
+        if !first_unmoved(store, keys.keys())?.is_empty() {
+            let keys = Vec::from_iter(keys.into_keys());
+            drop((turn, changes, path));
             *charge = call.charge();
-            Box::pin(store.vacate(&unmoved, Vacate::Move)).await?;
+            Box::pin(move_all(store, &keys)).await?;
             is_at_revision = is_ranged;
             continue;
         }
@@ -152,6 +150,25 @@ async fn decide<'r>(
             }
         }
         is_at_revision = is_ranged;
+    }
+}
+
+/// Returns as many unmoved values of these keys as one batch moves.
+fn first_unmoved<'k>(
+    store: &Store,
+    keys: impl Iterator<Item = &'k Bytes>,
+) -> Result<Vec<(Key, Record)>> {
+    let index = store.index()?;
+    Ok(first_batch(keys.filter_map(|key| index.unmoved_of(key))))
+}
+
+async fn move_all(store: &Store, keys: &[Bytes]) -> Result<()> {
+    loop {
+        let unmoved = first_unmoved(store, keys.iter())?;
+        if unmoved.is_empty() {
+            return Ok(());
+        }
+        store.vacate(&unmoved, Vacate::Move).await?;
     }
 }
 

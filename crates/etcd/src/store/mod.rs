@@ -32,7 +32,7 @@ pub(crate) use self::pin::Pin;
 pub(crate) use self::read::{Entry, READS_PER_CALL, foreign_row};
 use self::recent::Recent;
 pub use self::state::mark_raised;
-pub(crate) use self::state::{StateRow, reset};
+pub(crate) use self::state::{StateRow, namespaces_in, reset};
 use self::writers::Writers;
 use crate::config::Mutant;
 use crate::error::{Error, Result};

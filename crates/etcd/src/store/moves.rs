@@ -9,7 +9,7 @@ use super::read::READS_PER_CALL;
 use super::{Outcome, Store, version_of};
 use crate::error::Result;
 use crate::index::{Key, Record};
-use crate::rows::encode_moved;
+use crate::rows::{Rows, encode_moved};
 
 /// Maximum rows and bytes that one batch moves or purges. The head reads each row that it deletes.
 const BATCH_ROWS_MAX: usize = 1000;
@@ -21,6 +21,32 @@ pub(crate) enum Vacate {
     Move,
     /// The value is compacted. The batch only deletes, so a full disk accepts it.
     Purge,
+}
+
+impl Vacate {
+    /// Adds the step for one value to a batch, with one condition. `found` is the row of its key.
+    pub(crate) fn add_to(
+        self,
+        batch: Batch,
+        rows: &Rows,
+        key: &[u8],
+        record: &Record,
+        found: Option<(Record, Bytes)>,
+    ) -> Batch {
+        let tombstone = rows.replaced(record.modified, key);
+        let Some((_, value)) = found.filter(|(found, _)| found.modified == record.modified) else {
+            // Either the value has been moved, and this fails, or an import has overwritten it.
+            let unchanged = Expect::Version(version_of(record.ended));
+            return batch.expect(tombstone.clone(), unchanged).delete(tombstone);
+        };
+        let row = rows.key(key);
+        let unchanged = Expect::Version(version_of(record.modified));
+        let batch = batch.expect(row.clone(), unchanged).delete(row);
+        match self {
+            Self::Move => batch.put(tombstone, encode_moved(record, value)),
+            Self::Purge => batch.delete(tombstone),
+        }
+    }
 }
 
 /// Returns the first values, as many as one batch moves or purges.
@@ -53,21 +79,8 @@ impl Store {
         let found: Vec<_> = reads.buffered(READS_PER_CALL).try_collect().await?;
         let mut batch = Batch::new();
         for ((key, record), entry) in unmoved.iter().zip(found) {
-            let tombstone = self.rows().replaced(record.modified, key);
-            let Some(entry) = entry.filter(|entry| entry.record.modified == record.modified) else {
-                // Either the value has been moved, and this fails, or an operator has changed the
-                // row, and the value is lost.
-                let unchanged = Expect::Version(version_of(record.ended));
-                batch = batch.expect(tombstone.clone(), unchanged).delete(tombstone);
-                continue;
-            };
-            let row = self.rows().key(key);
-            let unchanged = Expect::Version(version_of(record.modified));
-            batch = batch.expect(row.clone(), unchanged).delete(row);
-            batch = match fate {
-                Vacate::Move => batch.put(tombstone, encode_moved(record, entry.value)),
-                Vacate::Purge => batch.delete(tombstone),
-            };
+            let found = entry.map(|entry| (entry.record, entry.value));
+            batch = fate.add_to(batch, self.rows(), key, record, found);
         }
         let (gone, is_own) = match self.execute(batch).await? {
             Outcome::Written(_) => (0, true),

@@ -51,6 +51,11 @@ impl Store {
         self.entry_of(key, row)
     }
 
+    /// Returns true if the index knows that a deleted value occupies a key's row (K17).
+    pub(crate) fn has_unmoved(&self, key: &[u8]) -> Result<bool> {
+        Ok(self.index()?.unmoved_of(key).is_some())
+    }
+
     /// Decodes the row of a key.
     pub(crate) fn entry_of(&self, key: &Bytes, row: Option<Value>) -> Result<Option<Entry>> {
         let Some(row) = row else {
@@ -66,7 +71,7 @@ impl Store {
     pub(crate) async fn entry_at(&self, key: &Bytes, revision: i64) -> Result<Option<Entry>> {
         // The feed is a few milliseconds behind. Most keys have not changed since the revision,
         // which the rows can show sooner.
-        if !self.has_applied(revision) {
+        if !self.has_applied(revision) && !self.has_unmoved(key)? {
             let deferred = async { Ok(self.client.get(self.rows().deferred.clone()).await?) };
             let (latest, deferred) = tokio::try_join!(self.latest(key), deferred)?;
             let deferred = deferred.map_or(0, |row| revision_of(row.version));
@@ -78,9 +83,10 @@ impl Store {
             match latest {
                 Some(entry) if is_current(&entry)? => return Ok(Some(entry)),
                 None if self.current_revision().await? == revision => return Ok(None),
-                _ => self.wait_for(revision).await?,
+                _ => {}
             }
         }
+        self.wait_for(revision).await?;
         let record = {
             let index = self.index()?;
             if revision < index.purged() {

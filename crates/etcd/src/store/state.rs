@@ -91,6 +91,21 @@ pub(crate) async fn reset(
 /// # Errors
 /// Those of a scan, a get or a put.
 pub async fn mark_raised(client: &Client, range: &KeyRange) -> Result<(), catena_client::Error> {
+    for rows in namespaces_in(client, range).await? {
+        let state = client.get(rows.state).await?;
+        if state.is_some_and(|row| State::decode(&row.value).is_some()) {
+            client.put(rows.anchor, RAISED).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the namespaces that have a row in `range`.
+pub(crate) async fn namespaces_in(
+    client: &Client,
+    range: &KeyRange,
+) -> Result<Vec<Rows>, catena_client::Error> {
+    let mut namespaces = Vec::new();
     let mut rest = range.overlap(&KeyRange::prefix(ETCD_PREFIX.into()));
     while let Some(range) = rest {
         let mut scan = client.scan(scan_of(range.clone()).keys_only().limited(1));
@@ -99,15 +114,12 @@ pub async fn mark_raised(client: &Client, range: &KeyRange) -> Result<(), catena
         };
         let mut next = Some(key_after(&first.key));
         if let Some(rows) = Rows::containing(&first.key) {
-            let state = client.get(rows.state).await?;
-            if state.is_some_and(|row| State::decode(&row.value).is_some()) {
-                client.put(rows.anchor, RAISED).await?;
-            }
-            next = KeyRange::prefix(rows.prefix).end;
+            next = KeyRange::prefix(rows.prefix.clone()).end;
+            namespaces.push(rows);
         }
         rest = next.and_then(|start| range.overlap(&KeyRange { start, end: None }));
     }
-    Ok(())
+    Ok(namespaces)
 }
 
 impl Store {

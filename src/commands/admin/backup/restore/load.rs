@@ -10,7 +10,7 @@ use futures::TryStreamExt;
 use super::Job;
 use super::exclusive::{begin, has_more_keys_than};
 use super::metadata::read_events;
-use super::put_back::put_back;
+use super::put_back::{finish_etcd_deletions, put_back};
 use super::report::Report;
 use super::rows::Count;
 use crate::cli::exit::{Exit, Failure};
@@ -39,6 +39,9 @@ pub(super) async fn run(
     } else if job.args.resume && !has_begun {
         begin(what, client, job.flags()).await?;
     }
+    if is_in_use {
+        finish_etcd_deletions(job).await?;
+    }
     let raised = job.floor.raise(client, &job.range).await;
     raised.map_err(|error| Failure::write(what, &error))?;
     let load = async |batch: Vec<RestoredRow>| {
@@ -58,7 +61,7 @@ pub(super) async fn run(
     };
     // The clients of the old cluster still reach this one, if it is the same.
     let (has_clients, mut skipped) = (is_in_use || job.is_in_place(), Skipped::default());
-    let mut loads = (job.source.unordered())
+    let mut loads = (job.batches().await?)
         .map_ok(|batch| {
             if has_clients {
                 job.without_claims(batch, &mut skipped)

@@ -17,11 +17,13 @@ use catena_backup::{BackupError, BackupStore};
 use catena_client::admin::restore::{OperationRecord, RestoredRow};
 use catena_client::{Client, KeyRange, Options};
 use catena_daemon::clock::wall_ms;
+use catena_etcd::internal::DeletedValues;
 use catena_proto::ids::ClusterId;
+use futures::{StreamExt, TryStreamExt};
 
 use self::metadata::MetadataChanges;
 use self::report::Report;
-use self::rows::RowSource;
+use self::rows::{Batches, RowSource};
 use super::store::{StoreArgs, describe_windows, incomplete, time, with_progress};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
@@ -190,6 +192,25 @@ impl Job<'_> {
     fn flags(&self) -> String {
         let to = self.args.to.map(|at| format!(" --to {}", time(at)));
         format!("--from-cluster {}{}", self.from, to.unwrap_or_default())
+    }
+
+    /// Streams the rows to restore. Those of etcd keys that were deleted at that time are left out.
+    async fn batches(&self) -> Result<Batches<'_>, Failure> {
+        let source = self.source;
+        let mut deleted = DeletedValues::default();
+        if let Some(range) = DeletedValues::tombstones_before(&self.range) {
+            let plan = source.backup.plan_range(self.args.to, &range).await;
+            let plan = &plan.map_err(|why| source.store.failure(source.what, &why))?;
+            let mut history = RowSource { plan, ..source }.unordered();
+            while let Some(mut batch) = history.try_next().await? {
+                batch.retain(|row| deleted.admits(&row.key, &row.value));
+            }
+        }
+        let filter = move |mut batch: Vec<RestoredRow>| {
+            batch.retain(|row| deleted.admits(&row.key, &row.value));
+            batch
+        };
+        Ok(source.unordered().map_ok(filter).boxed())
     }
 
     /// Removes the locks and leases from `rows`, and adds them to `skipped`.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use catena_client::admin::restore::{self, OperationRecord, RestoredRow};
 use catena_client::{Batch, BatchOutcome, Error, Expect};
+use catena_etcd::internal::finish_deletions;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::Job;
@@ -57,6 +58,8 @@ pub(super) async fn run(
     };
     let raised = restore::raise_versions_in(job.client, &job.range, floor).await;
     raised.map_err(|error| Failure::write(what, &error))?;
+    finish_etcd_deletions(job).await?;
+    let batches = job.batches().await?;
     *has_changed = true;
     let put_back = async |batch: Vec<RestoredRow>| {
         put_back(job, &batch)
@@ -64,7 +67,7 @@ pub(super) async fn run(
             .map_err(|error| Failure::write(what, &error))
     };
     let mut skipped = Skipped::default();
-    let mut batches = (job.source.unordered())
+    let mut batches = batches
         .map_ok(|batch| job.without_claims(batch, &mut skipped))
         .map_ok(put_back)
         .try_buffer_unordered(BATCHES_IN_FLIGHT_MAX);
@@ -79,6 +82,12 @@ pub(super) async fn run(
     report.put_back(total, floor);
     report.skip(skipped);
     Ok(())
+}
+
+/// Frees the rows of deleted etcd keys, which would otherwise count as keys that exist.
+pub(super) async fn finish_etcd_deletions(job: &Job<'_>) -> Result<(), Failure> {
+    let finished = Box::pin(finish_deletions(job.client, &job.range)).await;
+    finished.map_err(|error| Failure::write(job.source.what, &error))
 }
 
 pub(super) async fn put_back(job: &Job<'_>, batch: &[RestoredRow]) -> Result<Tally, Error> {

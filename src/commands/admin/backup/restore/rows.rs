@@ -39,7 +39,7 @@ impl Count {
 }
 
 /// Batches of about 1 MiB. The keys of each ascend.
-type Batches<'a> = BoxStream<'a, Result<Vec<RestoredRow>, Failure>>;
+pub(super) type Batches<'a> = BoxStream<'a, Result<Vec<RestoredRow>, Failure>>;
 
 /// A backup and the plan of its restore.
 #[derive(Clone, Copy)]
