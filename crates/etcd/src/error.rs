@@ -6,6 +6,9 @@ use tonic::{Code, Status};
 
 use crate::limits::{KEY_BYTES_MAX, MESSAGE_BYTES_MAX};
 
+/// A part of the head's refusal while a member's log is full. Its code is that of any overload.
+const LOG_FULL: &str = "its log has no room left";
+
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The reason why a call failed. Only `TimedOut` and `Incomplete` leave its outcome open.
@@ -155,6 +158,7 @@ impl From<catena_client::Error> for Error {
         match error.cause() {
             _ if error.is_unknown() => Self::TimedOut,
             Cause::ReadOnly(_) => Self::NoSpace,
+            Cause::Overloaded(why) if why.contains(LOG_FULL) => Self::NoSpace,
             Cause::Overloaded(_) => Self::TooManyRequests,
             // The feed notices a divided namespace, and the refusal of the next call names it.
             Cause::CrossShard(_) => Self::NoLeader,

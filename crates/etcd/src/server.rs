@@ -82,6 +82,7 @@ impl Server {
                 }
                 sleep(RETRY_MIN).await;
             };
+            server.namespace().disk_probe.lock().await.connect = Some(connect);
             server.keep_loaded(&client).await;
         })
     }
@@ -107,14 +108,14 @@ impl Server {
         self.0.is_closing.send_replace(is_closing);
     }
 
-    /// Closes the session of a listener that has stopped.
+    /// Closes the sessions of a listener that has stopped.
     #[must_use]
     pub fn close(&self) -> BoxFuture<'static, ()> {
         let client = self.serving().map(|store| store.client.clone());
+        let namespace = Arc::clone(&self.0.namespace);
         Box::pin(async move {
-            if let Some(client) = client {
-                client.close().await;
-            }
+            let probing = namespace.disk_probe.lock().await.client.take();
+            futures::future::join_all(client.into_iter().chain(probing).map(Client::close)).await;
         })
     }
 

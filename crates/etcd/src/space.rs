@@ -2,51 +2,80 @@
 //!
 //! The full disk may be any member's, and only the head of the chain knows of them all. It refuses
 //! a put before it checks the conditions, so a put whose condition never holds finds out and
-//! changes nothing.
+//! changes nothing. If a log is full too, the SDK repeats the put until its timeout, and only then
+//! reports the cause. The probe therefore has a client of its own, with a short timeout.
 
+use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::{Batch, Expect};
-use tokio::sync::Mutex;
+use catena_client::{Batch, Client, Expect, Options};
 use tokio::time::{Instant, timeout};
 
-use crate::error::Error;
+use crate::error::{Error, Result};
+use crate::server::Connect;
 use crate::store::Store;
 
 /// Time for which a result is reused, since `/health` needs no credentials and a probe is logged.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Time limit of a probe. During a failover, the last result stands.
+/// Time limit of a probe's put. During a failover, the last result stands.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The result of the last probe for a full disk.
-#[derive(Debug, Default)]
+/// The probe for a full disk, with its last result.
+#[derive(Default)]
 pub(crate) struct DiskProbe {
+    pub(crate) connect: Option<Connect>,
+    /// `None` until the first probe.
+    pub(crate) client: Option<Client>,
     ended_at: Option<Instant>,
     is_full: bool,
 }
 
-/// Returns true if puts fail with `database space exceeded`.
-pub(crate) async fn is_exceeded(store: &Store) -> bool {
-    store.is_full().unwrap_or(false) || is_disk_full(store, &store.namespace.disk_probe).await
+impl fmt::Debug for DiskProbe {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = formatter.debug_struct("DiskProbe");
+        fields
+            .field("is_full", &self.is_full)
+            .finish_non_exhaustive()
+    }
 }
 
-async fn is_disk_full(store: &Store, last: &Mutex<DiskProbe>) -> bool {
-    let mut last = last.lock().await;
+/// Returns true if puts fail with `database space exceeded`.
+pub(crate) async fn is_exceeded(store: &Store) -> bool {
+    store.is_full().unwrap_or(false) || is_disk_full(store).await
+}
+
+async fn is_disk_full(store: &Store) -> bool {
+    let mut probe = store.namespace.disk_probe.lock().await;
     let is_recent = |at: Instant| at.elapsed() < PROBE_INTERVAL;
-    if last.ended_at.is_some_and(is_recent) {
-        return last.is_full;
+    if probe.ended_at.is_some_and(is_recent) {
+        return probe.is_full;
     }
-    // The row of a member is never empty.
     let row = store.rows().member(store.namespace.config.node.get());
-    let batch = Batch::new().expect(row.clone(), Expect::Value(Bytes::new()));
-    let batch = batch.put(row, Bytes::new()).within_one_shard();
-    let probed = timeout(PROBE_TIMEOUT, Box::pin(store.client.batch(batch))).await;
-    match probed.map(|result| result.map_err(Error::from)) {
-        Ok(Ok(_)) => last.is_full = false,
-        Ok(Err(Error::NoSpace)) => last.is_full = true,
-        Ok(Err(_)) | Err(_) => {}
+    match Box::pin(probe.put(row)).await {
+        Ok(()) => probe.is_full = false,
+        Err(Error::NoSpace) => probe.is_full = true,
+        Err(_) => {}
     }
-    last.ended_at = Some(Instant::now());
-    last.is_full
+    probe.ended_at = Some(Instant::now());
+    probe.is_full
+}
+
+impl DiskProbe {
+    async fn put(&mut self, member: Bytes) -> Result<()> {
+        if let (None, Some(connect)) = (&self.client, &self.connect) {
+            let options = Options {
+                timeout: PROBE_TIMEOUT,
+                ..Options::default()
+            };
+            let connected = timeout(PROBE_TIMEOUT, connect(options)).await;
+            self.client = connected.ok().and_then(Result::ok);
+        }
+        let client = self.client.as_ref().ok_or(Error::NoLeader)?;
+        // The row of a member is never empty.
+        let batch = Batch::new().expect(member.clone(), Expect::Value(Bytes::new()));
+        let batch = batch.put(member, Bytes::new()).within_one_shard();
+        client.batch(batch).await?;
+        Ok(())
+    }
 }

@@ -1,10 +1,15 @@
 //! A full disk, which accepts only deletions (K11).
 
+use std::fs::File;
 use std::io::Write;
+use std::time::Duration;
 
+use bytes::Bytes;
+use catena_client::{Batch, Client, Expect, Options};
 use catena_etcd::internal::wire::{AlarmRequest, AlarmType, StatusRequest};
 use catena_jepsen::live::disks::{FaultyDisk, SmallDisk, corruption};
 use catena_testkit::{eventually, http, require, wait_until};
+use futures::future::join_all;
 use tonic::Code;
 
 use super::{Seen, assert_lease_lives, assert_writable, rows};
@@ -14,6 +19,8 @@ use crate::harness::Cluster;
 
 /// Two log segments, the margin and the reserve.
 const DISK_BYTES: u64 = 200 << 20;
+/// More files than a new node has.
+const FILES: u64 = 500;
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
 fn member_version(cluster: &Cluster) -> serde_json::Value {
@@ -42,6 +49,25 @@ async fn assert_alarm(cluster: &Cluster, node: u64, is_raised: bool) {
     assert_eq!(probe("/readyz").status, 200);
 }
 
+/// Starts two listeners, of which the first has the only replica, on a small disk.
+fn on_a_small_disk() -> Option<(Cluster, SmallDisk)> {
+    if let Err(error) = FaultyDisk::available() {
+        require::skip("fuse", &error);
+        return None;
+    }
+    let mut cluster = Cluster::start(&["--nodes", "2", "--replicas", "1"]);
+    assert_eq!(cluster.with_role(1, "solo"), 1);
+    cluster.kill(1);
+    let dir = cluster.node(1).dir.clone();
+    let kept = tempfile::tempdir().expect("a temporary directory");
+    corruption::copy(&dir, kept.path()).expect("copied");
+    let disk = SmallDisk::mount(&dir, DISK_BYTES).expect("mounted");
+    corruption::copy(kept.path(), &dir).expect("copied back");
+    cluster.restart(1);
+    wait_until("the log has a spare", || dir.join("log/spare").exists());
+    Some((cluster, disk))
+}
+
 async fn restarted(cluster: &mut Cluster) -> Port {
     cluster.kill(1);
     cluster.restart(1);
@@ -51,25 +77,16 @@ async fn restarted(cluster: &mut Cluster) -> Port {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_full_disk_serves_reads_and_compaction_frees_its_rows() {
-    if let Err(error) = FaultyDisk::available() {
-        return require::skip("fuse", &error);
-    }
-    let mut cluster = Cluster::start(&["--nodes", "2", "--replicas", "1"]);
-    assert_eq!(cluster.with_role(1, "solo"), 1);
-    cluster.kill(1);
+    let Some((mut cluster, _disk)) = on_a_small_disk() else {
+        return;
+    };
     let dir = cluster.node(1).dir.clone();
-    let kept = tempfile::tempdir().expect("a temporary directory");
-    corruption::copy(&dir, kept.path()).expect("copied");
-    let _disk = SmallDisk::mount(&dir, DISK_BYTES).expect("mounted");
-    corruption::copy(kept.path(), &dir).expect("copied back");
-    cluster.restart(1);
     let port = Port::of(&cluster, 1).await;
-    wait_until("the log has a spare", || dir.join("log/spare").exists());
     let seen = Seen::write(&port).await;
     let last = port.put("last", "1").await;
 
     assert_alarm(&cluster, 2, false).await;
-    let mut foreign = std::fs::File::create(dir.join("foreign")).expect("a file");
+    let mut foreign = File::create(dir.join("foreign")).expect("a file");
     while foreign.write_all(&vec![1; 1 << 20]).is_ok() {}
     wait_until("the disk counts as full", || {
         cluster.run(&["put", "x", "1"]).stderr.contains("is full")
@@ -113,4 +130,38 @@ async fn a_full_disk_serves_reads_and_compaction_frees_its_rows() {
     assert!(assert_writable(&port).await > written);
     assert_alarm(&cluster, 2, false).await;
     assert_lease_lives(&port).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_full_log_raises_the_alarm() {
+    let Some((cluster, disk)) = on_a_small_disk() else {
+        return;
+    };
+    let port = Port::of(&cluster, 2).await;
+    port.once_served(put("key", "1")).await;
+    let client = Client::connect(cluster.ready().endpoints.clone(), Options::default());
+    let client = client.await.expect("connected");
+    let (value, ttl) = (Bytes::from(vec![1; 8 << 10]), Duration::from_secs(3600));
+    client.put("lock", value.clone()).await.expect("written");
+    // Without a new file, the node cannot flush, and so cannot trim its log. Renewals fill that.
+    disk.limit_files(FILES).expect("limited");
+    let dir = &cluster.node(1).dir;
+    let renewal = Batch::new().expect("lock", Expect::Value(value.clone()));
+    let renewal = renewal.put_with_ttl("lock", value, ttl);
+    eventually("the log is full", async || {
+        let create = |number| File::create(dir.join(format!("foreign-{number}")));
+        assert!((0..FILES).map(create).any(|file| file.is_err()));
+        let renewed = join_all((0..512).map(|_| client.batch(renewal.clone()))).await;
+        let mut errors = renewed.iter().filter_map(|result| result.as_ref().err());
+        errors.any(|error| error.to_string().contains("its log has no room"))
+    })
+    .await;
+    // This listener has not probed before.
+    assert_alarm(&cluster, 2, true).await;
+    port.once_refused(put("key", "2"), NO_SPACE).await;
+
+    disk.limit_files(2 * FILES).expect("raised");
+    assert_alarm(&cluster, 2, false).await;
+    port.once_served(put("key", "3")).await;
 }

@@ -39,6 +39,16 @@ impl SmallDisk {
         rustix::mount::mount_remount(&self.dir, MountFlags::NOATIME, &*size)?;
         Ok(())
     }
+
+    /// Limits the number of files and directories, as a quota does.
+    ///
+    /// # Errors
+    /// The kernel refuses a limit below the number in use.
+    pub fn limit_files(&self, files: u64) -> io::Result<()> {
+        let limit = CString::new(format!("nr_inodes={files}")).map_err(io::Error::other)?;
+        rustix::mount::mount_remount(&self.dir, MountFlags::NOATIME, &*limit)?;
+        Ok(())
+    }
 }
 
 impl Drop for SmallDisk {
