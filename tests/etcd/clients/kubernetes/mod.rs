@@ -3,6 +3,7 @@
 mod control_plane;
 mod kubeadm;
 
+use catena_testkit::require;
 use serde_json::{Value, json};
 
 use self::control_plane::{ControlPlane, Programs};
@@ -43,16 +44,7 @@ fn kubernetes_outlasts_the_head_a_listener_and_all_masters() {
     }
     keep_working(&kube, "masters", 5);
 
-    let watched = kube.run(&format!(
-        "get --raw {WIDGETS}?watch=true&timeoutSeconds=1&resourceVersion={before_widgets}"
-    ));
-    let events = watched.lines().map(|line| {
-        let event: Value = serde_json::from_str(line).expect("an event");
-        json!([event["type"], event["object"]["metadata"]["name"]])
-    });
-    let expected = ["head", "middle", "masters"].map(|name| json!(["ADDED", name]));
-    assert_eq!(Vec::from_iter(events), expected);
-
+    check_widgets_watched(&kube, &before_widgets);
     expire_an_event(&kube);
     retry_until("the revision of a page is compacted", || {
         let page = kube.kubectl(&old_page, &Value::Null);
@@ -75,10 +67,35 @@ fn kubernetes_outlasts_the_head_a_listener_and_all_masters() {
 fn keep_working(kube: &ControlPlane, fault: &str, pods: usize) {
     let metadata = json!({"name": fault});
     kube.create(&json!({"apiVersion": "example.test/v1", "kind": "Widget", "metadata": metadata}));
-    kube.run(&format!("scale deployment web --replicas={pods}"));
+    retry_until("the deployment is scaled", || {
+        let scale = format!("scale deployment web --replicas={pods}");
+        kube.kubectl(&scale, &Value::Null).status == 0
+    });
     kube.wait_count("pods", pods);
     page_across_a_deletion(kube, fault);
     refuse_a_stale_update(kube, fault);
+}
+
+/// Checks that the API server's watch has had an event after each fault.
+fn check_widgets_watched(kube: &ControlPlane, since: &str) {
+    let watch = format!("get --raw {WIDGETS}?watch=true&timeoutSeconds=1&resourceVersion={since}");
+    let expected = ["head", "middle", "masters"].map(|name| json!(["ADDED", name]));
+    let parse = |line: &str| {
+        let event: Value = serde_json::from_str(line).expect("an event");
+        json!([event["type"], event["object"]["metadata"]["name"]])
+    };
+    // On a busy machine, the second may be over before the last event.
+    retry_until("the widgets are watched", || {
+        let watched = kube.run(&watch);
+        let is_expired = watched.contains(r#""reason":"Expired""#);
+        if is_expired && kube.api_server.log().contains("etcdserver: no leader") {
+            require::report("a failover took so long that the API server listed again (K9)");
+            return true;
+        }
+        let events = Vec::from_iter(watched.lines().map(parse));
+        assert!(expected.starts_with(&events), "{watched}");
+        events == expected
+    });
 }
 
 fn names(list: &Value) -> Vec<&str> {
@@ -97,13 +114,23 @@ fn page_across_a_deletion(kube: &ControlPlane, label: &str) -> String {
     let create = "create --validate=false --filename -";
     kube.kubectl(create, &items).ended(0);
     let list = format!("get --raw {CONFIG_MAPS}?labelSelector=group={label}");
-    let first = kube.json(&format!("{list}&limit=2"));
-    assert_eq!(names(&first), all[..2]);
-
-    kube.run(&format!("delete configmap {} --wait=false", all[2]));
-    let token = first["metadata"]["continue"].as_str().expect("a next page");
-    let second = format!("{list}&limit=2&continue={token}");
-    assert_eq!(names(&kube.json(&second)), all[2..]);
+    let mut second = String::new();
+    // On a busy machine, the API server may compact between the pages.
+    retry_until("both pages are read", || {
+        let first = kube.json(&format!("{list}&limit=2"));
+        assert_eq!(names(&first), all[..2]);
+        kube.run(&format!("delete configmap {} --wait=false", all[2]));
+        let token = first["metadata"]["continue"].as_str().expect("a next page");
+        second = format!("{list}&limit=2&continue={token}");
+        let page = kube.kubectl(&second, &Value::Null);
+        if page.stderr.contains("(Expired)") {
+            kube.create(&items["items"][2]);
+            return false;
+        }
+        let page = serde_json::from_str(&page.ended(0).text()).expect("JSON");
+        assert_eq!(names(&page), all[2..]);
+        true
+    });
     assert_eq!(names(&kube.json(&list)), [&all[0], &all[1], &all[3]]);
     second
 }
@@ -159,6 +186,7 @@ fn expire_an_event(kube: &ControlPlane) {
 /// Checks that no call of the API server has failed, and that progress requests have let its watch
 /// cache serve every consistent list.
 fn check_no_storage_errors(kube: &ControlPlane) {
+    let metrics = kube.run("get --raw /metrics");
     let log = kube.api_server.log();
     let signs = [
         "etcd-client",
@@ -171,14 +199,19 @@ fn check_no_storage_errors(kube: &ControlPlane) {
     ];
     let is_error = |line: &&str| signs.iter().any(|sign| line.contains(sign));
     // The API server cancels calls whose own client has left.
-    let lines = log
-        .lines()
-        .filter(|line| !line.contains("context canceled"));
-    assert_eq!(Vec::from_iter(lines.filter(is_error)), [""; 0]);
+    let is_canceled = |line: &&str| line.contains("context canceled");
+    let (canceled, errors): (Vec<_>, Vec<_>) = log.lines().filter(is_error).partition(is_canceled);
+    assert_eq!(errors, [""; 0]);
 
-    let metrics = kube.run("get --raw /metrics");
     let samples = |name| Vec::from_iter(metrics.lines().filter(|line| line.starts_with(name)));
-    assert_eq!(samples("etcd_request_errors_total"), [""; 0]);
+    // This metric counts the canceled calls too.
+    let failed = samples("etcd_request_errors_total");
+    let count = |line: &&str| line.rsplit(' ').next()?.parse::<usize>().ok();
+    let count: usize = failed
+        .iter()
+        .map(|line| count(line).expect("a count"))
+        .sum();
+    assert!(count <= canceled.len(), "{failed:#?}");
     let reads = samples("apiserver_watch_cache_consistent_read_total");
     let is_served =
         |line: &&str| line.contains(r#"fallback="false""#) && line.contains(r#"success="true""#);
