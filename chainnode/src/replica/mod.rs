@@ -174,7 +174,7 @@ impl Replica {
             Input::Inherit(fork) => self.on_inherit(now, *fork, out),
             Input::Cede { start, is_forced } => self.on_cede(&start, is_forced, out),
             Input::Uncovered => self.ancestry.set_covered(false),
-            Input::Covered => self.ancestry.set_covered(true),
+            Input::Covered => self.on_covered(out),
             Input::Salvage(child) => self.on_salvage(now, &child, out),
             Input::Orphan(epoch) => self.on_orphan(epoch, out),
             Input::Evict => self.on_evict(out),

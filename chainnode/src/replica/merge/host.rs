@@ -91,8 +91,11 @@ impl Recovered {
             true => Taken::Committed,
             false => Taken::Finished,
         };
-        // A later split may have given the keys back to the same shard.
-        is_before(right.first_key()?, meta.data_end.as_ref()).then_some((merge.right, taken))
+        // A later split may have given the keys back to the same shard, in a later epoch. Until
+        // then its replica is the merged one, even if this replica has ceded those keys.
+        let is_merged = right.config()?.epoch < merge.epoch
+            || is_before(right.first_key()?, meta.data_end.as_ref());
+        is_merged.then_some((merge.right, taken))
     }
 
     /// Returns true if this replica has rows at the first key of `other`, which a merge has ended.

@@ -16,7 +16,7 @@ use crate::replica::epoch::deletion::Deletion;
 use crate::replica::epoch::in_force::InForce;
 use crate::replica::epoch::lease::Lease;
 use crate::replica::log::descent::Descent;
-use crate::replica::{Event, Meta, Mutant, Outputs, Replica};
+use crate::replica::{Event, Meta, Mutant, Outputs, Replica, StateProgress};
 
 impl Meta {
     /// Returns true if the config has keys that the replica has given up.
@@ -65,6 +65,20 @@ impl Replica {
         self.announcements.stop();
         self.interrupt_waiters(out);
         out.events.push(Event::Orphaned);
+    }
+
+    /// Notes that an orphan has rows among this replica's keys. A crash can bring back an orphan that
+    /// was deleted before this replica began. If this one is still empty, it becomes a placeholder,
+    /// so that it builds on none of those rows, and their deletion does not wait for it.
+    pub(in crate::replica) fn on_covered(&mut self, out: &mut Outputs) {
+        self.ancestry.set_covered(true);
+        let is_new = |meta: &Meta| meta.has_chain_history() && meta.synced_for.is_none();
+        if self.meta.newest().is_some_and(is_new)
+            && self.log.last() == Seq::ZERO
+            && *self.state.progress() == StateProgress::default()
+        {
+            self.change_meta(out, |meta| meta.set_descent(Descent::AwaitsFork));
+        }
     }
 
     /// Begins to delete an orphan's data, because its keys are about to be replaced.
