@@ -266,9 +266,12 @@ impl MasterState {
         }
         let delta = self.publish(items);
         for shard in new_shards {
-            if !self.shards.contains_key(&shard) {
-                self.shards.insert(shard, ShardRecord::default());
+            // A node that was to join may have done so since the backup.
+            let mut record = self.shards.get(&shard).cloned().unwrap_or_default();
+            if let Some(chain) = trial.chains.get(&shard) {
+                record.wanted.retain(|node| chain.position(*node).is_none());
             }
+            self.shards.insert(shard, record);
         }
         for (child, parent) in splits {
             self.presume_pending(PendingSplit { parent, child });

@@ -109,3 +109,21 @@ fn a_backup_from_before_a_retired_shard_learns_its_ancestry_and_the_level() {
     assert_eq!(thawed.parents, config(&world).parents);
     assert_eq!(thawed.level, Level::RELEASE_0_5);
 }
+
+/// No merge would be planned while a node has yet to join.
+#[test]
+fn a_node_that_has_joined_since_the_backup_is_no_longer_awaited() {
+    let mut world = two_shards();
+    world.add(4, "");
+    world.run(1_000);
+    let (shard, node) = (RIGHT, NodeId::new(4));
+    world.propose(Change::WantMember { shard, node });
+    let mut restored = Restored::of(&world);
+    let wanted = |restored: &Restored| restored.state.shard(RIGHT).expect("a shard").wanted().len();
+    assert_eq!(wanted(&restored), 1);
+    world.run(5_000);
+    let joined = config(&world);
+    assert!(joined.chains[&RIGHT].position(node).is_some());
+    (1..=4).for_each(|node| returns(&mut restored, node, &joined));
+    assert_eq!((restored.state.frozen(), wanted(&restored)), (None, 0));
+}
