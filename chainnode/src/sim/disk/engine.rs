@@ -171,10 +171,13 @@ impl World {
             let first = replicas.get(other).and_then(|replica| replica.data_range());
             let is_foreign = matches!((batch, first), (Apply::Groups { foreign, .. }, Some(rows))
                 if foreign.iter().any(|range| range.contains(&rows.start)));
-            // An orphan is evicted for a replica that is about to wipe its own rows too.
+            // An orphan is evicted for a replica that is about to wipe its own rows too, and is
+            // deleted beside one that has never had any.
             let is_evicted = replicas.get(&shard).is_some_and(|it| it.is_orphan());
+            let is_empty =
+                |replica: &Replica| replica.history().is_none() || replica.last() == Seq::ZERO;
             let has_no_rows =
-                |it: &&Replica| it.is_void() || (is_evicted && it.history().is_none());
+                |replica: &&Replica| replica.is_void() || (is_evicted && is_empty(replica));
             is_foreign || replicas.get(other).is_some_and(has_no_rows)
         };
         let mut others = self.shards().into_iter().filter(|other| *other != shard);

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use catena_chainnode::replica::{Watch, WatchEnd};
+use catena_chainnode::replica::{Replica, Watch, WatchEnd};
 use catena_chainnode::sim::World;
 use catena_client::plan::Mutant;
 use catena_client::plan::watch::Cursor;
@@ -165,6 +165,7 @@ impl Watcher {
             self.at = Some((n, start, watch));
             return None;
         }
+        let last = world.nodes[&n].replica.as_ref().map(Replica::last);
         match world.poll_watch(n, &mut watch) {
             Ok(batches) => {
                 for batch in batches {
@@ -179,15 +180,20 @@ impl Watcher {
                 let gone = self.cursor.mark_compacted(NodeId::new(n), oldest, members);
                 self.must_restart = gone.is_some();
             }
+            // A split has brought the shard back, and this node has yet to learn of it.
+            Err(WatchEnd::Sealed { .. })
+                if self.cursor.position().map(|at| at.seq) > last
+                    && !world.is_retired(world.shard()) => {}
             Err(WatchEnd::Sealed { left: Some(shard) })
                 if let Some(at) = self.cursor.position() =>
             {
                 // This checks that no change before the seal is missing.
-                let seq = world
-                    .oracle
-                    .committed_after(at.seq)
-                    .next_back()
-                    .map_or(at.seq, |(seq, _)| *seq);
+                let committed = world.oracle.committed_after(at.seq).map(|(seq, _)| *seq);
+                // The oracle has later records if a split has brought the shard back.
+                let seq = committed
+                    .take_while(|seq| Some(*seq) <= last)
+                    .last()
+                    .unwrap_or(at.seq);
                 let (position, changes) = (WatchPosition { seq, ..at }, Vec::new());
                 self.take(world, n, WatchBatch { position, changes });
                 let cursor =

@@ -225,6 +225,7 @@ impl Masters {
             let known = pushed.max(agent.config.position);
             self.invariants.check_waiting(world, n, known, &found);
         }
+        self.found = found;
         for (_, seen) in term.leader.observed().nodes() {
             check_delta_history(world, state, seen.acked);
         }

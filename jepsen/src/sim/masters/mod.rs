@@ -38,6 +38,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_chainnode::sim::World;
+use catena_master::control::Discrepancy;
 use catena_master::state::{Applied, Command, MasterState, WallMs};
 use catena_proto::ids::ClusterId;
 use catena_proto::time::Mono;
@@ -91,6 +92,8 @@ pub(in crate::sim) struct Masters {
     is_rolled_back: bool,
     /// The nodes for which a second process runs from a copy of the data directory.
     duplicates: BTreeSet<u64>,
+    /// The discrepancies in a leader's last round, which explain a cluster that does not converge.
+    found: Vec<Discrepancy>,
 }
 
 impl Masters {
@@ -127,6 +130,7 @@ impl Masters {
             backup: None,
             is_rolled_back: false,
             duplicates: BTreeSet::new(),
+            found: Vec::new(),
         }
     }
 

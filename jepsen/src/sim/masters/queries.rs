@@ -73,7 +73,7 @@ impl Masters {
         Some(format!("node {} lacks committed records", lost.node))
     }
 
-    /// Formats the last entries of the event log.
+    /// Formats the last entries of the event log, and the leader's discrepancies.
     pub(in crate::sim) fn recent_events(&self) -> String {
         let lines: Vec<String> = self
             .truth
@@ -90,7 +90,8 @@ impl Masters {
                 )
             })
             .collect();
-        lines.into_iter().rev().collect()
+        let found = self.found.iter().map(|found| format!("  now: {found}\n"));
+        lines.into_iter().rev().chain(found).collect()
     }
 
     /// Returns the position of the newest committed config.
