@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `upgrade`, `keep PATTERN` | raise the level; add a keep-together pattern |
 //! | `scaling [on\|off] [size=MIB] [requests=N\|auto] [excess=PERCENT] [merges=on\|off]` | change the scaling policy |
-//! | `traffic [capacity=N] [demand=N] [batches=PERCENT] [mib=N] [hot=PERCENT] [keys=A..B] [drift=N] [ttl=SECONDS] [split-cost=FACTOR] [disk=NODE:MIB]` | see [`Traffic`] |
+//! | `traffic [capacity=N] [demand=N] [batches=PERCENT] [mib=N] [hot=PERCENT] [keys=A..B] [drift=N] [ttl=SECONDS] [split-cost=FACTOR] [weak=NODE:FACTOR] [disk=NODE:MIB]` | see [`Traffic`] |
 //! | `brief`, `layout` | omit the steps of moves from now on; print the shards |
 
 use catena_master::state::{Change, ScalingChange};
@@ -65,6 +65,10 @@ fn traffic(traffic: &mut Traffic, options: &[&str]) -> Result<(), String> {
             ("drift", keys) => traffic.drift = number(keys)?,
             ("ttl", seconds) => traffic.ttl_s = number(seconds)?,
             ("split-cost", factor) => traffic.split_cost = number(factor)? as f64,
+            ("weak", weak) => {
+                let (node, factor) = pair(weak, ":")?;
+                traffic.weak.insert(NodeId::new(node), factor as f64);
+            }
             ("disk", disk) => {
                 let (node, mib) = pair(disk, ":")?;
                 traffic.disks.insert(NodeId::new(node), mib << 20);

@@ -73,6 +73,8 @@ pub(crate) struct Traffic {
     /// The factor by which requests cost more once their keys are in several shards, for a reason
     /// that no sample shows.
     pub(crate) split_cost: f64,
+    /// The factor by which all work costs more on each node that is weaker than the others.
+    pub(crate) weak: BTreeMap<NodeId, f64>,
     /// The largest relative error of a reported rate. That of a size is a quarter of it.
     pub(crate) noise: f64,
     /// The size of each disk that is not huge.
@@ -103,6 +105,7 @@ impl Default for Traffic {
             ttl_s: 0,
             skew: 1,
             split_cost: 1.0,
+            weak: BTreeMap::new(),
             noise: 0.0,
             disks: BTreeMap::new(),
             single_shard_batch_ms: None,
@@ -161,7 +164,8 @@ impl Traffic {
             for (position, member) in chain.members.iter().enumerate() {
                 let write = if position == 0 { self.head_cost } else { 1.0 };
                 let cost = (spread + hot) * ((1.0 - self.read_share) * write + read);
-                *costs.entry(member.node).or_default() += cost * factor;
+                let weakness = self.weak.get(&member.node).unwrap_or(&1.0);
+                *costs.entry(member.node).or_default() += cost * factor * weakness;
             }
         }
         costs

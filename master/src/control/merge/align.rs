@@ -19,7 +19,11 @@ use crate::control::observe::node_state::NodeState;
 use crate::control::placement::load::REORDER_LEN_MIN;
 use crate::control::placement::{PLACEMENT, can_complete};
 use crate::control::round::Round;
-use crate::state::{Change, Controller, MasterState};
+use crate::state::{Change, Controller, MasterState, Origin};
+
+/// The factor by which a node's utilization must exceed that of another to show that it is weaker.
+/// A head has up to twice the work of the other members.
+const WEAK_FACTOR: u32 = 2;
 
 /// Two neighbors, with what the leader knows of their nodes.
 #[derive(Clone, Copy, Debug)]
@@ -116,9 +120,32 @@ impl<'a> Pair<'a> {
         let history = self.observed.load_history();
         let bytes =
             |chain: &ChainConfig| history.shard(chain.shard).map(|it| it.weight.bytes as u64);
-        ways.sort_by_key(|(moving, _)| (moving.members.len(), self.zones(moving), bytes(moving)));
+        ways.sort_by_key(|(moving, target)| {
+            let stays = !self.must_leave_weak_nodes(moving, target);
+            (
+                moving.members.len(),
+                self.zones(moving),
+                stays,
+                bytes(moving),
+            )
+        });
         let [first, second] = ways.map(|(moving, target)| self.align(moving, target));
         first.or_else(|why| second.map_err(|_| why)).map(Some)
+    }
+
+    /// Returns true if the merge undoes a regression, and the nodes that only `moving` has are much
+    /// busier than those that only `target` has. They may be too weak for one half, let alone both.
+    fn must_leave_weak_nodes(&self, moving: &ChainConfig, target: &ChainConfig) -> bool {
+        let busiest = |chain: &ChainConfig, other: &ChainConfig| {
+            let nodes = chain.members.iter().map(|member| member.node);
+            let own = nodes.filter(|node| other.position(*node).is_none());
+            own.filter_map(|node| self.observed.node(node)?.load()?.utilization_percent)
+                .max()
+        };
+        let boundary = self.desired.automatic_boundary(self.right.shard);
+        let utilizations = busiest(moving, target).zip(busiest(target, moving));
+        boundary.is_some_and(|boundary| boundary.origin == Origin::Regression)
+            && utilizations.is_some_and(|(weak, strong)| weak > WEAK_FACTOR * strong)
     }
 
     fn zones(&self, chain: &ChainConfig) -> usize {

@@ -177,7 +177,7 @@ impl Trials {
 }
 
 /// Returns a fault of a node or a chain, if there is one. It distorts the load, and its repair
-/// comes first.
+/// comes first. A slow node does not count: it may be slow because a split has given it too much.
 pub(in crate::control) fn trouble<'a>(
     desired: &MasterState,
     found: &'a [Discrepancy],
@@ -191,7 +191,6 @@ pub(in crate::control) fn trouble<'a>(
         | Discrepancy::PortClosed { .. }
         | Discrepancy::Refusing { .. }
         | Discrepancy::Leaving { .. }
-        | Discrepancy::Slow { .. }
         | Discrepancy::DiskFull { .. }
         | Discrepancy::WrongDisk { .. }
         | Discrepancy::SyncLost { .. }
