@@ -118,12 +118,15 @@ pub(crate) async fn revoke(
     let deadline = Instant::now() + WRITE_TIMEOUT;
     while Instant::now() < deadline {
         let lease = Lease::read(store, id).await?.ok_or(Error::LeaseNotFound)?;
-        if !call.is_owner() {
-            store.wait_for(store.current_revision().await?).await?;
-            check_holder(call, id).await?;
-        }
+        store.wait_for(store.current_revision().await?).await?;
+        check_holder(call, id).await?;
         let timer = store.rows().timer(id);
-        let batch = lease.require(store, Batch::new());
+        let mut batch = lease.require(store, Batch::new());
+        if store.index()?.attached(id, &[]).next().is_some() {
+            // A full disk refuses the deletion of the keys. With this put it refuses the first
+            // step too, which would end the lease and leave its keys.
+            batch = batch.put(store.rows().lease(id), lease.ttl.to_string());
+        }
         match store
             .execute(batch.expect(timer.clone(), Expect::Present).delete(timer))
             .await?
@@ -372,7 +375,14 @@ pub(crate) async fn time_to_live(
             response.granted_ttl = lease.ttl;
             response.keys = keys;
         } else {
-            finish(store, id).await?;
+            match finish(store, id).await {
+                // The keys stay until there is space, so the lease has not ended yet (K12).
+                Err(Error::NoSpace) => {
+                    (response.ttl, response.granted_ttl, response.keys) = (0, lease.ttl, keys);
+                }
+                Err(error) => return Err(error),
+                Ok(_) => {}
+            }
         }
     }
     response.header = store.header(store.current_revision().await?);

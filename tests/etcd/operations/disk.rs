@@ -6,15 +6,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_client::{Batch, Client, Expect, Options};
-use catena_etcd::internal::wire::{AlarmRequest, AlarmType, StatusRequest};
+use catena_etcd::internal::wire::{AlarmRequest, AlarmType, LeaseRevokeRequest, StatusRequest};
 use catena_jepsen::live::disks::{FaultyDisk, SmallDisk, corruption};
 use catena_testkit::{eventually, http, require, wait_until};
 use futures::future::join_all;
 use tonic::Code;
 
-use super::{Seen, assert_lease_lives, assert_writable, rows};
+use super::{LEASE, Seen, assert_lease_lives, assert_writable, rows};
 use crate::etcd::port::{COMPACTED, Port, address, revision};
-use crate::etcd::requests::{compact, delete, get, get_at, put, watch};
+use crate::etcd::requests::{
+    compact, delete, get, get_at, grant, put, put_leased, time_to_live, watch,
+};
 use crate::harness::Cluster;
 
 /// Two log segments, the margin and the reserve.
@@ -68,6 +70,16 @@ fn on_a_small_disk() -> Option<(Cluster, SmallDisk)> {
     Some((cluster, disk))
 }
 
+/// Fills the small disk, and returns the file that does so.
+fn fill(cluster: &Cluster) -> File {
+    let mut foreign = File::create(cluster.node(1).dir.join("foreign")).expect("a file");
+    while foreign.write_all(&vec![1; 1 << 20]).is_ok() {}
+    wait_until("the disk counts as full", || {
+        cluster.run(&["put", "x", "1"]).stderr.contains("is full")
+    });
+    foreign
+}
+
 async fn restarted(cluster: &mut Cluster) -> Port {
     cluster.kill(1);
     cluster.restart(1);
@@ -80,17 +92,12 @@ async fn a_full_disk_serves_reads_and_compaction_frees_its_rows() {
     let Some((mut cluster, _disk)) = on_a_small_disk() else {
         return;
     };
-    let dir = cluster.node(1).dir.clone();
     let port = Port::of(&cluster, 1).await;
     let seen = Seen::write(&port).await;
     let last = port.put("last", "1").await;
 
     assert_alarm(&cluster, 2, false).await;
-    let mut foreign = File::create(dir.join("foreign")).expect("a file");
-    while foreign.write_all(&vec![1; 1 << 20]).is_ok() {}
-    wait_until("the disk counts as full", || {
-        cluster.run(&["put", "x", "1"]).stderr.contains("is full")
-    });
+    let foreign = fill(&cluster);
     // No write has failed through this listener, and its own disk has space.
     assert_alarm(&cluster, 2, true).await;
     let announced = member_version(&cluster);
@@ -130,6 +137,40 @@ async fn a_full_disk_serves_reads_and_compaction_frees_its_rows() {
     assert!(assert_writable(&port).await > written);
     assert_alarm(&cluster, 2, false).await;
     assert_lease_lives(&port).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn on_a_full_disk_a_lease_with_keys_is_not_revoked_and_an_expired_one_can_be_read() {
+    const EMPTY: i64 = 1;
+    const EXPIRED: i64 = 2;
+    let Some((cluster, _disk)) = on_a_small_disk() else {
+        return;
+    };
+    let port = Port::of(&cluster, 1).await;
+    Seen::write(&port).await;
+    port.ok(grant(EMPTY, 3600)).await;
+    port.ok(grant(EXPIRED, 3600)).await;
+    port.ok(put_leased("expired", EXPIRED)).await;
+    let foreign = fill(&cluster);
+
+    let revoke = |id| LeaseRevokeRequest { id };
+    port.refuses(revoke(LEASE), Code::ResourceExhausted, NO_SPACE)
+        .await;
+    assert_lease_lives(&port).await;
+    port.ok(revoke(EMPTY)).await;
+    // This is all that an expiry does.
+    let timer = format!("etcd/default/l/{EXPIRED:016x}/timer");
+    cluster.run(&["del", &timer]).ended(0);
+    let expired = port.ok(time_to_live(EXPIRED)).await;
+    assert_eq!((expired.ttl, expired.granted_ttl), (0, 3600));
+    assert_eq!(expired.keys, ["expired"]);
+
+    foreign.set_len(0).expect("truncated");
+    eventually("the key is gone", async || port.count("expired").await == 0).await;
+    assert_eq!(port.ok(time_to_live(EXPIRED)).await.ttl, -1);
+    port.once_served(revoke(LEASE)).await;
+    assert_eq!(port.count("leased").await, 0);
 }
 
 #[tokio::test]
