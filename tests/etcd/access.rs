@@ -326,3 +326,22 @@ async fn each_call_needs_credentials_and_the_rights_that_the_guide_lists() {
     Box::pin(rights_on_locks(&secure, &owner, &web)).await;
     revocations(&secure, &owner, &web).await;
 }
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_user_who_may_not_read_the_history_exports_keys_with_a_warning() {
+    let secure = Secure::start();
+    let token = secure.add_user("web", "--read-write @/app/");
+    secure
+        .with_token(&token)
+        .once_served(put("/app/x", "1"))
+        .await;
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let file = dir.path().join("token").display().to_string();
+    std::fs::write(&file, token).expect("written");
+    let prefix = "etcd/default/k//app/";
+    let export = ["export", "-", "--prefix", prefix, "--token-file", &file];
+    let done = secure.cluster.run_as_printed(true, &export).ended(0);
+    assert!(done.text().contains("k//app/x"), "{done:?}");
+    assert!(done.stderr.contains("`etcd/default/h/`"), "{done:?}");
+}

@@ -1,4 +1,4 @@
-//! The handling of unmoved values in restores and imports (K20).
+//! The handling of unmoved values in exports, imports and restores (K20).
 //!
 //! A tombstone names its value by the version of the key's row, and a copy may get another version.
 //! So no tombstone is copied, and neither is the value that it has deleted.
@@ -29,7 +29,9 @@ impl DeletedValues {
     #[must_use]
     pub fn tombstones_before(range: &KeyRange) -> Option<KeyRange> {
         let rows = Rows::containing(&range.start)?;
-        (rows.all_keys().contains(&range.start)).then(|| rows.all_replaced())
+        let replaced = rows.all_replaced();
+        let has_keys = rows.all_keys().overlap(range).is_some();
+        (has_keys && range.start > replaced.start).then_some(replaced)
     }
 
     /// Returns false for a tombstone, and for the row that holds its value.

@@ -193,8 +193,10 @@ async fn unmoved_values_stay_deleted_through_restarts_puts_purges_and_imports() 
     assert_history(&port, "old/*", &kvs, deleted).await;
 
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let file = dir.path().join("export.jsonl").display().to_string();
-    cluster.run(&["export", &file]).ended(0);
+    let file = dir.path().join("rows.jsonl").display().to_string();
+    // Unlike an export, a scan has the tombstones and the unmoved values.
+    let scan = cluster.run(&["scan", "--prefix", "etcd/", "--output", "json"]);
+    std::fs::write(&file, scan.ended(0).stdout).expect("written");
     let copy = Cluster::start(&["--nodes", "1"]);
     let copied = Port::of(&copy, 1).await;
     copy.run(&["import", &file]).ended(0);
@@ -215,6 +217,31 @@ async fn unmoved_values_stay_deleted_through_restarts_puts_purges_and_imports() 
         (new, 1)
     );
     assert_history(&port, "old/*", &kvs, deleted).await;
+}
+
+/// An import of release 0.4 knows no tombstones, and one of a part of the rows may not get them.
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_export_has_neither_tombstones_nor_unmoved_values() {
+    let mut cluster = Cluster::start(&["--nodes", "1"]);
+    restart_with(&mut cluster, 1, &[DEFER]);
+    let port = Port::of(&cluster, 1).await;
+    port.fill_sized("b/deleted/", 3, 10, 0).await;
+    port.ok(delete("b/deleted/*")).await;
+    for key in ["a", "a", "b/live"] {
+        port.put(key, "1").await;
+    }
+    assert_eq!(rows(&cluster, "k/b/deleted/"), 3);
+    // `a` has a row in `k/`, and one in `h/`.
+    for (part, rows_of_a) in [("", 2), ("k", 1), ("k/", 1), ("k/b/", 0)] {
+        let prefix = format!("etcd/default/{part}");
+        for mode in ["--snapshot", "--per-shard"] {
+            let export = cluster.run(&["export", "-", "--prefix", &prefix, mode]);
+            let rows = String::from_utf8_lossy(&export.ended(0).stdout).into_owned();
+            let counts = ["/deleted/", "/b/live\"", "/a\""].map(|key| rows.matches(key).count());
+            assert_eq!(counts, [0, 1, rows_of_a], "{prefix} {mode}: {rows}");
+        }
+    }
 }
 
 #[tokio::test]
@@ -257,4 +284,21 @@ async fn a_transaction_has_as_many_operations_as_the_setting_allows() {
     let deletes = (0..OPS).map(|number| Request::RequestDeleteRange(delete(&key(number))));
     let deleted = revision(port.ok(txn(deletes)).await.header);
     assert_history(&port, "*", &kvs, deleted).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_transaction_replaces_as_many_keys_as_the_guide_says() {
+    let mut cluster = Cluster::start(&["--nodes", "1"]);
+    restart_with(&mut cluster, 1, &[("CATENA_ETCD_TXN_OPS_MAX", "20000")]);
+    let port = Port::of(&cluster, 1).await;
+    let one = |number| Request::RequestPut(put(&format!("k/{number:06}"), "1"));
+    port.ok(txn((0..20_000).map(one))).await;
+    port.refuses(
+        txn((0..15_000).map(one)),
+        Code::InvalidArgument,
+        "too large",
+    )
+    .await;
+    port.ok(txn((0..14_900).map(one))).await;
 }

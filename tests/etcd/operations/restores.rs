@@ -273,6 +273,16 @@ async fn a_restore_and_an_import_undo_a_deletion_whose_values_are_unmoved() {
 async fn the_unmoved_values_in_a_copy_neither_come_back_nor_replace_a_key() {
     let unmoved = Unmoved::start().await;
     let (source, port, (time, file)) = (&unmoved.source, &unmoved.port, &unmoved.after);
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let path = dir.path().join("part.jsonl").display().to_string();
+    for prefix in ["etcd/default/", "etcd/default/k/"] {
+        for (time, expected) in [(&unmoved.before.0, 3), (time, 0)] {
+            let flags = ["--prefix", prefix, "--to-file", &path];
+            source.restore(&source.cluster, time, &flags);
+            let rows = std::fs::read_to_string(&path).expect("a file");
+            assert_eq!(rows.matches("/app/").count(), expected, "{prefix}: {rows}");
+        }
+    }
     let written = port.put("app/00000", "new").await;
     port.ok(compact(written)).await;
     let assert_unchanged = async || {

@@ -1,14 +1,16 @@
 //! `catena export`: writes keys to a file or stdout, from one snapshot or from one for each shard.
 
 mod coverage;
+mod selection;
 
 use std::path::PathBuf;
 
-use catena_client::{Cause, Client, Error, Scan, ScanRange};
+use catena_client::{Cause, Client, Error};
 use indicatif::ProgressBar;
 use serde::Serialize;
 
 use self::coverage::{Coverage, Incomplete, RESTARTS_MAX};
+use self::selection::Selection;
 use super::dump::{Destination, ExportWriter, Exported};
 use super::range::KeyRangeArgs;
 use super::{Encoding, connect};
@@ -62,11 +64,12 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     let what = format!("export {file}");
     let destination = Destination::open(&args.file, &what)?;
     let client = connect(global).await?;
+    let mut selection = Selection::of(&client, range, &what, output).await?;
     let mut writer = destination.begin(client.cluster(), false)?;
     let bar = ProgressBar::new_spinner();
     let copied = async {
         if !args.per_shard {
-            match copy_consistent(&client, &range, &mut writer, &what, &bar, output).await {
+            match copy_consistent(&client, &mut selection, &mut writer, &what, &bar, output).await {
                 Ok(()) => return Ok(true),
                 Err(NoSnapshot::TooLarge(failure)) if !args.snapshot => {
                     let why = failure.why;
@@ -74,14 +77,14 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
                         format!("{what}: each shard is read from its own snapshot: {why}");
                     warn(&message, output.is_json());
                     writer.discard()?;
+                    selection.restart();
                 }
                 Err(NoSnapshot::TooLarge(failure) | NoSnapshot::Failed(failure)) => {
                     return Err(failure);
                 }
             }
         }
-        let (coverage, scan) = (Coverage::of(&range), client.scan(range.snapshot()));
-        copy_shards(scan, coverage, &mut writer, &what, &bar, output).await?;
+        copy_shards(&client, &mut selection, &mut writer, &what, &bar, output).await?;
         Ok(false)
     };
     let copied = copied.await;
@@ -118,22 +121,23 @@ impl From<Failure> for NoSnapshot {
     }
 }
 
-/// Writes one snapshot of `range`, and starts again if that is lost.
+/// Writes one snapshot of `selection`, and starts again if that is lost.
 async fn copy_consistent(
     client: &Client,
-    range: &ScanRange,
+    selection: &mut Selection,
     writer: &mut ExportWriter,
     what: &str,
     bar: &ProgressBar,
     output: &mut Output,
 ) -> Result<(), NoSnapshot> {
     writer.keep(output)?;
+    let range = selection.scanned.clone();
     let (mut scan, mut restarts) = (client.scan_consistent(range.clone()), 0);
     loop {
         match scan.next_page().await {
             Ok(None) => return Ok(()),
             Ok(Some(rows)) => {
-                for row in rows {
+                for row in rows.iter().filter(|row| selection.admits(row)) {
                     match writer.row(&row.key, &row.value, row.version.get(), row.ttl) {
                         Err(full) if writer.is_stdout() => return Err(NoSnapshot::TooLarge(full)),
                         written => written?,
@@ -144,6 +148,7 @@ async fn copy_consistent(
             }
             Err(Error::Failed(Cause::Interrupted(_))) if restarts < RESTARTS_MAX => {
                 writer.discard()?;
+                selection.restart();
                 (scan, restarts) = (client.scan_consistent(range.clone()), restarts + 1);
             }
             Err(error @ Error::Failed(Cause::CrossShard(_) | Cause::Interrupted(_))) => {
@@ -157,15 +162,17 @@ async fn copy_consistent(
     }
 }
 
-/// Writes the rows of `scan`. Succeeds only if they cover the requested range exactly once.
+/// Writes one snapshot of each shard. Succeeds only if they cover the range exactly once.
 async fn copy_shards(
-    mut scan: Scan,
-    mut coverage: Coverage,
+    client: &Client,
+    selection: &mut Selection,
     writer: &mut ExportWriter,
     what: &str,
     bar: &ProgressBar,
     output: &mut Output,
 ) -> Result<(), Failure> {
+    let mut coverage = Coverage::of(&selection.scanned);
+    let mut scan = client.scan(selection.scanned.clone().snapshot());
     let incomplete = |why| incomplete(what, &why);
     loop {
         coverage.on_request(scan.remaining()).map_err(incomplete)?;
@@ -175,6 +182,7 @@ async fn copy_shards(
             Err(Error::Failed(Cause::Interrupted(_))) => {
                 coverage.on_restart(scan.remaining()).map_err(incomplete)?;
                 writer.discard()?;
+                selection.restart();
                 continue;
             }
             Err(error) => return Err(Failure::read(what, &error)),
@@ -183,7 +191,9 @@ async fn copy_shards(
             if coverage.on_row(row.shard, &row.key).map_err(incomplete)? {
                 writer.keep(output)?;
             }
-            writer.row(&row.key, &row.value, row.version.get(), row.ttl)?;
+            if selection.admits(&row) {
+                writer.row(&row.key, &row.value, row.version.get(), row.ttl)?;
+            }
         }
         bar.set_message(format_keys(writer.rows()));
         bar.tick();

@@ -17,13 +17,11 @@ use catena_backup::{BackupError, BackupStore};
 use catena_client::admin::restore::{OperationRecord, RestoredRow};
 use catena_client::{Client, KeyRange, Options};
 use catena_daemon::clock::wall_ms;
-use catena_etcd::internal::DeletedValues;
 use catena_proto::ids::ClusterId;
-use futures::{StreamExt, TryStreamExt};
 
 use self::metadata::MetadataChanges;
 use self::report::Report;
-use self::rows::{Batches, RowSource};
+use self::rows::{Batches, RowSource, without};
 use super::store::{StoreArgs, describe_windows, incomplete, time, with_progress};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
@@ -150,7 +148,10 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     };
     match target {
         Target::DryRun => report.count(source.count().await?),
-        Target::File(file) => report.count(Box::pin(source.export(from, file, output)).await?),
+        Target::File(file) => {
+            let deleted = Box::pin(source.deleted_values(args.to, &range)).await?;
+            report.count(Box::pin(source.export(from, file, deleted, output)).await?);
+        }
         Target::Cluster(client) => {
             let job = Job {
                 args: &args,
@@ -196,21 +197,11 @@ impl Job<'_> {
 
     /// Streams the rows to restore. Those of etcd keys that were deleted at that time are left out.
     async fn batches(&self) -> Result<Batches<'_>, Failure> {
-        let source = self.source;
-        let mut deleted = DeletedValues::default();
-        if let Some(range) = DeletedValues::tombstones_before(&self.range) {
-            let plan = source.backup.plan_range(self.args.to, &range).await;
-            let plan = &plan.map_err(|why| source.store.failure(source.what, &why))?;
-            let mut history = RowSource { plan, ..source }.unordered();
-            while let Some(mut batch) = history.try_next().await? {
-                batch.retain(|row| deleted.admits(&row.key, &row.value));
-            }
-        }
-        let filter = move |mut batch: Vec<RestoredRow>| {
-            batch.retain(|row| deleted.admits(&row.key, &row.value));
-            batch
-        };
-        Ok(source.unordered().map_ok(filter).boxed())
+        let deleted = self
+            .source
+            .deleted_values(self.args.to, &self.range)
+            .await?;
+        Ok(without(deleted, self.source.unordered()))
     }
 
     /// Removes the locks and leases from `rows`, and adds them to `skipped`.

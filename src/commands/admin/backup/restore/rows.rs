@@ -4,7 +4,9 @@ use std::future::ready;
 
 use catena_backup::internal::SHARDS_AT_ONCE;
 use catena_backup::read::{Backup, Plan, Rows};
+use catena_client::KeyRange;
 use catena_client::admin::restore::RestoredRow;
+use catena_etcd::internal::DeletedValues;
 use catena_proto::ids::ClusterId;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -40,6 +42,15 @@ impl Count {
 
 /// Batches of about 1 MiB. The keys of each ascend.
 pub(super) type Batches<'a> = BoxStream<'a, Result<Vec<RestoredRow>, Failure>>;
+
+/// Leaves out the rows of the etcd keys that were deleted at the restored time.
+pub(super) fn without(mut deleted: DeletedValues, batches: Batches<'_>) -> Batches<'_> {
+    let filter = move |mut batch: Vec<RestoredRow>| {
+        batch.retain(|row| deleted.admits(&row.key, &row.value));
+        batch
+    };
+    batches.map_ok(filter).boxed()
+}
 
 /// A backup and the plan of its restore.
 #[derive(Clone, Copy)]
@@ -112,14 +123,33 @@ impl<'a> RowSource<'a> {
         Ok(count)
     }
 
+    /// Returns the filter for the rows of `range` at the time `to`.
+    pub(super) async fn deleted_values(
+        self,
+        to: Option<u64>,
+        range: &KeyRange,
+    ) -> Result<DeletedValues, Failure> {
+        let mut deleted = DeletedValues::default();
+        if let Some(range) = DeletedValues::tombstones_before(range) {
+            let plan = self.backup.plan_range(to, &range).await;
+            let plan = &plan.map_err(|why| self.store.failure(self.what, &why))?;
+            let mut history = RowSource { plan, ..self }.unordered();
+            while let Some(mut batch) = history.try_next().await? {
+                batch.retain(|row| deleted.admits(&row.key, &row.value));
+            }
+        }
+        Ok(deleted)
+    }
+
     /// Writes the rows as an export of the cluster `from`.
     pub(super) async fn export(
         self,
         from: ClusterId,
         file: Destination,
+        deleted: DeletedValues,
         output: &mut Output,
     ) -> Result<Count, Failure> {
-        let (mut batches, mut count) = (self.ordered(), Count::default());
+        let (mut batches, mut count) = (without(deleted, self.ordered()), Count::default());
         let mut file = file.begin(from, !self.plan.problems.is_empty())?;
         while let Some(batch) = batches.try_next().await? {
             count.add(Count::of(&batch));
