@@ -3,7 +3,8 @@
 use std::future::poll_fn;
 
 use bytes::Bytes;
-use catena_etcd::internal::wire::range_request::SortOrder;
+use catena_etcd::internal::wire::compare::{CompareResult, CompareTarget, TargetUnion};
+use catena_etcd::internal::wire::range_request::{SortOrder, SortTarget};
 use catena_etcd::internal::wire::request_op::Request;
 use catena_etcd::internal::wire::watch_request::RequestUnion;
 use catena_etcd::internal::wire::{
@@ -196,7 +197,8 @@ async fn large_ranges(cluster: &Cluster, port: &Port, values: u8) {
         sort_order: SortOrder::Descend.into(),
         ..get("*")
     };
-    port.refuses(descending, EXHAUSTED, "64 MiB").await;
+    port.refuses(descending, EXHAUSTED, "ascending key order")
+        .await;
     let in_txn = txn([Request::RequestRange(get("*"))]);
     port.refuses(in_txn, EXHAUSTED, "64 MiB").await;
     let with_values = DeleteRangeRequest {
@@ -211,6 +213,41 @@ async fn large_ranges(cluster: &Cluster, port: &Port, values: u8) {
     port.refuses(txn((0..10).map(overwrite)), INVALID, TOO_LARGE)
         .await;
     assert_eq!(port.count("*").await, all.count);
+}
+
+/// The values of the range exceed a response, but only a few of them are needed at a time.
+async fn sorted_and_compared_values(port: &Port, values: u8) {
+    let by_value = |limit, keys_only| RangeRequest {
+        sort_target: SortTarget::Value.into(),
+        sort_order: SortOrder::Descend.into(),
+        limit,
+        keys_only,
+        ..get("large/*")
+    };
+    let top = port.ok(by_value(2, false)).await;
+    assert!(top.more && top.count == i64::from(values));
+    let expected = [values - 1, values - 2].map(large_value);
+    assert!(top.kvs.iter().map(|kv| &kv.value).eq(&expected));
+    let bare = port.ok(by_value(1, true)).await.kvs;
+    assert!(bare.len() == 1 && bare[0].key == top.kvs[0].key && bare[0].value.is_empty());
+    port.refuses(by_value(0, true), EXHAUSTED, "sorting by value")
+        .await;
+
+    // Only the last value fails the second comparison.
+    for (bound, holds) in [(values, true), (values - 1, false)] {
+        let range = get("large/*");
+        let request = TxnRequest {
+            compare: vec![Compare {
+                key: range.key,
+                range_end: range.range_end,
+                target: CompareTarget::Value.into(),
+                result: CompareResult::Less.into(),
+                target_union: Some(TargetUnion::Value(vec![bound].into())),
+            }],
+            ..TxnRequest::default()
+        };
+        assert_eq!(port.ok(request).await.succeeded, holds);
+    }
 }
 
 /// A replaced value counts with its own size, not with that of the key's current one.
@@ -316,6 +353,7 @@ async fn large_responses_arrive_intact_and_take_bounded_memory() {
             .await;
     }
     port.fill("small/", 3000, 0).await;
+    sorted_and_compared_values(&port, VALUES).await;
     large_ranges(&cluster, &port, VALUES).await;
     old_values(&port).await;
     large_requests(&port).await;

@@ -76,8 +76,19 @@ pub(crate) enum Error {
     LeaderKeyMissing,
     #[error("catena: the key has {0} bytes; at most {KEY_BYTES_MAX} are allowed")]
     KeyTooLarge(usize),
-    #[error("catena: the response would exceed {} MiB: read fewer keys at a time", .0 >> 20)]
+    #[error(
+        "catena: the response would exceed {} MiB: read fewer keys at a time; only a Range in \
+         ascending key order, outside a Txn, may be larger",
+        .0 >> 20
+    )]
     ResponseTooLarge(usize),
+    #[error("catena: the response would exceed 2 GiB: read fewer keys at a time")]
+    RangeTooLarge,
+    #[error(
+        "catena: sorting by value would hold more than {} MiB of values: set a lower limit",
+        .0 >> 20
+    )]
+    SortTooLarge(usize),
     #[error("catena: the write took effect, but its reads failed: {0}")]
     Incomplete(String),
     #[error("catena: {0}")]
@@ -112,7 +123,9 @@ impl Error {
             Self::NoSpace
             | Self::MessageTooLarge(_)
             | Self::TooManyRequests
-            | Self::ResponseTooLarge(_) => Code::ResourceExhausted,
+            | Self::ResponseTooLarge(_)
+            | Self::RangeTooLarge
+            | Self::SortTooLarge(_) => Code::ResourceExhausted,
             Self::LeaseNotFound => Code::NotFound,
             Self::LeaseExists | Self::AuthenticationOff | Self::Refused(_) => {
                 Code::FailedPrecondition

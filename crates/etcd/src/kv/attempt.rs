@@ -12,6 +12,7 @@ use tokio::task::coop::consume_budget;
 
 use super::compare::{holds, holds_without_keys, needs_value};
 use super::range;
+use super::values::holds_for_all;
 use crate::budget::Charge;
 use crate::error::{Error, Result};
 use crate::index::{Key, Moment, Record};
@@ -237,19 +238,7 @@ impl<'s, 'a> Attempt<'s, 'a> {
     async fn holds_on_range(&mut self, compare: &Compare) -> Result<bool> {
         let mut result = None;
         if needs_value(compare) {
-            let request = RangeRequest {
-                key: compare.key.clone(),
-                range_end: compare.range_end.clone(),
-                ..RangeRequest::default()
-            };
-            let mut charge = self.store.namespace.responses.charge();
-            let kvs = range::read(self.store, &request, self.moment()?, &mut charge)
-                .await?
-                .kvs;
-            let results = kvs
-                .iter()
-                .map(|kv| holds(compare, &Record::default(), &kv.value));
-            result = results.reduce(|all, one| all && one);
+            result = holds_for_all(self.store, compare, self.moment()?).await?;
         } else {
             let visit = |_: &Key, record: &Record| {
                 if *result.insert(holds(compare, record, &[])) {

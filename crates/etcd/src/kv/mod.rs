@@ -6,6 +6,7 @@ mod compare;
 mod delete;
 mod range;
 mod txn;
+mod values;
 
 pub(crate) use self::check::count_parts;
 pub(crate) use self::delete::delete_range;

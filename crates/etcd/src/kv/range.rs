@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use super::READ_ATTEMPTS_MAX;
 use super::check::check_range;
+use super::values::first_by_value;
 use crate::budget::{Charge, Chunk};
 use crate::call::{Call, Reply};
 use crate::error::{Error, Result};
@@ -217,7 +218,7 @@ async fn select(
 
 /// Returns the first keys of `span` that the request selects. It stops after `keys_max`, or once
 /// they take `bytes_max`.
-async fn page(
+pub(super) async fn page(
     store: &Store,
     request: &RangeRequest,
     span: KeyRange,
@@ -256,7 +257,7 @@ fn stream(
     };
     let bytes = head.encoded_len() + selection.bytes;
     if bytes > GRPC_BYTES_MAX {
-        return Err(Error::ResponseTooLarge(GRPC_BYTES_MAX + 1));
+        return Err(Error::RangeTooLarge);
     }
     let mut first = Vec::new();
     put_prefix(bytes, &mut first);
@@ -315,7 +316,6 @@ async fn read_sorted(
     at: Moment,
     charge: &mut Charge,
 ) -> Result<RangeResponse> {
-    let is_by_value = request.sort_target() == SortTarget::Value;
     let mut selection = select(store, request, at, 0).await?;
     selection.page = Vec::new();
     let limit = usize::try_from(request.limit)
@@ -323,9 +323,15 @@ async fn read_sorted(
         .filter(|limit| *limit > 0);
     let limit = limit.map_or(selection.keys, |limit| limit.min(selection.keys));
     selection.more = limit < selection.keys;
+    if request.sort_target() == SortTarget::Value {
+        let mut entries = first_by_value(store, request, at, limit, charge).await?;
+        if request.keys_only {
+            entries.iter_mut().for_each(|entry| entry.value.clear());
+        }
+        return Ok(selection.response(entries.into_iter().map(Entry::key_value).collect()));
+    }
     // Without values, the first keys can be picked whenever twice as many have gathered.
-    let kept = if is_by_value { selection.keys } else { limit };
-    charge.add(kept * ENTRY_BYTES).await?;
+    charge.add(limit * ENTRY_BYTES).await?;
     let order = |one: &(Key, Record), other: &(Key, Record)| {
         compare(request, (&one.0, &one.1, &[]), (&other.0, &other.1, &[]))
     };
@@ -334,9 +340,9 @@ async fn read_sorted(
         if matches(request, record) {
             records.push((key.clone(), *record));
         }
-        if records.len() > 2 * kept {
-            records.select_nth_unstable_by(kept, order);
-            records.truncate(kept);
+        if records.len() > 2 * limit {
+            records.select_nth_unstable_by(limit, order);
+            records.truncate(limit);
         }
         ControlFlow::Continue(())
     };
@@ -344,31 +350,18 @@ async fn read_sorted(
         .walk(span(&request.key, &request.range_end), at, visit)
         .await?;
     records.sort_unstable_by(order);
-    records.truncate(kept);
-    let keys_only = request.keys_only && !is_by_value;
+    records.truncate(limit);
     let bytes = records
         .iter()
-        .map(|(key, record)| encoded_bytes(key, record, keys_only));
+        .map(|(key, record)| encoded_bytes(key, record, request.keys_only));
     charge.add(bytes.sum()).await?;
-    if !is_by_value {
-        return Ok(selection.response(key_values(store, request, records).await?));
-    }
-    let mut entries = store.entries(records).await?;
-    entries.sort_unstable_by(|one, other| {
-        let one = (&one.key[..], &one.record, &one.value[..]);
-        compare(request, one, (&other.key, &other.record, &other.value))
-    });
-    entries.truncate(limit);
-    if request.keys_only {
-        entries.iter_mut().for_each(|entry| entry.value.clear());
-    }
-    Ok(selection.response(entries.into_iter().map(Entry::key_value).collect()))
+    Ok(selection.response(key_values(store, request, records).await?))
 }
 
 type Sorted<'a> = (&'a [u8], &'a Record, &'a [u8]);
 
 /// Compares two keys, each with its record and value, in the order of a request.
-fn compare(request: &RangeRequest, one: Sorted<'_>, other: Sorted<'_>) -> Ordering {
+pub(super) fn compare(request: &RangeRequest, one: Sorted<'_>, other: Sorted<'_>) -> Ordering {
     let order = match request.sort_target() {
         SortTarget::Key => one.0.cmp(other.0),
         SortTarget::Version => one.1.version.cmp(&other.1.version),
