@@ -38,8 +38,8 @@ pub(super) struct EtcdFlags {
     /// [default: 3.6.13]
     #[arg(long, env = "CATENA_ETCD_VERSION", value_name = "VERSION")]
     etcd_version: Option<Version>,
-    /// Maximum operations in each branch of an etcd transaction, like etcd's --max-txn-ops
-    /// [default: 128]
+    /// Maximum operations in each branch of an etcd transaction, like etcd's --max-txn-ops;
+    /// 1 to 20000 [default: 128]
     #[arg(long, env = "CATENA_ETCD_TXN_OPS_MAX", value_name = "COUNT", value_parser = txn_ops)]
     etcd_txn_ops_max: Option<usize>,
     /// Run without etcd clients if their port is not free
@@ -89,14 +89,15 @@ fn history(text: &str) -> Result<Duration, String> {
 }
 
 fn txn_ops(text: &str) -> Result<usize, String> {
-    let count = usize::try_from(quantity::number(text)?).unwrap_or(usize::MAX);
-    if !(1..=REVISION_KEYS_MAX).contains(&count) {
-        return Err(format!(
-            "`{text}` is out of range: use 1 to {REVISION_KEYS_MAX}, the most keys that a \
+    let count = quantity::number(text).ok();
+    let count = count.and_then(|count| usize::try_from(count).ok());
+    let count = count.filter(|count| (1..=REVISION_KEYS_MAX).contains(count));
+    count.ok_or_else(|| {
+        format!(
+            "`{text}` is not a whole number from 1 to {REVISION_KEYS_MAX}, the most keys that a \
              transaction can change"
-        ));
-    }
-    Ok(count)
+        )
+    })
 }
 
 impl EtcdFlags {
@@ -133,5 +134,18 @@ impl EtcdFlags {
             txn_ops_max: ops_max.unwrap_or(TXN_OPS_DEFAULT),
             is_optional: self.etcd_optional,
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_refused_count_of_operations_names_the_range() {
+        assert_eq!(txn_ops("20_000"), Ok(20_000));
+        for text in ["abc", "-1", "0", "20001"] {
+            assert!(txn_ops(text).expect_err(text).contains("from 1 to 20000"));
+        }
     }
 }
