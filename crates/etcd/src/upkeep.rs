@@ -80,7 +80,10 @@ async fn end_leases(store: &Store) {
 
 /// Moves the values of large deletions (K18). If another listener does the same, it gives way.
 async fn move_deleted(store: &Store) {
-    while !store.namespace.config.defers_all_deletions {
+    if store.namespace.config.defers_all_deletions {
+        return;
+    }
+    loop {
         sleep(TICK / 2 + jitter(TICK)).await;
         loop {
             let unmoved = store.index().map(|index| first_batch(index.unmoved()));

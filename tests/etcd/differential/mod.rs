@@ -134,7 +134,7 @@ async fn compare_with(requirement: &str, variables: &[(String, String)]) {
         let has_deferred = cluster.run(&["get", "etcd/default/deferred"]).status == 0;
         assert_eq!(has_deferred, !variables.is_empty());
         let (requests, revisions) = (run.log.len(), run.revisions.current());
-        println!("seed {seed}: compared {requests} requests, which made {revisions} revisions");
+        eprintln!("seed {seed}: compared {requests} requests, which made {revisions} revisions");
     }
 }
 

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{End, Feed, parse};
 use crate::error::Error;
-use crate::index::{FIRST_REVISION, Index, Key, Record};
+use crate::index::{FIRST_REVISION, Index, Key};
 use crate::limits::LEASE_TTL_MIN;
 use crate::namespace::Namespace;
 use crate::rows::{Compaction, Name, RAISED, Rows, decode_current, decode_replaced, scan_of};
