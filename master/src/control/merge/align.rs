@@ -170,6 +170,16 @@ impl<'a> Pair<'a> {
                 return Err(format!("shard {shard} needs node {node}, which {why}"));
             }
         }
+        // A reordering removes members and adds them again, which a waiting node would delay.
+        let state = |node: &NodeId| self.observed.states().get(*node).state;
+        if joining.is_empty()
+            && let Some(node) = order.iter().find(|node| state(node) != NodeState::Healthy)
+        {
+            let state = state(node);
+            return Err(format!(
+                "shard {shard} must be reordered, but node {node} is {state}"
+            ));
+        }
         let leaving = member_nodes(moving)
             .into_iter()
             .find(|it| !order.contains(it));
