@@ -1,4 +1,4 @@
-//! What a listener reports about itself and the other members.
+//! A listener's reports about itself and the other members.
 
 use catena_etcd::internal::wire::{MemberListRequest, StatusRequest};
 use catena_testkit::{eventually_some, http};

@@ -10,6 +10,7 @@ use super::path;
 /// The start of a reason that `UPDATE=1` has written and a person must replace.
 const UNEXPLAINED: &str = "UNEXPLAINED";
 const PAGE: &str = "docs/reference/redis-compatibility.md";
+const GUIDE: &str = "docs/guide/redis.md";
 const GENERATED: &str = "<!-- The rest is generated from tests/resp/interop/expected. -->\n";
 
 /// The units of Redis's suite.
@@ -166,7 +167,7 @@ fn the_manual_lists_the_expected_results_and_the_tested_versions() {
         );
     }
 
-    let python = read(".ci/python.txt");
+    let (guide, python) = (read(GUIDE), read(".ci/python.txt"));
     let node: serde_json::Value =
         serde_json::from_str(&read(".ci/node/package.json")).expect("a manifest");
     let pip = |package: &str| {
@@ -176,14 +177,15 @@ fn the_manual_lists_the_expected_results_and_the_tested_versions() {
     let npm = |package: &str| node["devDependencies"][package].as_str();
     for (client, version) in [
         ("redis-py", pip("redis")),
-        ("Django", pip("Django")),
+        ("Django's `RedisCache`", pip("Django")),
+        ("django-redis", pip("django-redis")),
         ("Flask-Limiter", pip("Flask-Limiter")),
         ("ioredis", npm("ioredis")),
         ("node-redis", npm("redis")),
-        ("Redlock", npm("redlock")),
+        ("Redlock for Node.js", npm("redlock")),
     ] {
         let row = format!("| {client} | {} |", version.expect("a pinned version"));
-        assert!(written.contains(&row), "{PAGE} lacks the row {row}");
+        assert!(guide.contains(&row), "{GUIDE} lacks the row {row}");
     }
 }
 

@@ -67,7 +67,7 @@ struct Peer {
     in_flight: Option<Probe>,
 }
 
-/// What one sentinel knows about the listeners of its cluster.
+/// One sentinel's knowledge of the listeners of its cluster.
 #[derive(Debug)]
 pub(super) struct Monitor {
     address: Address,
