@@ -146,7 +146,14 @@ fn heal_by_masters(cluster: &mut Cluster) -> Checked {
         play(cluster, &command)?;
     }
     let mut divergence = None;
-    for _ in 0..RESTORED_WITHIN_MS / POLL_MS {
+    for poll in 0..RESTORED_WITHIN_MS / POLL_MS {
+        // A merge, unlike a repair, waits for a node that was penalized after the first reset.
+        let is_merging = cluster.masters.as_ref().is_some_and(Masters::wants_merge);
+        if is_merging && poll == RESTORED_WITHIN_MS / POLL_MS / 2 {
+            for command in master_faults::reset_operator_state(cluster) {
+                play(cluster, &command)?;
+            }
+        }
         for shard in shards(cluster) {
             if let Some(command) = cluster.at(shard, recovery) {
                 play(cluster, &command)?;

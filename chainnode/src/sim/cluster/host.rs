@@ -114,8 +114,39 @@ impl World {
 
 #[cfg(test)]
 mod tests {
+    use catena_proto::config::KeyRange;
+    use catena_proto::ids::Epoch;
+
     use super::*;
     use crate::sim::execute;
+
+    /// A node applies a cluster config chain by chain, so the left replica can start before the
+    /// right one has become an orphan.
+    #[test]
+    fn a_recovery_of_a_merged_shard_does_not_build_on_the_rows_of_its_right_half() {
+        let mut world = World::default();
+        let script = "shards m; nodes 1; chain 1; s2 chain 1; nodes 2; s2 config 1,2 to 1; \
+                      s2 offer 2; at 1 put x 1; run 1000";
+        for line in script.split("; ") {
+            execute(&mut world, line).expect("a valid command");
+        }
+        let (left, right) = (ShardId::new(1), ShardId::new(2));
+        // A real node has no replica of a shard that has never named it.
+        world.within(left, |world| world.node(2).replica = None);
+        let held = world.replica_in(right, 2).and_then(Replica::newest_config);
+        let mut merged = held.expect("a config").clone();
+        (merged.shard, merged.range) = (left, KeyRange::all());
+        (merged.epoch, merged.recovered) = (Epoch::new(20), Epoch::new(20));
+        merged.members.remove(0);
+        merged.members[0].joined_epoch = merged.epoch;
+        let mut host = NodeHost(&mut world, 2);
+        host.start_empty(&merged);
+        host.step_replica(left, Input::Config(merged));
+        assert_eq!(
+            host.query_one(left, Replica::has_consistent_state),
+            Some(false)
+        );
+    }
 
     /// A restore to a given time needs that stamp, to tell on which side of the merge it lies.
     #[test]

@@ -73,6 +73,12 @@ impl Masters {
         Some(format!("node {} lacks committed records", lost.node))
     }
 
+    /// Returns true if a merge was asked for, and has not ended.
+    pub(in crate::sim) fn wants_merge(&self) -> bool {
+        let mut shards = self.truth.shards();
+        shards.any(|(shard, _)| self.truth.wanted_merge(*shard).is_some())
+    }
+
     /// Formats the last entries of the event log, and the leader's discrepancies.
     pub(in crate::sim) fn recent_events(&self) -> String {
         let lines: Vec<String> = self
