@@ -432,3 +432,35 @@ impl Replica {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::ids::ShardId;
+
+    use crate::replica::Input;
+    use crate::sim::{World, execute};
+
+    /// Returns true if a member with the seal begins a take-over when its first config after the
+    /// merge ends at `end`.
+    fn takes_over(end: Option<&'static str>) -> bool {
+        let mut world = World::default();
+        let script = "shards m; nodes 1,2; chain 1,2; s2 chain 1,2; run 100; s2 merge; \
+                      deliver 1->2 all; persist 2";
+        for line in script.split("; ") {
+            execute(&mut world, line).expect("a valid command");
+        }
+        let (left, right) = (ShardId::new(1), ShardId::new(2));
+        let seal = world.replicas(2)[&right].seal().expect("a seal");
+        let mut chain = seal.plan.merged.clone();
+        (chain.epoch, chain.range.end) = (chain.epoch.next(), end.map(Into::into));
+        world.within(left, |world| world.step(2, Input::Config(chain)));
+        world.replicas(2)[&left].is_taking_over()
+    }
+
+    /// The merge record would widen its data range beyond that config (J6).
+    #[test]
+    fn a_member_that_has_missed_a_merge_and_a_later_split_takes_no_rows_over() {
+        assert!(takes_over(None));
+        assert!(!takes_over(Some("t")));
+    }
+}
