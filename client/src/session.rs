@@ -36,10 +36,10 @@ impl Default for Sessions {
         reason = "runtime: supplies randomness to the pure plan"
     )]
     fn default() -> Self {
+        // Processes that are forked from one parent share the keys of the hasher.
+        let random = getrandom::u64().unwrap_or_else(|_| RandomState::new().hash_one(0));
         Self {
-            plan: Mutex::new(SessionPlan::with_random_base(
-                RandomState::new().hash_one(0),
-            )),
+            plan: Mutex::new(SessionPlan::with_random_base(random)),
             seen: AtomicU64::default(),
             unpositioned: AtomicU64::default(),
             positioned: AtomicU64::default(),

@@ -24,7 +24,8 @@ type Lookup = fn(&str) -> io::Result<Vec<SocketAddr>>;
 type Outcome = Option<Result<Vec<SocketAddr>, String>>;
 
 struct Names {
-    pending: BTreeMap<String, watch::Receiver<Outcome>>,
+    /// The lookups in flight, with the ID of the process whose thread makes each.
+    pending: BTreeMap<String, (u32, watch::Receiver<Outcome>)>,
     known: BTreeMap<String, Vec<SocketAddr>>,
 }
 
@@ -69,7 +70,10 @@ async fn resolve_with(
 
 fn join_or_start(host: &str, lookup: Lookup) -> Result<watch::Receiver<Outcome>, String> {
     let mut names = NAMES.lock();
-    if let Some(outcome) = names.pending.get(host) {
+    // A forked process inherits the lookups, but not the threads that would finish them.
+    let process = std::process::id();
+    names.pending.retain(|_, (owner, _)| *owner == process);
+    if let Some((_, outcome)) = names.pending.get(host) {
         return Ok(outcome.clone());
     }
     if names.pending.len() >= LOOKUPS_MAX {
@@ -85,7 +89,8 @@ fn join_or_start(host: &str, lookup: Lookup) -> Result<watch::Receiver<Outcome>,
         done.send_replace(Some(found));
     });
     started.map_err(|why| why.to_string())?;
-    names.pending.insert(host.to_owned(), outcome.clone());
+    let pending = (process, outcome.clone());
+    names.pending.insert(host.to_owned(), pending);
     Ok(outcome)
 }
 
@@ -135,6 +140,16 @@ mod tests {
             (Ok(vec![ADDRESS]), 1)
         );
         assert_eq!(retry(Duration::MAX).await, Ok(vec![ADDRESS]));
+    }
+
+    #[tokio::test]
+    async fn a_lookup_inherited_from_the_parent_process_is_started_again() {
+        let (_never_sent, outcome) = watch::channel(None);
+        let inherited = (std::process::id() + 1, outcome);
+        let host = "forked.invalid";
+        NAMES.lock().pending.insert(host.into(), inherited);
+        let found = resolve_with(host, Duration::from_secs(60), |_| Ok(vec![ADDRESS]));
+        assert_eq!(found.await, Ok(vec![ADDRESS]));
     }
 
     #[tokio::test]
