@@ -1,0 +1,135 @@
+"""Outcomes, money and watches while nodes are killed and frozen."""
+
+import asyncio
+import os
+import random
+import signal
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import catena
+import pytest
+from harness import PATIENCE, Cluster, dev, frozen, wait_until
+
+ACCOUNTS = ["account/1", "account/2", "savings/1", "savings/2"]
+OPENING_BALANCE = 1000
+
+
+def test_an_outage_fails_reads_leaves_writes_unknown_and_only_delays_watches(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with dev(tmp_path, "--masters 0 --nodes 1") as cluster:
+        patient = catena.Client(cluster.endpoints, timeout=PATIENCE)
+        db = catena.Client(cluster.endpoints, timeout=2)
+        patient.put("k", "1")
+        db.put("k", "1")
+        watch, scan = db.watch("done"), db.scan("k")
+        with ThreadPoolExecutor() as threads, watch:
+            event = threads.submit(watch.next)
+            with frozen(cluster.ready["nodes"][0]["pid"]):
+                with pytest.raises(catena.UnknownOutcomeError) as raised:
+                    db.increment("k")
+                assert not isinstance(raised.value, catena.FailedError)
+                with pytest.raises(catena.UnavailableError):
+                    next(scan)
+                wait_until(lambda: "waiting for the cluster" in caplog.text)
+            patient.put("done", "v")
+            assert event.result(PATIENCE)
+        assert next(scan).value in (b"1", b"2")
+
+
+class Bank:
+    """Transfers that each leave a receipt, and the outcome that the client reported for each."""
+
+    def __init__(self) -> None:
+        self.confirmed: set[bytes] = set()
+        self.unknown: set[bytes] = set()
+        self.is_open = True
+
+    def orders(self) -> Iterator[tuple[str, str, bytes]]:
+        while self.is_open:
+            source, target = random.sample(ACCOUNTS, 2)
+            yield source, target, f"receipt/{source} {target} {os.urandom(8).hex()}".encode()
+
+    def record(self, receipt: bytes, error: catena.CatenaError | None) -> None:
+        if error is None:
+            self.confirmed.add(receipt)
+        elif isinstance(error, catena.UnknownOutcomeError):
+            self.unknown.add(receipt)
+        elif not isinstance(error, catena.UnavailableError):
+            raise error
+
+    def transact(self, db: catena.Client) -> None:
+        def transfer(tx: catena.Transaction, source: str, target: str, receipt: bytes) -> None:
+            tx.put(source, str(int(tx.get(source) or 0) - 1))
+            tx.put(target, str(int(tx.get(target) or 0) + 1))
+            tx.put(receipt, str(int(tx.get(receipt) or 0) + 1))
+
+        for order in self.orders():
+            try:
+                db.transact(transfer, *order)
+                self.record(order[2], None)
+            except catena.CatenaError as error:
+                self.record(order[2], error)
+
+    async def send_batches(self, db: catena.AsyncClient) -> None:
+        # No condition protects these from a second execution.
+        for source, target, receipt in self.orders():
+            try:
+                batch = catena.Batch().increment(source, -1).increment(target).increment(receipt)
+                await db.batch(batch)
+                self.record(receipt, None)
+            except catena.CatenaError as error:
+                self.record(receipt, error)
+
+    def wait_for_transfers(self) -> None:
+        goal = len(self.confirmed) + 20
+        wait_until(lambda: len(self.confirmed) >= goal)
+
+
+def harm(cluster: Cluster, bank: Bank) -> None:
+    for shard, position, is_kill in (0, 0, True), (1, 0, False), (1, -1, True), (0, -1, False):
+        victim = cluster.chains()[shard][position]
+        bank.wait_for_transfers()
+        if is_kill:
+            os.kill(victim, signal.SIGKILL)
+            bank.wait_for_transfers()
+            wait_until(lambda pid=victim: not Path(f"/proc/{pid}").exists())  # type: ignore[misc]
+        else:
+            with frozen(victim):
+                bank.wait_for_transfers()
+
+
+@pytest.mark.timeout(10 * PATIENCE)
+def test_a_bank_moves_money_once_for_each_confirmation(tmp_path: Path) -> None:
+    with dev(tmp_path, "--masters 1 --split-keys m --supervise") as cluster:
+        bank, auditor = Bank(), catena.Client(cluster.endpoints, timeout=PATIENCE)
+        db, aio = catena.Client(cluster.endpoints), catena.AsyncClient(cluster.endpoints)
+        for account in ACCOUNTS:
+            auditor.put(account, str(OPENING_BALANCE))
+        watch, events = db.watch(prefix="receipt/"), list[catena.Event]()
+        threading.Thread(target=events.extend, args=[watch], daemon=True).start()
+        with ThreadPoolExecutor(4) as threads:
+            workers = [threads.submit(bank.transact, db) for _ in range(2)]
+            workers += [threads.submit(asyncio.run, bank.send_batches(aio)) for _ in range(2)]
+            try:
+                harm(cluster, bank)
+            finally:
+                bank.is_open = False
+            for worker in workers:
+                worker.result()
+
+        rows = {row.key: int(row.value) for row in auditor.scan(snapshot=True)}
+        receipts = {key for key in rows if key.startswith(b"receipt/")}
+        assert bank.confirmed <= receipts <= bank.confirmed | bank.unknown
+        balances = {account.encode(): OPENING_BALANCE for account in ACCOUNTS}
+        for receipt in receipts:
+            source, target, _ = receipt.removeprefix(b"receipt/").split()
+            balances[source] -= 1
+            balances[target] += 1
+        assert rows == balances | dict.fromkeys(receipts, 1)
+        wait_until(lambda: receipts <= {event.key for event in events})
+        watch.close()
+        assert len(events) == len({event.key for event in events})
