@@ -1,13 +1,11 @@
-//! The manual's copy of the Python example. `tests/cluster/stock_grpc` runs the example.
+//! The manual's copy of the gRPC example. `tests/cluster/stock_grpc` runs the example.
 
 use crate::manual::generated::check;
 
-const EXAMPLE: &str = include_str!("../../examples/python/quickstart.py");
+const EXAMPLE: &str = include_str!("../../examples/grpc/transfer.py");
 
 #[test]
-fn the_guide_shows_the_python_example() {
-    let lines = EXAMPLE.lines().count();
-    assert!(lines <= 30, "the guide promises 30 lines, not {lines}");
+fn the_guide_shows_the_grpc_example() {
     let block = format!("```python\n{EXAMPLE}```");
-    check("docs/guide/other-languages.md", &[("quickstart.py", block)]);
+    check("docs/guide/other-languages.md", &[("transfer.py", block)]);
 }

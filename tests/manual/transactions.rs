@@ -4,14 +4,12 @@ use crate::manual::generated::check;
 
 const TRANSFER: &str = include_str!("../../client/examples/transactions/transfer.rs");
 const INDEX: &str = include_str!("../../client/examples/transactions/index.rs");
-const PYTHON: &str = include_str!("../../examples/python/transactions.py");
 
 #[test]
 fn the_guide_shows_the_transaction_examples() {
     let sections = [
         ("transfer.rs", format!("```rust\n{TRANSFER}```")),
         ("index.rs", format!("```rust\n{INDEX}```")),
-        ("transactions.py", format!("```python\n{PYTHON}```")),
     ];
     check("docs/guide/transactions.md", &sections);
 }

@@ -1,9 +1,10 @@
 //! Stock gRPC clients with their default limits: Python's `grpcio` and `grpcurl`. The Python tests
-//! are in `test_kv.py`.
+//! are in `test_kv.py`. For Go, only the stubs are generated.
 
 mod forwarding;
 
-use std::path::Path;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::json;
@@ -43,6 +44,41 @@ fn python_and_grpcurl_work_with_their_defaults() {
     let ran = finish(&mut pytest, b"");
     let (report, logs) = (ran.text() + &ran.stderr, cluster.diagnostics());
     assert_eq!(ran.status, 0, "{report}\n{logs}");
+}
+
+#[test]
+fn the_go_stubs_are_generated_as_one_package_without_further_options() {
+    let plugins = ["protoc-gen-go", "protoc-gen-go-grpc"];
+    let plugins = plugins.map(|name| tools::program("protoc-go", name));
+    let (Some(mut protoc), [Some(messages), Some(services)]) = (tools::python(), plugins) else {
+        return;
+    };
+    let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("proto/proto");
+    let files = |dir: &Path| -> Vec<PathBuf> {
+        let entries = fs::read_dir(dir.join("catena/v1")).expect("a directory");
+        let paths = entries.map(|entry| entry.expect("an entry").path());
+        paths.collect()
+    };
+    let generated = tempfile::tempdir().expect("a temporary directory");
+    protoc
+        .current_dir(generated.path())
+        .args(["-m", "grpc_tools.protoc", "-I"])
+        .arg(&sources)
+        .args([messages, services].map(|path| format!("--plugin={}", path.display())))
+        .args(["--go_out=.", "--go-grpc_out=."])
+        .args(files(&sources));
+    finish(&mut protoc, b"").ended(0);
+    let read = |path: &PathBuf| fs::read_to_string(path).expect("a readable file");
+    let stubs = Vec::from_iter(files(generated.path()).iter().map(read));
+    assert!(stubs.iter().any(|stub| stub.contains("func NewKvClient(")));
+    for stub in &stubs {
+        // With an import of its own, the package would not build in a module of another name.
+        assert!(stub.contains("\npackage catenav1\n") && !stub.contains(" \"catena/v1\"\n"));
+    }
+    for source in files(&sources) {
+        let has_java_options = read(&source).contains("option java_multiple_files = true;");
+        assert!(has_java_options, "{}", source.display());
+    }
 }
 
 fn check_grpcurl(cluster: &Cluster, grpcurl: &Path) {

@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
@@ -286,67 +287,56 @@ def test_reflection_describes_health_and_error_details(addr):
     assert response.FromString(check(request(service="liveness").SerializeToString())).status == 1
 
 
-def run_example(target):
-    command = [sys.executable, "examples/python/quickstart.py", target]
+def run_example(*endpoints):
+    head.Delete(pb.DeleteRequest(key=b"zoe"), timeout=60)
+    command = [sys.executable, "examples/grpc/transfer.py", ",".join(endpoints)]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=100)
-    assert ran.stdout == "count: 11 watched: b'11'\n", ran.stderr
+    assert ran.stdout == "moved: 100\n", ran.stderr
+    assert outsider.Get(pb.GetRequest(key=b"zoe"), timeout=60).value == b"100"
 
 
 def test_the_example_runs_on_every_node():
-    with socket.socket() as refusing:
-        refusing.bind(("127.0.0.1", 0))
-        for node in NODES.values():
-            # The manual's form of a target with several nodes, of which the first is down.
-            run_example(f"ipv4:127.0.0.1:{refusing.getsockname()[1]},{node['addr']}")
-
-
-def test_the_transaction_example_spans_shards():
-    # The example does not retry, and the cluster may still be reaching its protocol level.
+    # The cluster may still be reaching the protocol level for batches across shards.
     changes = [pb.BatchChange(key=key, delete=pb.BatchDelete()) for key in (b"alice", b"zoe")]
     probe = pb.BatchRequest(batch=pb.Batch(changes=changes, across_shards=True))
     while outsider.Batch.future(probe, timeout=60).exception():
         pass
-    command = [sys.executable, "examples/python/transactions.py", NODES[OUTSIDER]["addr"]]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=100)
-    assert ran.stdout == "moved: True False\nindexed: True False\n", ran.stderr
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        for node in NODES.values():
+            run_example(f"127.0.0.1:{refusing.getsockname()[1]}", node["addr"])
 
 
-class LossyProxy(grpc.GenericRpcHandler):
-    """Relays calls to a node. After the first increment, kills the head and drops the response."""
+class FreezingProxy(grpc.GenericRpcHandler):
+    """Relays calls to a node. After the first transfer, kills the head and never responds again."""
 
     def __init__(self):
-        self.channel, self.increments = grpc.insecure_channel(NODES[HIGH[1]]["addr"]), 0
+        self.channel, self.batches = grpc.insecure_channel(NODES[OUTSIDER]["addr"]), 0
+        self.thawed = threading.Event()
 
     def service(self, details):
         def relay(request, context):
-            try:
+            if self.batches < 2:
                 response = self.channel.unary_unary(details.method)(request)
-            except grpc.RpcError as error:
-                context.abort(error.code(), error.details())
-            if details.method.endswith("/Increment"):
-                self.increments += 1
-                if self.increments == 1:
-                    os.kill(NODES[HIGH[0]]["pid"], signal.SIGKILL)
-                    context.abort(grpc.StatusCode.UNAVAILABLE, "the response was lost")
-            return response
+                self.batches += details.method.endswith("/Batch")
+                if self.batches < 2:
+                    return response
+                os.kill(NODES[LOW[0]]["pid"], signal.SIGKILL)
+            self.thawed.wait()
+            return b""
 
-        if details.method.endswith("/Watch"):
-            watch = self.channel.unary_stream(details.method)
-            return grpc.unary_stream_rpc_method_handler(lambda request, _: watch(request))
         return grpc.unary_unary_rpc_method_handler(relay)
 
 
-def test_the_example_counts_once_over_a_lost_response_and_a_failover():
-    proxy = LossyProxy()
-    server = grpc.server(ThreadPoolExecutor(4), [proxy])
+def test_the_example_leaves_a_frozen_node_and_counts_each_transfer_once():
+    proxy = FreezingProxy()
+    server = grpc.server(ThreadPoolExecutor(32), [proxy])
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()
     try:
-        run_example(f"127.0.0.1:{port}")
+        run_example(f"127.0.0.1:{port}", NODES[OUTSIDER]["addr"])
     finally:
+        proxy.thawed.set()
         server.stop(None)
         proxy.channel.close()
-    assert proxy.increments >= 2
-    # The new head has applied the increment. A stale read does not depend on its lease.
-    stale = pb.GetRequest(key=b"visits", stale=pb.Stale())
-    assert connect(HIGH[1]).Get(stale, timeout=60).value == b"11"
+    assert proxy.batches == 2
