@@ -316,3 +316,18 @@ fn every_master_dead(cluster: &Cluster) {
         let _ = child.wait();
     }
 }
+
+#[test]
+fn an_admin_command_does_not_wait_for_a_process_that_the_masters_have_given_up_on() {
+    let cluster = Cluster::start_with_masters(&[]);
+    cluster.wait_healthy();
+    // Like a host without power, a frozen process neither responds nor refuses.
+    signal(cluster.pid(3), Signal::STOP);
+    // The full timeout is reported as "1s", and an early end in milliseconds.
+    wait_until("a poll ends before the request's timeout", || {
+        let node = cluster.run(&["node", "show", "3", "--output", "json"]);
+        let text = node.text();
+        text.contains("no response within") && !text.contains("within 1s")
+    });
+    signal(cluster.pid(3), Signal::CONT);
+}

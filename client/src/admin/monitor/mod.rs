@@ -5,6 +5,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "runtime: concurrent requests")]
 
+mod silence;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -13,17 +14,23 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
 
+use self::silence::are_given_up;
 pub use self::view::{ClusterView, MasterResponse, NodeResponse};
-use self::view::{MASTERS_LISTED_MAX, NOT_QUERIED, Responses};
+use self::view::{MASTERS_LISTED_MAX, Responses};
 use super::{ClusterStatus, ProcessStatus};
 use crate::connector::without_scheme;
 use crate::error::unlocated;
 use crate::{Cause, Connector, Error};
 
 /// Upper bound on the timeout of one status request. A process in the same data center responds
-/// within a millisecond; an unreachable host delays a poll by this much.
+/// within a millisecond; a host that has just failed delays a poll by this much.
 pub(super) const STATUS_TIMEOUT_MAX: Duration = Duration::from_secs(1);
+/// Minimum wait, after the last response, for processes that the cluster has given up on. One that
+/// has just returned, or that only the masters cannot reach, responds within this time.
+const PATIENCE_MIN: Duration = Duration::from_millis(150);
+
 /// Maximum number of concurrent status requests. It bounds the sockets that a poll of a large
 /// cluster uses.
 pub(super) const REQUESTS_IN_FLIGHT_MAX: usize = 64;
@@ -92,20 +99,58 @@ impl ClusterMonitor {
 
     /// Requests the status of every node and master that can be discovered from the endpoints.
     ///
+    /// The wait is short for a process that the masters' leader does not reach either, and for an
+    /// endpoint that is not in the cluster.
+    ///
     /// # Errors
     /// The same as [`ClusterView::from_responses`]. A single response is enough to succeed.
     pub async fn poll(&self) -> Result<ClusterView, Error> {
-        let mut responses = Responses::new();
-        let mut next = self.endpoints.clone();
-        // A process may name others that the first ones do not, so repeat until none is new.
-        while !next.is_empty() {
-            query_all(&self.connector, next, self.timeout, &mut responses).await;
-            let known = responses.values().flatten().flat_map(addresses_in);
-            next = known.filter(|addr| !responses.contains_key(addr)).collect();
-        }
+        let responses = self.query_all().await;
         let mut view = ClusterView::from_responses(responses)?;
         view.connector = self.connector.clone();
         Ok(view)
+    }
+
+    async fn query_all(&self) -> Responses {
+        let started = Instant::now();
+        let mut responses = Responses::new();
+        // The addresses that are queued or in flight.
+        let mut awaited = self.endpoints.clone();
+        let mut queued = self.endpoints.clone();
+        let mut in_flight = JoinSet::new();
+        loop {
+            while in_flight.len() < REQUESTS_IN_FLIGHT_MAX
+                && let Some(addr) = queued.pop_first()
+            {
+                let (connector, timeout) = (self.connector.clone(), self.timeout);
+                in_flight.spawn(async move {
+                    let response = query(&connector, &addr, timeout).await;
+                    (addr, response)
+                });
+            }
+            // On a slow network or a busy machine, the other responses have taken longer too.
+            let patience = PATIENCE_MIN + started.elapsed();
+            let next = match timeout(patience, in_flight.join_next()).await {
+                Ok(next) => next,
+                Err(_) if are_given_up(&awaited, &responses) => break,
+                Err(_) => in_flight.join_next().await,
+            };
+            let Some(joined) = next else { break };
+            // If a task panics, its address stays awaited and is reported as down.
+            let Ok((addr, response)) = joined else {
+                continue;
+            };
+            for named in response.iter().flat_map(addresses_in) {
+                if !responses.contains_key(&named) && awaited.insert(named.clone()) {
+                    queued.insert(named);
+                }
+            }
+            awaited.remove(&addr);
+            responses.insert(addr, response);
+        }
+        let why = format!("no response within {}ms", started.elapsed().as_millis());
+        responses.extend(awaited.into_iter().map(|addr| (addr, Err(why.clone()))));
+        responses
     }
 }
 
@@ -127,36 +172,6 @@ fn addresses_in(status: &ProcessStatus) -> Vec<String> {
         .chain(masters.into_iter().take(MASTERS_LISTED_MAX))
         .filter(|addr| !addr.is_empty())
         .collect()
-}
-
-async fn query_all(
-    connector: &Connector,
-    addresses: BTreeSet<String>,
-    timeout: Duration,
-    responses: &mut Responses,
-) {
-    let mut in_flight = JoinSet::new();
-    let mut queued = addresses.into_iter();
-    loop {
-        while in_flight.len() < REQUESTS_IN_FLIGHT_MAX
-            && let Some(addr) = queued.next()
-        {
-            // If the task panics, this entry stays and the process is reported as down.
-            responses.insert(addr.clone(), Err(NOT_QUERIED.into()));
-            let connector = connector.clone();
-            in_flight.spawn(async move {
-                let response = query(&connector, &addr, timeout).await;
-                (addr, response)
-            });
-        }
-        match in_flight.join_next().await {
-            None => return,
-            Some(Ok((addr, response))) => {
-                responses.insert(addr, response);
-            }
-            Some(Err(_)) => {}
-        }
-    }
 }
 
 /// Requests a status. The name's lookup may take all of `timeout`, and the request only a part.

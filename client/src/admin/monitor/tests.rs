@@ -1,6 +1,6 @@
 //! Tests of how status responses are matched to nodes and masters.
 
-use catena_proto::ids::ClusterId;
+use catena_proto::ids::{ClusterId, MasterId};
 use catena_proto::wire;
 
 use super::*;
@@ -174,4 +174,34 @@ fn no_response_at_all_is_unavailable() {
     let responses = Responses::from([("h:1".into(), down())]);
     let error = ClusterView::from_responses(responses).expect_err("no response");
     assert!(error.is_unavailable(), "{error}");
+}
+
+#[test]
+fn a_poll_ends_early_only_for_processes_that_a_leader_takes_for_down() {
+    let Ok(ProcessStatus::Master(mut leader)) = master(1, "leader", 3) else {
+        unreachable!("a master's status");
+    };
+    leader.alarms.push(wire::Alarm {
+        detail: catena_proto::report::master_unreachable_detail(MasterId::new(3)),
+        ..Default::default()
+    });
+    for (node_id, state) in [(1, "unknown"), (2, "suspect")] {
+        leader.nodes.push(wire::NodeView {
+            node_id,
+            state: state.into(),
+            ..Default::default()
+        });
+    }
+    let leader = ("m:1".to_owned(), Ok(ProcessStatus::Master(leader)));
+    let follower = ("m:2".to_owned(), master(2, "follower", 3));
+    let ends = |awaited: &str, responses: &[_]| {
+        let awaited = awaited.split(' ').map(str::to_owned).collect();
+        are_given_up(&awaited, &responses.iter().cloned().collect())
+    };
+    let both = [leader, follower];
+    assert!(ends("m:3 h:2 replaced:1", &both));
+    assert!(!ends("m:3 h:1", &both), "node 1 may only be slow");
+    assert!(!ends("m:2", &both), "the leader reaches master 2");
+    assert!(!ends("h:2", &both[..1]), "the leader has no majority");
+    assert!(!ends("h:2", &both[1..]), "there is no leader");
 }

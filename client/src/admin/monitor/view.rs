@@ -13,7 +13,7 @@ use crate::{Cause, Connector, Error};
 /// masters, so a much longer list is invalid.
 pub(super) const MASTERS_LISTED_MAX: usize = 16;
 /// The failure reason of an address that has no entry in [`Responses`].
-pub(super) const NOT_QUERIED: &str = "not queried";
+const NOT_QUERIED: &str = "not queried";
 
 /// The status of each address, or the reason why its request failed.
 pub(super) type Responses = BTreeMap<String, Result<ProcessStatus, String>>;

@@ -1,0 +1,47 @@
+//! Decides whether a poll may stop waiting for processes that have not responded. No I/O.
+//!
+//! A host without power refuses no connection, so every poll would wait for its whole timeout. But a
+//! short timeout would report a slow process as down. A poll therefore ends early only if the
+//! masters' leader agrees.
+
+use std::collections::BTreeSet;
+
+use catena_proto::ids::MasterId;
+use catena_proto::report::master_unreachable_detail;
+use catena_proto::wire;
+
+use super::view::Responses;
+use crate::admin::ProcessStatus;
+
+/// Returns true if there is a leader, and it knows of no live process at any of `awaited`.
+pub(super) fn are_given_up(awaited: &BTreeSet<String>, responses: &Responses) -> bool {
+    let masters = || {
+        let statuses = responses.values().flatten();
+        statuses.filter_map(|status| match status {
+            ProcessStatus::Master(master) => Some(master),
+            ProcessStatus::Node(_) => None,
+        })
+    };
+    let leaders = masters().filter(|master| master.role == "leader");
+    let Some(leader) = leaders.max_by_key(|master| master.term) else {
+        return false;
+    };
+    // A leader that is cut off reaches nobody, and says nothing about the others.
+    let has_majority = 2 * masters().count() > leader.masters.len();
+    has_majority && !live_addresses(leader).any(|addr| awaited.contains(addr))
+}
+
+/// Returns the addresses of the processes that `leader` does not take for down.
+fn live_addresses(leader: &wire::MasterStatusResponse) -> impl Iterator<Item = &String> {
+    let masters = leader.masters.iter().filter(|master| {
+        let detail = master_unreachable_detail(MasterId::new(master.master_id));
+        !leader.alarms.iter().any(|alarm| alarm.detail == detail)
+    });
+    let views = leader.nodes.iter();
+    let down = views.filter(|node| matches!(node.state.as_str(), "suspect" | "down"));
+    let down: BTreeSet<u64> = down.map(|node| node.node_id).collect();
+    let nodes = leader.config.iter().flat_map(|config| &config.nodes);
+    let nodes = nodes.filter(move |node| !down.contains(&node.node_id));
+    let masters = masters.map(|master| &master.addr);
+    masters.chain(nodes.map(|node| &node.addr))
+}
