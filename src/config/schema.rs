@@ -111,6 +111,7 @@ server_files! {
         heartbeat_interval: Scalar,
         bootstrap: Scalar,
         join: Scalar,
+        auto_join: Scalar,
         restore: PathBuf,
         replicas: Scalar,
         nodes: Scalar,

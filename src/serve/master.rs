@@ -39,6 +39,7 @@ pub(crate) async fn run(start: MasterStartup, security: Security) -> Result<(), 
     let mut options = MasterOptions::default();
     options.timing = start.timing;
     options.http_routes = console;
+    options.auto_join = start.auto_join;
     options.security = security;
     let starting = Master::start_with(config, options);
     let master = tokio::select! {

@@ -60,7 +60,7 @@ Examples:
 Each option can also be set as a key in the --config file (--master-id is master_id), and some as a
 CATENA_* variable. A flag overrides a variable, and a variable overrides the file. --cluster-id,
 --master-id, --dir and --masters are required. With an empty data directory, a master also needs
---bootstrap, --join or --restore. SIGHUP reloads the certificates and the deny file.
+--bootstrap, --join, --auto-join or --restore. SIGHUP reloads the certificates and the deny file.
 
 Exit status:
   0  stopped by SIGTERM or SIGINT

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catena_daemon::clock;
-use catena_proto::ids::MasterId;
+use catena_proto::ids::{DiskId, MasterId};
 use catena_proto::time::Mono;
 use openraft::Raft;
 use parking_lot::Mutex;
@@ -22,6 +22,9 @@ use super::types::MasterRaft;
 pub(crate) struct Elections(Arc<Shared>);
 
 struct Shared {
+    me: MasterId,
+    /// The ID of this master's data directory.
+    disk: DiskId,
     timing: Timing,
     raft: Raft<MasterRaft>,
     log: LogMonitor,
@@ -34,11 +37,14 @@ struct Shared {
 impl Elections {
     pub(super) fn new(
         me: MasterId,
+        disk: DiskId,
         timing: Timing,
         raft: Raft<MasterRaft>,
         log: LogMonitor,
     ) -> Self {
         Self(Arc::new(Shared {
+            me,
+            disk,
             timing,
             raft,
             log,
@@ -67,15 +73,23 @@ impl Elections {
                 disk_wait = disk_wait.max(blocked);
             }
         }
-        let members = Arc::clone(&self.0.raft.server_metrics().borrow().membership_config);
         Local {
             now,
             vote,
             last_log_id,
-            voters: Voters(members.membership().get_joint_config().clone()),
+            voters: self.voters(),
             disk_wait,
             last_write: writes.last,
         }
+    }
+
+    fn voters(&self) -> Voters {
+        let members = Arc::clone(&self.0.raft.server_metrics().borrow().membership_config);
+        Voters::seen_by(self.0.me, self.0.disk, members.membership())
+    }
+
+    pub(super) fn is_voter(&self) -> bool {
+        self.voters().contains(self.0.me)
     }
 
     /// Returns the leader that this master follows or is, unless it has lost contact with it.

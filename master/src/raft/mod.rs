@@ -75,6 +75,7 @@ pub use self::types::{
 
 pub(crate) use self::bootstrap_options::BootstrapOptions;
 use self::elections::Elections;
+pub(crate) use self::membership::auto_join::Admitted;
 use self::membership::bootstrap::BootstrapTask;
 use self::proposals::{Proposal, ProposalFailure};
 use self::storage::data_dir::DataDir;
@@ -184,7 +185,7 @@ impl RaftHandle {
         timing: Timing,
         security: Security,
     ) -> Result<Self, StartError> {
-        Self::boot_boxed(config, timing, security, BootstrapOptions::default()).await
+        Self::boot_boxed(config, timing, security, BootstrapOptions::default(), false).await
     }
 
     /// An `async fn` is compiled in each crate that awaits it. The box makes this crate compile
@@ -195,8 +196,9 @@ impl RaftHandle {
         timing: Timing,
         security: Security,
         options: BootstrapOptions,
+        auto_join: bool,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::boot(config, timing, security, options))
+        Box::pin(Self::boot(config, timing, security, options, auto_join))
     }
 
     async fn boot(
@@ -204,6 +206,7 @@ impl RaftHandle {
         timing: Timing,
         security: Security,
         options: BootstrapOptions,
+        auto_join: bool,
     ) -> Result<Self, StartError> {
         let RaftConfig {
             cluster,
@@ -270,11 +273,12 @@ impl RaftHandle {
             speaks: speaks.clone(),
             bootstrap: Arc::new(options),
             leader_commit: watch::Sender::new(None),
+            newcomer: watch::Sender::new(None),
         };
         let leadership = watch::Sender::new(None);
         let led = leadership.subscribe();
         let (obstacle, bootstrap_obstacle) = watch::channel(String::new());
-        let elections = Elections::new(me, timing, raft.clone(), monitor);
+        let elections = Elections::new(me, data_dir.disk(), timing, raft.clone(), monitor);
         let bootstrap = BootstrapTask {
             elections: elections.clone(),
             obstacle,
@@ -283,6 +287,7 @@ impl RaftHandle {
             book: book.clone(),
             listed: listed.clone(),
             beginning,
+            auto_join,
             caller: PeerClient {
                 cluster,
                 me,

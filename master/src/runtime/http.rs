@@ -20,7 +20,7 @@ use super::inbox::{LeaderEvent, request_view};
 use super::view::LeaderView;
 use crate::state::MasterState;
 
-/// Checks whether this master is ready: it leads with a quorum, or follows a leader.
+/// Checks whether this master is ready: it votes, and leads with a quorum or follows a leader.
 pub(crate) fn readiness(context: &MasterContext) -> Result<(), String> {
     match context.raft.metrics().leader {
         _ if context.raft.is_stalled() => Err("the disk does not respond".to_owned()),
@@ -29,6 +29,8 @@ pub(crate) fn readiness(context: &MasterContext) -> Result<(), String> {
         Some((leader, _)) if leader == context.me && !context.is_leading() => {
             Err("this master is the last known leader, but has no quorum".to_owned())
         }
+        // A rolling restart would stop the next master while this one cannot stand in for it.
+        Some(_) if !context.raft.is_voter() => Err("this master does not vote yet".to_owned()),
         Some(_) => Ok(()),
     }
 }

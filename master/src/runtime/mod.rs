@@ -18,6 +18,7 @@
 mod access;
 mod admin;
 mod audit;
+mod auto_join;
 mod clock;
 mod context;
 mod discovery;
@@ -115,6 +116,10 @@ pub struct MasterOptions {
     pub security: Security,
     /// Further routes of the HTTP port. Each path needs a rule in `catena_proto::access`.
     pub http_routes: axum::Router,
+    /// If true, this master as the leader adds each master that starts with an empty data
+    /// directory, in place of a silent member with that ID. With an empty directory, it waits for
+    /// that itself.
+    pub auto_join: bool,
 }
 
 /// The way in which a master with an empty data directory starts.
@@ -236,6 +241,7 @@ impl Master {
             timing,
             security,
             http_routes,
+            auto_join,
         } = options;
         let (beginning, bootstrap) = resolve_start_mode(&config, &security)?;
         let store = config
@@ -261,7 +267,8 @@ impl Master {
             beginning,
             speaks: config.speaks.clone(),
         };
-        let raft = RaftHandle::boot_boxed(raft, timing, security.clone(), options).await?;
+        let raft = RaftHandle::boot_boxed(raft, timing, security.clone(), options, auto_join);
+        let raft = raft.await?;
         let store_dir = config.snapshot_store.as_deref().and_then(directory_of);
         catena_daemon::private_dir::make_private(&config.dir, store_dir.as_deref());
         tracing::info!(master = %config.master, %addr, %http, "starting");
@@ -277,6 +284,9 @@ impl Master {
         });
         if security.tls() != TlsMode::Off {
             essential::spawn("access table", access::follow(Arc::clone(&context)));
+        }
+        if auto_join {
+            essential::spawn("auto join", auto_join::run(Arc::clone(&context)));
         }
         let (inbox, inbox_receiver) = mpsc::channel(INBOX_MAX);
         let leader = LeaderTask::new(

@@ -217,7 +217,7 @@ pub(super) fn process_id(
         0 => Err(bad_config(
             name,
             "IDs start at 1",
-            "number the processes 1, 2, 3 and so on",
+            "number the processes 1, 2, 3 and so on; in a StatefulSet, set `ordinals.start` to 1",
         )),
         id => Ok(id),
     }

@@ -47,6 +47,10 @@ pub(crate) struct MasterFlags {
     /// Wait to be added with `catena master add`; ignored unless the data directory is empty
     #[arg(long, conflicts_with = "restore")]
     join: bool,
+    /// Add a master that starts with an empty data directory without `catena master add`, in place
+    /// of a silent master with its ID; set it on all masters
+    #[arg(long)]
+    auto_join: bool,
     /// Restore from this backup after all masters were lost; ignored unless the data directory is
     /// empty
     #[arg(long, value_name = "FILE")]
@@ -83,6 +87,8 @@ pub(crate) struct MasterStartup {
     pub(crate) advertise: String,
     /// The way to initialize an empty data directory.
     pub(crate) beginning: Option<StartMode>,
+    /// True if masters with an empty data directory are added automatically.
+    pub(crate) auto_join: bool,
     /// Raft's heartbeat interval and election timeout.
     pub(crate) timing: Timing,
 }
@@ -97,7 +103,10 @@ fn merge(flags: MasterFlags, file: &str) -> Result<MasterStartup, Failure> {
     let mut file: MasterFile = flags.common.parse_file(file, "master")?;
     let timing = timing(&flags, &mut file)?;
     let mut warnings = Vec::new();
+    let auto_join = key("auto_join", None, file.auto_join.take(), switch)? == Some(true);
+    let auto_join = auto_join || flags.auto_join;
     let beginning = beginning(flags.clone(), &mut file, &mut warnings)?;
+    let beginning = beginning.or(auto_join.then_some(StartMode::Join));
     let id = process_id("master_id", flags.master_id, file.master_id.take())?;
     let mut common = CommonConfig::resolve(flags.common, file.take_common(), DEFAULT_PORT)?;
     common.warnings.append(&mut warnings);
@@ -124,6 +133,7 @@ fn merge(flags: MasterFlags, file: &str) -> Result<MasterStartup, Failure> {
         master: MasterId::new(id),
         advertise,
         beginning,
+        auto_join,
         timing,
     })
 }
@@ -136,6 +146,11 @@ pub(crate) fn count<const MAX: u32>(text: &str) -> Result<u32, String> {
         .ok_or_else(|| format!("{text} is not in 1..={MAX}"))
 }
 
+fn switch(text: &str) -> Result<bool, String> {
+    let parsed = text.to_lowercase().parse();
+    parsed.map_err(|_| format!("`{text}` is not true or false"))
+}
+
 /// Returns how to initialize an empty data directory. Any of the flags `--bootstrap`, `--join` and
 /// `--restore` overrides all three config keys, so a master can join with the file that created the
 /// cluster.
@@ -144,11 +159,6 @@ fn beginning(
     file: &mut MasterFile,
     warnings: &mut Vec<String>,
 ) -> Result<Option<StartMode>, Failure> {
-    let switch = |text: &str| {
-        text.to_lowercase()
-            .parse()
-            .map_err(|_| format!("`{text}` is not true or false"))
-    };
     if !flags.bootstrap && !flags.join && flags.restore.is_none() {
         flags.bootstrap = key("bootstrap", None, file.bootstrap.take(), switch)? == Some(true);
         flags.join = key("join", None, file.join.take(), switch)? == Some(true);

@@ -1,10 +1,11 @@
 //! Membership changes of the masters in a running cluster: adding, removing and replacing masters,
 //! and refusing one that has lost its votes.
 
-use catena_testkit::wait_until;
+use catena_testkit::{ports, wait_until};
 
-use crate::harness::Cluster;
+use crate::harness::daemon::Daemon;
 use crate::harness::load::Load;
+use crate::harness::{Cluster, recorded_command};
 
 /// Acknowledged writes to wait for, per writer, before and after each step.
 const PROGRESS_WRITES: u64 = 30;
@@ -103,4 +104,61 @@ fn a_master_with_a_wiped_directory_cannot_vote_until_it_is_added_again() {
     });
     cluster.wait_control_plane();
     assert_eq!(cluster.master_ids(), [1, 2, 3]);
+}
+
+#[test]
+fn with_auto_join_a_majority_replaces_a_wiped_master_and_a_minority_does_not() {
+    let mut cluster = Cluster::start_with_masters(&[]);
+    cluster.wait_healthy();
+    for id in 1..=3 {
+        cluster.kill_master(id);
+    }
+    cluster.wipe_master(1);
+    cluster.restart_master_with(1, &["--auto-join", "--bootstrap"]);
+    cluster.restart_master_with(2, &["--auto-join"]);
+    let log = cluster.master(1).dir.with_extension("log");
+    wait_until("master 1 waits instead of exiting", || {
+        std::fs::read_to_string(&log).is_ok_and(|log| log.contains("waits to be added"))
+    });
+    // Masters 1 and 2 respond, but the new master 1 has no vote to make a majority with.
+    let paused = cluster.run(&["controller", "pause", "placement", "--timeout", "3s"]);
+    assert_eq!(paused.status, 5, "{paused:?}");
+    let health = |cluster: &Cluster| cluster.run(&["health", &cluster.master(1).http]);
+    assert!(health(&cluster).ended(1).stderr.contains("no leader"));
+
+    cluster.restart_master_with(3, &["--auto-join"]);
+    wait_until("master 1 is ready", || health(&cluster).status == 0);
+    wait_until("the event is recorded", || {
+        cluster.run(&["events"]).text().contains("replace-master")
+    });
+    // Now it votes: without master 3, it and master 2 commit a change.
+    cluster.kill_master(3);
+    wait_until("masters 1 and 2 are a majority", || {
+        cluster.run(&["controller", "pause", "placement"]).status == 0
+    });
+}
+
+#[test]
+fn with_auto_join_a_running_master_is_not_replaced_by_another_with_its_id() {
+    let mut cluster = Cluster::start_with_masters(&[]);
+    cluster.wait_healthy();
+    for id in 1..=3 {
+        cluster.kill_master(id);
+        cluster.restart_master_with(id, &["--auto-join"]);
+    }
+    cluster.wait_control_plane();
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (addr, http) = (ports::free().to_string(), ports::free().to_string());
+    let dir = scratch.path().join("second").display().to_string();
+    let changes = [("--dir", &*dir), ("--listen", &addr), ("--http", &http)];
+    let mut second = recorded_command(cluster.master(2), &changes);
+    second.args(["--auto-join", "--advertise", &addr]);
+    let _second = Daemon::start(&mut second, scratch.path().join("log"));
+    let refusal = format!("master 2 is running at {}", cluster.master(2).addr);
+    wait_until("the leader refuses the second master 2", || {
+        let logs = (1..=3).map(|id| cluster.master(id).dir.with_extension("log"));
+        let mut logs = logs.flat_map(std::fs::read_to_string);
+        logs.any(|log| log.contains(&refusal))
+    });
+    assert!(!cluster.run(&["master", "list"]).text().contains(&addr));
 }

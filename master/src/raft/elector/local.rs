@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use catena_proto::ids::MasterId;
+use catena_proto::ids::{DiskId, MasterId};
 use catena_proto::time::Mono;
 
 use crate::raft::timing::{SLOW_WRITE_FACTOR, Timing};
-use crate::raft::types::{LogId, Vote};
+use crate::raft::types::{LogId, MasterNode, Vote};
 
 /// This master's state at one instant. The vote and the log include writes in progress.
 #[derive(Clone, Debug, Default)]
@@ -46,11 +46,25 @@ impl Local {
 pub(crate) struct Voters(pub(crate) Vec<BTreeSet<MasterId>>);
 
 impl Voters {
+    /// Returns the voters in `members`, or none if `me` is a member with another data directory
+    /// than `disk`. A master that has replaced its former self replays that one's membership from
+    /// the log, and must not campaign with a vote that it has lost.
+    pub(crate) fn seen_by(
+        me: MasterId,
+        disk: DiskId,
+        members: &openraft::Membership<MasterId, MasterNode>,
+    ) -> Self {
+        match members.get_node(&me) {
+            Some(node) if node.folder != disk => Self::default(),
+            _ => Self(members.get_joint_config().clone()),
+        }
+    }
+
     pub(super) fn all(&self) -> BTreeSet<MasterId> {
         self.0.iter().flatten().copied().collect()
     }
 
-    pub(super) fn contains(&self, master: MasterId) -> bool {
+    pub(crate) fn contains(&self, master: MasterId) -> bool {
         self.0.iter().any(|set| set.contains(&master))
     }
 
@@ -61,5 +75,21 @@ impl Voters {
             counted.count() > set.len() / 2
         };
         !self.0.is_empty() && self.0.iter().all(is_majority_of)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    #[test]
+    fn a_master_is_no_voter_in_the_membership_of_its_former_directory() {
+        let (me, former) = (MasterId::new(1), MasterNode::default());
+        let members = BTreeMap::from([(me, former.clone())]).into();
+        let can_win = |disk| Voters::seen_by(me, disk, &members).is_majority(me, |_| true);
+        assert!(can_win(former.folder));
+        assert!(!can_win(DiskId::new(2)));
     }
 }

@@ -50,6 +50,8 @@ pub(crate) struct BootstrapTask {
     /// addresses to contact.
     pub(crate) listed: BTreeMap<MasterId, String>,
     pub(crate) beginning: Option<InitMode>,
+    /// True if this master, while it is new, waits for the leader to admit it.
+    pub(crate) auto_join: bool,
     pub(crate) caller: PeerClient,
     pub(crate) fatal_signal: FatalSignal,
     /// The reason why this master is in no group yet; empty if there is none.
@@ -69,8 +71,16 @@ impl BootstrapTask {
             if !self.is_known(&me) {
                 let handshakes = self.exchange_handshakes(&me).await;
                 let others: Vec<Handshake> = handshakes.values().flatten().cloned().collect();
+                let awaits_admission =
+                    self.auto_join && me.is_new() && !others.iter().all(Handshake::is_new);
                 let waits_for = match membership_status(&me, &others) {
                     MembershipStatus::Member => String::new(),
+                    _ if awaits_admission => format!(
+                        "master {} has an empty data directory, and waits to be added to the \
+                         existing cluster: that needs a majority of the masters without it, and \
+                         a leader with `auto_join`; if a majority is lost, restore the masters",
+                        me.master
+                    ),
                     MembershipStatus::NotYetAdded => match self.begin(&me, &handshakes).await {
                         Ok(()) => String::new(),
                         Err(error) => error,

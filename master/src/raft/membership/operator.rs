@@ -107,7 +107,7 @@ impl RaftHandle {
     }
 
     /// Returns the current membership and addresses, after probing each master with a handshake.
-    async fn membership(&self) -> (RaftMembership, BTreeMap<MasterId, MasterNode>) {
+    pub(super) async fn membership(&self) -> (RaftMembership, BTreeMap<MasterId, MasterNode>) {
         let (mut membership, nodes) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
@@ -141,8 +141,12 @@ impl RaftHandle {
         (membership, nodes)
     }
 
-    /// Returns the handshake of the master to add, if it responds and has never been in a group.
-    async fn joiner(&self, id: MasterId, addr: &str) -> Result<Handshake, MembershipError> {
+    /// Returns the handshake of master `id`, if it responds at `addr` and advertises that address.
+    pub(super) async fn greet(
+        &self,
+        id: MasterId,
+        addr: &str,
+    ) -> Result<Handshake, MembershipError> {
         let Some(me) = self.local.handshake().await else {
             return Err(self.not_leading().into());
         };
@@ -169,6 +173,12 @@ impl RaftHandle {
                 joiner.node.addr
             ));
         }
+        Ok(joiner)
+    }
+
+    /// Returns the handshake of the master to add, if it responds and has never been in a group.
+    async fn joiner(&self, id: MasterId, addr: &str) -> Result<Handshake, MembershipError> {
+        let joiner = self.greet(id, addr).await?;
         let members = self.raft.metrics().borrow().membership_config.clone();
         let known = members.membership().get_node(&id);
         if known.is_some_and(|known| known.folder != joiner.node.folder) {
@@ -281,7 +291,7 @@ impl RaftHandle {
 
 /// Refuses the address of another master, which could never respond again but would still count
 /// toward the majority.
-fn check_address(
+pub(super) fn check_address(
     nodes: &BTreeMap<MasterId, MasterNode>,
     id: MasterId,
     addr: &str,

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::raft::bootstrap_options::BootstrapOptions;
+use crate::raft::membership::auto_join::Newcomer;
 use crate::raft::types::{LogId, MasterNode, MasterRaft, Membership};
 use crate::state::MasterState;
 
@@ -82,6 +83,8 @@ pub(crate) struct LocalMaster {
     pub(crate) bootstrap: Arc<BootstrapOptions>,
     /// The commit point of the first leader that has replicated to this master since its start.
     pub(crate) leader_commit: watch::Sender<Option<LogId>>,
+    /// The last master without a Raft group that has sent a handshake.
+    pub(crate) newcomer: watch::Sender<Option<Newcomer>>,
 }
 
 impl LocalMaster {

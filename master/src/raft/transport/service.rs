@@ -323,6 +323,10 @@ impl wire::raft_server::Raft for RaftService {
         self.check_able()?;
         let theirs: Handshake = read(&caller, &request)?;
         self.book.record(&theirs);
+        if theirs.is_new() {
+            let newcomer = (theirs.master, theirs.node.addr);
+            self.local.newcomer.send_replace(Some(newcomer));
+        }
         let mine = self.local.handshake().await;
         self.reply(&mine.ok_or_else(|| ended("Raft has stopped"))?)
     }
