@@ -4,6 +4,7 @@ mod admin;
 mod cert;
 mod completions;
 mod data;
+mod health;
 mod import_redis;
 mod init;
 #[cfg(feature = "harness")]
@@ -89,6 +90,8 @@ enum Command {
     Elect(lock::ElectArgs),
     #[command(flatten)]
     Admin(admin::Command),
+    /// Check whether one node or master is ready, as a container's health check
+    Health(health::Args),
     /// Manage named sets of endpoints and credentials
     #[command(subcommand, after_help = profile::HELP)]
     Profile(profile::Command),
@@ -129,6 +132,7 @@ pub(crate) fn run(cli: Cli) -> Result<ExitCode, Failure> {
             return run_single_threaded(lock::elect(args, &global, &mut output));
         }
         Command::Admin(command) => admin::run(command, &global, &mut output)?,
+        Command::Health(args) => run_single_threaded(health::run(&args, &global, &mut output))?,
         Command::Profile(command) => profile::run(command, &global, &mut output)?,
         Command::Cert(command) => cert::run(command, &global, &mut output)?,
         Command::Bench(args) => bench::run(args, &global, &mut output)?,

@@ -12,6 +12,7 @@ mod events;
 mod master;
 mod node;
 mod progress;
+mod resize;
 mod rollout;
 mod scaling;
 mod settings;
@@ -48,6 +49,8 @@ pub(crate) enum Command {
         after_help = "Examples:\n  catena master list\n  catena master transfer"
     )]
     Master(master::Command),
+    /// Retire the nodes and masters above an ID, before an orchestrator stops them
+    Resize(resize::Args),
     /// List, verify and restore backups
     #[command(subcommand, after_help = backup::HELP)]
     Backup(backup::Command),
@@ -93,6 +96,7 @@ pub(crate) fn run(command: Command, global: &Global, output: &mut Output) -> Res
         Command::Chain(command) => block_on(chain::run(command, global, output)),
         Command::Node(command) => block_on(node::run(command, global, output)),
         Command::Master(command) => block_on(master::run(command, global, output)),
+        Command::Resize(args) => block_on(resize::run(&args, global, output)),
         // Downloads must go on while the command checks, sorts or writes what it has.
         Command::Backup(command) => run_multi_threaded(backup::run(command, global, output)),
         Command::Config(command) => block_on(config::run(command, global, output)),

@@ -8,6 +8,7 @@ mod masters;
 mod placement;
 mod recovery;
 mod relay;
+mod resize;
 mod restore;
 mod rollouts;
 mod scale;

@@ -192,3 +192,21 @@ fn a_leader_whose_disk_hangs_gives_way_and_is_not_ready() {
     std::fs::remove_file(path(&leader.to_string())).expect("the switch");
     wait_http_status(cluster.master(leader), "/readyz", 200);
 }
+
+#[test]
+fn the_health_command_exits_with_1_unless_the_process_is_ready() {
+    let mut cluster = Cluster::start(&["--nodes", "2", "--replicas", "2"]);
+    let node = cluster.node(1).clone();
+    let health = |args: &[&str]| crate::harness::run(&[&["health"], args].concat());
+    wait_until("node 1 is ready", || health(&[&node.http]).status == 0);
+    let wrong_port = health(&[&node.addr]).ended(1).stderr;
+    assert!(wrong_port.contains("pass the HTTP port"), "{wrong_port}");
+    // Without masters, the chain waits for its member.
+    cluster.kill(2);
+    wait_until("the reason is reported", || {
+        let finished = health(&[&node.http]);
+        finished.status == 1 && finished.stderr.contains("is not ready: shard 1")
+    });
+    assert_eq!(health(&["--live", &node.http]).ended(0).text(), "live\n");
+    health(&["--live", &cluster.node(2).http]).ended(1);
+}

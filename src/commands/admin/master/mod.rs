@@ -1,6 +1,6 @@
 //! `catena master`: shows the masters and changes their Raft membership.
 
-mod change;
+pub(super) mod change;
 mod thaw;
 
 use clap::Subcommand;

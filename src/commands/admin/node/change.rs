@@ -17,9 +17,9 @@ use crate::commands::admin::progress::{Spinner, format_copy_size};
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Args {
     /// Node ID
-    node: u64,
+    pub(crate) node: u64,
     #[command(flatten)]
-    flags: ChangeFlags,
+    pub(crate) flags: ChangeFlags,
 }
 
 /// The JSON output of a command that changes a node.

@@ -1,6 +1,6 @@
 //! `catena node`: inspecting, draining and compacting nodes.
 
-mod change;
+pub(super) mod change;
 mod compact;
 
 use catena_client::admin::ClusterView;

@@ -147,7 +147,10 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         plan,
     };
     match target {
-        Target::DryRun => report.count(source.count().await?),
+        Target::DryRun => {
+            let deleted = Box::pin(source.deleted_values(args.to, &range)).await?;
+            report.count(source.count(deleted).await?);
+        }
         Target::File(file) => {
             let deleted = Box::pin(source.deleted_values(args.to, &range)).await?;
             report.count(Box::pin(source.export(from, file, deleted, output)).await?);

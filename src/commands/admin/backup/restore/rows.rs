@@ -115,8 +115,8 @@ impl<'a> RowSource<'a> {
         batches.inspect_ok(show).boxed()
     }
 
-    pub(super) async fn count(self) -> Result<Count, Failure> {
-        let (mut batches, mut count) = (self.unordered(), Count::default());
+    pub(super) async fn count(self, deleted: DeletedValues) -> Result<Count, Failure> {
+        let (mut batches, mut count) = (without(deleted, self.unordered()), Count::default());
         while let Some(batch) = batches.try_next().await? {
             count.add(Count::of(&batch));
         }
