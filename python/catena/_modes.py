@@ -92,6 +92,9 @@ class Blocking(Base):
             def method(*args: P.args, **kwargs: P.kwargs) -> T:
                 return finish(function(*args, **kwargs))
 
+            # Mocks would follow `__wrapped__`, and take the method for a coroutine function.
+            del vars(method)["__wrapped__"]
+            vars(method)["__signature__"] = inspect.signature(function)
             return method
 
         super().__init_subclass__()

@@ -23,6 +23,9 @@ use crate::transaction;
 
 /// The pause before a watch or an observer tries again, in case its attempts fail at once.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The requests that may wait for one node. It is the SDK's maximum, because programs commonly pass
+/// a whole list of keys to `asyncio.gather`.
+const IN_FLIGHT_MAX: usize = 1 << 16;
 
 #[pyclass(frozen, weakref)]
 pub(crate) struct Client {
@@ -166,6 +169,7 @@ impl Client {
         let mut builder = catena_client::Client::builder(endpoints).options(Options {
             timeout: timeout.0,
             connect_timeout: connect_timeout.0,
+            in_flight_max: IN_FLIGHT_MAX,
             ..Options::default()
         });
         builder = match take("ca_file") {

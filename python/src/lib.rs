@@ -7,6 +7,11 @@
 //! that ask for the GIL during its exit, which would abort the process from inside a Rust frame.
 //! Results are therefore built-in types, and the exceptions have no `__init__`.
 
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: owns the client's thread, tasks and timers"
+)]
+
 mod call;
 mod client;
 mod convert;

@@ -70,11 +70,11 @@ impl Pages {
 /// known.
 type Event = (&'static str, Bytes, Bytes, u64, Option<Bytes>, bool);
 
-/// Returns the pages of a watch. An item has the token to resume from once it has been consumed.
-/// That follows the last event of each `seq`, and each page, also one without events.
-pub(crate) fn of_watch(
-    watch: Watch,
-) -> impl Stream<Item = Result<Vec<(Option<Event>, Option<String>)>, Error>> {
+/// An item of a watch's page, with the token to resume from once it has been consumed. The last
+/// event of each `seq` has a token, and a page without events has only that.
+type Watched = (Option<Event>, Option<String>);
+
+pub(crate) fn of_watch(watch: Watch) -> impl Stream<Item = Result<Vec<Watched>, Error>> {
     stream::unfold(watch, |mut watch| async move {
         let page = watch.next().await.map(|events| {
             let (mut events, mut page) = (events.into_iter().peekable(), Vec::new());

@@ -1,4 +1,4 @@
-"""Outcomes, money and watches while nodes are killed and frozen."""
+"""Outcomes, money and watches while nodes are killed and frozen, and a shard is split."""
 
 import asyncio
 import os
@@ -100,6 +100,9 @@ def harm(cluster: Cluster, bank: Bank) -> None:
         else:
             with frozen(victim):
                 bank.wait_for_transfers()
+    cluster.chains()
+    assert "error" not in cluster.cli("chain", "split", "1", "--at", ACCOUNTS[1])
+    bank.wait_for_transfers()
 
 
 @pytest.mark.timeout(10 * PATIENCE)

@@ -2,9 +2,8 @@
 
 import re
 
-from harness import ROOT, Cluster, output
-
 from catena import Client
+from harness import ROOT, Cluster, output
 
 
 def test_the_examples_print_what_the_guide_says(cluster: Cluster, blocking: Client) -> None:

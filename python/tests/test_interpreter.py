@@ -61,6 +61,14 @@ def test_ctrl_c_interrupts_a_wait(cluster: Cluster, blocking: Client, wait: str)
         assert process.communicate(timeout=PATIENCE) == ("b'usable'\n", "")
 
 
+def test_a_burst_of_tasks_waits_instead_of_failing(aio: AsyncClient) -> None:
+    async def main() -> list[bytes | None]:
+        await aio.put("k", "v")
+        return await asyncio.gather(*(aio.get("k") for _ in range(30_000)))
+
+    assert set(asyncio.run(main())) == {b"v"}
+
+
 def test_canceled_calls_do_not_mix_up_results(aio: AsyncClient) -> None:
     async def main() -> None:
         for number in range(200):

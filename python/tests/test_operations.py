@@ -148,7 +148,9 @@ def test_both_classes_have_the_same_documented_methods(name: str) -> None:
     assert blocking.keys() == aio.keys()
     for member in *blocking.values(), *aio.values():
         assert member.__doc__ and (inspect.isfunction(member) or isinstance(member, property))
-    assert not any(map(inspect.iscoroutinefunction, blocking.values()))
+    # Mocks look through `__wrapped__` to decide whether a method must be awaited.
+    functions = filter(callable, blocking.values())
+    assert not any(inspect.iscoroutinefunction(inspect.unwrap(member)) for member in functions)
 
 
 def test_mypy_knows_the_types_of_both_clients(blocking: Client, aio: catena.AsyncClient) -> None:
