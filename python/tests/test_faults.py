@@ -74,6 +74,10 @@ class Bank:
             except catena.CatenaError as error:
                 self.record(order[2], error)
 
+    async def send_concurrently(self, db: catena.AsyncClient) -> None:
+        # With many in flight, a fault meets some that are executed but not yet confirmed.
+        await asyncio.gather(*(self.send_batches(db) for _ in range(32)))
+
     async def send_batches(self, db: catena.AsyncClient) -> None:
         # No condition protects these from a second execution.
         for source, target, receipt in self.orders():
@@ -85,7 +89,7 @@ class Bank:
                 self.record(receipt, error)
 
     def wait_for_transfers(self) -> None:
-        goal = len(self.confirmed) + 20
+        goal = len(self.confirmed) + 100
         wait_until(lambda: len(self.confirmed) >= goal)
 
 
@@ -116,7 +120,7 @@ def test_a_bank_moves_money_once_for_each_confirmation(tmp_path: Path) -> None:
         threading.Thread(target=events.extend, args=[watch], daemon=True).start()
         with ThreadPoolExecutor(4) as threads:
             workers = [threads.submit(bank.transact, db) for _ in range(2)]
-            workers += [threads.submit(asyncio.run, bank.send_batches(aio)) for _ in range(2)]
+            workers.append(threads.submit(asyncio.run, bank.send_concurrently(aio)))
             try:
                 harm(cluster, bank)
             finally:
