@@ -3,8 +3,6 @@
 #   docker compose run --rm --build init    # once: writes the configs and certificates
 #   docker compose up --detach --wait
 #   docker compose run --rm cli put greeting hello
-#
-# tests/cluster/deployment reads this file: write anything in brackets or braces as JSON.
 
 name: catena
 
@@ -26,13 +24,15 @@ x-host: &host
 x-node: &node
   <<: *container
   restart: unless-stopped
+  # A node needs up to 10 s to finish its calls and hand off its chains.
+  stop_grace_period: 60s
   ulimits: {"nofile": 65536}
 
 x-master: &master
   <<: *node
-  command: ["serve", "master", "--config", "/etc/catena/master.toml"]
+  command: ["serve", "master", "--config", "/etc/catena/master.toml", "--auto-join"]
   healthcheck:
-    test: ["CMD", "curl", "--fail", "--silent", "--noproxy", "*", "http://127.0.0.1:7502/readyz"]
+    test: ["CMD", "catena", "health", "127.0.0.1:7502"]
 
 x-tool: &tool
   <<: *container

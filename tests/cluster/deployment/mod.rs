@@ -1,8 +1,6 @@
-//! `catena init`, and the two ways to deploy its output: on hosts and in containers.
+//! `catena init`, and the deployment of its output on hosts. `tests/containers` covers the image.
 
 mod added_files;
-mod compose;
-mod containers;
 mod files;
 mod hosts;
 mod network;
