@@ -1,0 +1,134 @@
+{{/* The parts that pods share. Each template takes the root context and the component. */}}
+
+{{/* The start of a pod's spec. It takes the root context and the component's values instead. */}}
+{{- define "catena.pod" -}}
+{{- $ := first . -}}
+serviceAccountName: {{ include "catena.name" $ }}
+automountServiceAccountToken: false
+# Variables such as CATENA_PORT would look like Catena's own.
+enableServiceLinks: false
+securityContext: {{- toYaml $.Values.podSecurityContext | nindent 2 }}
+imagePullSecrets: {{ toJson $.Values.image.pullSecrets }}
+{{- range $key, $value := pick (last .) "nodeSelector" "tolerations" "affinity" "priorityClassName" }}
+{{- if $value }}
+{{ $key }}: {{ toJson $value }}
+{{- end }}
+{{- end }}
+{{- end -}}
+
+{{/* The start of a container. It takes the same arguments as `catena.pod`. */}}
+{{- define "catena.container" -}}
+{{- $ := first . -}}
+name: catena
+image: "{{ $.Values.image.repository }}:{{ $.Values.image.tag | default $.Chart.AppVersion }}"
+imagePullPolicy: {{ $.Values.image.pullPolicy }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+# Shows the reason for an exit in `kubectl describe`.
+terminationMessagePolicy: FallbackToLogsOnError
+resources: {{ toJson (last .).resources }}
+envFrom: {{ toJson $.Values.envFrom }}
+{{- end -}}
+
+{{- define "catena.podLabels" -}}
+{{- $own := include "catena.selector" . | fromYaml -}}
+{{ merge $own (first .).Values.podLabels | toYaml }}
+{{- end -}}
+
+{{/* The mounts of the certificates, the backup and the user's volumes. */}}
+{{- define "catena.mounts" -}}
+{{- $ := first . -}}
+{{- if include "catena.tls" $ }}
+- {name: tls, mountPath: /etc/catena-tls, readOnly: true}
+{{- end }}
+{{- if and $.Values.backup.claim (has (last .) (list "node" "cli")) }}
+- {name: backup, mountPath: {{ include "catena.backupStore" $ }}}
+{{- end }}
+{{- with $.Values.extraVolumeMounts }}
+{{ toYaml . }}
+{{- end }}
+{{- end -}}
+
+{{/*
+The volumes for `catena.mounts`. Each holder of a certificate has a directory, and a pod gets only
+those of its role. All pods of a StatefulSet have one template, which also lists IDs that do not
+exist yet, so that adding a pod does not restart the others.
+*/}}
+{{- define "catena.volumes" -}}
+{{- $ := first . -}}
+{{- $component := last . -}}
+{{- if include "catena.tls" $ }}
+{{- $holders := list }}
+{{- $ids := dict "master" 7 "node" (div (add $.Values.nodes.count 15) 16 | mul 16) }}
+{{- range $index := until (get $ids $component | default 0 | int) }}
+{{- $holders = printf "%s-%d" $component (add1 $index) | append $holders }}
+{{- end }}
+- name: tls
+  projected:
+    defaultMode: 288  # 0440
+    sources:
+      {{- range $holder := $holders | default (list "admin-root") }}
+      - secret:
+          optional: {{ ne $holder "admin-root" }}
+          {{- if $.Values.tls.secret }}
+          name: {{ $.Values.tls.secret }}
+          items:
+            - {key: ca.pem, path: {{ $holder }}/ca.crt}
+            - {key: {{ $holder }}.pem, path: {{ $holder }}/tls.crt}
+            - {key: {{ $holder }}.key, path: {{ $holder }}/tls.key}
+          {{- else }}
+          name: {{ include "catena.name" $ }}-{{ $holder }}
+          items:
+            {{- range list "ca.crt" "tls.crt" "tls.key" }}
+            - {key: {{ . }}, path: {{ $holder }}/{{ . }}}
+            {{- end }}
+          {{- end }}
+      {{- end }}
+{{- end }}
+{{- if and $.Values.backup.claim (has $component (list "node" "cli")) }}
+- name: backup
+  persistentVolumeClaim: {claimName: {{ $.Values.backup.claim }}}
+{{- end }}
+{{- with $.Values.extraVolumes }}
+{{ toYaml . }}
+{{- end }}
+{{- end -}}
+
+{{/* The template of a pod that runs the CLI as an admin. The last argument is its command. */}}
+{{- define "catena.cliPod" -}}
+{{- $ := first . -}}
+{{- $component := initial . -}}
+{{- $nodes := include "catena.addresses" (list $ "node" (min 3 $.Values.nodes.count)) -}}
+{{- $masters := include "catena.addresses" (list $ "master" (min 3 $.Values.masters.count)) -}}
+metadata:
+  labels: {{- include "catena.podLabels" $component | nindent 4 }}
+  annotations: {{ toJson $.Values.podAnnotations }}
+spec:
+  {{- include "catena.pod" (list $ $.Values.cli) | nindent 2 }}
+  restartPolicy: {{ eq (last $component) "cli" | ternary "Always" "Never" }}
+  # Process 1 ignores SIGTERM unless it has a handler, and these have nothing to finish.
+  terminationGracePeriodSeconds: 1
+  containers:
+    - {{ include "catena.container" (list $ $.Values.cli) | indent 6 | trim }}
+      command: {{ toJson (last .) }}
+      workingDir: /tmp
+      env:
+        # Pods and not a Service, which has no endpoints while the cluster is in trouble.
+        - {name: CATENA_ENDPOINTS, value: "{{ $nodes }},{{ $masters }}"}
+        {{- if include "catena.tls" $ }}
+        - {name: CATENA_CA_FILE, value: /etc/catena-tls/admin-root/ca.crt}
+        - {name: CATENA_CERT_FILE, value: /etc/catena-tls/admin-root/tls.crt}
+        - {name: CATENA_KEY_FILE, value: /etc/catena-tls/admin-root/tls.key}
+        {{- end }}
+        {{- range $.Values.env }}
+        - {{ toJson . }}
+        {{- end }}
+      volumeMounts:
+        - {name: tmp, mountPath: /tmp}
+        {{- include "catena.mounts" $component | indent 8 }}
+  volumes:
+    - {name: tmp, emptyDir: {}}
+    {{- include "catena.volumes" $component | indent 4 }}
+{{- end -}}

@@ -1,0 +1,143 @@
+{{- include "catena.check" . -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- include "catena.metadata" (list . "cluster" "") | nindent 2 }}
+  annotations: {{ toJson .Values.serviceAccount.annotations }}
+
+{{- range $role, $values := dict "master" .Values.masters "node" .Values.nodes }}
+{{- $component := list $ $role }}
+{{- $name := printf "%s-%s" (include "catena.name" $) $role }}
+{{- $port := include "catena.port" $role }}
+{{- $config := include "catena.config" $component | fromYaml }}
+{{- $config = mergeOverwrite $config (deepCopy $values.config) }}
+{{- /* A running process learns of new masters by itself, and needs no restart for these keys. */}}
+{{- $counted := dict "masters" (include "catena.addresses" (list $ "master" $.Values.masters.count)) }}
+{{- if eq $role "master" }}
+{{- $_ := set $counted "nodes" (int $.Values.nodes.count) }}
+{{- end }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "catena.metadata" (append $component $role) | nindent 2 }}
+data:
+  {{ $role }}.toml: | {{- mergeOverwrite $counted $config | toToml | trim | nindent 4 }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {{- include "catena.metadata" (append $component $role) | nindent 2 }}
+spec:
+  replicas: {{ $values.count }}
+  # A pod's number is its ID in Catena, and in the name of its claim.
+  ordinals: {start: 1}
+  # Readiness needs peers: a quorum for a master, and its chains for a node. Pods that started in
+  # order would wait for the first one forever, at an install and after an outage.
+  podManagementPolicy: Parallel
+  minReadySeconds: {{ $values.minReadySeconds | default 0 }}
+  serviceName: {{ $name }}
+  selector:
+    matchLabels: {{- include "catena.selector" $component | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "catena.podLabels" $component | nindent 8 }}
+      {{- $checksum := dict "checksum/config" (toJson $config | sha256sum) }}
+      annotations: {{- merge $checksum $.Values.podAnnotations | toYaml | nindent 8 }}
+    spec:
+      {{- include "catena.pod" (list $ $values) | nindent 6 }}
+      terminationGracePeriodSeconds: 60
+      # Both are preferences, so that one zone or one machine is enough.
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{- include "catena.selector" $component | nindent 14 }}
+      {{- if not $values.affinity }}
+      # Not a second constraint: the scheduler ignores all of them on a machine without a zone.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {{- include "catena.selector" $component | nindent 20 }}
+      {{- end }}
+      containers:
+        - {{ include "catena.container" (list $ $values) | indent 10 | trim }}
+          args: [serve, {{ $role }}, --config, /etc/catena/{{ $role }}.toml]
+          env:
+            - name: CATENA_{{ upper $role }}_ID
+              valueFrom:
+                fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}
+            # A name, because a pod's address changes at each restart.
+            - name: CATENA_ADVERTISE
+              value: {{ $name }}-$(CATENA_{{ upper $role }}_ID).
+              {{- include "catena.domain" $component }}:{{ $port }}
+            {{- with $values.zoneField }}
+            - name: CATENA_ZONE
+              valueFrom:
+                fieldRef: {fieldPath: {{ quote . }}}
+            {{- end }}
+            {{- range $.Values.env }}
+            - {{ toJson . }}
+            {{- end }}
+          ports:
+            - {name: grpc, containerPort: {{ $port }}}
+            - {name: http, containerPort: {{ add1 $port }}}
+            {{- if $config.resp_listen }}
+            - {name: redis, containerPort: 6379}
+            {{- end }}
+            {{- if $config.etcd_listen }}
+            - {name: etcd, containerPort: 2379}
+            {{- end }}
+          # Recovery takes time in proportion to the data, and a restart would begin it again.
+          startupProbe:
+            httpGet: {path: /livez, port: http}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 43200
+          livenessProbe:
+            httpGet: {path: /livez, port: http}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: http}
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 2
+          {{- with $values.stopDelaySeconds }}
+          lifecycle:
+            preStop:
+              sleep: {seconds: {{ . }}}
+          {{- end }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/catena}
+            - {name: config, mountPath: /etc/catena, readOnly: true}
+            {{- include "catena.mounts" $component | indent 12 }}
+      volumes:
+        - name: config
+          configMap: {name: {{ $name }}}
+        {{- include "catena.volumes" $component | indent 8 }}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ $values.storage.size }}}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {{- include "catena.metadata" (append $component $role) | nindent 2 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "catena.selector" $component | nindent 6 }}
+{{- end }}

@@ -1,0 +1,98 @@
+"""The chart without TLS: install, repair, scale and upgrade."""
+
+import pytest
+from release import Release
+
+from commands import output_of, wait_until
+
+# Shortens only the pauses of a rolling restart.
+QUICK = ("nodes.stopDelaySeconds=1", "nodes.minReadySeconds=1")
+
+
+def test_an_install_without_values_serves_and_replaces_lost_volumes(release: Release) -> None:
+    release.apply()
+    cli = release.cli()
+    cli.wait_healthy()
+    cli.run(f"put greeting hello --endpoints catena.{release.namespace}.svc:7401")
+    nodes = cli.records("node list")
+    assert [node["addr"].split(".")[0] for node in nodes] == list(release.pods("node"))
+    assert [node["id"] for node in nodes] == [1, 2, 3]
+    assert sorted(node["zone"] for node in nodes) == ["a", "b", "c"]
+
+    def evict(pod: str) -> int:
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
+        path = f"{release.runner.path}/pods/{pod}/eviction"
+        return release.plane.request("POST", path, eviction)[0]
+
+    before = release.servers()
+    with cli.load():
+        release.kubectl("delete", "--wait=false", "pvc", "data-catena-master-1")
+        release.kubectl("delete", "--wait=false", "pvc", "data-catena-node-1")
+        wait_until("the budget allows an eviction", lambda: evict("catena-node-1") == 201)
+        assert evict("catena-node-2") == 429
+        release.kubectl("delete", "pod", "catena-master-1")
+        wait_until("both pods are new", lambda: len(release.servers() - before) == 2)
+        wait_until("the master is replaced", lambda: "replace-master" in cli.run("events"))
+        cli.wait_healthy()
+    assert cli.run("get greeting").strip() == "hello"
+    assert not release.runner.exits
+
+
+def test_scaling_and_a_rolling_upgrade_lose_no_request(release: Release) -> None:
+    release.apply(*QUICK, "masters.config.shards=4")
+    cli = release.cli()
+    cli.wait_healthy()
+    first = release.servers()
+    with cli.load():
+        release.apply("nodes.count=5", "masters.count=5")
+        cli.wait_healthy(masters=5, nodes=5)
+        assert first < release.servers(), "scaling restarts no pod"
+        # The controller would wait for a minute before it moves anything.
+        cli.run("chain move 1 1 4")
+        cli.run("chain move 1 2 5")
+
+        release.apply("nodes.count=3", "masters.count=3")
+        cli.wait_healthy()
+        wait_until("the surplus pods are gone", lambda: release.servers() == first)
+
+        release.apply("nodes.config.log=debug", "masters.config.log=debug")
+        assert not first & release.servers(), "a new config restarts every pod"
+        cli.wait_healthy()
+    # A removed master exits, shortly before its pod is stopped.
+    assert set(release.runner.exits) <= {"catena-master-4", "catena-master-5"}
+
+
+@pytest.mark.long
+def test_a_cluster_survives_a_rollback_an_outage_and_a_reinstall(release: Release) -> None:
+    release.apply(*QUICK)
+    cli = release.cli()
+    cli.wait_healthy()
+    cli.run("put greeting hello")
+    with cli.load():
+        release.apply("nodes.count=6")
+        for old in (1, 2, 3):
+            cli.run(f"chain move 1 {old} {old + 3}")
+        output_of(release.helm("rollback", "catena", "1", "--wait"))
+        cli.wait_healthy()
+        # On their old volumes.
+        release.apply("nodes.count=4")
+        cli.wait_healthy(nodes=4)
+
+    for values, message in [
+        ("nodes.count=2", "less than masters.config.replicas"),
+        ("nodes.count=2,masters.config.replicas=2", "pre-upgrade hooks failed"),
+        (f"clusterId={'1' * 32}", "cannot change"),
+        ("nodes.cuont=5", "cuont"),
+    ]:
+        upgrade = ("upgrade", "catena", str(release.chart), "--reuse-values", f"--set={values}")
+        assert message in release.helm(*upgrade).stderr
+    cli.wait_healthy(nodes=4)
+
+    # Every process returns at another address, and none is ready without the others.
+    output_of(release.helm("uninstall", "catena", "--wait"))
+    wait_until("all pods are gone", lambda: not release.servers())
+    release.apply("nodes.count=4")
+    cli = release.cli()
+    cli.wait_healthy(nodes=4)
+    assert cli.run("get greeting").strip() == "hello"
+    assert not release.runner.exits
