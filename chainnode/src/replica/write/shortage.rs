@@ -3,16 +3,27 @@
 //! Each member sends its own shortage, or a worse one from further down, up the chain with every
 //! `Commit`. The head refuses what that member could not store, so the chain does not fill with
 //! records that cannot commit and that deletes would have to wait behind.
+//!
+//! A layer that keeps a history, such as the listener for etcd clients, deletes by putting a small
+//! *marker*, and removes the data later. The head admits a bounded amount of such markers.
+
+use std::collections::BTreeSet;
 
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::ids::NodeId;
 use catena_proto::message::Shortage;
 use catena_proto::op::{Command, Expect, WriteOp};
+use catena_proto::record::{Effect, NewValue};
 
 use crate::replica::{Mutant, Refusal, Replica};
 
 /// The largest value that a renewal may write on a full disk. It exceeds the largest row of a lock.
 const RENEWAL_BYTES_MAX: usize = 8 << 10;
+/// The largest value of a marker. Each counts with this size.
+const MARKER_BYTES_MAX: usize = 64;
+/// The markers that a head admits during one shortage, beyond the rows that are deleted. The
+/// largest batch fits, and a log that cannot be trimmed has room for the deletes that follow.
+const MARKERS_BYTES_MAX: usize = 8 << 20;
 
 /// A replica's knowledge of full disks in its chain.
 #[derive(Clone, Copy, Debug, Default)]
@@ -24,6 +35,32 @@ pub(in crate::replica) struct Shortages {
     /// The successor's latest report. It outlives the link, so a member that restarts on a full
     /// disk does not return to a backlog of writes.
     pub(in crate::replica) downstream: Option<Shortage>,
+    /// The markers that this replica has admitted as the head, less the rows deleted since.
+    markers_bytes: usize,
+}
+
+impl Shortages {
+    /// Returns the size of a command's markers, or `None` if it is no batch of markers or exceeds
+    /// what is left for them.
+    fn admit_markers(&self, command: &Command) -> Option<usize> {
+        let bytes = match command {
+            Command::Batch(batch) => markers_bytes(batch),
+            Command::Transaction(transaction) => markers_bytes(&transaction.batch),
+            _ => None,
+        };
+        bytes.filter(|bytes| self.markers_bytes + bytes <= MARKERS_BYTES_MAX)
+    }
+
+    /// Accounts for a record, whose command was admitted with `markers_bytes`.
+    pub(in crate::replica) fn on_record(&mut self, markers_bytes: usize, effects: &[Effect]) {
+        // A batch whose condition fails has no effects.
+        if self.markers_bytes + markers_bytes == 0 || effects.is_empty() {
+            return;
+        }
+        let deleted = effects.iter().filter(|row| row.value == NewValue::Gone);
+        let freed = deleted.map(|row| marker_bytes(&row.key)).sum();
+        self.markers_bytes = (self.markers_bytes + markers_bytes).saturating_sub(freed);
+    }
 }
 
 impl Replica {
@@ -66,10 +103,16 @@ impl Replica {
         position(self.id.node).is_some_and(|own| position(node) > Some(own))
     }
 
-    /// Refuses a command that adds data while a member's disk is full.
-    pub(in crate::replica) fn check_space(&self, command: &Command) -> Result<(), Refusal> {
-        self.shortage()
-            .map_or(Ok(()), |_| self.check_space_for(adds_data(command)))
+    /// Refuses a command that adds data while a member's disk is full. Returns the size of the
+    /// markers that it admits nevertheless.
+    pub(in crate::replica) fn check_space(&mut self, command: &Command) -> Result<usize, Refusal> {
+        if self.shortage().is_none() {
+            self.shortages.markers_bytes = 0;
+            return Ok(0);
+        }
+        let markers_bytes = self.shortages.admit_markers(command);
+        self.check_space_for(markers_bytes.is_none() && adds_data(command))?;
+        Ok(markers_bytes.unwrap_or(0))
     }
 
     /// Like [`Self::check_space`], for any write.
@@ -122,6 +165,40 @@ fn is_renewal(batch: &Batch) -> bool {
     ttl.is_some() && value.len() <= RENEWAL_BYTES_MAX && batch.conditions.iter().any(keeps_size)
 }
 
+/// Returns the size of the rows that a batch of markers may create, or `None` for any other batch.
+///
+/// Such a batch has only deletes and small puts, and declares itself by deleting a row that it
+/// requires to be absent. Ordinary small writes would otherwise use up the room for markers.
+fn markers_bytes(batch: &Batch) -> Option<usize> {
+    let is_allowed = |change: &Change| match &change.op {
+        ChangeOp::Put { value, ttl } => value.len() <= MARKER_BYTES_MAX && ttl.is_none(),
+        op => *op == ChangeOp::Delete,
+    };
+    if !batch.otherwise.is_empty() || !batch.changes.iter().all(is_allowed) {
+        return None;
+    }
+    let (mut absent, mut present) = (BTreeSet::new(), BTreeSet::new());
+    for Condition { key, expect } in &batch.conditions {
+        match expect {
+            Expect::Absent => absent.insert(key),
+            Expect::Present | Expect::Version(_) | Expect::Value(_) => present.insert(key),
+        };
+    }
+    let (mut is_declared, mut bytes) = (false, 0);
+    for Change { key, op } in &batch.changes {
+        if *op == ChangeOp::Delete {
+            is_declared |= absent.contains(key);
+        } else if !present.contains(key) {
+            bytes += marker_bytes(key);
+        }
+    }
+    is_declared.then_some(bytes)
+}
+
+const fn marker_bytes(key: &[u8]) -> usize {
+    key.len() + MARKER_BYTES_MAX
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -129,6 +206,58 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+
+    /// Returns a batch that puts `k`, deletes `flag`, and has these conditions.
+    fn marking(value_bytes: usize, conditions: &[(&'static str, Expect)]) -> Command {
+        let condition = |(key, expect): &(&'static str, Expect)| Condition {
+            key: (*key).into(),
+            expect: expect.clone(),
+        };
+        let put = ChangeOp::Put {
+            value: vec![0; value_bytes].into(),
+            ttl: None,
+        };
+        let changes = [("k", put), ("flag", ChangeOp::Delete)];
+        let change = |(key, op): (&'static str, ChangeOp)| Change {
+            key: key.into(),
+            op,
+        };
+        let batch = Batch {
+            conditions: conditions.iter().map(condition).collect(),
+            changes: changes.map(change).into(),
+            ..Batch::default()
+        };
+        Command::Batch(batch)
+    }
+
+    #[test]
+    fn declared_markers_are_admitted_up_to_a_limit_which_deletes_raise() {
+        let declared = [("flag", Expect::Absent)];
+        let marker = marking(MARKER_BYTES_MAX, &declared);
+        let overwriting = marking(0, &[declared[0].clone(), ("k", Expect::Present)]);
+        let effect = |value| Effect {
+            key: "k".into(),
+            value,
+            expires: None,
+        };
+        let mut shortages = Shortages::default();
+        for refused in [
+            marking(MARKER_BYTES_MAX + 1, &declared),
+            marking(0, &[]),
+            marking(0, &[("flag", Expect::Present), ("k", Expect::Absent)]),
+        ] {
+            assert_eq!(shortages.admit_markers(&refused), None);
+        }
+        shortages.on_record(MARKERS_BYTES_MAX, &[]);
+        for _ in 0..MARKERS_BYTES_MAX / marker_bytes(b"k") {
+            let bytes = shortages.admit_markers(&marker).expect("room");
+            shortages.on_record(bytes, &[effect(NewValue::Whole(Bytes::new()))]);
+        }
+        assert_eq!(shortages.admit_markers(&marker), None);
+        assert_eq!(shortages.admit_markers(&overwriting), Some(0));
+        shortages.on_record(0, &[effect(NewValue::Gone)]);
+        assert!(shortages.admit_markers(&marker).is_some());
+    }
 
     #[test]
     fn only_a_put_that_cannot_grow_its_row_is_a_renewal() {

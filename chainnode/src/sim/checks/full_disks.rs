@@ -1,10 +1,10 @@
 //! The oracle's check of rule D1: the head admits a write only if the disks of all members have
 //! space for it.
 
-use catena_proto::batch::ChangeOp;
+use catena_proto::batch::{Batch, ChangeOp};
 use catena_proto::internal::transaction::Transaction;
 use catena_proto::message::Shortage;
-use catena_proto::op::{Command, WriteOp};
+use catena_proto::op::{Command, Expect, WriteOp};
 
 use crate::replica::{Refusal, Replica};
 use crate::sim::cluster::world::World;
@@ -48,6 +48,13 @@ impl World {
             Some(Command::LoadRows(_)) => true,
             _ => false,
         };
+        // Whether a batch of markers is admitted depends on the earlier ones.
+        let may_pass = match self.requests.get(&request) {
+            Some(Command::Batch(batch)) => declares_markers(batch),
+            Some(Command::Transaction(transaction)) => declares_markers(&transaction.batch),
+            _ => false,
+        };
+        let must_be_refused = writes_value && !may_pass;
         // A request that waits for a lock or for other shards is admitted later.
         let replica = self.nodes.get(&head).and_then(|node| node.replica.as_ref());
         let status = replica.map(|replica| replica.transaction_status(self.clock(head)));
@@ -62,7 +69,7 @@ impl World {
                 shortages.iter().any(|s| s.node == *node && s.log_full)
             }
             Some(_) => true,
-            None => may_wait || shortages.iter().all(|s| !s.log_full && !writes_value),
+            None => may_wait || shortages.iter().all(|s| !s.log_full && !must_be_refused),
         };
         if !is_right {
             let what = format!("request #{request} got {refusal:?} with shortages {shortages:?}");
@@ -70,4 +77,13 @@ impl World {
                 .report_violation("D1: a full disk refuses new data and nothing else", what);
         }
     }
+}
+
+/// Returns true if a batch deletes a row that it requires to be absent.
+fn declares_markers(batch: &Batch) -> bool {
+    batch.changes.iter().any(|change| {
+        let mut conditions = batch.conditions.iter();
+        change.op == ChangeOp::Delete
+            && conditions.any(|each| each.key == change.key && each.expect == Expect::Absent)
+    })
 }
