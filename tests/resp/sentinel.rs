@@ -32,7 +32,7 @@ fn master(cluster: &Cluster, sentinel: &mut Connection) -> u64 {
     node_at(cluster, &reply.items()[1].text())
 }
 
-/// Returns the `replicas` or the `sentinels`. Like Predis, it finds the fields by position.
+/// Returns the `replicas` or the `sentinels`.
 fn listed(cluster: &Cluster, sentinel: &mut Connection, list: &str) -> Option<BTreeSet<u64>> {
     let reply = sentinel.run(&format!("SENTINEL {list} catena"));
     if reply.is_error("UNAVAILABLE") {
@@ -44,13 +44,18 @@ fn listed(cluster: &Cluster, sentinel: &mut Connection, list: &str) -> Option<BT
         "slave"
     };
     let nodes = reply.items().iter().map(|node| {
-        assert_eq!(node.items()[9].text(), flags);
+        let field = [Value::bulk("flags"), Value::bulk(flags)];
+        assert!(node.items().chunks(2).any(|found| found == field));
+        // Predis finds the fields by position. It fails on a replica whose `ROLE` is `master`,
+        // unless it takes that one for down.
+        let seen_by_predis = flags.replace("slave", "disconnected");
+        assert_eq!(node.items()[9].text(), seen_by_predis);
         node_at(cluster, &node.items()[5].text())
     });
     Some(nodes.collect())
 }
 
-/// Waits until `nodes` name one master, list each other, and have their roles. Returns the master.
+/// Waits until `nodes` name one master and list each other. Returns the master.
 fn wait_for_agreement(cluster: &Cluster, nodes: &[u64]) -> u64 {
     let without = |left: u64| nodes.iter().copied().filter(|node| *node != left).collect();
     let mut chosen = 0;
@@ -58,11 +63,9 @@ fn wait_for_agreement(cluster: &Cluster, nodes: &[u64]) -> u64 {
         chosen = master(cluster, &mut open(cluster, nodes[0]));
         nodes.iter().all(|node| {
             let sentinel = &mut open(cluster, *node);
-            let role = if *node == chosen { "master" } else { "slave" };
             master(cluster, sentinel) == chosen
                 && listed(cluster, sentinel, "replicas") == Some(without(chosen))
                 && listed(cluster, sentinel, "sentinels") == Some(without(*node))
-                && sentinel.run("ROLE").items()[0].text() == role
         })
     });
     chosen
@@ -90,11 +93,6 @@ fn follow(cluster: &Cluster, subscriber: &mut Connection, failed: u64) -> u64 {
 #[test]
 fn sentinels_agree_on_a_master_and_every_replica_accepts_writes() {
     let cluster = Cluster::start_with_resp(3);
-    for node in NODES {
-        let mut client = open(&cluster, node);
-        assert_eq!(client.run("ROLE").items()[0].text(), "master");
-        assert!(client.run("INFO").text().contains("role:master"));
-    }
     let replica = wait_for_agreement(&cluster, &NODES) % 3 + 1;
     let mut client = open(&cluster, replica);
     assert_eq!(client.run("SET k 1"), Value::ok());
@@ -106,16 +104,28 @@ fn sentinels_agree_on_a_master_and_every_replica_accepts_writes() {
     for line in ["SENTINEL FAILOVER catena", "SENTINEL REPLICAS", "SENTINEL"] {
         client.run(line).expect_error("ERR");
     }
+}
 
-    wait_until("a replica shows no role to an unnamed library", || {
-        let mut unnamed = open(&cluster, wait_for_agreement(&cluster, &NODES) % 3 + 1);
-        !unnamed.run("INFO").text().contains("role:")
-    });
-    for (library, shows_role) in [("redis-py", true), ("ioredis", false)] {
-        client.run(&format!("CLIENT SETINFO LIB-NAME {library}"));
-        assert_eq!(client.run("INFO").text().contains("role:"), shows_role);
-        let replication = client.run("INFO replication").text();
-        assert!(replication.contains("\r\nrole:master\r\n"));
+#[test]
+fn every_node_is_a_master_to_a_direct_client_while_others_use_sentinel() {
+    let cluster = Cluster::start_with_resp(3);
+    wait_for_agreement(&cluster, &NODES);
+    let has_role_line = |info: &str| info.split("\r\n").any(|line| line == "role:master");
+    for node in NODES {
+        for library in [None, Some("redis-py"), Some("ioredis")] {
+            let mut client = open(&cluster, node);
+            if let Some(library) = library {
+                client.run(&format!("CLIENT SETINFO LIB-NAME {library}"));
+            }
+            let role = [Value::bulk("master"), Value::Integer(0), Value::bulks(&[])];
+            assert_eq!(client.run("ROLE").items(), role);
+            let first = client.run("INFO").text();
+            assert!(first.lines().any(|line| line == "role:master"));
+            // The first one of ioredis is its ready check, which must find no role.
+            assert_eq!(has_role_line(&first), library != Some("ioredis"));
+            assert!(has_role_line(&client.run("INFO").text()));
+            assert!(has_role_line(&client.run("INFO replication").text()));
+        }
     }
 }
 

@@ -46,12 +46,12 @@ impl Connection {
                     executor: self.executor()?.clone(),
                     readable: self.access.readable(&DATABASE_ROWS),
                     is_monitor: self.access.is_monitor(),
-                    hides_role: args.len() == 1 && self.may_check_role(),
+                    is_ready_check: args.len() == 1 && self.session.take_ready_check(),
                 };
                 Ok(Box::pin(self.listener.info(&args[1..], viewer)).await)
             }
             Local::Latency => introspection::latency(args),
-            Local::Role => Ok(sentinel::role(&self.listener.sentinel)),
+            Local::Role => Ok(sentinel::role()),
             Local::Script => self.script(args).await,
             Local::Select => {
                 self.session.database = Database::new(integer(&args[1])?)?;

@@ -9,7 +9,7 @@ use crate::INTERNAL_PREFIX;
 use crate::commands::{Outcome, bad_subcommand, quoted, word};
 use crate::info::DATABASE_ROWS;
 use crate::reply::Reply;
-use crate::sentinel::{Address, SERVICE_NAME, Sentinel, View};
+use crate::sentinel::{Address, SERVICE_NAME, View};
 use crate::store::Executor;
 
 const SUBCOMMANDS: &[&str] = &[
@@ -51,15 +51,15 @@ impl Query {
     }
 }
 
-/// Describes a node. Predis finds the first five fields by their positions.
-fn describe(name: &str, node: &Address, flags: &str, more: &[(&str, &str)]) -> Reply {
+/// Describes a node. Predis finds the first five fields by their positions, and takes the first of
+/// `more` for the flags.
+fn describe(name: &str, node: &Address, more: &[(&str, &str)]) -> Reply {
     let (port, run_id) = (node.port.to_string(), node.run_id());
     let first = [
         ("name", name),
         ("ip", node.host.as_str()),
         ("port", port.as_str()),
         ("runid", run_id.as_str()),
-        ("flags", flags),
     ];
     let fields = first.iter().chain(more);
     let fields = fields.map(|(name, value)| (Reply::text(*name), Reply::text(*value)));
@@ -72,18 +72,23 @@ fn describe_master(view: &View, nodes: usize) -> Reply {
     let replicas = view.replicas().count().to_string();
     let others = (nodes.max(view.serving.len()) - 1).to_string();
     let more = [
+        ("flags", "master"),
         ("role-reported", "master"),
         ("config-epoch", "0"),
         ("num-slaves", replicas.as_str()),
         ("num-other-sentinels", others.as_str()),
         ("quorum", "1"),
     ];
-    describe(SERVICE_NAME, &view.master, "master", &more)
+    describe(SERVICE_NAME, &view.master, &more)
 }
 
 fn describe_replica(node: &Address, master: &Address) -> Reply {
     let port = master.port.to_string();
     let more = [
+        // Predis reads from replicas unasked, and fails if their `ROLE` is `master`. This makes it
+        // read from the master.
+        ("flags-for-predis", "disconnected"),
+        ("flags", "slave"),
         ("role-reported", "slave"),
         ("master-link-down-time", "0"),
         ("master-link-status", "ok"),
@@ -92,30 +97,14 @@ fn describe_replica(node: &Address, master: &Address) -> Reply {
         ("slave-priority", "100"),
         ("slave-repl-offset", "0"),
     ];
-    describe(&node.to_string(), node, "slave", &more)
+    describe(&node.to_string(), node, &more)
 }
 
-/// Returns the reply to `ROLE`, with which clients check the node that a sentinel has named.
-pub(super) fn role(sentinel: &Sentinel) -> Reply {
-    Reply::Array(match sentinel.replica_of() {
-        Some(master) => vec![
-            Reply::text("slave"),
-            Reply::text(master.host),
-            Reply::Integer(master.port.into()),
-            Reply::text("connected"),
-            Reply::Integer(0),
-        ],
-        None => {
-            let view = sentinel.view();
-            let others = view.replicas().filter(|node| **node != sentinel.address);
-            let replicas = others.map(|node| {
-                let fields = [node.host.clone(), node.port.to_string(), "0".to_owned()];
-                Reply::Array(fields.map(Reply::text).into())
-            });
-            let replicas = Reply::Array(replicas.collect());
-            vec![Reply::text("master"), Reply::Integer(0), replicas]
-        }
-    })
+/// Returns the reply to `ROLE`. A listed replica is a master too: it cannot tell a client that a
+/// sentinel has sent from one that connects directly, and checks that it can write.
+pub(super) fn role() -> Reply {
+    let replicas = Reply::Array(Vec::new());
+    Reply::Array(vec![Reply::text("master"), Reply::Integer(0), replicas])
 }
 
 impl Connection {
@@ -151,17 +140,11 @@ impl Connection {
             Query::Sentinels => {
                 let others = view.serving.iter();
                 let others = others.filter(|node| **node != sentinel.address);
-                let others = others.map(|node| describe(&node.run_id(), node, "sentinel", &[]));
+                let flags = [("flags", "sentinel")];
+                let others = others.map(|node| describe(&node.run_id(), node, &flags));
                 Reply::Array(others.collect())
             }
         })
-    }
-
-    /// Returns true if the client may be ioredis in search of a replica. It leaves a node whose
-    /// plain `INFO` shows another role, and its older releases do not send their name.
-    pub(super) fn may_check_role(&self) -> bool {
-        let is_replica = self.listener.sentinel.replica_of().is_some();
-        self.session.is_ioredis() || is_replica && !self.session.has_library_name()
     }
 
     /// Returns the user's first row and an internal one, each with the executor that may read it.

@@ -22,6 +22,7 @@ pub(super) struct Session {
     pub(super) protocol: Protocol,
     pub(super) database: Database,
     pub(super) subscriptions: Subscriptions,
+    has_sent_plain_info: bool,
 }
 
 fn label(text: &[u8], what: &str) -> Result<String, Reply> {
@@ -86,6 +87,7 @@ impl Session {
             protocol: Protocol::default(),
             database: Database::default(),
             subscriptions: Subscriptions::default(),
+            has_sent_plain_info: false,
         }
     }
 
@@ -121,8 +123,10 @@ impl Session {
         description.patterns = self.subscriptions.patterns.len();
     }
 
-    pub(super) fn has_library_name(&self) -> bool {
-        !self.registration.description().library_name.is_empty()
+    /// Records an `INFO` without arguments. Returns true if it is the first from ioredis, which
+    /// sends that by itself, and leaves a replica whose `role` is `master`.
+    pub(super) fn take_ready_check(&mut self) -> bool {
+        !std::mem::replace(&mut self.has_sent_plain_info, true) && self.is_ioredis()
     }
 
     /// Returns true if the client is ioredis, or its fork for Valkey.

@@ -94,11 +94,6 @@ impl Sentinel {
         monitor.on_probe(now(), from, master)
     }
 
-    /// Returns the master if it is another node, for `ROLE`.
-    pub(crate) fn replica_of(&self) -> Option<Address> {
-        self.monitor.lock().replica_of().cloned()
-    }
-
     /// Waits until every node in the view has just responded, and knows the view's master.
     pub(crate) async fn refresh(&self) {
         if self.peers.get().is_none() {

@@ -244,15 +244,4 @@ impl Monitor {
         }
         Some(confirmed_at)
     }
-
-    /// Returns the master, unless any sentinel names this listener. Clients check that a node has
-    /// the role for which they were sent there, and a partition can make sentinels disagree.
-    pub(super) fn replica_of(&self) -> Option<&Address> {
-        let own = self.view.iter().map(|view| &view.master);
-        let mut masters = own.chain(self.choices.values().map(|(master, _)| master));
-        if masters.clone().any(|master| *master == self.address) {
-            return None;
-        }
-        masters.next()
-    }
 }

@@ -94,15 +94,13 @@ impl Network {
         (0..12).for_each(|_| self.tick());
     }
 
-    /// Checks that the `serving` nodes list each other, and have the roles that they report.
+    /// Checks that the `serving` nodes list each other, and name `master`.
     #[track_caller]
     fn expect(&mut self, master: u64, serving: &[u64]) {
         for node in serving {
             let view = self.view(*node);
             assert_eq!(view.master, address(master), "at node {node}");
             assert_eq!(view.serving, serving.iter().copied().map(address).collect());
-            let replica_of = (*node != master).then(|| address(master));
-            assert_eq!(self.at(*node).replica_of(), replica_of.as_ref());
         }
     }
 }
@@ -155,7 +153,6 @@ fn a_query_waits_for_a_silent_node_only_until_it_is_down() {
         network.tick();
     }
     assert_eq!(network.view(3).master, address(2));
-    assert_eq!(network.at(2).replica_of(), None);
 }
 
 #[test]
@@ -165,7 +162,6 @@ fn a_client_that_followed_a_dissenting_sentinel_is_called_back_when_its_master_f
     network.settle();
     assert_eq!(network.view(3).master, address(2));
     assert_eq!(network.view(2).master, address(1));
-    assert_eq!(network.at(2).replica_of(), None);
 
     let old = network.view(4);
     network.frozen.extend([2, 3]);
@@ -175,9 +171,9 @@ fn a_client_that_followed_a_dissenting_sentinel_is_called_back_when_its_master_f
 }
 
 #[test]
-fn a_cluster_without_sentinel_clients_has_only_masters() {
+fn a_cluster_without_sentinel_clients_sends_no_probes() {
     let monitor = Monitor::new(address(1));
-    assert!(!monitor.is_active() && monitor.replica_of().is_none());
+    assert!(!monitor.is_active());
 }
 
 #[test]

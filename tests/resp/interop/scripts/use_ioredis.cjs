@@ -5,6 +5,9 @@ const Redis = require("ioredis");
 async function main() {
   const [a, b] = process.argv.slice(2).map((port) => new Redis(+port, "127.0.0.1", { db: 7 }));
 
+  await a.ping();
+  assert.ok((await a.info()).split("\r\n").includes("role:master"));
+
   const binary = Buffer.from([0, 255, 13, 10]);
   assert.equal(await a.set("key", binary, "EX", 600), "OK");
   assert.deepEqual(await b.getBuffer("key"), binary);
