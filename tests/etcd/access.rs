@@ -329,19 +329,25 @@ async fn each_call_needs_credentials_and_the_rights_that_the_guide_lists() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_user_who_may_not_read_the_history_exports_keys_with_a_warning() {
+async fn only_a_user_who_can_read_the_tombstones_exports_keys() {
     let secure = Secure::start();
-    let token = secure.add_user("web", "--read-write @/app/");
-    secure
-        .with_token(&token)
-        .once_served(put("/app/x", "1"))
-        .await;
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let file = dir.path().join("token").display().to_string();
-    std::fs::write(&file, token).expect("written");
-    let prefix = "etcd/default/k//app/";
-    let export = ["export", "-", "--prefix", prefix, "--token-file", &file];
-    let done = secure.cluster.run_as_printed(true, &export).ended(0);
-    assert!(done.text().contains("k//app/x"), "{done:?}");
-    assert!(done.stderr.contains("`etcd/default/h/`"), "{done:?}");
+    let export = async |user: &str, grants| {
+        let token = secure.add_user(user, grants);
+        let port = secure.with_token(&token);
+        port.once_served(put("/app/x", "1")).await;
+        let file = dir.path().join(user).display().to_string();
+        std::fs::write(&file, token).expect("written");
+        let prefix = "etcd/default/k//app/";
+        let export = ["export", "-", "--prefix", prefix, "--token-file", &file];
+        secure.cluster.run_as_printed(true, &export)
+    };
+    for (user, grants) in [("web", "--read-write @/app/"), ("all", "--read-write @")] {
+        let refused = export(user, grants).await.ended(7);
+        assert!(refused.stdout.is_empty(), "{refused:?}");
+        let fix = "--read etcd/default/`";
+        assert!(refused.stderr.contains(fix), "{refused:?}");
+    }
+    let done = export("backup", "--read etcd/default/ --write @/app/").await;
+    assert!(done.ended(0).text().contains("k//app/x"));
 }

@@ -22,6 +22,9 @@ const MOVES_IN_FLIGHT_MAX: usize = 32;
 pub struct DeletedValues {
     /// The rows of the keys whose tombstones have passed. The index of the source held them too.
     rows: BTreeSet<Bytes>,
+    /// The namespace of the last row that was a key's.
+    last_with_keys: Option<Bytes>,
+    is_out_of_order: bool,
 }
 
 impl DeletedValues {
@@ -44,11 +47,22 @@ impl DeletedValues {
                 let decoded = decode_replaced(contents.clone(), modified, modified);
                 let is_tombstone = matches!(decoded, Some((_, None)));
                 self.rows.extend(is_tombstone.then(|| rows.key(key)));
+                let follows_keys = self.last_with_keys.as_ref() == Some(&rows.prefix);
+                self.is_out_of_order |= is_tombstone && follows_keys;
                 !is_tombstone
             }
-            Name::Key(_) => !self.rows.remove(name),
+            Name::Key(_) => {
+                self.last_with_keys = Some(rows.prefix);
+                !self.rows.remove(name)
+            }
             _ => true,
         }
+    }
+
+    /// Returns true if a tombstone has come after the keys, so that its value may have passed.
+    #[must_use]
+    pub const fn is_out_of_order(&self) -> bool {
+        self.is_out_of_order
     }
 }
 

@@ -199,7 +199,15 @@ async fn unmoved_values_stay_deleted_through_restarts_puts_purges_and_imports() 
     std::fs::write(&file, scan.ended(0).stdout).expect("written");
     let copy = Cluster::start(&["--nodes", "1"]);
     let copied = Port::of(&copy, 1).await;
-    copy.run(&["import", &file]).ended(0);
+    let counted = copy.json(&["import", &file, "--dry-run"])["rows"].clone();
+    assert_eq!(copy.json(&["import", &file])["rows"], counted);
+    // Four tombstones and their values are left out.
+    let scanned = std::fs::read_to_string(&file).expect("read");
+    assert_eq!(counted, scanned.lines().count() - 8);
+    let reversed = Vec::from_iter(scanned.lines().rev()).join("\n");
+    std::fs::write(&file, reversed).expect("written");
+    let refused = copy.run(&["import", &file]).ended(1);
+    assert!(refused.stderr.contains("key order"), "{refused:?}");
     let all = eventually_some("the import is served", async || {
         copied.call(get("*")).await.ok().filter(|all| all.count > 0)
     })

@@ -281,6 +281,10 @@ async fn the_unmoved_values_in_a_copy_neither_come_back_nor_replace_a_key() {
             source.restore(&source.cluster, time, &flags);
             let rows = std::fs::read_to_string(&path).expect("a file");
             assert_eq!(rows.matches("/app/").count(), expected, "{prefix}: {rows}");
+            let command = ["backup", "restore", &source.store, "--to", time];
+            let dry_run = [&command[..], &["--prefix", prefix, "--dry-run"]].concat();
+            let keys = rows.matches("{\"key\":").count();
+            assert_eq!(source.cluster.json(&dry_run)["keys"], keys, "{prefix}");
         }
     }
     let written = port.put("app/00000", "new").await;

@@ -64,7 +64,7 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     let what = format!("export {file}");
     let destination = Destination::open(&args.file, &what)?;
     let client = connect(global).await?;
-    let mut selection = Selection::of(&client, range, &what, output).await?;
+    let mut selection = Selection::of(&client, range, &what).await?;
     let mut writer = destination.begin(client.cluster(), false)?;
     let bar = ProgressBar::new_spinner();
     let copied = async {

@@ -1,14 +1,15 @@
 //! The rows that an export reads, and those that it writes.
 //!
 //! The row of a deleted etcd key can outlast the deletion, and only a tombstone in the namespace's
-//! history shows that (K20). An export of such rows therefore starts its snapshot at the history.
+//! history shows that (K20). An export of such rows therefore starts its snapshot at the history,
+//! and is refused to a user who may not read that.
 
 use bytes::Bytes;
 use catena_client::{Client, KeyRange, ScanRange, ScanRow, SecurityFailure};
 use catena_etcd::internal::DeletedValues;
 
 use crate::cli::exit::Failure;
-use crate::cli::output::{Output, printable, warn};
+use crate::cli::output::printable;
 
 /// The scan for a requested range, and the filter of its rows.
 #[derive(Debug)]
@@ -20,12 +21,7 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    pub(super) async fn of(
-        client: &Client,
-        range: ScanRange,
-        what: &str,
-        output: &Output,
-    ) -> Result<Self, Failure> {
+    pub(super) async fn of(client: &Client, range: ScanRange, what: &str) -> Result<Self, Failure> {
         let (start, end) = (range.start.clone(), range.end.clone());
         let history = DeletedValues::tombstones_before(&KeyRange { start, end });
         let mut selection = Self {
@@ -44,12 +40,18 @@ impl Selection {
         match probe.next_page().await {
             Ok(_) => selection.scanned = wider,
             Err(error) if error.security() == Some(SecurityFailure::PermissionDenied) => {
-                let message = format!(
-                    "{what}: the export may have etcd keys that were deleted a moment ago: to \
-                     leave them out, it needs `read` on the rows from `{}` on",
-                    printable(&wider.start)
-                );
-                warn(&message, output.is_json());
+                let history = printable(&wider.start);
+                let namespace = history.strip_suffix("h/").unwrap_or(&history);
+                return Err(Failure {
+                    why: format!(
+                        "the range may have rows of deleted etcd keys, and this user may not read \
+                         the history from `{history}` on, which shows them"
+                    ),
+                    help: format!(
+                        "use a role with `--read {namespace}`, or read the keys with an etcd client"
+                    ),
+                    ..Failure::read(what, &error)
+                });
             }
             Err(error) => return Err(Failure::read(what, &error)),
         }

@@ -17,7 +17,6 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use catena_client::{Client, Error, Options, ScanRange};
-use catena_etcd::internal::DeletedValues;
 use catena_input::{limits, text};
 use futures::future::join_all;
 use indicatif::ProgressBar;
@@ -199,10 +198,7 @@ async fn write_all(
         note(&format!("warning: {what}: {warning}\n"));
     }
     let written = ProgressBar::new(summary.rows - skipped.count());
-    let mut deleted = DeletedValues::default();
-    let is_wanted = |row: &Row| {
-        deleted.admits(&row.key, &row.value) && (skipped.is_empty() || row.claim().is_none())
-    };
+    let is_wanted = |row: &Row| skipped.is_empty() || row.claim().is_none();
     let result = write_chunks(&client, rows, is_wanted, summary.rows, what, &written).await;
     let count = written.position();
     written.finish_and_clear();
@@ -224,7 +220,7 @@ async fn is_in_use(client: &Client, summary: &Summary) -> bool {
 async fn write_chunks(
     client: &Client,
     mut rows: Rows<File>,
-    mut is_wanted: impl FnMut(&Row) -> bool,
+    is_wanted: impl Fn(&Row) -> bool,
     checked: u64,
     what: &str,
     written: &ProgressBar,
@@ -244,7 +240,7 @@ async fn write_chunks(
             return Ok(());
         }
         // Every write is awaited: one that was dropped in flight would have an unknown outcome.
-        let wanted = chunk.into_values().filter(&mut is_wanted);
+        let wanted = chunk.into_values().filter(&is_wanted);
         let results = join_all(wanted.map(|row| write(client, row))).await;
         written.inc(results.iter().flatten().count() as u64);
         let errors = results.into_iter().filter_map(Result::err);

@@ -5,6 +5,7 @@ use std::io::{self, Chain, Cursor, Read};
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_etcd::internal::DeletedValues;
 use catena_input::limits::Limits;
 use catena_input::text::{Decoder, Lines, invalid};
 use catena_proto::limits::{KEY_BYTES_MAX, TTL_MAX, VALUE_BYTES_MAX};
@@ -97,6 +98,7 @@ enum Format<R> {
 pub(super) struct Rows<R> {
     format: Format<R>,
     summary: Summary,
+    deleted: DeletedValues,
 }
 
 impl<R: Read> Rows<R> {
@@ -127,18 +129,35 @@ impl<R: Read> Rows<R> {
                 )?))
             }
         };
-        Ok(Self { format, summary })
+        Ok(Self {
+            format,
+            summary,
+            deleted: DeletedValues::default(),
+        })
     }
 
     /// Returns the next row, or `None` at the end of the input. Fails if the input is malformed or
-    /// is a truncated export.
+    /// is a truncated export. The rows of deleted etcd keys are left out, and are not counted.
     pub(super) fn next_row(&mut self) -> io::Result<Option<Row>> {
-        let row = match &mut self.format {
-            Format::Json(rows) => rows.next_row(&mut self.summary)?,
-            Format::Csv(rows) => rows.next_row(&mut self.summary)?,
-        };
-        self.summary.rows += u64::from(row.is_some());
-        Ok(row)
+        loop {
+            let row = match &mut self.format {
+                Format::Json(rows) => rows.next_row(&mut self.summary)?,
+                Format::Csv(rows) => rows.next_row(&mut self.summary)?,
+            };
+            let Some(row) = row else {
+                return Ok(None);
+            };
+            if self.deleted.admits(&row.key, &row.value) {
+                self.summary.rows += 1;
+                return Ok(Some(row));
+            }
+            if self.deleted.is_out_of_order() {
+                return Err(invalid(
+                    "the tombstone of a deleted etcd key follows the keys, so the import could \
+                     bring that key back: put the rows in key order",
+                ));
+            }
+        }
     }
 
     /// Returns the number of rows read so far.
