@@ -208,7 +208,7 @@ async fn large_ranges(cluster: &Cluster, port: &Port, values: u8) {
     port.refuses(with_values, EXHAUSTED, "64 MiB").await;
     let everything = r#"{"success":[{"request_range":{"key":"AA==","range_end":"AA=="}}]}"#;
     let json = post(cluster, "kv/txn", everything);
-    assert!(json.status == 429 && json.body.contains("16 MiB"));
+    assert!(json.status == 429 && json.body.contains("64 MiB"));
     let overwrite = |number| Request::RequestPut(put(&format!("large/0{number}"), ""));
     port.refuses(txn((0..10).map(overwrite)), INVALID, TOO_LARGE)
         .await;

@@ -39,8 +39,8 @@ struct Unsent {
 pub(crate) struct Charge {
     budget: Arc<Budget>,
     bytes: usize,
-    /// The memory that each added byte takes.
-    factor: usize,
+    /// True if the bytes will be converted to JSON.
+    is_json: bool,
     /// True if it waits for memory without a time limit.
     is_patient: bool,
     permit: Option<OwnedSemaphorePermit>,
@@ -65,6 +65,12 @@ pub(crate) struct Sending {
 #[error("the client has not read its response, whose memory was needed")]
 pub(crate) struct Evicted;
 
+/// Returns the memory for the JSON of a response. Base64 adds a third, and the names of the fields
+/// fit into what each key is charged beside its bytes.
+pub(crate) const fn json_bytes(bytes: usize) -> usize {
+    bytes + bytes / 2
+}
+
 impl Budget {
     pub(crate) fn new(bytes_max: usize) -> Arc<Self> {
         Arc::new(Self {
@@ -79,7 +85,7 @@ impl Budget {
         Charge {
             budget: Arc::clone(self),
             bytes: 0,
-            factor: 1,
+            is_json: false,
             is_patient: false,
             permit: None,
         }
@@ -108,16 +114,21 @@ impl Budget {
 impl Charge {
     /// Reserves more memory, and waits for it if needed. The first frame is free.
     pub(crate) async fn add(&mut self, bytes: usize) -> Result<()> {
-        let total = self.bytes.saturating_add(bytes.saturating_mul(self.factor));
+        let total = self.bytes.saturating_add(bytes);
         if total > RESPONSE_BYTES_MAX {
-            return Err(Error::ResponseTooLarge(RESPONSE_BYTES_MAX / self.factor));
+            return Err(Error::ResponseTooLarge(RESPONSE_BYTES_MAX));
         }
+        let needed = if self.is_json {
+            json_bytes(total)
+        } else {
+            total
+        };
         let held = self
             .permit
             .as_ref()
             .map_or(0, OwnedSemaphorePermit::num_permits);
-        if total > FRAME_BYTES && total > held {
-            let more = Box::pin(self.budget.acquire(total - held, self.is_patient)).await?;
+        if needed > FRAME_BYTES && needed > held {
+            let more = Box::pin(self.budget.acquire(needed - held, self.is_patient)).await?;
             match &mut self.permit {
                 Some(permit) => permit.merge(more),
                 None => self.permit = Some(more),
@@ -141,9 +152,9 @@ impl Charge {
         self.add(bytes).await
     }
 
-    /// Makes each byte count `factor` times, for a response that will be converted.
-    pub(crate) const fn times(mut self, factor: usize) -> Self {
-        self.factor = factor;
+    /// Makes room for the text of a response that will be converted.
+    pub(crate) const fn for_json(mut self) -> Self {
+        self.is_json = true;
         self
     }
 

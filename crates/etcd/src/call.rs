@@ -10,7 +10,6 @@ use futures::stream::BoxStream;
 use crate::access::{Caller, Need, denied};
 use crate::budget::{Budget, Charge, Chunk};
 use crate::error::Result;
-use crate::limits::JSON_FACTOR;
 use crate::rows::Rows;
 use crate::store::Store;
 use crate::wire::{put_message, span};
@@ -50,8 +49,12 @@ impl Call {
 
     /// Returns the same in the budget for writes or for watches.
     pub(crate) fn charge_in(&self, budget: &Arc<Budget>) -> Charge {
-        let factor = if self.is_json { JSON_FACTOR } else { 1 };
-        budget.charge().times(factor)
+        let charge = budget.charge();
+        if self.is_json {
+            charge.for_json()
+        } else {
+            charge
+        }
     }
 
     pub(crate) fn check_read(&self, key: &Bytes, range_end: &Bytes) -> Result<()> {

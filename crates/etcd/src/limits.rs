@@ -52,8 +52,6 @@ pub(crate) const RESPONSE_BUDGET_BYTES: usize = 128 << 20;
 pub(crate) const WATCH_RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of a response that is built in memory. A range in key order is not.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 64 << 20;
-/// The memory of a response that the gateway converts to JSON, as a multiple of its size.
-pub(crate) const JSON_FACTOR: usize = 4;
 /// The HTTP/2 window of a call, which is what it buffers while its request waits for memory.
 pub const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 /// The HTTP/2 window of a connection. It exceeds what all waiting requests buffer, so that they

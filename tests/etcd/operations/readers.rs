@@ -1,16 +1,18 @@
-//! Responses that are sent in pages, as JSON and while the history is purged (K8, K19).
+//! Large responses, as JSON and while the history is purged (K8, K19).
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use catena_etcd::internal::wire::RangeRequest;
+use catena_etcd::internal::wire::range_request::{SortOrder, SortTarget};
 use catena_testkit::wait_until;
 use serde_json::{Value, json};
 
 use super::rows;
 use crate::etcd::port::{Port, address, revision, value_of};
-use crate::etcd::requests::{compact, delete};
+use crate::etcd::requests::{compact, delete, get};
 use crate::harness::Cluster;
 use crate::security::client::socket;
 
@@ -74,4 +76,50 @@ async fn a_large_range_and_a_large_watch_response_outlast_a_purge_by_another_lis
     wait_until("no pin is left", || rows(&cluster, "pins/") == 0);
     other.ok(compact(other.put("new", "").await)).await;
     assert_eq!((rows(&cluster, "h/"), rows(&cluster, "k/")), (0, 2));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_large_range_is_sent_as_json_in_every_order_and_in_a_transaction() {
+    const KEYS: usize = 20_000;
+    const BYTES: usize = 600;
+    let cluster = Cluster::start(&["--nodes", "1"]);
+    let port = Port::of(&cluster, 1).await;
+    port.fill_sized("routes/", KEYS, BYTES, 0).await;
+    for (target, order) in [
+        (SortTarget::Key, SortOrder::Descend),
+        (SortTarget::Mod, SortOrder::Ascend),
+        (SortTarget::Create, SortOrder::Descend),
+        (SortTarget::Version, SortOrder::Ascend),
+        (SortTarget::Value, SortOrder::Descend),
+    ] {
+        let request = RangeRequest {
+            sort_target: target.into(),
+            sort_order: order.into(),
+            ..get("*")
+        };
+        let expected = port.ok(request).await.kvs;
+        let request = json!({
+            "key": "AA==",
+            "range_end": "AA==",
+            "sort_target": target.as_str_name(),
+            "sort_order": order.as_str_name(),
+        });
+        let range = next_object(post(&cluster, "kv/range", &request));
+        let values = range["kvs"].as_array().expect("keys").iter();
+        let values = values.map(|kv| kv["value"].as_str().unwrap_or_default());
+        assert_eq!(expected.len(), KEYS);
+        let expected = expected.iter().map(|kv| BASE64_STANDARD.encode(&kv.value));
+        assert!(expected.eq(values), "{request}");
+    }
+
+    let read = json!({"request_range": {"key": "AA==", "range_end": "AA=="}});
+    let write = json!({"request_put": {"key": "eg=="}});
+    let request = json!({"success": [read, {"request_txn": {"success": [read]}}, write]});
+    let responses = &next_object(post(&cluster, "kv/txn", &request))["responses"];
+    for response in [&responses[0], &responses[1]["response_txn"]["responses"][0]] {
+        let kvs = response["response_range"]["kvs"].as_array().expect("keys");
+        assert_values(kvs.iter(), KEYS, BYTES);
+    }
+    assert!(responses[2]["response_put"].is_object());
 }

@@ -2,23 +2,22 @@
 
 use std::sync::{Arc, LazyLock};
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use prost::Message;
-use prost_reflect::{
-    DescriptorPool, DynamicMessage, Kind, MessageDescriptor, MethodDescriptor, SerializeOptions,
-};
+use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MethodDescriptor};
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use tonic::Code;
 use tonic::codegen::http::StatusCode;
 
 use super::methods::Route;
+use super::printer::Printer;
 use crate::budget::{Budget, Chunk};
 use crate::error::{Error, Result};
 use crate::limits::{FRAME_BYTES, TXN_PARTS_MAX};
-use crate::wire::{DESCRIPTORS, PREFIX_BYTES};
+use crate::wire::DESCRIPTORS;
 
 /// Maximum values in a request, which is enough for every field of the largest transaction.
 const VALUES_MAX: usize = 16 * TXN_PARTS_MAX;
@@ -33,7 +32,7 @@ static STREAM_CONVERSIONS: LazyLock<Semaphore> = LazyLock::new(|| {
     Semaphore::new(processors.div_ceil(2))
 });
 
-fn descriptor(route: &Route) -> Result<MethodDescriptor> {
+pub(super) fn descriptor(route: &Route) -> Result<MethodDescriptor> {
     let service = POOL
         .services()
         .find(|service| service.full_name() == route.service);
@@ -100,81 +99,17 @@ pub(super) async fn parse(route: &'static Route, text: Vec<u8>) -> Result<Bytes>
     .await
 }
 
-/// The conversion of gRPC messages to JSON. A large message arrives as its other fields, followed
-/// by pages that each have some elements of its one list.
-#[derive(Clone, Copy)]
-struct Printer {
-    route: &'static Route,
-    /// The bytes of the current message that have not arrived.
-    bytes_left: usize,
-    is_in_list: bool,
-}
-
-impl Printer {
-    const fn new(route: &'static Route) -> Self {
-        Self {
-            route,
-            bytes_left: 0,
-            is_in_list: false,
-        }
-    }
-
-    async fn print(&mut self, Chunk { bytes, charge }: Chunk) -> Result<Chunk> {
-        let mut printer = *self;
-        let printing = convert(bytes.len(), move || Ok((printer.text_of(bytes)?, printer)));
-        let (text, printer) = printing.await?;
-        *self = printer;
-        Ok(charge.holding(text))
-    }
-
-    fn text_of(&mut self, mut bytes: Bytes) -> Result<Vec<u8>> {
-        let output = descriptor(self.route)?.output();
-        let (before, after) = if self.route.method.is_stream() {
-            ("{\"result\":", "}\n")
-        } else {
-            ("", "")
-        };
-        let mut text = Vec::new();
-        while !bytes.is_empty() {
-            let is_first = self.bytes_left == 0;
-            if is_first {
-                self.bytes_left = bytes.split_to(PREFIX_BYTES).split_off(1).get_u32() as usize;
-                text.extend(before.bytes());
-            }
-            let part = bytes.split_to(self.bytes_left.min(bytes.len()));
-            self.bytes_left -= part.len();
-            let start = text.len();
-            write_object(&output, part, &mut text)?;
-            if !is_first {
-                // The page is `{"name":[elements]}`, of which only the first keeps the name.
-                let list = text[start..].iter().position(|byte| *byte == b'[');
-                let skipped = list.filter(|_| self.is_in_list).unwrap_or(0);
-                text.splice(start..=start + skipped, *b",");
-            }
-            self.is_in_list = !is_first;
-            match self.bytes_left {
-                0 => text.extend(after.bytes()),
-                _ if is_first => text.truncate(text.len() - "}".len()),
-                _ => text.truncate(text.len() - "]}".len()),
-            }
-        }
-        text.shrink_to_fit();
-        Ok(text)
-    }
-}
-
-fn write_object(kind: &MessageDescriptor, message: Bytes, text: &mut Vec<u8>) -> Result<()> {
-    let internal = |error: &dyn std::error::Error| Error::Internal(error.to_string());
-    let message =
-        DynamicMessage::decode(kind.clone(), message).map_err(|error| internal(&error))?;
-    let options = SerializeOptions::new().use_proto_field_name(true);
-    let written = message.serialize_with_options(&mut serde_json::Serializer::new(text), &options);
-    written.map_err(|error| internal(&error))
+async fn print(printer: &mut Printer, Chunk { bytes, charge }: Chunk) -> Result<Chunk> {
+    let mut moved = printer.clone();
+    let printing = convert(bytes.len(), move || Ok((moved.text_of(bytes)?, moved)));
+    let text;
+    (text, *printer) = printing.await?;
+    Ok(charge.holding(text))
 }
 
 /// Returns the body of a unary response.
 pub(super) async fn unary(route: &'static Route, chunk: Chunk) -> Result<Chunk> {
-    Printer::new(route).print(chunk).await
+    print(&mut Printer::new(route), chunk).await
 }
 
 /// Returns the body of a large response, or that of a streaming call: one object per line, and the
@@ -191,14 +126,14 @@ pub(super) fn stream(
             let printed = match chunks.next().await? {
                 Ok(chunk) if chunk.bytes.len() > FRAME_BYTES => {
                     let _permit = STREAM_CONVERSIONS.acquire().await;
-                    printer.print(chunk).await
+                    print(&mut printer, chunk).await
                 }
-                Ok(chunk) => printer.print(chunk).await,
+                Ok(chunk) => print(&mut printer, chunk).await,
                 failed => failed,
             };
             Some(match printed {
                 Ok(chunk) => (Ok(chunk), Some((chunks, printer))),
-                Err(error) if printer.bytes_left > 0 => (Err(error), None),
+                Err(error) if printer.is_within_message() => (Err(error), None),
                 Err(error) => (Ok(budget.charge().holding(stream_error(&error))), None),
             })
         }

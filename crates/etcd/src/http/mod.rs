@@ -8,6 +8,7 @@ mod input;
 mod json;
 mod methods;
 mod output;
+mod printer;
 
 use std::convert::Infallible;
 use std::sync::Arc;
