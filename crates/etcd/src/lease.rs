@@ -22,7 +22,7 @@ use crate::error::{Error, Result};
 use crate::index::{Key, Record};
 use crate::limits::{LEASE_TTL_MAX, LEASE_TTL_MIN, VISITS_PER_TURN, WRITE_TIMEOUT};
 use crate::rows::{Name, scan_of};
-use crate::store::{Changes, Commit, Footprint, Outcome, Store, foreign_row};
+use crate::store::{Changes, Commit, Disk, Footprint, Outcome, Store, foreign_row};
 use crate::wire::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
@@ -122,9 +122,9 @@ pub(crate) async fn revoke(
         check_holder(call, id).await?;
         let timer = store.rows().timer(id);
         let mut batch = lease.require(store, Batch::new());
-        if store.index()?.attached(id, &[]).next().is_some() {
-            // A full disk refuses the deletion of the keys. With this put it refuses the first
-            // step too, which would end the lease and leave its keys.
+        if !store.namespace.has_rows_of_0_5() && store.index()?.attached(id, &[]).next().is_some() {
+            // Without tombstones, a full disk refuses the deletion of the keys. With this put it
+            // refuses the first step too, which would end the lease and leave its keys.
             batch = batch.put(store.rows().lease(id), lease.ttl.to_string());
         }
         match store
@@ -159,6 +159,7 @@ pub(crate) async fn finish(store: &Store, id: i64) -> Result<Option<i64>> {
     let mut contender = Contender::new(Instant::now());
     // The time that the next attempt will need, if it must take a turn.
     let mut wanted = None;
+    let mut disk = Disk::Free;
     while Instant::now() < deadline {
         let mut turn = None;
         if let Some(work) = wanted.take() {
@@ -174,18 +175,20 @@ pub(crate) async fn finish(store: &Store, id: i64) -> Result<Option<i64>> {
         }
         // Every key was attached before the timer ended, so the index then has them all.
         store.wait_for(store.current_revision().await?).await?;
-        let mut changes = Changes::new(store);
+        let mut changes = Changes::new(store, disk);
         changes.with(|batch| {
             lease
                 .require(store, batch)
                 .expect(timer.clone(), Expect::Absent)
         });
         let mut charge = store.namespace.writes.charge();
-        let bytes = Part::of(store, id)?.footprint.bytes;
+        let bytes = Part::of(store, id, disk)?.footprint.bytes;
         charge.add(bytes).await?;
-        let part = Part::of(store, id)?;
+        let part = Part::of(store, id, disk)?;
         // Like a deletion of a range, a large part requires that no key at all has changed (K7).
-        let is_large = !part.footprint.has_room_for_conditions();
+        // So does one on a full disk, where any two deletions conflict and must take turns.
+        let is_large = !part.footprint.has_room_for_conditions()
+            || disk == Disk::Full && !part.records.is_empty();
         if is_large {
             changes.require_revision(part.revision);
         }
@@ -203,7 +206,12 @@ pub(crate) async fn finish(store: &Store, id: i64) -> Result<Option<i64>> {
             changes.with(|batch| batch.delete(store.rows().lease(id)));
         }
         let work = began.elapsed();
-        match changes.commit(turn).await? {
+        let committed = changes.commit(turn).await;
+        if committed == Err(Error::NoSpace) && disk.has_fallback(store) {
+            disk = Disk::Full;
+            continue;
+        }
+        match committed? {
             Commit::Done(revision) if part.is_last => {
                 store.namespace.counters.leases_ended.inc();
                 return Ok((!part.records.is_empty()).then_some(revision));
@@ -225,11 +233,11 @@ struct Part {
 }
 
 impl Part {
-    fn of(store: &Store, id: i64) -> Result<Self> {
+    fn of(store: &Store, id: i64, disk: Disk) -> Result<Self> {
         let index = store.index()?;
         let mut part = Self {
             records: Vec::new(),
-            footprint: Footprint::new(&store.namespace),
+            footprint: Footprint::new(&store.namespace, disk),
             revision: index.revision(),
             is_last: true,
         };
@@ -376,7 +384,7 @@ pub(crate) async fn time_to_live(
             response.keys = keys;
         } else {
             match finish(store, id).await {
-                // The keys stay until there is space, so the lease has not ended yet (K12).
+                // Even tombstones are refused. The keys stay, so the lease has not ended yet (K12).
                 Err(Error::NoSpace) => {
                     (response.ttl, response.granted_ttl, response.keys) = (0, lease.ttl, keys);
                 }

@@ -28,6 +28,8 @@ const REVISION: &[u8] = b"revision";
 const STATE: &[u8] = b"state";
 /// The value of the anchor, if it was last written to record a raise of the shard's versions.
 pub(crate) const RAISED: &str = "raised";
+/// The contents of the row `revision`, if any revision up to its version may have tombstones.
+pub(crate) const DEFERRED_NOW: Bytes = Bytes::from_static(b"now");
 /// The length of a revision or a lease ID in a name.
 const HEX_DIGITS: usize = 16;
 
@@ -62,9 +64,10 @@ pub(crate) struct Rows {
     pub(crate) anchor: Bytes,
     /// An empty row whose version is the latest revision that left deleted values unmoved (K17).
     pub(crate) deferred: Bytes,
-    /// A row that holds back all writes but one (K7).
+    /// A row with which a listener of release 0.4 holds back all writes but its own. From level 5
+    /// on it never exists, so a batch of markers can declare itself with it (K21).
     pub(crate) gate: Bytes,
-    /// An empty row whose version is the current revision (K2).
+    /// A row whose version is the current revision (K2).
     pub(crate) revision: Bytes,
     pub(crate) state: Bytes,
 }
@@ -209,6 +212,23 @@ fn hex(name: &[u8]) -> Option<(i64, &[u8])> {
     let (digits, rest) = name.split_at_checked(HEX_DIGITS)?;
     let number = u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()?;
     Some((number.cast_signed(), rest))
+}
+
+/// Returns the contents of the row `revision`. They repeat the version of the row `deferred`, which
+/// saves a read that get (K17). Until there is a tombstone they are empty, as in release 0.4.
+pub(crate) fn encode_revision(deferred: Option<i64>) -> Bytes {
+    deferred.map_or_else(Bytes::new, |deferred| deferred.to_string().into())
+}
+
+/// Returns a revision after which none up to `revision` has tombstones, given its row's contents.
+pub(crate) fn decode_revision(contents: &[u8], revision: i64) -> i64 {
+    if contents.is_empty() {
+        return 0;
+    }
+    let named = str::from_utf8(contents)
+        .ok()
+        .and_then(|text| text.parse().ok());
+    named.map_or(revision, |deferred| revision.min(deferred))
 }
 
 /// The contents of the row of a current or replaced value.
@@ -444,10 +464,30 @@ mod tests {
             assert!(decode_current(foreign.into(), 7).is_none());
         }
 
+        for (deferred, stored, decoded) in [(None, "", 0), (Some(7), "7", 7), (Some(12), "12", 9)] {
+            assert_eq!(encode_revision(deferred), stored);
+            assert_eq!(decode_revision(stored.as_bytes(), 9), decoded);
+        }
+        assert_eq!(decode_revision(&DEFERRED_NOW, 9), 9);
+
         let stored = r#"{"format":4,"cluster":"2a","recovered":1,"anchor":2,"compaction":{"revision":9,"watch_from":6}}"#;
         let state = State::decode(stored.as_bytes()).expect("a state");
         assert_eq!(state.encode(), stored);
         assert!(State::decode(stored.replace(":4,", ":5,").as_bytes()).is_none());
+    }
+
+    #[test]
+    fn the_largest_tombstone_is_a_marker_to_a_full_disk() {
+        let record = Record {
+            created: i64::MAX,
+            version: i64::MAX,
+            lease: -1,
+            value_bytes: u32::MAX,
+            position: u16::MAX,
+            end_position: u16::MAX,
+            ..Record::default()
+        };
+        assert!(encode_tombstone(&record).len() <= 64);
     }
 
     #[test]

@@ -26,6 +26,9 @@ const EXPIRIES_PER_ROUND: usize = 1024;
 const PURGE_CHANGES_MAX: usize = 1000;
 /// The history exceeds its configured age by at most one of this many parts.
 const HISTORY_PARTS: u32 = 20;
+/// The longest pause after moves have failed. Each attempt reads a batch of values, and a full disk
+/// refuses them all.
+const MOVE_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Interval between attempts to put a compaction on record while the disk is full.
 const ANCHOR_RETRY: Duration = Duration::from_secs(5);
 
@@ -83,14 +86,21 @@ async fn move_deleted(store: &Store) {
     if store.namespace.config.defers_all_deletions {
         return;
     }
+    let mut backoff = TICK;
     loop {
-        sleep(TICK / 2 + jitter(TICK)).await;
-        loop {
-            let unmoved = store.index().map(|index| first_batch(index.unmoved()));
-            let unmoved = unmoved.unwrap_or_default();
-            if unmoved.is_empty() || store.vacate(&unmoved, Vacate::Move).await != Ok(true) {
-                break;
-            }
+        sleep(backoff / 2 + jitter(backoff / 2)).await;
+        backoff = match move_all(store).await {
+            Ok(()) => TICK,
+            Err(_) => MOVE_BACKOFF_MAX.min(backoff * 2),
+        };
+    }
+}
+
+async fn move_all(store: &Store) -> Result<()> {
+    loop {
+        let unmoved = first_batch(store.index()?.unmoved());
+        if unmoved.is_empty() || !store.vacate(&unmoved, Vacate::Move).await? {
+            return Ok(());
         }
     }
 }

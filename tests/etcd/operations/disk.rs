@@ -1,4 +1,4 @@
-//! A full disk, which accepts only deletions (K11).
+//! A full disk, which accepts only deletions (K11, K21).
 
 use std::fs::File;
 use std::io::Write;
@@ -6,16 +6,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_client::{Batch, Client, Expect, Options};
-use catena_etcd::internal::wire::{AlarmRequest, AlarmType, LeaseRevokeRequest, StatusRequest};
+use catena_etcd::internal::wire::request_op::Request;
+use catena_etcd::internal::wire::{
+    AlarmRequest, AlarmType, LeaseRevokeRequest, ResignRequest, StatusRequest, WatchCreateRequest,
+};
 use catena_jepsen::live::disks::{FaultyDisk, SmallDisk, corruption};
 use catena_testkit::{eventually, http, require, wait_until};
 use futures::future::join_all;
 use tonic::Code;
 
 use super::{LEASE, Seen, assert_lease_lives, assert_writable, rows};
+use crate::etcd::locks::{Waiting, campaign, grant_all, lock, unlock};
 use crate::etcd::port::{COMPACTED, Port, address, revision};
 use crate::etcd::requests::{
-    compact, delete, get, get_at, grant, put, put_leased, time_to_live, watch,
+    compact, delete, get, get_at, put, put_leased, time_to_live, txn, watch,
 };
 use crate::harness::Cluster;
 
@@ -80,6 +84,11 @@ fn fill(cluster: &Cluster) -> File {
     foreign
 }
 
+async fn connect(cluster: &Cluster) -> Client {
+    let client = Client::connect(cluster.ready().endpoints.clone(), Options::default());
+    client.await.expect("connected")
+}
+
 async fn restarted(cluster: &mut Cluster) -> Port {
     cluster.kill(1);
     cluster.restart(1);
@@ -108,7 +117,6 @@ async fn a_full_disk_serves_reads_and_compaction_frees_its_rows() {
     });
     let code = port.once_refused(put("last", "2"), NO_SPACE).await;
     assert_eq!(code, Code::ResourceExhausted);
-    port.refuses(delete("plain"), code, NO_SPACE).await;
     // Leases expire on a full disk, so their holders must be able to renew them.
     assert_lease_lives(&port).await;
     assert_eq!(port.ok(get_at("*", seen.last)).await.kvs, seen.kvs);
@@ -141,36 +149,95 @@ async fn a_full_disk_serves_reads_and_compaction_frees_its_rows() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn on_a_full_disk_a_lease_with_keys_is_not_revoked_and_an_expired_one_can_be_read() {
-    const EMPTY: i64 = 1;
-    const EXPIRED: i64 = 2;
+async fn on_a_full_disk_keys_are_deleted_locks_are_released_and_leases_end() {
+    const EXPIRED: std::ops::Range<i64> = 100..200;
     let Some((cluster, _disk)) = on_a_small_disk() else {
         return;
     };
-    let port = Port::of(&cluster, 1).await;
-    Seen::write(&port).await;
-    port.ok(grant(EMPTY, 3600)).await;
-    port.ok(grant(EXPIRED, 3600)).await;
-    port.ok(put_leased("expired", EXPIRED)).await;
-    let foreign = fill(&cluster);
+    let (port, other) = (Port::of(&cluster, 1).await, Port::of(&cluster, 2).await);
+    let seen = Seen::write(&port).await;
+    grant_all(&port, EXPIRED.chain(1..=3)).await;
+    for id in EXPIRED {
+        port.ok(put_leased(&format!("expired/{id}"), id)).await;
+    }
+    port.fill("many/", 40, 0).await;
+    let held = port.ok(lock("m", 1)).await.key;
+    let waiting = Waiting::start(&other, lock("m", 2), "m/2").await;
+    let leader = port.ok(campaign("e", 3, "")).await.leader;
+    let _foreign = fill(&cluster);
 
-    let revoke = |id| LeaseRevokeRequest { id };
-    port.refuses(revoke(LEASE), Code::ResourceExhausted, NO_SPACE)
+    let with_previous = WatchCreateRequest {
+        prev_kv: true,
+        ..watch("plain", 0)
+    };
+    let mut watches = other.watch(with_previous).await;
+    assert_eq!(port.ok(delete("plain")).await.deleted, 1);
+    assert_eq!(other.count("plain").await, 0);
+    let previous = watches.next().await.events[0].prev_kv.clone();
+    assert_eq!(previous.expect("the deleted value").value, "4");
+    // The value of `plain` cannot be moved, which must not hold back the other deletion.
+    let both = ["plain", "replaced"].map(|key| Request::RequestDeleteRange(delete(key)));
+    port.ok(txn(both)).await;
+    assert_eq!(other.count("replaced").await, 0);
+    let with_put = [
+        Request::RequestDeleteRange(delete("leased")),
+        Request::RequestPut(put("new", "")),
+    ];
+    port.refuses(txn(with_put), Code::ResourceExhausted, NO_SPACE)
         .await;
-    assert_lease_lives(&port).await;
-    port.ok(revoke(EMPTY)).await;
-    // This is all that an expiry does.
-    let timer = format!("etcd/default/l/{EXPIRED:016x}/timer");
-    cluster.run(&["del", &timer]).ended(0);
-    let expired = port.ok(time_to_live(EXPIRED)).await;
-    assert_eq!((expired.ttl, expired.granted_ttl), (0, 3600));
-    assert_eq!(expired.keys, ["expired"]);
 
-    foreign.set_len(0).expect("truncated");
-    eventually("the key is gone", async || port.count("expired").await == 0).await;
-    assert_eq!(port.ok(time_to_live(EXPIRED)).await.ttl, -1);
-    port.once_served(revoke(LEASE)).await;
-    assert_eq!(port.count("leased").await, 0);
+    // These conflict, so their batches end turns.
+    let one = |number: usize| [&port, &other][number % 2].ok(delete(&format!("many/{number:05}")));
+    let done = join_all((0..40).map(one)).await;
+    assert!(done.iter().all(|response| response.deleted == 1));
+
+    port.ok(unlock(held)).await;
+    waiting.end().await.expect("a grant");
+    port.ok(ResignRequest { leader }).await;
+    assert_eq!(other.count("e/*").await, 0);
+    port.ok(LeaseRevokeRequest { id: LEASE }).await;
+    assert_eq!(other.count("leased").await, 0);
+    // This is all that an expiry does.
+    let client = connect(&cluster).await;
+    let timers = EXPIRED.map(|id| format!("etcd/default/l/{id:016x}/timer"));
+    let expiry = timers.fold(Batch::new(), Batch::delete);
+    client.batch(expiry).await.expect("deleted");
+    other.wait_gone("expired/*").await;
+    assert_eq!(port.ok(time_to_live(EXPIRED.start)).await.ttl, -1);
+    assert_eq!(other.ok(get_at("*", seen.last)).await.kvs, seen.kvs);
+    assert_alarm(&cluster, 2, true).await;
+}
+
+/// This is the way out that etcd's manual describes.
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_deletion_and_a_compaction_at_its_revision_free_a_full_disk() {
+    const KEYS: usize = 2500;
+    let Some((cluster, _disk)) = on_a_small_disk() else {
+        return;
+    };
+    let (port, other) = (Port::of(&cluster, 1).await, Port::of(&cluster, 2).await);
+    port.put("kept", "1").await;
+    // Their tombstones exceed what a full disk accepts between two compactions.
+    let prefix = "long".repeat(990);
+    let groups = ["a", "b"].map(|group| format!("{group}{prefix}"));
+    for group in &groups {
+        port.fill_sized(group, KEYS / 2, 10, 0).await;
+    }
+    let _foreign = fill(&cluster);
+
+    let first = port.ok(delete("a*")).await;
+    assert_eq!(first.deleted, KEYS as i64 / 2);
+    port.refuses(delete("b*"), Code::ResourceExhausted, NO_SPACE)
+        .await;
+    port.ok(compact(revision(first.header))).await;
+    assert_eq!((rows(&cluster, "k/a"), rows(&cluster, "h/")), (0, 0));
+    let second = other.ok(delete("b*")).await;
+    other.ok(compact(revision(second.header))).await;
+    assert_eq!((rows(&cluster, "k/"), rows(&cluster, "h/")), (1, 0));
+    for port in [port, other] {
+        assert_eq!(port.ok(get("*")).await.kvs[0].key, "kept");
+    }
 }
 
 #[tokio::test]
@@ -181,8 +248,7 @@ async fn a_full_log_raises_the_alarm() {
     };
     let port = Port::of(&cluster, 2).await;
     port.once_served(put("key", "1")).await;
-    let client = Client::connect(cluster.ready().endpoints.clone(), Options::default());
-    let client = client.await.expect("connected");
+    let client = connect(&cluster).await;
     let (value, ttl) = (Bytes::from(vec![1; 8 << 10]), Duration::from_secs(3600));
     client.put("lock", value.clone()).await.expect("written");
     // Without a new file, the node cannot flush, and so cannot trim its log. Renewals fill that.

@@ -8,6 +8,7 @@ mod namespaces;
 mod pressure;
 mod readers;
 mod restores;
+mod upgrades;
 mod writes;
 
 use bytes::Bytes;

@@ -12,7 +12,7 @@ use tonic::Code;
 
 use crate::etcd::port::{Port, revision, revision_of};
 use crate::etcd::requests::{delete, get, grant, put, put_leased, time_to_live, txn, watch};
-use crate::harness::Cluster;
+use crate::harness::{Cluster, catena};
 
 /// Runs `work` while four writers put new keys with a prefix. Returns their number with the result.
 pub(super) async fn under_writers<T>(
@@ -129,13 +129,15 @@ async fn contended_writes_all_take_effect_exactly_once() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_lease_that_cannot_be_deleted_yet_delays_no_other_renewal() {
-    let cluster = Cluster::start(&["--nodes", "1"]);
+    let mut program = catena();
+    program.env("CATENA_TESTING_LEVEL", "4");
+    let cluster = Cluster::start_with_program(program, &["--masters", "1", "--nodes", "1"]);
     let port = Port::of(&cluster, 1).await;
     for id in [1, 2] {
         port.ok(grant(id, 3600)).await;
     }
     port.ok(put_leased("held", 1)).await;
-    // The first lease has ended, and the gate of a listener of release 0.4 keeps its key from being deleted.
+    // The first lease has ended, and the gate of a listener of release 0.4 holds back its end.
     cluster.json(&["put", "etcd/default/gate", "closed"]);
     cluster.json(&["del", "etcd/default/l/0000000000000001/timer"]);
     let requests = futures::stream::iter([1, 2].map(|id| LeaseKeepAliveRequest { id }));
@@ -149,4 +151,27 @@ async fn a_lease_that_cannot_be_deleted_yet_delays_no_other_renewal() {
     );
     cluster.json(&["del", "etcd/default/gate"]);
     port.wait_gone("held").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_put_takes_one_get_and_a_read_beside_writers_takes_two() {
+    const READS: i64 = 1000;
+    let cluster = Cluster::start(&["--nodes", "1"]);
+    let port = Port::of(&cluster, 1).await;
+    port.put("read", "1").await;
+    // No listener of release 0.4 can run, so no write has a condition on this row.
+    cluster.json(&["put", "etcd/default/gate", "closed"]);
+    let gets = || cluster.gauge(1, "catena_reads_total") as i64;
+    let before = gets();
+    let reading = async {
+        for _ in 0..READS {
+            assert_eq!(port.ok(get("read")).await.count, 1);
+        }
+    };
+    let ((), puts) = under_writers(&port, "new/", reading).await;
+    let gets = gets() - before;
+    // A few more are the listener's own.
+    let expected = puts + READS..puts + 2 * READS + 20;
+    assert!(expected.contains(&gets), "{gets} gets with {puts} puts");
 }

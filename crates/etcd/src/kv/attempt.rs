@@ -17,7 +17,7 @@ use crate::budget::Charge;
 use crate::error::{Error, Result};
 use crate::index::{Key, Moment, Record};
 use crate::limits::REVISION_BYTES_MAX;
-use crate::store::{Changes, Entry, READS_PER_CALL, Store};
+use crate::store::{Changes, Disk, Entry, READS_PER_CALL, Store};
 use crate::wire::request_op::Request;
 use crate::wire::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest, RangeRequest,
@@ -66,6 +66,7 @@ impl<'s, 'a> Attempt<'s, 'a> {
         revision: Option<i64>,
         is_ranged: bool,
         turn: Option<&'a Turn>,
+        disk: Disk,
     ) -> Self {
         Self {
             store,
@@ -76,7 +77,7 @@ impl<'s, 'a> Attempt<'s, 'a> {
             keys: BTreeMap::new(),
             loaded_bytes: 0,
             deleted: BTreeSet::new(),
-            changes: Changes::new(store),
+            changes: Changes::new(store, disk),
             named_revisions: Vec::new(),
         }
     }

@@ -10,7 +10,7 @@ use crate::budget::Charge;
 use crate::call::Call;
 use crate::error::{Error, Result};
 use crate::index::{Key, Moment, Record};
-use crate::store::Footprint;
+use crate::store::{Disk, Footprint};
 use crate::wire::request_op::Request;
 use crate::wire::response_op::Response;
 use crate::wire::{DeleteRangeRequest, DeleteRangeResponse, span};
@@ -94,7 +94,7 @@ async fn in_parts(
 
 /// Returns the first key beyond half a revision, which leaves room for keys written meanwhile.
 async fn end_of_part(call: &Call, rest: &DeleteRangeRequest) -> Result<Option<Bytes>> {
-    let mut footprint = Footprint::new(&call.store.namespace);
+    let mut footprint = Footprint::new(&call.store.namespace, Disk::Free);
     let mut end = None;
     let visit = |key: &Key, record: &Record| {
         if !footprint.fits_times(2) {

@@ -49,9 +49,9 @@ pub(crate) async fn put(
 
 pub(crate) async fn compact(call: &Call, request: CompactionRequest) -> Result<CompactionResponse> {
     call.check_owner()?;
-    call.store.compact(request.revision).await?;
+    let compacted = call.store.compact(request.revision).await?;
     if request.physical {
-        let purging = purge(&call.store, request.revision, std::time::Duration::ZERO);
+        let purging = purge(&call.store, compacted, std::time::Duration::ZERO);
         purging.await.map_err(Error::after_effect)?;
     }
     let header = call.store.newest_header();

@@ -22,7 +22,7 @@ use crate::error::{Error, Result};
 use crate::index::{Key, Moment, Record};
 use crate::lease;
 use crate::limits::{KEY_BYTES_MAX, WRITE_TIMEOUT};
-use crate::store::{Commit, Store, Vacate, first_batch};
+use crate::store::{Commit, Disk, Store, Vacate, first_batch};
 use crate::wire::response_op::Response;
 use crate::wire::{
     DeleteRangeResponse, PutResponse, RangeResponse, ResponseHeader, ResponseOp, TxnRequest,
@@ -76,6 +76,7 @@ async fn decide<'r>(
         (claim_of_keys(store, keys(), keys()), Duration::ZERO)
     });
     let mut is_at_revision = is_ranged || !may_write;
+    let mut disk = Disk::Free;
     let mut ended_leases = BTreeSet::new();
     loop {
         *charge = if may_write {
@@ -96,9 +97,10 @@ async fn decide<'r>(
         } else {
             None
         };
-        let mut attempt = Attempt::new(store, charge, revision, is_ranged, turn.as_ref());
+        let mut attempt = Attempt::new(store, charge, revision, is_ranged, turn.as_ref(), disk);
         let decided = attempt.run(request).await;
-        let is_full = decided.is_ok() && attempt.changes.has_puts() && store.is_full()?;
+        let has_puts = attempt.changes.has_puts();
+        let is_full = decided.is_ok() && has_puts && (disk == Disk::Full || store.is_full()?);
         let path = match (decided, revision) {
             // It may fit without the values and the conditions of its single keys.
             (Err(Error::RequestTooLarge), _) if !is_ranged => {
@@ -124,30 +126,43 @@ async fn decide<'r>(
         }
         store.create().await?;
         let Attempt { changes, keys, .. } = attempt;
-        // K17: the row of one of the keys may hold a deleted value, which must be moved first.
-        if !first_unmoved(store, keys.keys())?.is_empty() {
-            let keys = Vec::from_iter(keys.into_keys());
+        let keys = Vec::from_iter(keys.into_keys());
+        // K17: the row of one of the keys may hold a deleted value, which must be moved first. On a
+        // full disk the batch neither requires nor changes such a row.
+        let step = if disk == Disk::Free && !first_unmoved(store, keys.iter())?.is_empty() {
             drop((turn, changes, path));
             *charge = call.charge();
-            Box::pin(move_all(store, &keys)).await?;
-            is_at_revision = is_ranged;
-            continue;
-        }
-        let work = began.elapsed();
-        match changes.commit(turn).await? {
-            Commit::Done(revision) => return Ok((path, revision, true)),
-            Commit::Conflict if is_ranged => wanted = Some((store.claim_of_namespace(), work)),
-            Commit::Conflict => {
-                let (written, read) = (reach.keys.iter().copied(), keys.keys().map(|key| &key[..]));
-                wanted = Some((claim_of_keys(store, written, read), work));
-            }
-            Commit::LeaseEnded(id) => {
-                Box::pin(lease::finish(store, id)).await?;
-                // The decision may have rested on a key of that lease, which is gone now.
-                if !ended_leases.insert(id) {
-                    return Err(Error::LeaseNotFound);
+            Box::pin(move_all(store, &keys)).await
+        } else {
+            let work = began.elapsed();
+            match changes.commit(turn).await {
+                Ok(Commit::Done(revision)) => return Ok((path, revision, true)),
+                Ok(Commit::Conflict) => {
+                    let claim = if is_ranged {
+                        store.claim_of_namespace()
+                    } else {
+                        let read = keys.iter().map(|key| &key[..]);
+                        claim_of_keys(store, reach.keys.iter().copied(), read)
+                    };
+                    wanted = Some((claim, work));
+                    Ok(())
                 }
+                Ok(Commit::LeaseEnded(id)) => {
+                    Box::pin(lease::finish(store, id)).await?;
+                    // The decision may have rested on a key of that lease, which is gone now.
+                    if !ended_leases.insert(id) {
+                        return Err(Error::LeaseNotFound);
+                    }
+                    Ok(())
+                }
+                Err(error) => Err(error),
             }
+        };
+        match step {
+            Err(Error::NoSpace) if !has_puts && disk.has_fallback(store) => {
+                (disk, is_ranged) = (Disk::Full, true);
+            }
+            step => step?,
         }
         is_at_revision = is_ranged;
     }

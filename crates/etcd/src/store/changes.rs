@@ -1,6 +1,5 @@
 //! The batch of one revision: the new rows, the replaced values and the row `revision` (K5).
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,10 +12,25 @@ use crate::config::Mutant;
 use crate::error::{Error, Result};
 use crate::index::{FIRST_REVISION, Key, Record};
 use crate::limits::KEY_BYTES_MAX;
-use crate::rows::{encode_tombstone, encode_value};
+use crate::rows::{DEFERRED_NOW, encode_revision, encode_tombstone, encode_value};
 
 /// The pause of a write that has met the gate of a listener of release 0.4. Most last as long.
 const GATE_PAUSE: Duration = Duration::from_millis(10);
+
+/// What a write assumes about the disks of the chain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Disk {
+    Free,
+    /// One has refused the write. Deletions then leave only tombstones, which it accepts (K21).
+    Full,
+}
+
+impl Disk {
+    /// Returns true if deletions that were refused for lack of space may pass as [`Self::Full`].
+    pub(crate) fn has_fallback(self, store: &Store) -> bool {
+        self == Self::Free && store.namespace.has_rows_of_0_5()
+    }
+}
 
 /// The changes of one revision, and the conditions under which they hold.
 pub(crate) struct Changes<'a> {
@@ -25,9 +39,11 @@ pub(crate) struct Changes<'a> {
     footprint: Footprint,
     /// The deletions that are not in the batch yet, each with its value if that has been read.
     deletions: Vec<(Key, Record, Option<Bytes>)>,
-    /// The row `deferred` as the index had it before any key was read. `None` if the condition on
-    /// the row `revision` covers it.
-    deferred: Option<Expect>,
+    disk: Disk,
+    /// The version of the row `deferred` that the index had before any key was read.
+    deferred: Option<i64>,
+    /// The revision that must still be the current one.
+    required_revision: Option<i64>,
     /// The leases that must not have ended.
     leases: Vec<i64>,
     has_puts: bool,
@@ -44,14 +60,16 @@ pub(crate) enum Commit {
 
 impl<'a> Changes<'a> {
     /// Begins a revision. Its keys must be read afterwards (K17).
-    pub(crate) fn new(store: &'a Store) -> Self {
+    pub(crate) fn new(store: &'a Store, disk: Disk) -> Self {
         let deferred = store.index().ok().and_then(|index| index.deferred());
         Self {
             store,
             batch: Batch::new(),
-            footprint: Footprint::new(&store.namespace),
+            footprint: Footprint::new(&store.namespace, disk),
             deletions: Vec::new(),
-            deferred: Some(written_at(deferred)),
+            disk,
+            deferred,
+            required_revision: None,
             leases: Vec::new(),
             has_puts: false,
         }
@@ -91,7 +109,8 @@ impl<'a> Changes<'a> {
         self.check_size()
     }
 
-    /// Requires that no key has changed since `revision`.
+    /// Requires that no key has changed since `revision`. The commit is then a revision, even if it
+    /// changes no key.
     pub(crate) fn require_revision(&mut self, revision: i64) {
         let expect = match revision {
             FIRST_REVISION => Expect::Absent,
@@ -99,7 +118,7 @@ impl<'a> Changes<'a> {
         };
         let row = self.store.rows().revision.clone();
         self.with(|batch| batch.expect(row, expect));
-        self.deferred = None;
+        self.required_revision = Some(revision);
     }
 
     /// Writes a value in place of `old`, which must be the current one.
@@ -181,22 +200,39 @@ impl<'a> Changes<'a> {
     pub(crate) async fn commit(self, turn: Option<Turn>) -> Result<Commit> {
         assert!(self.deletions.is_empty(), "K17: the changes are not sealed");
         let (store, rows) = (self.store, self.store.rows());
-        let required = store.lead.lock().required_revision();
-        store.wait_for(required).await?;
-        let mut batch = self.batch;
-        let has_changes = self.footprint.keys > 0;
-        let mut deferred_condition = None;
-        if let Some(deferred) = self.deferred.filter(|_| has_changes) {
-            deferred_condition = Some(batch.conditions().count());
-            batch = batch.expect(rows.deferred.clone(), deferred);
+        let lead = store.lead.lock().required_revision();
+        store.wait_for(lead).await?;
+        let mut deferred = self.deferred;
+        if let Some(revision) = self.required_revision {
+            // The index may have been behind when the keys were read at that revision.
+            store.wait_for(revision).await?;
+            deferred = store.index()?.deferred();
         }
-        let gate_condition = batch.conditions().count();
-        if has_changes {
+        let contents = if self.footprint.is_deferred() {
+            DEFERRED_NOW
+        } else {
+            encode_revision(deferred)
+        };
+        let mut batch = self.batch;
+        let is_revision = self.footprint.keys > 0 || self.required_revision.is_some();
+        let (mut deferred_condition, mut gate_condition) = (None, None);
+        if is_revision {
+            deferred_condition = Some(batch.conditions().count());
+            batch = batch.expect(rows.deferred.clone(), written_at(deferred));
+            batch = batch.put(rows.revision.clone(), contents.clone());
             // A listener of release 0.4 takes no turns. It puts this row for a write of a range,
             // which would starve if the others did not wait.
-            batch = batch.expect(rows.gate.clone(), Expect::Absent);
-            batch = batch.put(rows.revision.clone(), Bytes::new());
+            if !store.namespace.has_rows_of_0_5() || self.disk == Disk::Full {
+                gate_condition = Some(batch.conditions().count());
+                batch = batch.expect(rows.gate.clone(), Expect::Absent);
+            }
+            if self.disk == Disk::Full {
+                assert!(!self.has_puts, "K21: a full disk gets no new value");
+                // With the condition, this declares a batch of markers (D1).
+                batch = batch.delete(rows.gate.clone());
+            }
         }
+        let first_lease_condition = batch.conditions().count();
         // Last, so that the failure of one shows that all other conditions held (K12).
         if !store.namespace.has_mutant(Mutant::NoTimer) {
             for lease in &self.leases {
@@ -208,18 +244,18 @@ impl<'a> Changes<'a> {
         }
         match store.execute(batch).await? {
             Outcome::Written(position) => {
-                if has_changes {
-                    store.newest.fetch_max(position, Ordering::Relaxed);
+                if is_revision {
+                    store.on_revision(position, &contents);
                     let (_, bytes) = self.footprint.batch_size();
                     store.lead.lock().record(position, bytes);
                 }
                 Ok(Commit::Done(position))
             }
-            Outcome::Conflict(condition) if condition > gate_condition => Ok(Commit::LeaseEnded(
-                self.leases[condition - gate_condition - 1],
-            )),
+            Outcome::Conflict(condition) if condition >= first_lease_condition => Ok(
+                Commit::LeaseEnded(self.leases[condition - first_lease_condition]),
+            ),
             Outcome::Conflict(condition) => {
-                if condition == gate_condition {
+                if Some(condition) == gate_condition {
                     Box::pin(tokio::time::sleep(GATE_PAUSE)).await;
                 } else if Some(condition) == deferred_condition {
                     // The next attempt must know which keys have tombstones.

@@ -2,6 +2,7 @@
 
 use catena_proto::limits::{LARGE_BATCH_OP_BYTES, LARGE_BATCH_OPS_MAX};
 
+use super::Disk;
 use crate::limits::{DELETED_BYTES_INLINE_MAX, REVISION_BYTES_MAX, REVISION_KEYS_MAX};
 use crate::namespace::Namespace;
 
@@ -27,8 +28,8 @@ pub(crate) struct Footprint {
 }
 
 impl Footprint {
-    pub(crate) fn new(namespace: &Namespace) -> Self {
-        let inline_bytes_max = if namespace.config.defers_all_deletions {
+    pub(crate) fn new(namespace: &Namespace, disk: Disk) -> Self {
+        let inline_bytes_max = if disk == Disk::Full || namespace.config.defers_all_deletions {
             0
         } else {
             DELETED_BYTES_INLINE_MAX

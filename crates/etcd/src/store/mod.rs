@@ -24,7 +24,7 @@ use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-pub(crate) use self::changes::{Changes, Commit};
+pub(crate) use self::changes::{Changes, Commit, Disk};
 pub(crate) use self::footprint::Footprint;
 use self::lead::Lead;
 pub(crate) use self::moves::{Vacate, first_batch};
@@ -39,7 +39,7 @@ use crate::error::{Error, Result};
 use crate::index::{FIRST_REVISION, Index};
 use crate::limits::{FEED_SILENCE_MAX, WAIT_TIMEOUT};
 use crate::namespace::Namespace;
-use crate::rows::Rows;
+use crate::rows::{Rows, decode_revision};
 use crate::wire::ResponseHeader;
 
 /// Maximum reads of values in flight, which leaves room in the SDK's queues for other requests.
@@ -62,6 +62,8 @@ pub(crate) struct Store {
     applied: watch::Sender<Option<i64>>,
     /// The highest revision that this listener has seen, which the index may not have reached.
     newest: AtomicI64,
+    /// A revision after which none that this listener has read or written has tombstones (K17).
+    deferred: AtomicI64,
     fed_at: Mutex<Instant>,
     lead: Mutex<Lead>,
     /// Seconds since `fed_at` in which this process ran.
@@ -112,6 +114,7 @@ impl Store {
             recovered,
             applied: watch::Sender::new(Some(index.revision())),
             newest: AtomicI64::new(index.revision()),
+            deferred: AtomicI64::new(index.deferred().unwrap_or(0)),
             index: RwLock::new(Some(index)),
             fed_at: Mutex::new(Instant::now()),
             lead: Mutex::default(),
@@ -170,7 +173,7 @@ impl Store {
     }
 
     pub(crate) fn newest(&self) -> i64 {
-        self.newest.load(Ordering::Relaxed)
+        self.newest.load(Ordering::Acquire)
     }
 
     pub(crate) fn mark_fed(&self) {
@@ -224,9 +227,19 @@ impl Store {
         if !self.has_same_history() {
             return Err(Error::NoLeader);
         }
-        let revision = row.map_or(FIRST_REVISION, |row| revision_of(row.version));
-        self.newest.fetch_max(revision, Ordering::Relaxed);
+        let Some(row) = row else {
+            return Ok(FIRST_REVISION);
+        };
+        let revision = revision_of(row.version);
+        self.on_revision(revision, &row.value);
         Ok(revision)
+    }
+
+    /// Records a state of the row `revision`.
+    fn on_revision(&self, revision: i64, contents: &[u8]) {
+        let deferred = decode_revision(contents, revision);
+        self.deferred.fetch_max(deferred, Ordering::Relaxed);
+        self.newest.fetch_max(revision, Ordering::Release);
     }
 
     /// Returns the revision of the index, once that has the writes through this listener. It needs

@@ -1,6 +1,7 @@
 //! Reads of keys and values: from the rows, or from the index at a revision.
 
 use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use catena_client::{Consistency, Value};
@@ -67,14 +68,13 @@ impl Store {
         Ok(Some(Entry { key, record, value }))
     }
 
-    /// Reads a key at a revision that has been committed (K4).
+    /// Reads a key at a revision that this listener has read or written, or an earlier one (K4).
     pub(crate) async fn entry_at(&self, key: &Bytes, revision: i64) -> Result<Option<Entry>> {
         // The feed is a few milliseconds behind. Most keys have not changed since the revision,
         // which the rows can show sooner.
         if !self.has_applied(revision) && !self.has_unmoved(key)? {
-            let deferred = async { Ok(self.client.get(self.rows().deferred.clone()).await?) };
-            let (latest, deferred) = tokio::try_join!(self.latest(key), deferred)?;
-            let deferred = deferred.map_or(0, |row| revision_of(row.version));
+            let deferred = self.deferred.load(Ordering::Relaxed);
+            let latest = self.latest(key).await?;
             let is_current = |entry: &Entry| {
                 let modified = entry.record.modified;
                 let has_survived = self.index()?.has_survived(key, modified, deferred);

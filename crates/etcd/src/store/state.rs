@@ -9,9 +9,9 @@ use catena_proto::ids::Epoch;
 use catena_proto::internal::ETCD_PREFIX;
 use catena_proto::range::KeyRange;
 
-use super::{Outcome, Store, foreign_row, revision_of, version_of};
+use super::{Changes, Commit, Disk, Outcome, Store, foreign_row, revision_of, version_of};
 use crate::error::{Error, Result};
-use crate::rows::{Compaction, FORMAT, RAISED, Rows, State, scan_of};
+use crate::rows::{Compaction, DEFERRED_NOW, FORMAT, RAISED, Rows, State, scan_of};
 
 /// Attempts to change the row, each of which another listener may overtake.
 const ATTEMPTS_MAX: usize = 8;
@@ -75,7 +75,12 @@ pub(crate) async fn reset(
 ) -> Result<()> {
     let state = adopt(client, rows, recovered, None).await?;
     let batch = known.require(rows).put(rows.state.clone(), state.encode());
-    let batch = batch.put(rows.revision.clone(), Bytes::new());
+    let batch = if client.get(rows.deferred.clone()).await?.is_some() {
+        batch.put(rows.revision.clone(), DEFERRED_NOW)
+    } else {
+        let batch = batch.expect(rows.deferred.clone(), Expect::Absent);
+        batch.put(rows.revision.clone(), Bytes::new())
+    };
     if let BatchOutcome::Written(written) = client.batch(batch.within_one_shard()).await?.done {
         let revision = written.version.get();
         tracing::info!(
@@ -157,7 +162,8 @@ impl Store {
     }
 
     /// Makes `revision` the oldest one that can be read. The rows before it are deleted later.
-    pub(crate) async fn compact(&self, revision: i64) -> Result<()> {
+    /// Returns the compacted revision, which a full disk can raise.
+    pub(crate) async fn compact(&self, revision: i64) -> Result<i64> {
         let rows = self.rows();
         if revision > self.current_revision().await? {
             return Err(Error::FutureRevision);
@@ -166,13 +172,13 @@ impl Store {
         self.wait_for(revision).await?;
         for _ in 0..ATTEMPTS_MAX {
             let known = self.refresh_state().await?.ok_or(Error::NoLeader)?;
-            let (compacted, compaction) = {
+            let (compacted, mut compaction) = {
                 let index = self.index()?;
                 (index.compaction().revision, index.compaction_at(revision))
             };
             if revision <= compacted {
                 return if revision == 0 && compacted == 0 {
-                    Ok(())
+                    Ok(revision)
                 } else {
                     Err(Error::Compacted)
                 };
@@ -190,12 +196,30 @@ impl Store {
                 Err(Error::NoSpace) => {
                     self.client.delete(rows.anchor.clone()).await?;
                     self.is_unanchored.store(true, Ordering::Relaxed);
+                    if let Some(next) = Box::pin(self.follow_with_empty(revision)).await {
+                        compaction = self.index()?.compaction_at(next);
+                    }
                 }
                 Err(error) => return Err(error),
             }
-            return self.update(|index| index.compact(compaction));
+            self.update(|index| index.compact(compaction))?;
+            return Ok(compaction.revision);
         }
         Err(Error::TooManyRequests)
+    }
+
+    /// Writes a revision without changes, if `revision` is the current one. A compaction keeps the
+    /// values that its own revision has deleted, and on a full disk no later one might come (K21).
+    async fn follow_with_empty(&self, revision: i64) -> Option<i64> {
+        if !self.namespace.has_rows_of_0_5() {
+            return None;
+        }
+        let mut changes = Changes::new(self, Disk::Full);
+        changes.require_revision(revision);
+        let Ok(Commit::Done(next)) = changes.commit(None).await else {
+            return None;
+        };
+        self.wait_for(next).await.ok().map(|()| next)
     }
 
     /// Puts a compaction on record that a full disk has refused.
