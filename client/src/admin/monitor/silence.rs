@@ -31,14 +31,15 @@ pub(super) fn are_given_up(awaited: &BTreeSet<String>, responses: &Responses) ->
     has_majority && !live_addresses(leader).any(|addr| awaited.contains(addr))
 }
 
-/// Returns the addresses of the processes that `leader` does not take for down.
+/// Returns the addresses of the processes that `leader` hears from.
 fn live_addresses(leader: &wire::MasterStatusResponse) -> impl Iterator<Item = &String> {
     let masters = leader.masters.iter().filter(|master| {
         let detail = master_unreachable_detail(MasterId::new(master.master_id));
         !leader.alarms.iter().any(|alarm| alarm.detail == detail)
     });
     let views = leader.nodes.iter();
-    let down = views.filter(|node| matches!(node.state.as_str(), "suspect" | "down"));
+    // A dead node is `unknown` for ten seconds after an election, which its host may have caused.
+    let down = views.filter(|node| matches!(node.state.as_str(), "suspect" | "down" | "unknown"));
     let down: BTreeSet<u64> = down.map(|node| node.node_id).collect();
     let nodes = leader.config.iter().flat_map(|config| &config.nodes);
     let nodes = nodes.filter(move |node| !down.contains(&node.node_id));

@@ -185,7 +185,7 @@ fn a_poll_ends_early_only_for_processes_that_a_leader_takes_for_down() {
         detail: catena_proto::report::master_unreachable_detail(MasterId::new(3)),
         ..Default::default()
     });
-    for (node_id, state) in [(1, "unknown"), (2, "suspect")] {
+    for (node_id, state) in [(1, "excluded"), (2, "suspect")] {
         leader.nodes.push(wire::NodeView {
             node_id,
             state: state.into(),

@@ -125,10 +125,13 @@ impl RaftHandle {
         let Some(me) = self.local.handshake().await else {
             return (membership, nodes);
         };
-        let caller = self.caller();
         let others = nodes.iter().filter(|(id, _)| **id != self.me);
         let requests = others.map(|(id, node)| {
-            let (caller, me) = (&caller, &me);
+            let (mut caller, me) = (self.caller(), &me);
+            // A change probes three times, and a dead host would use up each timeout.
+            if self.book.peers.unreachable_for(*id).is_some() {
+                caller.timeout = self.timing.heartbeat_interval();
+            }
             async move {
                 let response = caller.introduce(&node.addr, Some(*id), me).await.ok()?;
                 (response.master == *id && response.node.folder == node.folder).then_some(*id)

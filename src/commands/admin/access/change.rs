@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use catena_client::{Cause, Masters};
+use catena_client::Cause;
+use catena_client::admin::ClusterView;
 use catena_proto::access::{AccessChange, AccessVersion};
 use catena_proto::wire::NodeAccessVersion;
 use serde::Serialize;
@@ -18,7 +19,7 @@ use crate::commands::admin::cluster;
 use crate::commands::admin::progress::Spinner;
 
 /// Interval between updates of the progress line.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The flags of every command that changes the access table.
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -79,8 +80,9 @@ impl Request {
         global: &Global,
         output: &mut Output,
     ) -> Result<(), Failure> {
-        let masters = cluster::masters(global).await;
-        let masters = masters.map_err(|failure| self.suggest_deny_file(failure))?;
+        let view = cluster::poll(global).await;
+        let view = view.map_err(|failure| self.suggest_deny_file(failure))?;
+        let masters = view.masters_client();
         token.map_or(Ok(()), NewToken::save)?;
         let version = match masters.change_access(&self.change, global.timeout).await {
             Ok(version) => version,
@@ -115,7 +117,7 @@ impl Request {
         }
         let spread = match self.wait.no_wait {
             true => Spread::default(),
-            false => self.wait_for_nodes(&masters, version, global).await,
+            false => self.wait_for_nodes(&view, version, global).await,
         };
         let done = format!("done: {} (access table {version})", self.change);
         match token {
@@ -164,10 +166,11 @@ impl Request {
 
     async fn wait_for_nodes(
         &self,
-        masters: &Masters,
+        view: &ClusterView,
         version: AccessVersion,
         global: &Global,
     ) -> Spread {
+        let masters = view.masters_client();
         let lagging = async || {
             let nodes = masters.access_versions(global.timeout).await.ok()?.nodes;
             let lacks = |node: &NodeAccessVersion| node.version.map(Into::into) < Some(version);
@@ -176,17 +179,28 @@ impl Request {
         let ids =
             |nodes: &[NodeAccessVersion]| nodes.iter().map(|it| it.node_id).collect::<Vec<_>>();
         let spinner = Spinner::new();
-        let show_progress = async {
+        // The SDK gives a node time to reconnect, which is wasted on one that responds to nobody.
+        let is_down = |node: &NodeAccessVersion| {
+            let polled = view.nodes.get(&node.node_id);
+            !node.connected && polled.is_some_and(|polled| polled.status.is_err())
+        };
+        let follow = async {
             loop {
                 tokio::time::sleep(PROGRESS_INTERVAL).await;
-                let awaited = lagging().await.map(|lagging| nodes(&ids(&lagging)));
+                let lagging = lagging().await;
+                if lagging.as_ref().is_some_and(|all| all.iter().all(is_down)) {
+                    return lagging;
+                }
+                let awaited = lagging.map(|lagging| nodes(&ids(&lagging)));
                 let awaited = awaited.as_deref().unwrap_or("the masters");
                 spinner.update(format!("waiting for {awaited}"));
             }
         };
         let waited = tokio::select! {
             waited = masters.wait_for_access(version, self.wait.wait_timeout) => waited,
-            never = show_progress => never,
+            down = follow => {
+                return Spread { behind: down.as_deref().map(ids), ..Spread::default() };
+            }
         };
         let (lagging, is_timed_out) = match waited {
             Ok(behind) if behind.is_empty() => (Some(Vec::new()), false),

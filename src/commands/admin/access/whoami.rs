@@ -1,7 +1,13 @@
 //! `catena whoami`: shows the caller's identity and rights, as one process sees them.
 
+#![allow(clippy::disallowed_methods, reason = "runtime: staggers requests")]
+
+use std::time::Duration;
+
 use catena_proto::access::Grant;
 use catena_proto::wire::WhoAmIResponse;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use serde::Serialize;
 
 use super::list_or_dash;
@@ -9,6 +15,9 @@ use super::role::{self, GrantLine};
 use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
+
+/// The time after which the other endpoints are asked too, in case the first one is dead.
+const HEAD_START: Duration = Duration::from_millis(150);
 
 /// Arguments of `catena whoami`.
 #[derive(Debug, clap::Args)]
@@ -36,9 +45,20 @@ struct WhoAmILine<'a> {
 /// Runs `catena whoami`.
 pub(super) async fn run(_args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let (endpoints, connector) = (global.endpoints()?, global.connector()?);
+    let connector = &connector;
+    let requests = endpoints
+        .iter()
+        .enumerate()
+        .map(|(at, endpoint)| async move {
+            if at > 0 {
+                tokio::time::sleep(HEAD_START).await;
+            }
+            (endpoint, connector.who_am_i(endpoint, global.timeout).await)
+        });
+    let mut responses: FuturesUnordered<_> = requests.collect();
     let mut failure = None;
-    for endpoint in &endpoints {
-        match connector.who_am_i(endpoint, global.timeout).await {
+    while let Some((endpoint, response)) = responses.next().await {
+        match response {
             Ok(response) => return print(endpoint, &response, output),
             Err(error) if error.security().is_some() => {
                 return Err(Failure::read("whoami", &error));
