@@ -75,7 +75,7 @@ tls:
     dnsNames: []
   # Lower these only to secure a running cluster: see docs/operations/tls-migration.md.
   mode: require
-  auth: enforce
+  auth: enforce  # "off" needs its quotes
 
 backup:
   # An s3://, az:// or gs:// URL. Put its credentials in `envFrom`, or use `serviceAccount`.

@@ -22,7 +22,7 @@ class Release:
 
     def apply(self, *values: str, wait: bool = True) -> None:
         """Installs or upgrades the release. Values of earlier calls are kept."""
-        flags = ["--install", "--reuse-values", *(f"--set={value}" for value in values)]
+        flags = ["--install", "--reset-then-reuse-values", *(f"--set={value}" for value in values)]
         flags += ["--wait"] if wait else []
         output_of(self.helm("upgrade", "catena", str(self.chart), *flags))
 

@@ -84,7 +84,13 @@ def test_a_cluster_survives_a_rollback_an_outage_and_a_reinstall(release: Releas
         (f"clusterId={'1' * 32}", "cannot change"),
         ("nodes.cuont=5", "cuont"),
     ]:
-        upgrade = ("upgrade", "catena", str(release.chart), "--reuse-values", f"--set={values}")
+        upgrade = (
+            "upgrade",
+            "catena",
+            str(release.chart),
+            "--reset-then-reuse-values",
+            f"--set={values}",
+        )
         assert message in release.helm(*upgrade).stderr
     cli.wait_healthy(nodes=4)
 

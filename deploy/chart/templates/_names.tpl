@@ -3,7 +3,7 @@ Names, labels and addresses. A template that takes a list gets the root context 
 component: `master`, `node`, `cli` or `resize`.
 */}}
 
-{{/* The prefix of all names. It leaves space for a StatefulSet's suffixes within 63 characters. */}}
+{{/* The prefix of all names. It leaves space for suffixes within 63 characters. */}}
 {{- define "catena.name" -}}
 {{- $name := .Release.Name | replace "." "-" -}}
 {{- if not (contains "catena" $name) -}}
@@ -48,7 +48,8 @@ labels: {{- include "catena.labels" (initial .) | nindent 2 }}
 {{/* The DNS domain of a role's pods. */}}
 {{- define "catena.domain" -}}
 {{- $ := first . -}}
-{{ include "catena.name" $ }}-{{ last . }}.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}
+{{ include "catena.name" $ }}-{{ last . }}.{{ $.Release.Namespace }}.svc.
+{{- $.Values.clusterDomain }}
 {{- end -}}
 
 {{/* The gRPC port of a role. Its HTTP port is the next one. */}}

@@ -9,7 +9,8 @@ automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext: {{- toYaml $.Values.podSecurityContext | nindent 2 }}
 imagePullSecrets: {{ toJson $.Values.image.pullSecrets }}
-{{- range $key, $value := pick (last .) "nodeSelector" "tolerations" "affinity" "priorityClassName" }}
+{{- $placement := pick (last .) "nodeSelector" "tolerations" "affinity" "priorityClassName" }}
+{{- range $key, $value := $placement }}
 {{- if $value }}
 {{ $key }}: {{ toJson $value }}
 {{- end }}

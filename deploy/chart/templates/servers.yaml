@@ -12,7 +12,8 @@ metadata:
 {{- $config := include "catena.config" $component | fromYaml }}
 {{- $config = mergeOverwrite $config (deepCopy $values.config) }}
 {{- /* A running process learns of new masters by itself, and needs no restart for these keys. */}}
-{{- $counted := dict "masters" (include "catena.addresses" (list $ "master" $.Values.masters.count)) }}
+{{- $masters := include "catena.addresses" (list $ "master" $.Values.masters.count) }}
+{{- $counted := dict "masters" $masters }}
 {{- if eq $role "master" }}
 {{- $_ := set $counted "nodes" (int $.Values.nodes.count) }}
 {{- end }}
