@@ -10,7 +10,7 @@ use crate::BoxError;
 use crate::report::loads;
 use crate::systems::System;
 
-/// Measure Catena's performance goals beside etcd, Redis and Kvrocks
+/// Measure Catena's performance goals beside etcd, Redis, Valkey and Kvrocks
 #[derive(Debug, clap::Parser)]
 #[command(after_help = "\
 Starts each system on loopback in a temporary directory. Rows that need a binary that you omit are
@@ -20,7 +20,7 @@ Examples:
   cargo build --release -p catena-peers --example peers
   cargo build --release  # separately: together with an example, catena gets its test failpoints
   target/release/examples/peers --catena target/release/catena --etcd etcd --redis redis-server \\
-      --kvrocks kvrocks --h2load h2load --out docs/performance
+      --valkey valkey-server --kvrocks kvrocks --h2load h2load --out docs/performance
   target/release/examples/peers --catena target/release/catena --redis redis-server --only clients
   target/release/examples/peers --catena target/release/catena --only large --large-keys 3000000
   target/release/examples/peers --catena target/release/catena --kvrocks kvrocks \\
@@ -37,6 +37,9 @@ pub(crate) struct Args {
     /// The `redis-server` binary
     #[arg(long)]
     redis: Option<PathBuf>,
+    /// The `valkey-server` binary
+    #[arg(long)]
+    valkey: Option<PathBuf>,
     /// The `kvrocks` binary
     #[arg(long)]
     kvrocks: Option<PathBuf>,
@@ -141,6 +144,7 @@ impl Args {
             System::Catena => self.catena.as_deref(),
             System::Etcd => self.etcd.as_deref(),
             System::Redis => self.redis.as_deref(),
+            System::Valkey => self.valkey.as_deref(),
             System::Kvrocks => self.kvrocks.as_deref(),
         }
     }
@@ -155,6 +159,7 @@ impl Args {
             ("--catena", &mut self.catena),
             ("--etcd", &mut self.etcd),
             ("--redis", &mut self.redis),
+            ("--valkey", &mut self.valkey),
             ("--kvrocks", &mut self.kvrocks),
             ("--h2load", &mut self.h2load),
         ] {
@@ -165,8 +170,8 @@ impl Args {
             };
             eprintln!("{flag} {why}: skipping the rows that need it");
         }
-        if self.catena.is_none() && self.etcd.is_none() && self.redis.is_none() {
-            return Err("pass at least one of --catena, --etcd and --redis".into());
+        if (System::REPLICATED.iter()).all(|system| self.binary(*system).is_none()) {
+            return Err("pass at least one of --catena, --etcd, --redis and --valkey".into());
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use catena_bench::{self as bench, Keys, Load, Window, Workload, random_value};
+use catena_bench::{self as bench, Content, Keys, Load, Values, Window, Workload};
 use futures::future::join_all;
 use serde::Serialize;
 
@@ -70,10 +70,11 @@ impl Scenario {
     }
 
     pub(crate) fn load(&self) -> Load {
+        let values = Values::new(Content::Random, self.value_bytes, 1);
         Load {
             workload: self.workload,
-            keys: self.keys.clone(),
-            value: random_value(self.value_bytes, 1),
+            value: values.of(0),
+            keys: self.keys.clone().with_values(values),
             workers: self.clients,
             rate: self.rate.map(|rate| (rate as u64).max(1)),
             seed: self.seed,
@@ -109,10 +110,12 @@ async fn connect(servers: &Servers, scenario: &Scenario) -> Result<Vec<AnyClient
     let shared = SHARED_CONNECTIONS.min(scenario.clients);
     let (count, connections_each) = match servers.system {
         _ if scenario.connections != Connections::Shared => (scenario.clients, 1),
-        System::Redis if scenario.workload != Workload::Get => (scenario.clients, 1),
+        System::Redis | System::Valkey if scenario.workload != Workload::Get => {
+            (scenario.clients, 1)
+        }
         // One SDK client holds all connections.
         System::Catena => (1, shared),
-        System::Etcd | System::Redis | System::Kvrocks => (shared, 1),
+        System::Etcd | System::Redis | System::Valkey | System::Kvrocks => (shared, 1),
     };
     let mut clients = Vec::with_capacity(count);
     for _ in 0..count {

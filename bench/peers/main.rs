@@ -1,4 +1,4 @@
-//! Measures Catena's performance goals beside etcd, Redis and Kvrocks.
+//! Measures Catena's performance goals beside etcd, Redis, Valkey and Kvrocks.
 //!
 //! Starts each system locally and measures them in alternating rounds with the load generator of
 //! `catena bench`, so that noise on the machine affects all alike. Compare the ratios, not the

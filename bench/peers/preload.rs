@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use catena_bench::{Keys, random_value};
+use catena_bench::{Content, Keys, Order, Values};
 use futures::future::try_join_all;
 use indicatif::{ProgressBar, ProgressFinish};
 
@@ -22,19 +22,20 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The longest wait for the compaction that follows the load.
 const SETTLE_LIMIT: Duration = Duration::from_secs(30);
 
-/// Writes every key in the order of their numbers, and waits until the servers are idle. With
-/// `indexed`, Redis can scan the keys.
+/// Writes every key in random order, and waits until the servers are idle. With `indexed`, Redis can
+/// scan the keys.
 pub(crate) async fn preload(servers: &Servers, keys: &Keys, indexed: bool) -> Result<(), BoxError> {
     let bar = ProgressBar::new(keys.count()).with_finish(ProgressFinish::AndClear);
-    let (value, next) = (random_value(VALUE_BYTES, 1), Cell::new(0));
+    let (values, next) = (Values::new(Content::Random, VALUE_BYTES, 1), Cell::new(0));
     let writer = || async {
         let mut client = AnyClient::connect(servers, 1).await?;
         while next.get() < keys.count() {
             let first = next.replace(keys.count().min(next.get() + BATCH_KEYS));
             let indexes = first..next.get();
             for attempt in 1.. {
-                let batch = indexes.clone().map(|index| keys.key(index)).collect();
-                match client.put_many(batch, &value, indexed).await {
+                let shuffled = (indexes.clone()).map(|at| Order::Random.index(at, keys.count()));
+                let batch = shuffled.map(|index| (keys.key(index), values.of(index)));
+                match client.put_many(batch.collect(), indexed).await {
                     Ok(()) => break,
                     Err(why) if attempt == ATTEMPTS => return Err(why),
                     Err(_) => tokio::time::sleep(RETRY_DELAY).await,

@@ -36,7 +36,7 @@ pub struct Load {
     pub workload: Workload,
     /// The keys to choose from, and their popularity distribution.
     pub keys: Keys,
-    /// The value of every write.
+    /// The value of every write, unless the keys [have their own](Keys::with_values).
     pub value: Bytes,
     /// The number of workers, each with at most one operation in flight.
     pub workers: usize,
@@ -183,33 +183,34 @@ impl<C: Connection> Worker<C> {
 
     async fn operation(&mut self) -> Result<(), OperationError> {
         let (connection, Load { keys, value, .. }) = (&mut self.connection, &*self.load);
+        let value = |index| keys.value(index, value);
         let result = match self.operations.next(&self.inserts) {
             Operation::Read(index) => connection.get(keys.key(index)).await,
-            Operation::Update(index) => connection.put(keys.key(index), value.clone()).await,
+            Operation::Update(index) => connection.put(keys.key(index), value(index)).await,
             Operation::Insert(index) => {
-                let result = connection.insert(keys.key(index), value.clone()).await;
+                let result = connection.insert(keys.key(index), value(index)).await;
                 self.inserts.end(index, result.is_ok());
                 result
             }
             // Boxed, or every other operation's future would be as large as this one.
             Operation::Scan { from, rows } => Box::pin(connection.scan(keys.key(from), rows)).await,
             Operation::ReadModifyWrite(index) => match connection.get(keys.key(index)).await {
-                Ok(()) => connection.put(keys.key(index), value.clone()).await,
+                Ok(()) => connection.put(keys.key(index), value(index)).await,
                 Err(error) => Err(error),
             },
             Operation::InsertExpiring(index) => {
                 let (key, ttl) = (keys.key(index), self.load.ttl);
-                let result = Box::pin(connection.put_with_ttl(key, value.clone(), ttl)).await;
+                let result = Box::pin(connection.put_with_ttl(key, value(index), ttl)).await;
                 self.inserts.end(index, result.is_ok());
                 result
             }
             Operation::UpdateAndCount(index) => {
-                Box::pin(connection.put_and_count(keys.key(index), value.clone(), TOTAL.into()))
+                Box::pin(connection.put_and_count(keys.key(index), value(index), TOTAL.into()))
                     .await
             }
             Operation::UpdateMoving(index) => {
                 let index = moved(index, keys.count(), self.meter.age());
-                connection.put(keys.key(index), value.clone()).await
+                connection.put(keys.key(index), value(index)).await
             }
         };
         result.map_err(|error| OperationError {
@@ -239,7 +240,10 @@ pub async fn preload<C: Connection>(
                 if index >= keys.count() {
                     return Ok::<(), C::Error>(());
                 }
-                connection.put(keys.key(index), value.clone()).await?;
+                let index = keys.preloaded(index);
+                connection
+                    .put(keys.key(index), keys.value(index, &value))
+                    .await?;
                 bar.inc(1);
             }
         });

@@ -1,7 +1,9 @@
-//! Key names and values of the load generator. Deterministic for a given seed.
+//! Key names of the load generator. Deterministic for a given seed.
 
 use bytes::Bytes;
-use catena_proto::rng::{Rng, mix};
+use catena_proto::rng::mix;
+
+use crate::values::Values;
 
 /// The prefix of all keys that are not spread.
 pub(crate) const PREFIX: &[u8] = b"bench/";
@@ -43,7 +45,7 @@ enum Naming {
     Spread,
 }
 
-/// A key space and its popularity distribution.
+/// A key space, with its popularity distribution and its values.
 #[derive(Clone, Debug)]
 pub struct Keys {
     first: u64,
@@ -53,6 +55,8 @@ pub struct Keys {
     prefix: &'static [u8],
     naming: Naming,
     distribution: Distribution,
+    values: Option<Values>,
+    order: Order,
 }
 
 impl Keys {
@@ -73,6 +77,8 @@ impl Keys {
                 Naming::Ordered
             },
             distribution,
+            values: None,
+            order: Order::Ascending,
         }
     }
 
@@ -83,6 +89,30 @@ impl Keys {
             self.naming = Naming::Hashed;
         }
         self
+    }
+
+    /// Gives each key its own value.
+    #[must_use]
+    pub fn with_values(mut self, values: Values) -> Self {
+        self.values = Some(values);
+        self
+    }
+
+    /// Sets the order in which [`crate::preload`] writes the keys.
+    #[must_use]
+    pub const fn preloaded_in(mut self, order: Order) -> Self {
+        self.order = order;
+        self
+    }
+
+    /// Returns the value of a key, or `shared` if the keys have none of their own.
+    pub(crate) fn value(&self, index: u64, shared: &Bytes) -> Bytes {
+        (self.values.as_ref()).map_or_else(|| shared.clone(), |values| values.of(index))
+    }
+
+    /// Returns the index of the key that is preloaded at a position.
+    pub(crate) const fn preloaded(&self, position: u64) -> u64 {
+        self.order.index(position, self.count)
     }
 
     /// Puts `prefix` before every key.
@@ -138,6 +168,28 @@ impl Keys {
     }
 }
 
+/// The order in which all keys are written before a load that reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Order {
+    /// By ascending number, which is the cheapest for the storage engine
+    Ascending,
+    /// Scattered over all keys, as an application would write them
+    Random,
+}
+
+impl Order {
+    /// Returns the index of the key at a position among `count` keys.
+    #[must_use]
+    pub const fn index(self, position: u64, count: u64) -> u64 {
+        /// A prime above every count, so that its multiples reach each index once.
+        const STEP: u128 = 0x9e37_79b9_7f4a_7c55;
+        match self {
+            Self::Ascending => position,
+            Self::Random => (position as u128 * STEP % count as u128) as u64,
+        }
+    }
+}
+
 /// Fills `out` with the low digits of `number`, and returns it. `format!` would inflate the
 /// measured client CPU time.
 fn digits(mut number: u64, base: u64, out: &mut [u8]) -> &[u8] {
@@ -146,18 +198,6 @@ fn digits(mut number: u64, base: u64, out: &mut [u8]) -> &[u8] {
         number /= base;
     }
     out
-}
-
-/// Returns an incompressible value of `size` bytes.
-#[must_use]
-pub fn random_value(size: usize, seed: u64) -> Bytes {
-    let mut rng = Rng::new(mix(seed));
-    let mut value = Vec::with_capacity(size + 8);
-    while value.len() < size {
-        value.extend_from_slice(&rng.next_u64().to_le_bytes());
-    }
-    value.truncate(size);
-    Bytes::from(value)
 }
 
 #[cfg(test)]
@@ -198,12 +238,5 @@ mod tests {
             [moved.key(9), moved.key(10)],
             ["p/bench/0000000009", "p/bench/0000000110"]
         );
-    }
-
-    #[test]
-    fn values_have_the_requested_size() {
-        for size in [0, 1, 100, 4096] {
-            assert_eq!(random_value(size, 1).len(), size);
-        }
     }
 }

@@ -16,11 +16,13 @@ mod operations;
 pub mod process_stats;
 mod schedule;
 pub mod sdk;
+mod values;
 mod workload;
 mod zipf;
 
 pub use connection::Connection;
 pub use generator::{Load, Measurement, PRELOAD_WORKERS, measure, preload, show_progress};
-pub use keys::{Distribution, Keys, random_value};
+pub use keys::{Distribution, Keys, Order};
 pub use meter::{Totals, Window};
+pub use values::{Content, Values, random_value};
 pub use workload::Workload;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use catena_bench::sdk::{measure, preload};
 use catena_bench::{
-    Distribution, Load, PRELOAD_WORKERS, Window, Workload, process_stats, random_value,
+    Content, Distribution, Load, Order, PRELOAD_WORKERS, Values, Window, Workload, process_stats,
 };
 use catena_client::{Client, Options, ReadFrom};
 use catena_proto::limits;
@@ -51,6 +51,7 @@ Examples:
   catena bench --workload put --rate 5000 --seconds 30 --output json
   catena bench --workload ycsb-a --value-size 1000
   catena bench --workload ycsb-e --keys 1000000 --output json
+  catena bench --workload get --values json --value-size 1024 --preload-order random
   catena bench --clients 256 --own-connections
   catena bench --idle --seconds 30
   catena bench --gap --seconds 20           # kill a node meanwhile to measure failover")]
@@ -73,6 +74,9 @@ pub(crate) struct Args {
     /// Size of each value in bytes
     #[arg(long, default_value_t = 100, value_name = "BYTES")]
     pub(super) value_size: usize,
+    /// Kind of data in the values, which differ between keys
+    #[arg(long, value_enum, default_value_t = Content::Random, value_name = "KIND")]
+    values: Content,
     /// TTL of the keys of the workload `expiring`
     #[arg(long, default_value = "10s", value_name = "DURATION", value_parser = crate::cli::arguments::duration)]
     ttl: Duration,
@@ -107,7 +111,10 @@ pub(crate) struct Args {
     /// Do not write all keys before a workload that reads
     #[arg(long)]
     no_preload: bool,
-    /// Seed for the choice of keys and the value
+    /// Order in which the keys are written before a workload that reads
+    #[arg(long, value_enum, default_value_t = Order::Ascending, value_name = "ORDER")]
+    preload_order: Order,
+    /// Seed for the choice of keys and values
     #[arg(long, default_value_t = 1, value_name = "SEED")]
     seed: u64,
     /// Comma-separated PIDs of the server processes to measure [default: found by cluster ID]
@@ -153,12 +160,14 @@ impl Args {
     }
 
     fn load(&self) -> Load {
+        let values = Values::new(self.values, self.value_size, self.seed);
         Load {
             workload: self.workload(),
-            keys: self
-                .workload()
-                .keys(self.keys, self.spread, self.distribution),
-            value: random_value(self.value_size, self.seed),
+            value: values.of(0),
+            keys: (self.workload())
+                .keys(self.keys, self.spread, self.distribution)
+                .with_values(values)
+                .preloaded_in(self.preload_order),
             workers: if self.gap { 1 } else { self.in_flight() },
             rate: self.rate,
             seed: self.seed,

@@ -13,6 +13,7 @@ pub(super) const fn color(system: System) -> &'static str {
         System::Catena => "#c2410c",
         System::Etcd => "#1d4ed8",
         System::Redis => "#15803d",
+        System::Valkey => "#0e7490",
         System::Kvrocks => "#7e22ce",
     }
 }

@@ -10,8 +10,8 @@ use crate::systems::System;
 const BARS: [f64; 2] = [280.0, 720.0];
 const TOP: f64 = 68.0;
 const BAR_HEIGHT: f64 = 16.0;
-/// The height of one workload: three bars and a gap.
-const ROW_HEIGHT: f64 = 4.0 * BAR_HEIGHT;
+/// The height of one workload: four bars and a gap.
+const ROW_HEIGHT: f64 = 5.0 * BAR_HEIGHT;
 
 /// Draws the median rates on one linear scale.
 pub(crate) fn svg(results: &Results) -> Option<String> {

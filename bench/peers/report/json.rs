@@ -20,7 +20,12 @@ pub(crate) fn all(results: &Results, args: &Args) -> Value {
     let ycsb = loads::YCSB.map(|(workload, _)| {
         let name = workload.name();
         let against = |peer| results.ratio((name, System::Catena), (name, peer), Metric::Rate);
-        json!({"load": name, "vs_etcd": against(System::Etcd), "vs_redis": against(System::Redis)})
+        json!({
+            "load": name,
+            "vs_etcd": against(System::Etcd),
+            "vs_redis": against(System::Redis),
+            "vs_valkey": against(System::Valkey),
+        })
     });
     json!({
         "commit": command_output("git", &["rev-parse", "--short", "HEAD"]),

@@ -135,10 +135,11 @@ fn ycsb(results: &Results) -> Option<String> {
             |peer| ratio(results.ratio((name, System::Catena), (name, peer), Metric::Rate));
         let mut cells = vec![(*label).to_owned()];
         cells.extend(System::REPLICATED.map(rate));
-        cells.extend([System::Etcd, System::Redis].map(against));
+        cells.extend([System::Etcd, System::Redis, System::Valkey].map(against));
         Some(cells)
     });
-    let header = "Workload | Catena, ops/s | etcd, ops/s | Redis, ops/s | vs. etcd | vs. Redis";
+    let header = "Workload | Catena, ops/s | etcd, ops/s | Redis, ops/s | Valkey, ops/s | \
+                  vs. etcd | vs. Redis | vs. Valkey";
     table("YCSB", header, 1, rows)
 }
 

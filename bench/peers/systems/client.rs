@@ -51,13 +51,13 @@ impl AnyClient {
                 Self::Catena(client)
             }
             System::Etcd => Self::Etcd(Etcd::new(&servers.endpoints)?),
-            System::Redis | System::Kvrocks => Self::connect_resp(servers).await?,
+            System::Redis | System::Valkey | System::Kvrocks => Self::connect_resp(servers).await?,
         })
     }
 
     /// Connects with Redis's protocol.
     pub(crate) async fn connect_resp(servers: &Servers) -> Result<Self, BoxError> {
-        let replicas = if servers.system == System::Redis {
+        let replicas = if matches!(servers.system, System::Redis | System::Valkey) {
             2
         } else {
             0
@@ -67,23 +67,22 @@ impl AnyClient {
         ))
     }
 
-    /// Writes `value` to all `keys` in one request. With `indexed`, Redis can then scan them.
+    /// Writes keys and values in one request. With `indexed`, Redis can then scan them.
     pub(crate) async fn put_many(
         &mut self,
-        keys: Vec<Bytes>,
-        value: &Bytes,
+        rows: Vec<(Bytes, Bytes)>,
         indexed: bool,
     ) -> Result<(), BoxError> {
         match self {
             Self::Catena(client) => {
-                let put = |batch: Batch, key| batch.put(key, value.clone());
+                let put = |batch: Batch, (key, value)| batch.put(key, value);
                 client
-                    .batch(keys.into_iter().fold(Batch::new(), put))
+                    .batch(rows.into_iter().fold(Batch::new(), put))
                     .await?;
                 Ok(())
             }
-            Self::Etcd(client) => client.put_many(keys, value).await,
-            Self::Resp(client) => client.put_many(&keys, value, indexed).await,
+            Self::Etcd(client) => client.put_many(rows).await,
+            Self::Resp(client) => client.put_many(&rows, indexed).await,
         }
     }
 
@@ -108,7 +107,7 @@ impl Connection for AnyClient {
 
     async fn insert(&mut self, key: Bytes, value: Bytes) -> Result<(), BoxError> {
         match self {
-            Self::Resp(client) => client.put_many(&[key], &value, true).await,
+            Self::Resp(client) => client.put_many(&[(key, value)], true).await,
             Self::Catena(_) | Self::Etcd(_) => self.put(key, value).await,
         }
     }

@@ -43,18 +43,11 @@ impl Etcd {
     }
 
     /// Writes `value` to at most 128 keys in one transaction.
-    pub(crate) async fn put_many(
-        &mut self,
-        keys: Vec<Bytes>,
-        value: &Bytes,
-    ) -> Result<(), BoxError> {
-        let put = |key| RequestOp {
-            put: Some(PutRequest {
-                key,
-                value: value.clone(),
-            }),
+    pub(crate) async fn put_many(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<(), BoxError> {
+        let put = |(key, value)| RequestOp {
+            put: Some(PutRequest { key, value }),
         };
-        let success = keys.into_iter().map(put).collect();
+        let success = rows.into_iter().map(put).collect();
         self.call("/etcdserverpb.KV/Txn", TxnRequest { success })
             .await
     }

@@ -16,13 +16,15 @@ pub(crate) enum System {
     /// Redis: every write synced on all three (`appendfsync always`, `WAIT 2`), reads from the
     /// primary alone.
     Redis,
+    /// Valkey, set up like Redis.
+    Valkey,
     /// Kvrocks: one node, which syncs its log before it acknowledges a write.
     Kvrocks,
 }
 
 impl System {
     /// The systems that run with three replicas.
-    pub(crate) const REPLICATED: [Self; 3] = [Self::Catena, Self::Etcd, Self::Redis];
+    pub(crate) const REPLICATED: [Self; 4] = [Self::Catena, Self::Etcd, Self::Redis, Self::Valkey];
 
     /// Returns the name for tables.
     pub(crate) const fn name(self) -> &'static str {
@@ -30,6 +32,7 @@ impl System {
             Self::Catena => "Catena",
             Self::Etcd => "etcd",
             Self::Redis => "Redis",
+            Self::Valkey => "Valkey",
             Self::Kvrocks => "Kvrocks",
         }
     }

@@ -1,4 +1,4 @@
-//! A client of Redis, of Kvrocks, and of Catena's listener for Redis clients.
+//! A client of Redis, Valkey and Kvrocks, and of Catena's listener for Redis clients.
 
 use bytes::Bytes;
 use redis::aio::MultiplexedConnection;
@@ -35,21 +35,20 @@ impl Resp {
             .await
     }
 
-    /// Writes `value` to all `keys`. With `indexed`, also adds them to the index for scans.
+    /// Writes keys and values. With `indexed`, also adds the keys to the index for scans.
     pub(crate) async fn put_many(
         &mut self,
-        keys: &[Bytes],
-        value: &[u8],
+        rows: &[(Bytes, Bytes)],
         indexed: bool,
     ) -> Result<(), BoxError> {
         let mut pipeline = redis::pipe();
         pipeline.cmd("MSET").ignore();
-        for key in keys {
-            pipeline.arg(&key[..]).arg(value);
+        for (key, value) in rows {
+            pipeline.arg(&key[..]).arg(&value[..]);
         }
         if indexed {
             pipeline.cmd("ZADD").arg(INDEX).ignore();
-            for key in keys {
+            for (key, _) in rows {
                 pipeline.arg(crc32fast::hash(key)).arg(&key[..]);
             }
         }

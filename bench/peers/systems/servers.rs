@@ -65,7 +65,7 @@ impl Servers {
         match system {
             System::Catena => servers.start_catena(binary, flags).await?,
             System::Etcd => servers.start_etcd(binary)?,
-            System::Redis => servers.start_redis(binary)?,
+            System::Redis | System::Valkey => servers.start_redis(binary)?,
             System::Kvrocks => servers.start_kvrocks(binary, flags)?,
         }
         let started = Instant::now();

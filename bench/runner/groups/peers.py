@@ -1,4 +1,4 @@
-"""Catena against etcd, Redis and Kvrocks, with Rust clients.
+"""Catena against etcd, Redis, Valkey and Kvrocks, with Rust clients.
 
 Builds bench/peers with cargo, and passes it BINARY and all later arguments.
 
