@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catena_proto::time::Mono;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -99,9 +99,23 @@ struct Queue {
 pub(crate) struct ReadPool([Arc<Mutex<Queue>>; Lane::COUNT]);
 
 /// A job's position in its queue. Dropping it removes the job unless the job has started.
-struct Ticket<'a>(&'a Mutex<Queue>, u64);
+struct Ticket<'a>(&'a Arc<Mutex<Queue>>, u64);
 
 impl Ticket<'_> {
+    /// Starts a thread for the job's queue, unless it has `threads_max` already. Returns false, and
+    /// starts none, if the job has started.
+    fn add_thread(&self, threads_max: usize) -> bool {
+        let mut queue = self.0.lock();
+        let is_queued = queue.jobs.contains_key(&self.1);
+        if is_queued && queue.threads < threads_max {
+            queue.threads += 1;
+            drop(queue);
+            let queue_lock = Arc::clone(self.0);
+            tokio::task::spawn_blocking(move || drain(&queue_lock));
+        }
+        is_queued
+    }
+
     /// Removes the job; false if it has started.
     fn cancel(&self) -> bool {
         let job = self.0.lock().jobs.remove(&self.1);
@@ -133,16 +147,19 @@ impl ReadPool {
             let _ = sender.send(in_time.then(job).ok_or(PoolError::Deadline));
         };
         let ticket = self.submit(lane, Box::new(job))?;
+        if lane == Lane::Point {
+            // Waking a thread costs more than a read from the page cache. The worker first serves the
+            // other connections that are ready, so that their misses share one wake-up.
+            tokio::task::yield_now().await;
+        }
+        ticket.add_thread(lane.threads_eager());
         while lane.adds_threads_late() && clock::until(deadline) > ADD_THREAD_AFTER {
             if let Ok(result) = tokio::time::timeout(ADD_THREAD_AFTER, &mut result).await {
                 return result.unwrap_or(Err(PoolError::Aborted));
             }
-            let queue_lock = &self.0[lane as usize];
-            let queue = queue_lock.lock();
-            if !queue.jobs.contains_key(&ticket.1) {
+            if !ticket.add_thread(lane.threads_max()) {
                 break;
             }
-            add_thread(queue_lock, queue, lane.threads_max());
         }
         let result = match tokio::time::timeout(clock::until(deadline), &mut result).await {
             Ok(result) => result,
@@ -177,22 +194,7 @@ impl ReadPool {
         queue.arrivals += 1;
         let number = queue.arrivals;
         queue.jobs.insert(number, job);
-        add_thread(queue_lock, queue, lane.threads_eager());
         Ok(Ticket(queue_lock, number))
-    }
-}
-
-/// Starts a thread for a queue, unless it has `threads_max` already.
-fn add_thread(
-    queue_lock: &Arc<Mutex<Queue>>,
-    mut queue: MutexGuard<'_, Queue>,
-    threads_max: usize,
-) {
-    if queue.threads < threads_max {
-        queue.threads += 1;
-        drop(queue);
-        let queue_lock = Arc::clone(queue_lock);
-        tokio::task::spawn_blocking(move || drain(&queue_lock));
     }
 }
 
@@ -231,7 +233,8 @@ mod tests {
                 start.send(()).expect("the test waits");
                 released.recv().expect_err("the sender is only dropped");
             };
-            let _ticket = pool.submit(lane, Box::new(job)).expect("there is room");
+            let ticket = pool.submit(lane, Box::new(job)).expect("there is room");
+            ticket.add_thread(lane.threads_eager());
             started.recv().expect("a thread is free");
             release
         };
@@ -278,6 +281,20 @@ mod tests {
             let deadline = clock::now().plus(Duration::from_secs(30));
             assert_eq!(pool.run(lane, deadline, || 1).await, Ok(1));
         }
+    }
+
+    #[tokio::test]
+    async fn the_gets_of_all_ready_tasks_are_queued_before_a_thread_wakes() {
+        let pool = ReadPool::default();
+        let mut gets = Vec::new();
+        for _ in 0..20 {
+            let mut get = Box::pin(pool.run(Lane::Point, never(), || 1));
+            assert_eq!(futures::poll!(&mut get), std::task::Poll::Pending);
+            gets.push(get);
+        }
+        assert_eq!(pool.0[Lane::Point as usize].lock().threads, 0);
+        assert_eq!(pool.pending(), 20);
+        assert_eq!(futures::future::join_all(gets).await, [Ok(1); 20]);
     }
 
     #[tokio::test]
