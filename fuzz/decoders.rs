@@ -35,8 +35,11 @@ use prost::Message;
 mod files;
 #[path = "resp_request.rs"]
 mod resp;
+#[path = "table.rs"]
+mod table;
 
 pub use self::resp::resp_request;
+pub use self::table::table;
 
 /// A fuzz target.
 pub type Decoder = fn(&[u8]);
@@ -54,6 +57,7 @@ pub const ALL: &[(&str, Decoder)] = &[
     ("watch", watch),
     ("watch_token", watch_token),
     ("log", log),
+    ("table", table),
     ("metadata", metadata),
     ("files", files),
     ("resp_request", resp_request),

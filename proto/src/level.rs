@@ -131,6 +131,7 @@ pub const LEVELS: &[(Level, &[&str])] = &[
              merges in the masters",
             "tombstones and pins in the namespace of the listeners for etcd clients",
             "`Sentinels.Probe` between the listeners for Redis clients",
+            "tables of one file with the manifest that names them, and the file of hot keys",
         ],
     ),
 ];

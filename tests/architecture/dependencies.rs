@@ -19,6 +19,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         "crates/wal",
         &["catena-platform", "catena-proto"],
     ),
+    ("catena-table", "crates/table", &["catena-proto"]),
     (
         "catena-security",
         "crates/security",
@@ -74,6 +75,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "catena-backup",
             "catena-platform",
             "catena-proto",
+            "catena-table",
             "catena-wal",
             "catena-security",
             "catena-snapshots",
@@ -150,6 +152,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "catena-input",
             "catena-platform",
             "catena-proto",
+            "catena-table",
             "catena-wal",
             "catena-security",
             "catena-snapshots",
@@ -329,4 +332,13 @@ fn a_workspace_override_is_detected() {
     let version = good.replace("bytes.workspace = true", "bytes = \"1\"");
     assert_eq!(workspace_overrides("x", &parsed(&version)).len(), 1);
     assert_eq!(workspace_overrides("x", &parsed(head)).len(), 1);
+}
+
+#[test]
+fn only_the_legacy_formats_use_lsm_tree() {
+    let mut files = repository::files("chainnode/src", "rs");
+    files.retain(|file| repository::text(file).is_some_and(|text| text.contains("lsm_tree")));
+    assert!(!files.is_empty());
+    files.retain(|file| !file.starts_with("chainnode/src/engine/legacy/"));
+    assert_none("Move the use of lsm-tree to engine/legacy:", &files);
 }

@@ -11,7 +11,7 @@ pub(crate) const PACKAGES: &[&str] = &["catena-client", "catena-input", "catena-
 /// Crates that only the servers, the command line or the harness need.
 const NOT_IN_THE_SDK: &str = "axum clap fjall fuser governor lsm-tree object_store openraft \
     prometheus-client rcgen reqwest rustix sled stateright tonic-health tonic-reflection \
-    tracing-subscriber x509-parser";
+    tracing-subscriber x509-parser zstd-safe";
 
 #[test]
 fn the_sdk_has_no_server_dependency() {

@@ -1,9 +1,16 @@
-//! A power cut while an engine creates its directory. `jepsen/tests/engine_model` has later ones.
+//! A power cut while an engine creates its directory, and the rewrite of its tables on a full disk.
+//! `jepsen/tests/engine_model` has the other faults.
 
 use catena_chainnode::engine::open::open;
-use catena_chainnode::engine::{EngineError, EngineKind, EngineOptions, Progress};
-use catena_proto::ids::ShardId;
+use catena_chainnode::engine::{
+    Batch, EngineError, EngineKind, EngineOptions, Progress, RowChange, StoredRow,
+};
+use catena_jepsen::live::disks::SmallDisk;
+use catena_proto::ids::{Seq, ShardId};
+use catena_proto::level::Level;
+use catena_testkit::wait_until;
 
+use crate::disks::full::{FOREIGN, fill_to_zero};
 use crate::disks::{can_mount, mount_after_power_cut, mount_disk};
 
 const SMALL: EngineOptions = EngineOptions {
@@ -38,5 +45,47 @@ fn a_power_cut_during_engine_creation_does_not_prevent_a_restart() {
             }
         }
         creating.join().expect("the engine is created");
+    }
+}
+
+#[test]
+fn legacy_tables_are_rewritten_with_a_fifth_of_their_size_free() {
+    const ROWS: u64 = 160;
+    if !can_mount() {
+        return;
+    }
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let _disk = SmallDisk::mount(dir.path(), 32 << 20).expect("mounted");
+    let options = EngineOptions {
+        write_buffer_bytes: 1 << 20,
+        ..SMALL
+    };
+    let engine = open(EngineKind::Fjall, &dir.path().join("state"), options).expect("created");
+    let row = |no| StoredRow {
+        value: catena_bench::random_value(100_000, no),
+        version: Seq::new(1),
+        expires: None,
+    };
+    for no in (0..ROWS).map(|no| no * 37 % ROWS) {
+        let (key, row, seq) = (no.to_string().into(), Some(row(no)), Seq::new(1));
+        let batch = Batch {
+            rows: vec![RowChange { key, row, seq }],
+            ..Batch::default()
+        };
+        engine.apply(ShardId::new(1), batch).expect("applied");
+    }
+    engine.flush().expect("a flush");
+    let compacted = engine.compact(&mut |_| std::ops::ControlFlow::Continue(()));
+    compacted.expect("a compaction");
+    fill_to_zero(dir.path());
+    engine.set_level(Level::RELEASE_0_5);
+    assert!(engine.stats().legacy_bytes > ROWS * 100_000);
+    let foreign = dir.path().join(FOREIGN);
+    let foreign = std::fs::File::options().write(true).open(foreign).unwrap();
+    (foreign.set_len(foreign.metadata().unwrap().len() - (3 << 20))).unwrap();
+    wait_until("the rewrite", || engine.stats().legacy_bytes == 0);
+    for no in 0..ROWS {
+        let found = engine.get(no.to_string().as_bytes()).expect("a read");
+        assert!(found == Some(row(no)), "row {no}");
     }
 }

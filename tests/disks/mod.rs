@@ -1,7 +1,8 @@
 //! Disk faults, injected under real processes and under the storage code itself.
 //!
 //! - `mounted`: the behavior of the faulty disk itself;
-//! - `engines`: a power cut while a storage engine creates its directory;
+//! - `engines`: a power cut while a storage engine creates its directory, and a full disk while it
+//!   rewrites its tables;
 //! - `full_member`: the control plane and a member whose disk fills up;
 //! - `full_shard`: transactions across shards, one of which has a full disk;
 //! - `hung_store`: a snapshot store on a mount that hangs;

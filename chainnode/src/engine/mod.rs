@@ -11,7 +11,7 @@
 mod blocking;
 mod error;
 pub(crate) mod index_gc;
-mod legacy_fjall;
+mod legacy;
 mod lsm;
 mod memory;
 mod memtable;
@@ -25,7 +25,6 @@ mod sled;
 mod stats;
 mod store;
 mod store_engine;
-mod table_list;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -37,6 +36,7 @@ use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, RequestNo, Seq, SessionId, ShardId, SlotNo};
 use catena_proto::internal::merge::MergeRecord;
 use catena_proto::internal::transaction::{LogPosition, OpenRecord};
+use catena_proto::level::Level;
 use catena_proto::load::SizeProfile;
 use catena_proto::message::StateRow;
 use catena_proto::op::{Outcome, Row};
@@ -369,7 +369,7 @@ pub trait View: Send {
 ///
 /// Calls may wait for the disk, so async tasks must not make them. The exceptions are `name`,
 /// `get_cached`, `get_cached_with`, `prefetch`, `wipes`, `is_untouched`, `is_handing_over`,
-/// `estimate_size`, `disk_usage`, `stats` and `corruption`.
+/// `set_level`, `estimate_size`, `disk_usage`, `stats` and `corruption`.
 pub trait Engine: Send + Sync {
     /// Returns the name used in settings and errors.
     fn name(&self) -> &'static str;
@@ -401,6 +401,12 @@ pub trait Engine: Send + Sync {
     /// Loads the row cache's entries for `keys` into the CPU cache, ahead of reading them. Never
     /// waits for the disk.
     fn prefetch(&self, keys: &[&[u8]]);
+
+    /// Returns keys whose cached rows have been read lately, of up to about `bytes_max` together.
+    #[doc(hidden)]
+    fn hot_keys(&self, _bytes_max: usize) -> Vec<Bytes> {
+        Vec::new()
+    }
 
     /// Takes a snapshot.
     ///
@@ -481,6 +487,11 @@ pub trait Engine: Send + Sync {
     fn is_handing_over(&self, _shard: ShardId) -> bool {
         false
     }
+
+    /// Allows the formats of a cluster level. Until then, the engine writes only what the previous
+    /// release can read. There is no way back, so a lower level changes nothing.
+    #[doc(hidden)]
+    fn set_level(&self, _level: Level) {}
 
     /// Returns the number of wipes begun since the engine was opened.
     fn wipes(&self) -> u64;

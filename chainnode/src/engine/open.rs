@@ -16,10 +16,10 @@ use super::memory::MemoryStore;
 use super::row_cache::RowCache;
 use super::sled::{self, SledStore};
 use super::store_engine::StoreEngine;
-use super::{EngineError, SharedEngine, legacy_fjall};
+use super::{EngineError, SharedEngine, legacy};
 
-/// Default of [`EngineOptions::cache_bytes`]. It holds about a million small rows and grows only as
-/// blocks are read. A hit costs half as much as a read from the operating system's cache.
+/// Default of [`EngineOptions::cache_bytes`]. It holds the filters and indexes of about 100 million
+/// small rows, and is used only as the state grows.
 pub const CACHE_BYTES_DEFAULT: u64 = 256 << 20;
 /// Default of [`EngineOptions::row_cache_bytes`]. It holds about 250,000 small rows. A hit costs a
 /// fifth of a read from the store.
@@ -34,7 +34,7 @@ const MIGRATION_REPORT_BYTES: usize = 256 << 20;
 /// The available storage engines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum EngineKind {
-    /// The default, `lsm`: Catena's own log-structured merge tree, on the tables of `lsm-tree`.
+    /// The default, `lsm`: Catena's own log-structured merge tree.
     #[default]
     Fjall,
     /// The default engine's store, with a mirror of the small rows in sled for point reads.
@@ -102,7 +102,8 @@ impl FromStr for EngineKind {
 /// Memory limits of an engine. The memory engine ignores them and uses what its rows need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EngineOptions {
-    /// Size of the block cache, in bytes.
+    /// Memory for the filters and indexes of the tables, in bytes. It is also the size of the block
+    /// cache of the tables that are still in the format of catena 0.4.
     pub cache_bytes: u64,
     /// Size of the row cache, in bytes. The filters and indexes of a large state take a part of it.
     pub row_cache_bytes: u64,
@@ -118,19 +119,16 @@ impl EngineOptions {
         /// Memory set aside for the program itself, connections, and records that are not applied
         /// yet.
         const OTHER_BYTES_MIN: u64 = 48 << 20;
-        /// The block cache gets half of the caches' memory up to this amount, and a tenth if that
-        /// is more. It serves scans, and reads that the row cache has missed.
-        const BLOCK_SHARE_BYTES: u64 = 128 << 20;
         let eighth = budget_bytes / 8;
         let write_buffer_bytes = (eighth / 2).min(WRITE_BUFFER_BYTES_DEFAULT);
         // A snapshot can keep the previous memtable alive.
         let taken = OTHER_BYTES_MIN + eighth + 2 * write_buffer_bytes;
         let caches = budget_bytes.saturating_sub(taken);
-        let block_share = (caches / 2).min(BLOCK_SHARE_BYTES).max(caches / 10);
+        // Tables that need more than this borrow from the row cache.
+        let cache_bytes = caches / 8;
         Self {
-            // The rest covers the cache's bookkeeping and the allocator's fragmentation.
-            cache_bytes: block_share / 4 * 3,
-            row_cache_bytes: caches - block_share,
+            cache_bytes,
+            row_cache_bytes: caches - cache_bytes,
             write_buffer_bytes,
         }
     }
@@ -222,7 +220,7 @@ fn migrate(
     tracing::info!(dir = %legacy.display(), "migrating the state to format level 3");
     let read = match kind {
         EngineKind::Sled => sled::legacy::read,
-        _ => legacy_fjall::read,
+        _ => legacy::fjall::read,
     };
     let mut bytes = 0;
     LsmStore::open(new, options)?.import(|add| {

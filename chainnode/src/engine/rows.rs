@@ -3,7 +3,7 @@
 //! The checksum also covers the key, which detects a row that a corrupt index returns for another
 //! key. The value comes last, and is returned as a slice of the engine's buffer without a copy.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::repair::RowDigest;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
@@ -93,11 +93,11 @@ pub fn digest(rows: &[(Bytes, RowDigest)]) -> u64 {
 ///
 /// # Errors
 /// [`EngineError::Damaged`].
-pub(super) fn read_row(key: &[u8], raw: &Bytes) -> Result<StoredRow, EngineError> {
+pub(super) fn read_row(key: &[u8], raw: Bytes) -> Result<StoredRow, EngineError> {
     parse(key, raw).ok_or_else(|| corrupt(key))
 }
 
-fn parse(key: &[u8], raw: &Bytes) -> Option<StoredRow> {
+fn parse(key: &[u8], mut raw: Bytes) -> Option<StoredRow> {
     let (crc, rest) = raw.split_first_chunk::<4>()?;
     if u32::from_le_bytes(*crc) != checksum(key, rest) {
         return None;
@@ -112,10 +112,12 @@ fn parse(key: &[u8], raw: &Bytes) -> Option<StoredRow> {
         }
         _ => return None,
     };
-    let value_at = HEAD_BYTES + expires.map_or(0, |_| 8);
+    let version = Seq::new(u64::from_le_bytes(*version));
+    // A slice would allocate a reference count.
+    raw.advance(HEAD_BYTES + expires.map_or(0, |_| 8));
     Some(StoredRow {
-        value: raw.slice(value_at..),
-        version: Seq::new(u64::from_le_bytes(*version)),
+        value: raw,
+        version,
         expires,
     })
 }
@@ -147,7 +149,7 @@ mod tests {
         #[test]
         fn rows_round_trip(key in proptest::collection::vec(any::<u8>(), 1..20), row in any_row()) {
             let raw = encoded(&key, &row);
-            prop_assert_eq!(read_row(&key, &raw).expect("the row is intact"), row);
+            prop_assert_eq!(read_row(&key, raw).expect("the row is intact"), row);
         }
 
         #[test]
@@ -156,16 +158,16 @@ mod tests {
             for bit in 0..raw.len() * 8 {
                 let mut bad = BytesMut::from(&raw[..]);
                 bad[bit / 8] ^= 1 << (bit % 8);
-                prop_assert!(read_row(b"key", &bad.freeze()).is_err(), "bit {}", bit);
+                prop_assert!(read_row(b"key", bad.freeze()).is_err(), "bit {}", bit);
             }
             for len in 0..raw.len() {
-                prop_assert!(read_row(b"key", &raw.slice(..len)).is_err(), "truncated at {}", len);
+                prop_assert!(read_row(b"key", raw.slice(..len)).is_err(), "truncated at {}", len);
             }
         }
 
         #[test]
         fn decoding_never_panics(raw in proptest::collection::vec(any::<u8>(), 0..60)) {
-            drop(read_row(b"key", &raw.into()));
+            drop(read_row(b"key", raw.into()));
         }
     }
 
@@ -176,7 +178,7 @@ mod tests {
             version: Seq::new(1),
             expires: None,
         };
-        let error = read_row(b"b\xff", &encoded(b"a", &row)).expect_err("the key differs");
+        let error = read_row(b"b\xff", encoded(b"a", &row)).expect_err("the key differs");
         assert!(error.to_string().contains("key \"b\\xff\""), "{error}");
     }
 
@@ -188,7 +190,9 @@ mod tests {
             expires: None,
         };
         let raw = encoded(b"k", &row);
-        let value = read_row(b"k", &raw).expect("the row is intact").value;
+        let value = read_row(b"k", raw.clone())
+            .expect("the row is intact")
+            .value;
         assert_eq!(value.as_ptr(), raw[HEAD_BYTES..].as_ptr());
     }
 }

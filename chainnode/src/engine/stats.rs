@@ -10,6 +10,8 @@ pub struct EngineStats {
     pub memtable_bytes: u64,
     /// Number of sorted runs on disk.
     pub sorted_runs: u64,
+    /// Size of the tables in the format of levels 3 and 4, in bytes.
+    pub legacy_bytes: u64,
     /// Number of flushes.
     pub flushes: u64,
     /// Number of finished compactions.

@@ -7,10 +7,11 @@ use std::ops::{ControlFlow, Range};
 
 use bytes::{Bytes, BytesMut};
 use catena_proto::ids::Seq;
+use catena_proto::level::Level;
 
 use super::{CompactionProgress, DiskUsage, EngineError, EngineStats, StoredRow, meta, rows};
 
-/// Longest key that a store accepts: the limit of `lsm-tree` less two prefix bytes, far above any
+/// Longest key that a store accepts: the limit of a table less two prefix bytes, far above any
 /// Catena key.
 const STORE_KEY_BYTES_MAX: usize = u16::MAX as usize - 2;
 /// Keys that one commit of a range removal deletes: at most 4 MiB, too short a pause for readers to
@@ -197,8 +198,11 @@ pub(super) trait Store: Send + Sync {
         Vec::new()
     }
 
-    /// Returns the memory that the store holds beyond its block cache and memtable, and that the
-    /// row cache must therefore leave unused.
+    /// See [`super::Engine::set_level`].
+    fn set_level(&self, _level: Level) {}
+
+    /// Returns the memory that the store holds beyond its own cache and memtable, and that the row
+    /// cache must therefore leave unused.
     fn borrowed_bytes(&self) -> u64 {
         0
     }

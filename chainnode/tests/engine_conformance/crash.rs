@@ -6,14 +6,15 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use catena_chainnode::engine::open::open;
 use catena_chainnode::engine::{Engine, EngineError, EngineKind, Progress};
 use catena_proto::config::KeyRange;
 use catena_proto::rng::mix;
 use tempfile::TempDir;
 
 use crate::engine_conformance::fixtures::{
-    EVERYTHING, QUIET, SHARD, batch, has_disk, key, new_engine, new_engine_with, page_of, progress,
-    put, row, try_open,
+    EVERYTHING, QUIET, SHARD, batch, has_disk, key, new_engine, page_of, progress, put, row,
+    try_open,
 };
 
 const KEYS: u64 = 40;
@@ -186,7 +187,7 @@ enum Observed {
 }
 
 fn open_corrupted(kind: EngineKind, dir: &Path) -> Observed {
-    let engine = match try_open(kind, dir) {
+    let engine = match open(kind, dir, QUIET) {
         Ok(engine) => engine,
         Err(EngineError::Damaged { .. }) => return Observed::Damaged,
         Err(_) => return Observed::Refused,
@@ -259,13 +260,14 @@ pub(crate) fn a_flipped_bit_is_never_read(kind: EngineKind) {
     );
 }
 
-/// Corrupts every byte of the table lists. If a table were dropped silently, the rest would be
+/// Corrupts every byte of the table lists, of which legacy tables have their own. If a table were dropped silently, the rest would be
 /// valid but stale.
 pub(crate) fn a_corrupt_table_list_is_refused(kind: EngineKind) {
     if kind != EngineKind::Fjall {
         return;
     }
-    let (dir, engine) = new_engine_with(kind, QUIET);
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let engine = open(kind, dir.path(), QUIET).expect("a new engine opens");
     apply_up_to(&*engine, 1, 120);
     engine.flush().expect("a flush");
     drop(engine);

@@ -14,6 +14,7 @@ use catena_chainnode::engine::{
 use catena_jepsen::live::disks::{DiskFault, DiskImage, FaultyDisk};
 use catena_proto::config::KeyRange;
 use catena_proto::ids::LogTime;
+use catena_proto::level::Level;
 use catena_proto::rng::Rng;
 use tempfile::TempDir;
 
@@ -71,6 +72,7 @@ struct Run<'a> {
     /// outcome of a crash does not change later steps.
     rng: Rng,
     seq: u64,
+    level: Level,
     is_disk_full: bool,
     /// The crash to simulate at a random disk operation of the current step. While it is set, a
     /// flush does not count as durable, because the crash may precede it.
@@ -99,6 +101,7 @@ pub(crate) fn run(
         model: Model::default(),
         rng: rng.clone(),
         seq: 0,
+        level: Level::RELEASE_0_4,
         is_disk_full: false,
         pending_crash: None,
         coverage,
@@ -135,6 +138,7 @@ impl Run<'_> {
     ) -> Checked<ControlFlow<()>> {
         let dir = self.mount.dir.path().join("state");
         let engine = ok(open(self.kind, &dir, self.workload.options))?;
+        engine.set_level(self.level);
         if let Some(image) = self.take_image() {
             // The simulated crash happened during the restart that has just ended.
             drop(engine);
@@ -234,6 +238,10 @@ impl Run<'_> {
                 if let Some((view, state)) = views.pop_front() {
                     check::entire_view(&*view, &state).map_err(in_held_view)?;
                 }
+            }
+            Step::RaiseLevel => {
+                self.level = Level::RELEASE_0_5;
+                engine.set_level(self.level);
             }
             Step::FillDisk => self.fill_disk(),
             Step::FreeDisk => self.free_disk(),

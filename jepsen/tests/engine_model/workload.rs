@@ -32,11 +32,16 @@ pub(crate) const KEYS: u32 = 8000;
 /// The amount by which each batch advances the log time.
 pub(crate) const TIME_PER_SEQ: u64 = 10;
 
-/// Incompressible bytes, of which every value is a slice.
+/// The bytes of which every value is a slice. Those in the first half of the range of a value's start
+/// compress to about a half, and the others not at all.
 static VALUES: LazyLock<Bytes> = LazyLock::new(|| {
     let mut rng = Rng::new(0);
-    let words = (0..2 * VALUE_BYTES_MAX / 8).flat_map(|_| rng.next_u64().to_le_bytes());
-    words.collect()
+    let word = |no| {
+        let is_compressible = no < VALUE_BYTES_MAX / 16;
+        let mask = u64::MAX >> (40 * u32::from(is_compressible));
+        (rng.next_u64() & mask).to_le_bytes()
+    };
+    (0..2 * VALUE_BYTES_MAX / 8).flat_map(word).collect()
 });
 
 /// Additional random choices for [`Rng`].
@@ -123,6 +128,8 @@ pub(crate) enum Step {
     Read(Keys),
     HoldView,
     ReleaseView,
+    /// Raises the level from 4 to 5, so that tables get the current format and old ones are rewritten.
+    RaiseLevel,
     FillDisk,
     FreeDisk,
     /// Closes the engine, after a flush or without one, and opens it again.
@@ -200,7 +207,7 @@ impl Workload {
     pub(crate) fn new(rng: &mut Rng) -> Self {
         Self {
             options: EngineOptions {
-                cache_bytes: rng.choose(&[64 << 10, 4 << 20]),
+                cache_bytes: rng.choose(&[0, 64 << 10, 4 << 20]),
                 row_cache_bytes: 64 << 10,
                 write_buffer_bytes: rng.choose(&[16 << 10, 64 << 10, 256 << 10]),
             },
@@ -221,6 +228,8 @@ impl Workload {
         while steps.len() < STEPS {
             steps.extend(rng.choose(&generators)(self, rng));
         }
+        let upgrade = rng.index(steps.len());
+        steps.insert(rng.choose(&[0, upgrade]), Step::RaiseLevel);
         steps.push(Step::Restart { flush: true });
         steps
     }

@@ -109,3 +109,21 @@ fn leases_writes_and_cached_reads_continue_while_engine_reads_are_blocked() {
     let row = runtime.block_on(scan).expect("the task completes");
     assert_eq!(row.expect("a page").expect("a row").value, "yes");
 }
+
+#[test]
+fn a_row_that_was_being_read_needs_no_disk_after_a_restart() {
+    let mut cluster = Cluster::start(&["--nodes", "1"]);
+    for key in ["hot", "cold"] {
+        cluster.run(&["put", key, "1"]).ended(0);
+    }
+    super::compaction::wait_applied(&cluster, 1);
+    cluster.run(&["get", "hot"]).ended(0);
+    cluster.stop_node(1);
+    cluster.restart(1);
+    cluster.wait_logged(1, "the row cache is warm");
+    cluster.wait_healthy();
+    post_to_all(&cluster, "/debug/testing/hold-reads");
+    cluster.run(&["get", "hot"]).ended(0);
+    let cold = cluster.run(&["get", "cold", "--timeout", "300ms"]);
+    assert_ne!(cold.status, 0, "{cold:?}");
+}

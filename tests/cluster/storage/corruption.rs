@@ -281,7 +281,7 @@ fn a_node_with_a_corrupt_table_rebuilds_its_state_without_a_supervisor() {
     let tables = std::fs::read_dir(cluster.node(id).dir.join("state/lsm")).expect("a state");
     let mut corrupted = 0;
     for table in tables {
-        let file = table.expect("an entry").path().join("tables/0");
+        let file = table.expect("an entry").path();
         let mut bytes = std::fs::read(&file).unwrap_or_default();
         // Corrupt a data block, which is not read at startup.
         let value = b"d/ value 500";
@@ -299,22 +299,17 @@ fn a_node_with_a_corrupt_table_rebuilds_its_state_without_a_supervisor() {
     contents.check(&cluster);
 }
 
-/// Returns the directory of a node's largest table.
+/// Returns a node's largest table.
 fn largest_table(cluster: &Cluster, id: u64) -> PathBuf {
     let tables = std::fs::read_dir(cluster.node(id).dir.join("state/lsm")).expect("a state");
-    let bytes = |table: &PathBuf| {
-        table
-            .join("tables/0")
-            .metadata()
-            .map_or(0, |file| file.len())
-    };
+    let bytes = |table: &PathBuf| table.metadata().map_or(0, |file| file.len());
     let tables = tables.map(|table| table.expect("an entry").path());
     tables.max_by_key(bytes).expect("a table")
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_head_that_loses_a_file_of_a_table_rebuilds_its_state_and_replicates_no_wrong_value() {
+fn a_head_that_loses_a_table_rebuilds_its_state_and_replicates_no_wrong_value() {
     let mut cluster = Cluster::start_with_masters(&[]);
     cluster.wait_healthy();
     let contents = Contents::write(&cluster, "d/", KEYS);
@@ -322,7 +317,7 @@ fn a_head_that_loses_a_file_of_a_table_rebuilds_its_state_and_replicates_no_wron
     wait_applied(&cluster);
     let id = cluster.with_role(1, "head");
     cluster.run(&["node", "compact", &id.to_string()]).ended(0);
-    std::fs::remove_file(largest_table(&cluster, id).join("current")).expect("removed");
+    std::fs::remove_file(largest_table(&cluster, id)).expect("removed");
     cluster.wait_logged(id, "quarantined it; rebuilding");
     cluster.wait_healthy();
     assert_eq!(cluster.json(&["incr", "counter"])["value"], "101");
@@ -341,7 +336,7 @@ fn a_sole_member_that_loses_a_table_raises_an_alarm_and_still_serves_its_rows() 
     let contents = Contents::write(&cluster, "d/", KEYS);
     wait_applied(&cluster);
     cluster.run(&["node", "compact", "1"]).ended(0);
-    std::fs::remove_dir_all(largest_table(&cluster, 1)).expect("removed");
+    std::fs::remove_file(largest_table(&cluster, 1)).expect("removed");
     let compacted = cluster.run(&["node", "compact", "1"]);
     assert_ne!(compacted.status, 0, "{compacted:?}");
     wait_until("status has the alarm", || {

@@ -21,11 +21,11 @@ use parking_lot::{FairMutex, Mutex};
 use super::super::{CompactionProgress, EngineStats};
 use super::error::Error;
 use super::keys::{self, KeySpan, SAMPLE};
-use super::policy::{self, Garbage, ScanCredit};
+use super::policy::{self, DiskSize, Garbage, ScanCredit};
 use super::sstable::JobNo;
 use super::state::Storage;
 use super::step::Step;
-use super::version::{self, SortedRun, Version};
+use super::version::{self, Fragment, SortedRun, Version};
 
 /// Nice value of the compaction thread, which gives it a tenth of a contended core. With a smaller
 /// share, writers would wait for compaction.
@@ -45,7 +45,7 @@ const SLACK_BUFFER_DIVISOR: u64 = 8;
 
 static NEXT_JOB_NO: AtomicU64 = AtomicU64::new(0);
 
-/// A merge of adjacent runs.
+/// A merge of adjacent runs, or the rewrite of a part of one.
 struct Job {
     no: JobNo,
     /// Indexes of the input runs in the version. They stay valid because flushes only append runs,
@@ -66,6 +66,23 @@ impl Job {
             rest,
             full,
         }
+    }
+
+    /// Returns a job that rewrites one legacy table of the runs from `first_run` on, in its place.
+    ///
+    /// A table is freed only when all of it is rewritten, so the job starts only if the disk has room
+    /// for that. It thus never takes the last free bytes, and needs no more than any step.
+    fn for_legacy_table(version: &Version, first_run: usize, disk: DiskSize) -> Option<Self> {
+        let is_due = |part: &&Fragment| {
+            part.table.info.is_legacy() && 2 * part.table.info.bytes <= disk.free_bytes
+        };
+        let mut runs = version.runs.iter().enumerate().skip(first_run);
+        let (run, part) = runs.find_map(|(no, run)| Some((no, run.0.iter().find(is_due)?)))?;
+        let rest = part.keys.clone();
+        Some(Self {
+            rest,
+            ..Self::new(run..run + 1, None)
+        })
     }
 }
 
@@ -161,7 +178,8 @@ impl Compactor {
             let job = schedule.jobs.first().filter(|job| is_requested(job));
             let rest_bytes = job.map(|job| {
                 let runs = &self.storage.version().runs[job.runs.clone()];
-                version::table_bytes(runs.iter().flat_map(|run| run.within(&job.rest)))
+                let rest = runs.iter().flat_map(|run| run.within(&job.rest));
+                version::infos(rest).map(|info| info.bytes).sum::<u64>()
             });
             drop(schedule);
             done_bytes = done_bytes.max(total_bytes.saturating_sub(rest_bytes.unwrap_or(0)));
@@ -193,15 +211,16 @@ impl Compactor {
             (version, state.removals, state.live_bytes, state.dead_bytes)
         };
         schedule.corrupt.take_if(|(_, seen)| *seen != removals);
-        let run_bytes: Vec<u64> = version.runs.iter().map(SortedRun::bytes).collect();
-        let (state_bytes, dead_bytes) = (version.bytes(), dead_bytes + schedule.hidden_bytes);
-        let headroom_bytes = policy::headroom_bytes(state_bytes, self.storage.table_bytes);
+        let run_bytes: Vec<u64> = version.runs.iter().map(SortedRun::plain_bytes).collect();
+        let (state_bytes, dead_bytes) = (version.plain_bytes(), dead_bytes + schedule.hidden_bytes);
+        let headroom_bytes = policy::headroom_bytes(version.bytes(), self.storage.table_bytes);
+        let disk = self.storage.disk_size();
         let garbage = Garbage {
             state_bytes,
             live_bytes,
             dead_bytes: schedule.last_full.map(|(_, then)| dead_bytes - then),
             slack_bytes: self.storage.buffer_bytes / SLACK_BUFFER_DIVISOR,
-            is_short: policy::is_short(self.storage.disk_size(), headroom_bytes),
+            is_short: policy::is_short(disk, headroom_bytes),
         };
         schedule.is_short = garbage.is_short;
         let is_paused = |(until, _)| !garbage.is_short && Instant::now() < until;
@@ -222,6 +241,9 @@ impl Compactor {
         if let Some(tier) = policy::tier_to_merge(free).or_else(for_scans) {
             let job = Job::new(first_free + tier..run_bytes.len(), None);
             schedule.jobs.push(job);
+        }
+        if schedule.jobs.is_empty() && !self.storage.dir.writes_legacy() {
+            (schedule.jobs).extend(Job::for_legacy_table(&version, first_free, disk));
         }
     }
 
@@ -265,8 +287,9 @@ impl Compactor {
             job: job.no,
             runs: job.runs.clone(),
             rest: job.rest.clone(),
-            // The purpose of a full compaction is to drop garbage.
-            may_reuse: job.full.is_none() && !schedule.is_short,
+            // The purpose of a full compaction is to drop garbage, and that of a job with one run is to
+            // rewrite.
+            may_reuse: job.full.is_none() && job.runs.len() > 1 && !schedule.is_short,
             last_input: 0,
         };
         let (output, corrupt_run) = (step.run(), step.last_input);

@@ -46,15 +46,6 @@ impl From<io::Error> for Error {
     }
 }
 
-impl From<lsm_tree::Error> for Error {
-    fn from(error: lsm_tree::Error) -> Self {
-        match error {
-            lsm_tree::Error::Io(error) => error.into(),
-            error => Self::Corrupt(error.to_string()),
-        }
-    }
-}
-
 impl Error {
     /// Converts the error of an operation that is not a read.
     pub(super) fn during(self, what: &'static str) -> EngineError {

@@ -1,11 +1,13 @@
 //! Flush: writes sorted changes, and their updates to the byte sample, as a new run.
 
+use catena_table::internal::Value;
+
 use super::super::prefetch::prefetch;
 use super::super::store::Change;
 use super::error::Error;
 use super::keys;
 use super::sample::{SampleChanges, Sampler};
-use super::sstable::{TableDir, TableOptions};
+use super::table_dir::{TableDir, TableOptions};
 use super::version::SortedRun;
 
 /// Entries that are prefetched together, since adjacent keys are scattered across the memtable.
@@ -43,12 +45,12 @@ impl<'a> RunWriter<'a> {
                     key.push(keys::prefix(change.space));
                     key.extend_from_slice(change.key);
                     self.sampler.observe(&key, change.value);
-                    table.add(&key, change.value)?;
+                    table.add(&key, change.value.map(Value::from))?;
                 }
                 if needs_sample && changes.peek().is_none() && table.has_room_for(keys::SAMPLE) {
                     needs_sample = false;
                     for (key, weight) in self.sampler.changes.entries() {
-                        table.add(&key, weight.as_ref().map(|weight| &weight[..]))?;
+                        table.add(&key, weight.as_ref().map(|weight| weight[..].into()))?;
                     }
                 }
                 Ok(())

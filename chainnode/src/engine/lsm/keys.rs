@@ -10,8 +10,6 @@ use super::super::store::{Space, Span};
 
 /// Prefix of the byte sample's entries; the table key of the sampled entry follows.
 pub(super) const SAMPLE: u8 = 2;
-/// The key of a table's padding. It sorts before every other key, and lies in no fragment.
-pub(super) const PADDING: &[u8] = &[0];
 
 /// A half-open range of table keys.
 pub(super) type KeySpan = Range<Bytes>;

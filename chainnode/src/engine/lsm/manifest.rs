@@ -1,8 +1,15 @@
 //! The file that names the current version. Replacing it is the store's only commit point.
 //!
 //! Layout: `crc32 | format (u32) | run count | runs`. A run is `fragment count | fragments`; a
-//! fragment is the four numbers of [`TableInfo`], then its first key and its end key, each after
-//! its length. Numbers are little-endian, and u64 unless stated.
+//! fragment is four numbers about its table, then its first key and its end key, each after its
+//! length. Numbers are little-endian, and u64 unless stated.
+//!
+//! | Format | The numbers about a table |
+//! |---|---|
+//! | 3 | Its id, its size, a hint that is now zero, and the checksum of its metadata |
+//! | 5 | Its id, its size, its format, and then the same checksum for format 3 or its size without compression for format 5 |
+//!
+//! A manifest has format 3, which the previous release reads, as long as all its tables have.
 #![allow(
     clippy::disallowed_methods,
     reason = "runtime: reads and replaces the engine's manifest"
@@ -19,11 +26,13 @@ use bytes::{Buf, BufMut, Bytes};
 use super::super::open;
 use super::error::Error;
 use super::keys::KeySpan;
-use super::sstable::{TableDir, TableInfo};
+use super::sstable::{Format, TableInfo};
+use super::table_dir::TableDir;
 use super::version::{Fragment, SortedRun, Version};
 
-/// The manifest's format version, which is the format level that introduced this layout.
-pub(super) const FORMAT: u32 = 3;
+/// The format versions of the manifest and of tables, which are the levels that introduced them.
+pub(super) const FORMAT: u32 = 5;
+const LEGACY_FORMAT: u32 = 3;
 const NAME: &str = "manifest";
 const NEW_NAME: &str = "manifest.new";
 
@@ -53,6 +62,9 @@ impl Manifest {
         for fragments in decode(&raw)?.into_iter().filter(|run| !run.is_empty()) {
             let mut run = SortedRun::default();
             for (info, keys) in fragments {
+                if !info.is_legacy() {
+                    dir.stop_writing_legacy();
+                }
                 let table = Arc::clone(match tables.entry(info.id) {
                     Entry::Occupied(open) => open.into_mut(),
                     Entry::Vacant(new) => new.insert(Arc::new(dir.open(info)?)),
@@ -100,15 +112,20 @@ impl Manifest {
 
 fn encode(version: &Version) -> Vec<u8> {
     let mut body = Vec::new();
-    body.put_u32_le(FORMAT);
+    let is_legacy = version.fragments().all(|part| part.table.info.is_legacy());
+    body.put_u32_le(if is_legacy { LEGACY_FORMAT } else { FORMAT });
     body.put_u64_le(version.runs.len() as u64);
     for run in &version.runs {
         body.put_u64_le(run.0.len() as u64);
         for Fragment { table, keys } in &run.0 {
             body.put_u64_le(table.info.id);
             body.put_u64_le(table.info.bytes);
-            body.put_u64_le(table.info.key_bytes_mean);
-            body.put_u64_le(table.info.metadata_checksum);
+            let (format, number) = match table.info.format {
+                Format::Current { plain_bytes } => (FORMAT, plain_bytes),
+                Format::Legacy { metadata_checksum } => (LEGACY_FORMAT, metadata_checksum),
+            };
+            body.put_u64_le(if is_legacy { 0 } else { format.into() });
+            body.put_u64_le(number);
             for key in [&keys.start, &keys.end] {
                 body.put_u64_le(key.len() as u64);
                 body.put_slice(key);
@@ -126,8 +143,9 @@ fn decode(mut raw: &[u8]) -> Result<Vec<DecodedRun>, Error> {
         return Err(corrupt());
     }
     match raw.try_get_u32_le().map_err(|_| corrupt())? {
-        FORMAT => {
-            decode_list(&mut raw, |raw| decode_list(raw, decode_fragment)).ok_or_else(corrupt)
+        format @ (LEGACY_FORMAT | FORMAT) => {
+            let run = |raw: &mut &[u8]| decode_list(raw, |raw| decode_fragment(raw, format));
+            decode_list(&mut raw, run).ok_or_else(corrupt)
         }
         other => Err(Error::Format(other)),
     }
@@ -137,13 +155,19 @@ fn decode_list<T>(raw: &mut &[u8], item: impl Fn(&mut &[u8]) -> Option<T>) -> Op
     (0..raw.try_get_u64_le().ok()?).map(|_| item(raw)).collect()
 }
 
-fn decode_fragment(raw: &mut &[u8]) -> Option<(TableInfo, KeySpan)> {
-    let info = TableInfo {
-        id: raw.try_get_u64_le().ok()?,
-        bytes: raw.try_get_u64_le().ok()?,
-        key_bytes_mean: raw.try_get_u64_le().ok()?,
-        metadata_checksum: raw.try_get_u64_le().ok()?,
+fn decode_fragment(raw: &mut &[u8], manifest_format: u32) -> Option<(TableInfo, KeySpan)> {
+    let mut next = || raw.try_get_u64_le().ok();
+    let (id, bytes, format, number) = (next()?, next()?, next()?, next()?);
+    let format = if manifest_format == FORMAT && format == u64::from(FORMAT) {
+        Format::Current {
+            plain_bytes: number,
+        }
+    } else {
+        Format::Legacy {
+            metadata_checksum: number,
+        }
     };
+    let info = TableInfo { id, bytes, format };
     let mut key = || {
         let len = usize::try_from(raw.try_get_u64_le().ok()?).ok()?;
         raw.split_off(..len).map(Bytes::copy_from_slice)

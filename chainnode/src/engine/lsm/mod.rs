@@ -5,6 +5,7 @@
 //! that run part of the state.
 
 mod compaction;
+mod cursor;
 mod error;
 mod flush;
 mod gaps;
@@ -12,13 +13,14 @@ mod keys;
 mod manifest;
 mod outline;
 mod policy;
+mod residency;
 mod reuse;
-mod row_span;
 mod sample;
 mod snapshot;
 mod sstable;
 mod state;
 mod step;
+mod table_dir;
 mod table_files;
 #[cfg(test)]
 mod tests;
@@ -29,18 +31,19 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use catena_proto::level::Level;
+use smallvec::SmallVec;
 
 use self::compaction::CompactionThread;
 use self::error::Error;
 use self::snapshot::LsmSnapshot;
-use self::sstable::Value;
 use self::state::Storage;
 use self::version::Version;
 use super::row_sample::RowSample;
 use super::store::{ChangeList, Reads, Space, Span, Store};
 use super::{CompactionProgress, DiskUsage, EngineError, EngineOptions, EngineStats};
 
-/// The engine's name in configs: its tables are those of fjall's core library, `lsm-tree`.
+/// The engine's name in configs, which every release accepts.
 const NAME: &str = "fjall";
 /// The repetitions of a flush that finds no free file descriptor, and the pause before each.
 const DESCRIPTOR_RETRIES_MAX: u32 = 20;
@@ -51,9 +54,9 @@ pub(super) const ROWS_PREFIX: u8 = keys::prefix(Space::Rows);
 /// The bytes of rows for which the durable sample holds one key, on average.
 pub(super) const SAMPLE_UNIT_BYTES: u64 = sample::UNIT_BYTES;
 
-/// Returns the approximate size of an encoded row in a table, with its key and that key's prefix.
+/// Returns the approximate size of an encoded row without compression, with its table key.
 pub(super) fn row_bytes(key: &[u8], row: &[u8]) -> u64 {
-    sstable::entry_bytes(key, Some(row)) + 1
+    sstable::entry_bytes(key, row.len()) + 1
 }
 
 /// Receives the entries of [`LsmStore::import`].
@@ -104,14 +107,12 @@ impl LsmStore {
         let failed = |why: Error| why.during(super::MIGRATION);
         let imported = self.storage.add_run(|run| {
             let mut write = |chunk: ChangeList, is_last| {
-                let key_bytes: usize = chunk.iter().map(|change| change.key.len()).sum();
-                let key_bytes_mean = key_bytes / chunk.iter().count().max(1);
-                let options = self.storage.table_options(key_bytes_mean);
+                let options = self.storage.table_options();
                 run.write(options, chunk.iter(), is_last).map_err(failed)
             };
             let (mut chunk, mut chunk_bytes) = (ChangeList::default(), 0);
             read(&mut |space, key, value| {
-                let bytes = sstable::entry_bytes(key, Some(value)) + 1;
+                let bytes = sstable::entry_bytes(key, value.len()) + 1;
                 if chunk_bytes + bytes > self.storage.table_bytes {
                     write(std::mem::take(&mut chunk), false)?;
                     chunk_bytes = 0;
@@ -128,9 +129,10 @@ impl LsmStore {
 }
 
 fn read_tables(version: &Version, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-    let found = version.get(&keys::join(keys::prefix(space), key));
-    let found = found.map_err(|why| why.reading(space, key))?;
-    Ok(found.and_then(Value::into_bytes))
+    let mut table_key = SmallVec::<[u8; 128]>::from_slice(&[keys::prefix(space)]);
+    table_key.extend_from_slice(key);
+    let found = version.get(&table_key);
+    found.map_err(|why| why.reading(space, key))
 }
 
 impl Store for LsmStore {
@@ -219,17 +221,26 @@ impl Store for LsmStore {
         self.sample.rows(span)
     }
 
+    fn set_level(&self, level: Level) {
+        if level >= Level::RELEASE_0_5 && self.storage.dir.writes_legacy() {
+            self.storage.dir.stop_writing_legacy();
+            self.compaction.wake();
+        }
+    }
+
     fn borrowed_bytes(&self) -> u64 {
-        self.storage.dir.borrowed_bytes()
+        self.storage.residency.borrowed_bytes()
     }
 
     fn disk_usage(&self) -> DiskUsage {
         let state = self.storage.state.read();
         let (disk_bytes, buffered_bytes) = (state.version.bytes(), state.memtable.bytes() as u64);
         let compaction_bytes = policy::headroom_bytes(disk_bytes, self.storage.table_bytes);
+        // The live data is taken to compress as well as the garbage.
+        let live_share = state.live_bytes as f64 / state.version.plain_bytes().max(1) as f64;
         DiskUsage {
             disk_bytes,
-            live_bytes: state.live_bytes.min(disk_bytes),
+            live_bytes: (live_share.min(1.0) * disk_bytes as f64) as u64,
             headroom_bytes: compaction_bytes + buffered_bytes,
         }
     }
@@ -240,6 +251,7 @@ impl Store for LsmStore {
         EngineStats {
             memtable_bytes: state.memtable.bytes() as u64,
             sorted_runs: state.version.runs.len() as u64,
+            legacy_bytes: state.version.legacy_bytes(),
             flushes: state.flushes,
             ..compaction
         }
@@ -257,6 +269,7 @@ impl Store for LsmStore {
         &self,
         report: &mut dyn FnMut(CompactionProgress) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
+        self.storage.dir.compression.retire_dictionaries();
         let compacted = self.compaction.compactor.compact_all(report);
         compacted.map_err(|why| why.during("compact"))
     }

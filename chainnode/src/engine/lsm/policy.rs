@@ -20,8 +20,8 @@ const SPACE_PERCENT_MAX: u64 = 160;
 /// Divisor of the live data's size that gives the amount of garbage at which all runs are merged
 /// while disk space is short.
 const SHORT_GARBAGE_DIVISOR: u64 = 64;
-/// Upper limit of a table's target size, in bytes. `lsm-tree` splits larger tables, and a
-/// compaction step should take about a second.
+/// Upper limit of a table's target size without compression, in bytes. A compaction step should take
+/// at most about a second.
 const TABLE_BYTES_MAX: u64 = 64 << 20;
 /// Divisor of the file system's size that caps the size of a table. The cap also keeps the free
 /// space that compaction needs small.
@@ -106,7 +106,7 @@ impl ScanCredit {
 /// The inputs of [`Garbage::needs_full_compaction`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Garbage {
-    /// Size of all tables.
+    /// Size of all tables without compression, like the other sizes.
     pub(super) state_bytes: u64,
     /// Estimated size of the live entries.
     pub(super) live_bytes: u64,

@@ -12,9 +12,9 @@ use std::iter::Peekable;
 use bytes::Bytes;
 use catena_proto::config::key_after;
 
+use super::cursor::Merge;
 use super::error::Error;
 use super::keys::KeySpan;
-use super::sstable::SsTable;
 use super::version::{Fragment, SortedRun};
 
 /// The share of a table that must be reused, in percent. The rest stays on disk as garbage until a
@@ -31,7 +31,7 @@ const SEAM_DIVISOR: u64 = 8;
 const REST_DIVISOR: u64 = 8;
 
 fn is_large(part: &Fragment, table_bytes: u64) -> bool {
-    part.table.info.bytes >= table_bytes / LARGE_DIVISOR
+    part.table.info.plain_bytes() >= table_bytes / LARGE_DIVISOR
 }
 
 /// Returns the first fragment in `rest` that a merge of `runs` can reuse: no other run has an entry
@@ -53,7 +53,11 @@ pub(super) fn first_reusable(
                 let table = part.table.clone();
                 return Some(Fragment { table, keys });
             }
-            ahead_bytes += if at > 0 { part.table.info.bytes } else { 0 };
+            ahead_bytes += if at > 0 {
+                part.table.info.plain_bytes()
+            } else {
+                0
+            };
             if ahead_bytes > table_bytes {
                 break;
             }
@@ -102,9 +106,9 @@ fn first_key(run: &SortedRun, keys: &KeySpan, reverse: bool) -> Result<Option<By
     if keys.is_empty() {
         return Ok(None);
     }
-    let read = |table: &SsTable, keys: &KeySpan| table.range(keys, reverse);
-    let first = run.range(keys, reverse, read).next().transpose()?;
-    Ok(first.map(|cell| Bytes::copy_from_slice(&cell.key)))
+    let mut entries = Merge::new(std::slice::from_ref(run), keys, reverse);
+    let first = entries.advance()?;
+    Ok(first.map(|entry| Bytes::copy_from_slice(entry.key())))
 }
 
 /// The intervals of the outlines of one run, in key order.

@@ -8,8 +8,10 @@ use std::collections::{BTreeMap, btree_map};
 use std::iter::Peekable;
 
 use bytes::Bytes;
+use catena_table::internal::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::cursor::Merge;
 use super::error::Error;
 use super::keys::{self, KeySpan, SAMPLE};
 use super::sstable::entry_bytes;
@@ -40,10 +42,11 @@ impl ByteSample {
     /// Reads the sample from the tables.
     pub(super) fn load(version: &Version) -> Result<Self, Error> {
         let (mut sample, keys) = (Self::default(), keys::of_prefixes(SAMPLE, SAMPLE));
-        let mut cells = version.range(&keys, false);
-        while let Some(cell) = cells.try_next()? {
-            let weight = cell.value.get().and_then(|raw| raw.try_into().ok());
-            let key = Bytes::copy_from_slice(&cell.key[1..]);
+        let mut entries = Merge::new(&version.runs, &keys, false);
+        while let Some(entry) = entries.advance()? {
+            let raw = entry.value().and_then(Value::plain);
+            let weight = raw.and_then(|raw| raw.try_into().ok());
+            let key = Bytes::copy_from_slice(&entry.key()[1..]);
             sample.set(key, weight.map(u64::from_le_bytes));
         }
         Ok(sample)
@@ -116,7 +119,7 @@ impl Sampler<'_> {
         while let Some(passed) = self.sampled.next_if(|other| &other[..] <= key) {
             was_sampled = passed == key;
         }
-        let bytes = entry_bytes(key, value);
+        let bytes = entry_bytes(key, value.map_or(0, <[u8]>::len));
         let is_sampled = value.is_some() && xxh3_64(key) % UNIT_BYTES < bytes;
         if is_sampled || was_sampled {
             let weight = is_sampled.then_some(bytes.max(UNIT_BYTES));

@@ -6,19 +6,19 @@ use std::sync::atomic;
 
 use bytes::{Bytes, BytesMut};
 use catena_proto::config::key_after;
+use catena_table::internal::Value;
 
 use super::super::EngineError;
 use super::super::store::{Reads, Space, Span, Visit};
+use super::cursor::{Merge, TableCursor};
 use super::error::Error;
 use super::gaps::GAP_TOMBSTONES_MIN;
 use super::keys::{self, KeySpan};
-use super::sstable::{COPIED_BYTES_MAX, Cell};
 use super::state::{State, Storage};
-use super::version::Merge;
 use crate::engine::memtable::{Entry, Within};
 
 /// The smallest and the largest buffer of [`Copies`], in bytes. Each is twice the previous one.
-const COPY_BUFFER_BYTES: (usize, usize) = (512, 8 << 10);
+const COPY_BUFFER_BYTES: (usize, usize) = (512, 16 << 10);
 
 /// A snapshot. Its tables stay on disk until it is dropped.
 pub(in super::super) struct LsmSnapshot<'a> {
@@ -90,14 +90,20 @@ struct Copies {
 }
 
 impl Copies {
-    fn of(&mut self, bytes: &[u8]) -> Bytes {
-        if self.buffer.capacity() < bytes.len() {
+    fn of(&mut self, value: Value<'_>) -> Result<Bytes, Error> {
+        let bytes = value.plain_bytes();
+        if self.buffer.capacity() < bytes {
             let (min, max) = COPY_BUFFER_BYTES;
             self.buffer_bytes = (2 * self.buffer_bytes).clamp(min, max);
-            self.buffer = BytesMut::with_capacity(self.buffer_bytes.max(bytes.len()));
+            self.buffer = BytesMut::with_capacity(self.buffer_bytes.max(bytes));
         }
-        self.buffer.extend_from_slice(bytes);
-        self.buffer.split().freeze()
+        if let Some(plain) = value.plain() {
+            self.buffer.extend_from_slice(plain);
+        } else {
+            self.buffer.resize(bytes, 0);
+            value.decode_into(&mut self.buffer)?;
+        }
+        Ok(self.buffer.split().freeze())
     }
 }
 
@@ -134,18 +140,19 @@ impl Walk<'_> {
         let (state, span) = (&self.snapshot.state, keys::in_space(self.space, keys));
         let mut entries = Entries {
             buffered: state.memtable.space(self.space).within(span, self.reverse),
-            stored: state.version.range(keys, self.reverse),
+            stored: Merge::new(&state.version.runs, keys, self.reverse),
             next_buffered: None,
-            next_stored: None,
+            is_stored_consumed: true,
             reverse: self.reverse,
         };
         let mut run = TombstoneRun {
             follows_gap,
             ..TombstoneRun::default()
         };
+        let space = self.space;
+        let failed = |why: Error| why.reading(space, span.start);
         loop {
-            let next = entries.try_next();
-            let Some(entry) = next.map_err(|why| why.reading(self.space, span.start))? else {
+            let Some(entry) = entries.try_next().map_err(failed)? else {
                 self.record(&run, keys, precedes_gap);
                 return Ok(ControlFlow::Continue(()));
             };
@@ -161,7 +168,7 @@ impl Walk<'_> {
             }
             self.record(&run, keys, false);
             (run.count, run.follows_gap) = (0, false);
-            let (key, value) = entry.into_pair(&mut self.copies);
+            let (key, value) = entry.into_pair(&mut self.copies).map_err(failed)?;
             if visit(key, value)?.is_break() {
                 return Ok(ControlFlow::Break(None));
             }
@@ -216,25 +223,26 @@ struct Entries<'a> {
     buffered: Within<'a>,
     stored: Merge<'a>,
     next_buffered: Option<Entry<'a>>,
-    next_stored: Option<Cell>,
+    is_stored_consumed: bool,
     reverse: bool,
 }
 
-impl<'a> Entries<'a> {
-    fn try_next(&mut self) -> Result<Option<Newest<'a>>, Error> {
+impl Entries<'_> {
+    fn try_next(&mut self) -> Result<Option<Newest<'_>>, Error> {
         if self.next_buffered.is_none() {
             self.next_buffered = self.buffered.next();
         }
-        if self.next_stored.is_none() {
-            self.next_stored = self.stored.try_next()?;
+        if self.is_stored_consumed {
+            self.stored.advance()?;
         }
-        let order = match (&self.next_buffered, &self.next_stored) {
-            (Some(buffered), Some(stored)) if self.reverse => stored.key[1..].cmp(buffered.key()),
-            (Some(buffered), Some(stored)) => buffered.key().cmp(&stored.key[1..]),
+        let stored = self.stored.entry();
+        let order = match (&self.next_buffered, stored) {
+            (Some(buffered), Some(stored)) if self.reverse => stored.key()[1..].cmp(buffered.key()),
+            (Some(buffered), Some(stored)) => buffered.key().cmp(&stored.key()[1..]),
             (Some(_), None) => Ordering::Less,
             (None, _) => Ordering::Greater,
         };
-        let stored = self.next_stored.take_if(|_| order.is_ge());
+        self.is_stored_consumed = order.is_ge();
         let buffered = self.next_buffered.take_if(|_| order.is_le());
         Ok(buffered
             .map(Newest::Buffered)
@@ -244,36 +252,33 @@ impl<'a> Entries<'a> {
 
 enum Newest<'a> {
     Buffered(Entry<'a>),
-    Stored(Cell),
+    Stored(&'a TableCursor<'a>),
 }
 
 impl Newest<'_> {
     fn key(&self) -> &[u8] {
         match self {
             Self::Buffered(entry) => entry.key(),
-            Self::Stored(cell) => &cell.key[1..],
+            Self::Stored(entry) => &entry.key()[1..],
         }
     }
 
     fn is_tombstone(&self) -> bool {
         match self {
             Self::Buffered(entry) => entry.value().is_none(),
-            Self::Stored(cell) => cell.value.get().is_none(),
+            Self::Stored(entry) => entry.value().is_none(),
         }
     }
 
     /// Returns the key and value of an entry that is not a tombstone.
-    fn into_pair(self, copies: &mut Copies) -> (Bytes, Bytes) {
+    fn into_pair(self, copies: &mut Copies) -> Result<(Bytes, Bytes), Error> {
         let (key, value) = match self {
             Self::Buffered(entry) => entry.shared(),
-            Self::Stored(Cell { key, value }) => {
-                let key = copies.of(&key[1..]);
-                match value.get() {
-                    Some(small) if small.len() <= COPIED_BYTES_MAX => (key, Some(copies.of(small))),
-                    _ => (key, value.into_bytes()),
-                }
-            }
+            Self::Stored(entry) => (
+                copies.of(entry.key()[1..].into())?,
+                entry.value().map(|value| copies.of(value)).transpose()?,
+            ),
         };
-        (key, value.unwrap_or_default())
+        Ok((key, value.unwrap_or_default()))
     }
 }

@@ -24,8 +24,10 @@ use super::gaps::Gaps;
 use super::keys::{self, KeySpan};
 use super::manifest::Manifest;
 use super::policy::{self, DiskSize};
+use super::residency::Residency;
 use super::sample::ByteSample;
-use super::sstable::{TableDir, TableOptions, entry_bytes};
+use super::sstable::entry_bytes;
+use super::table_dir::{TableDir, TableOptions};
 use super::version::Version;
 use crate::engine::memtable::Memtable;
 
@@ -57,6 +59,7 @@ pub(super) struct Storage {
     manifest: Mutex<Manifest>,
     sample: Mutex<ByteSample>,
     pub(super) dir: TableDir,
+    pub(super) residency: Residency,
     /// Size of the memtable at which it is flushed.
     pub(super) buffer_bytes: u64,
     /// Target size of a table, in bytes.
@@ -95,6 +98,8 @@ impl Storage {
         })?;
         let dir = TableDir::new(path, options);
         let manifest = Manifest::open(&dir)?;
+        let residency = Residency::new(options);
+        residency.update(&Version::default(), manifest.version(), &dir.compression);
         let sample = ByteSample::load(manifest.version())?;
         let state = State {
             version: Arc::clone(manifest.version()),
@@ -106,6 +111,7 @@ impl Storage {
             manifest: Mutex::new(manifest),
             sample: Mutex::new(sample),
             dir,
+            residency,
             buffer_bytes: options.write_buffer_bytes,
             table_bytes: policy::table_bytes(options.write_buffer_bytes, disk_size(path)),
             entries_visited: AtomicU64::new(0),
@@ -124,7 +130,7 @@ impl Storage {
         let (version, mut checked) = (self.version(), 0);
         for part in version.fragments().skip(first).take(count) {
             // Any other error, such as a lack of descriptors, says nothing about the table.
-            drop(part.table.check(&self.dir, None));
+            drop(part.table.check(None));
             checked += 1;
         }
         if checked < count { 0 } else { first + count }
@@ -199,18 +205,18 @@ impl Storage {
         };
         // A flush that cannot succeed must not take the last free bytes from the log.
         let free_bytes = self.disk_size().free_bytes;
-        let bytes = |change: Change<'_>| entry_bytes(change.key, change.value);
+        let bytes =
+            |change: Change<'_>| entry_bytes(change.key, change.value.map_or(0, <[u8]>::len));
         if free_bytes < memtable.bytes() as u64 && free_bytes < changes().map(bytes).sum() {
             return Err(Error::Full);
         }
-        let options = self.table_options(memtable.key_bytes_mean());
+        let options = self.table_options();
         self.add_run(|run| run.write(options, changes(), true))?
     }
 
-    pub(super) const fn table_options(&self, key_bytes_mean: usize) -> TableOptions {
+    pub(super) const fn table_options(&self) -> TableOptions {
         TableOptions {
             bytes_max: self.table_bytes,
-            key_bytes_mean: key_bytes_mean as u64,
             unsynced_bytes_max: FLUSH_UNSYNCED_BYTES_MAX,
         }
     }
@@ -290,6 +296,7 @@ impl Storage {
     /// Publishes a new version to readers together with `update`. The replaced values are dropped
     /// after the lock is released, because dropping a table removes files.
     fn publish<T>(&self, mut version: Arc<Version>, update: impl FnOnce(&mut State) -> T) {
+        (self.residency).update(&self.version(), &version, &self.dir.compression);
         let mut state = self.state.write();
         std::mem::swap(&mut state.version, &mut version);
         let _replaced = update(&mut state);

@@ -7,12 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
+use super::cursor::{Merge, is_sample};
 use super::error::Error;
-use super::keys::{KeySpan, SAMPLE};
+use super::keys::KeySpan;
 use super::reuse::{self, SeamFinder};
-use super::sstable::{Cell, JobNo, SsTable, TableOptions, entry_bytes};
+use super::sstable::{JobNo, entry_bytes};
 use super::state::Storage;
-use super::version::{Fragment, Merge, Version};
+use super::table_dir::TableOptions;
+use super::version::{Fragment, Version};
 
 /// Maximum size of the tombstones that one step drops, as a multiple of the table size.
 const INPUT_TABLES_MAX: u64 = 4;
@@ -93,17 +95,11 @@ impl Step<'_> {
         if keys.is_empty() {
             return Ok((None, keys.end.clone()));
         }
-        let (storage, job, all) = (self.storage, self.job, &self.version.runs);
-        let read = |table: &SsTable, keys: &KeySpan| {
-            if is_sample(&keys.start) {
-                return table.range(keys, false);
-            }
-            table.range_uncached(&storage.dir, job, keys)
-        };
-        let runs = all[self.runs.clone()].iter();
+        let (storage, all) = (self.storage, &self.version.runs);
+        let mut merge = Merge::new(&all[self.runs.clone()], keys, false);
+        merge.job = Some(self.job);
         let mut input = Input {
-            merge: Merge::new(runs.map(|run| run.range(keys, false, read)), false),
-            next: None,
+            merge,
             drops_tombstones: self.runs.start == 0,
             bytes_left: INPUT_TABLES_MAX * storage.table_bytes,
         };
@@ -115,7 +111,10 @@ impl Step<'_> {
         let seams = SeamFinder::new(others, keys, previous, storage.table_bytes);
         let written = self.write_table(&mut input, seams);
         self.last_input = input.merge.last_input;
-        let next = input.next.map(|cell| Bytes::copy_from_slice(&cell.key));
+        let next = input
+            .merge
+            .entry()
+            .map(|next| Bytes::copy_from_slice(next.key()));
         Ok((written?, next.unwrap_or_else(|| keys.end.clone())))
     }
 
@@ -128,11 +127,11 @@ impl Step<'_> {
             return Ok(None);
         }
         let table = self.storage.dir.write(self.table_options(), |table| {
-            while let Some(cell) = &input.next
-                && table.has_room_for(cell.key[0])
-                && !seams.is_seam(&cell.key, table.bytes())
+            while let Some(entry) = input.merge.entry()
+                && table.has_room_for(entry.key()[0])
+                && !seams.is_seam(entry.key(), table.bytes())
             {
-                table.add(&cell.key, cell.value.get())?;
+                table.add(entry.key(), entry.value())?;
                 if !input.advance()? || self.is_stopping.load(Ordering::Relaxed) {
                     break;
                 }
@@ -143,13 +142,9 @@ impl Step<'_> {
     }
 
     fn table_options(&self) -> TableOptions {
-        let runs = self.version.runs[self.runs.clone()].iter();
-        let tables = runs.flat_map(|run| &run.0).map(|part| part.table.info);
-        let largest = tables.max_by_key(|info| info.bytes).unwrap_or_default();
         let room = (self.storage.disk_size().free_bytes / 2).max(OUTPUT_BYTES_MIN);
         TableOptions {
             bytes_max: self.storage.table_bytes.min(room),
-            key_bytes_mean: largest.key_bytes_mean,
             unsynced_bytes_max: UNSYNCED_BYTES_MAX,
         }
     }
@@ -164,24 +159,17 @@ impl Step<'_> {
                     continue;
                 }
                 let is_reused = reused.iter().any(|part| part.table.info == table.info);
-                table.check(&self.storage.dir, (!is_reused).then_some(self.job))?;
+                table.check((!is_reused).then_some(self.job))?;
             }
         }
         Ok(())
     }
 }
 
-/// Returns true if a range that begins at `start` holds only the byte sample. That is an estimate,
-/// and not worth the check of a whole table, of which a wipe may have left nothing else.
-fn is_sample(start: &[u8]) -> bool {
-    start.first() == Some(&SAMPLE)
-}
-
 /// The merged entries that a step rewrites.
 struct Input<'a> {
+    /// Its current entry is the first one that the step has not consumed.
     merge: Merge<'a>,
-    /// The first entry that the step has not consumed; `None` at the end of the range.
-    next: Option<Cell>,
     /// True if no older run exists, whose entries a tombstone would have to hide.
     drops_tombstones: bool,
     /// Bytes of tombstones that this step may still drop.
@@ -193,17 +181,16 @@ impl Input<'_> {
     /// the step has used up its input budget.
     fn advance(&mut self) -> Result<bool, Error> {
         loop {
-            self.next = self.merge.try_next()?;
-            let Some(cell) = &self.next else {
+            let Some(entry) = self.merge.advance()? else {
                 return Ok(false);
             };
             if self.bytes_left == 0 {
                 return Ok(false);
             }
-            if cell.value.get().is_some() || !self.drops_tombstones {
+            if entry.value().is_some() || !self.drops_tombstones {
                 return Ok(true);
             }
-            self.bytes_left = self.bytes_left.saturating_sub(entry_bytes(&cell.key, None));
+            self.bytes_left = self.bytes_left.saturating_sub(entry_bytes(entry.key(), 0));
         }
     }
 }

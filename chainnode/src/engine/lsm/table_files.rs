@@ -1,8 +1,7 @@
-//! The directory of one table: its checks against the manifest, and its removal.
+//! The files of one table: a stamp that shows any change to them, and their removal.
 //!
-//! The manifest has the size of the files and a checksum of the library's metadata, which in turn
-//! has a checksum of each table file. An open table reads through its descriptor and so does not
-//! notice a lost file by itself.
+//! A table is one file, or a directory in the legacy format. An open table reads through its
+//! descriptor, and so does not notice a lost file by itself.
 #![allow(
     clippy::disallowed_methods,
     reason = "runtime: inspects and removes the engine's files"
@@ -16,10 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::super::table_list::TableList;
-use super::error::Error;
-
-/// A table's directory, removed on drop if it is obsolete.
+/// A table's path, removed on drop if the table is obsolete.
 pub(super) struct TableFiles {
     pub(super) path: PathBuf,
     is_obsolete: AtomicBool,
@@ -42,13 +38,13 @@ impl TableFiles {
 
     /// Returns the total size of the files, in bytes.
     pub(super) fn bytes(&self) -> io::Result<u64> {
-        let files = files_in(&self.path)?;
+        let files = files_at(&self.path)?;
         Ok(files.iter().map(|(_, file)| file.len()).sum())
     }
 
-    /// Returns the current stamp; the default one if the directory is missing.
+    /// Returns the current stamp; the default one if the table is missing.
     pub(super) fn stamp(&self) -> io::Result<Stamp> {
-        let files = match files_in(&self.path) {
+        let files = match files_at(&self.path) {
             Err(why) if why.kind() == io::ErrorKind::NotFound => Vec::new(),
             files => files?,
         };
@@ -60,50 +56,12 @@ impl TableFiles {
         });
         Ok(Stamp(hashes.fold(0, u64::wrapping_add)))
     }
-
-    /// Returns a checksum of the files at the top of the directory, whatever their format.
-    pub(super) fn metadata_checksum(&self) -> io::Result<u64> {
-        let mut sum = 0_u64;
-        for entry in fs::read_dir(&self.path)? {
-            let entry = entry?;
-            if entry.file_type()?.is_file() {
-                sum = sum.wrapping_add(xxh3_64(&fs::read(entry.path())?));
-            }
-        }
-        Ok(sum)
-    }
-
-    /// Checks that the library's metadata is what the manifest recorded, and that the library will
-    /// neither create nor remove anything when it opens the directory.
-    pub(super) fn check_metadata(&self, checksum: u64) -> Result<TableList, Error> {
-        if self.metadata_checksum()? != checksum {
-            let why = "its metadata does not match the checksum";
-            return Err(Error::Corrupt(why.into()));
-        }
-        // The library numbers the files of an ingestion from zero.
-        let names = fs::read_dir(self.path.join("tables"))?.map(|entry| Ok(entry?.file_name()));
-        let names = names.collect::<io::Result<Vec<_>>>()?;
-        let is_present = |id: usize| names.contains(&id.to_string().into());
-        if names.is_empty() || !(0..names.len()).all(is_present) {
-            return Err(Error::Corrupt("its data file is missing or renamed".into()));
-        }
-        Ok(TableList::read(&self.path)?)
-    }
-
-    /// Syncs the largest file, which is the one that is being written.
-    pub(super) fn sync_data(&self) -> io::Result<()> {
-        let files = files_in(&self.path)?;
-        match files.iter().max_by_key(|(_, file)| file.len()) {
-            Some((largest, _)) => fs::File::open(largest)?.sync_data(),
-            None => Ok(()),
-        }
-    }
 }
 
 impl Drop for TableFiles {
     fn drop(&mut self) {
         if *self.is_obsolete.get_mut()
-            && let Err(why) = fs::remove_dir_all(&self.path)
+            && let Err(why) = remove(&self.path)
             && why.kind() != io::ErrorKind::NotFound
         {
             let path = self.path.display();
@@ -112,15 +70,23 @@ impl Drop for TableFiles {
     }
 }
 
-/// Returns all files under `dir`.
-fn files_in(dir: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
+pub(super) fn remove(path: &Path) -> io::Result<()> {
+    if fs::symlink_metadata(path)?.is_dir() {
+        fs::remove_dir_all(path)
+    } else {
+        fs::remove_file(path)
+    }
+}
+
+/// Returns the file at `path`, or all files under it.
+fn files_at(path: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
+    let found = fs::symlink_metadata(path)?;
+    if !found.is_dir() {
+        return Ok(vec![(path.to_owned(), found)]);
+    }
     let mut files = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        match entry.metadata()? {
-            found if found.is_dir() => files.extend(files_in(&entry.path())?),
-            found => files.push((entry.path(), found)),
-        }
+    for entry in fs::read_dir(path)? {
+        files.extend(files_at(&entry?.path())?);
     }
     Ok(files)
 }

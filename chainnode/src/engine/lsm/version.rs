@@ -3,16 +3,19 @@
 //! A run refers to key ranges of tables rather than to whole tables. Removing a range therefore
 //! reads and writes no table, and a compaction can replace its inputs a range at a time.
 
-use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
+use bytes::Bytes;
+use catena_table::internal::HashedKey;
 use foldhash::fast::FixedState;
 
-use super::ROWS_PREFIX;
 use super::error::Error;
 use super::keys::KeySpan;
-use super::sstable::{Cell, Cells, SsTable, Value};
+use super::sstable::{SsTable, TableInfo};
+
+/// The runs whose filters a get probes at once. A version seldom has more.
+const PROBED_TOGETHER: usize = 12;
 
 /// A key range of one table that belongs to a run. The table's other keys are hidden.
 #[derive(Clone)]
@@ -20,15 +23,6 @@ pub(super) struct Fragment {
     pub(super) table: Arc<SsTable>,
     /// The visible key range; never empty.
     pub(super) keys: KeySpan,
-}
-
-impl Fragment {
-    /// Returns false if the table has no entry under `key`, which lies in the fragment's range.
-    fn may_have(&self, key: &[u8]) -> bool {
-        let is_row = |key: &[u8]| key.first() == Some(&ROWS_PREFIX);
-        let has_only_rows = is_row(&self.keys.start) && is_row(&self.keys.end);
-        has_only_rows || !is_row(key) || self.table.rows.may_have(&self.table, key)
-    }
 }
 
 impl From<(SsTable, KeySpan)> for Fragment {
@@ -43,9 +37,9 @@ impl From<(SsTable, KeySpan)> for Fragment {
 pub(super) struct SortedRun(pub(super) Vec<Fragment>);
 
 impl SortedRun {
-    /// Returns the size of the run's tables.
-    pub(super) fn bytes(&self) -> u64 {
-        table_bytes(self.0.iter())
+    /// Returns the size of the run's tables without compression.
+    pub(super) fn plain_bytes(&self) -> u64 {
+        infos(self.0.iter()).map(TableInfo::plain_bytes).sum()
     }
 
     /// Returns the fragments that overlap a non-empty range.
@@ -76,29 +70,10 @@ impl SortedRun {
     }
 
     /// Returns the only table that may have an entry under `key`.
-    pub(super) fn table_for(&self, key: &[u8]) -> Option<&SsTable> {
+    fn table_for(&self, key: &[u8]) -> Option<&SsTable> {
         let position = self.0.partition_point(|part| part.keys.end <= key);
         let part = self.0.get(position)?;
-        (part.keys.start <= key && part.may_have(key)).then_some(&part.table)
-    }
-
-    /// Iterates over a non-empty range. `read` opens each table when the iteration reaches it.
-    pub(super) fn range<'a>(
-        &'a self,
-        keys: &'a KeySpan,
-        reverse: bool,
-        read: impl Fn(&SsTable, &KeySpan) -> Cells<'static> + 'a,
-    ) -> Cells<'a> {
-        let parts = self.within(keys).iter();
-        let cells = move |part: &Fragment| {
-            let start = (&part.keys.start).max(&keys.start).clone();
-            let end = (&part.keys.end).min(&keys.end).clone();
-            read(&part.table, &(start..end))
-        };
-        match reverse {
-            true => Box::new(parts.rev().flat_map(cells)),
-            false => Box::new(parts.flat_map(cells)),
-        }
+        (part.keys.start <= key).then_some(&part.table)
     }
 }
 
@@ -109,18 +84,27 @@ pub(super) struct Version {
 }
 
 impl Version {
-    /// Returns the newest entry under a table key.
-    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Value>, Error> {
-        let mut tables = self.runs.iter().rev().filter_map(|run| run.table_for(key));
-        let newest = tables.find_map(|table| table.get(key).transpose());
-        newest.transpose()
-    }
-
-    /// Iterates over the newest entries of a non-empty range, tombstones included.
-    pub(super) fn range<'a>(&'a self, keys: &'a KeySpan, reverse: bool) -> Merge<'a> {
-        let read = move |table: &SsTable, keys: &KeySpan| table.range(keys, reverse);
-        let runs = self.runs.iter().map(|run| run.range(keys, reverse, read));
-        Merge::new(runs, reverse)
+    /// Returns the newest value under a table key.
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        let hashed = HashedKey::new(key);
+        for runs in self.runs.rchunks(PROBED_TOGETHER) {
+            let mut tables = [None; PROBED_TOGETHER];
+            for (table, run) in tables.iter_mut().zip(runs.iter().rev()) {
+                *table = run.table_for(key);
+            }
+            // Each probe misses the CPU's caches. Without a lock between them, those misses overlap.
+            let filters = tables.map(|table| table?.try_filter());
+            for (table, filter) in tables.iter_mut().zip(&filters) {
+                table.take_if(|_| filter.as_ref().is_some_and(|own| own.excludes(hashed)));
+            }
+            drop(filters);
+            for table in tables.into_iter().flatten() {
+                if let Some(newest) = table.get(hashed)? {
+                    return Ok(newest);
+                }
+            }
+        }
+        Ok(None)
     }
 
     /// Iterates over the fragments of all runs.
@@ -136,66 +120,27 @@ impl Version {
 
     /// Returns the size of all tables.
     pub(super) fn bytes(&self) -> u64 {
-        table_bytes(self.fragments())
+        infos(self.fragments()).map(|info| info.bytes).sum()
+    }
+
+    /// Returns the size of all tables without compression.
+    pub(super) fn plain_bytes(&self) -> u64 {
+        infos(self.fragments()).map(TableInfo::plain_bytes).sum()
+    }
+
+    /// Returns the size of the tables in the legacy format.
+    pub(super) fn legacy_bytes(&self) -> u64 {
+        let legacy = infos(self.fragments()).filter(|info| info.is_legacy());
+        legacy.map(|info| info.bytes).sum()
     }
 }
 
-/// Returns the size of the fragments' tables. Each counts once: while a merge reuses a table, its
-/// fragments lie in different runs.
-pub(super) fn table_bytes<'a>(parts: impl Iterator<Item = &'a Fragment>) -> u64 {
+/// Iterates over the fragments' tables. Each comes once: while a merge reuses a table, its fragments
+/// lie in different runs.
+pub(super) fn infos<'a>(
+    parts: impl Iterator<Item = &'a Fragment>,
+) -> impl Iterator<Item = TableInfo> {
     let mut seen = HashSet::with_hasher(FixedState::default());
     let tables = parts.map(|part| part.table.info);
-    tables
-        .filter(|info| seen.insert(info.id))
-        .map(|info| info.bytes)
-        .sum()
-}
-
-/// A merging iterator that yields the newest entry of each key of several runs.
-pub(super) struct Merge<'a> {
-    /// The input runs, oldest first, each with its next entry if that has been read.
-    inputs: Vec<(Option<Cell>, std::iter::Fuse<Cells<'a>>)>,
-    reverse: bool,
-    /// Index of the input that was read last. After an error, this is the input that failed.
-    pub(super) last_input: usize,
-}
-
-impl<'a> Merge<'a> {
-    /// Merges runs that are given oldest first.
-    pub(super) fn new(runs: impl Iterator<Item = Cells<'a>>, reverse: bool) -> Self {
-        Self {
-            inputs: runs.map(|run| (None, run.fuse())).collect(),
-            reverse,
-            last_input: 0,
-        }
-    }
-
-    /// Returns the next entry.
-    pub(super) fn try_next(&mut self) -> Result<Option<Cell>, Error> {
-        let mut first: Option<&mut Option<Cell>> = None;
-        for (position, (head, input)) in self.inputs.iter_mut().enumerate().rev() {
-            self.last_input = position;
-            loop {
-                if head.is_none() {
-                    *head = input.next().transpose()?;
-                }
-                let Some(cell) = head else { break };
-                let order = match &first {
-                    Some(Some(first)) if self.reverse => first.key[..].cmp(&cell.key[..]),
-                    Some(Some(first)) => cell.key[..].cmp(&first.key[..]),
-                    _ => Ordering::Less,
-                };
-                match order {
-                    // Hidden by a newer run.
-                    Ordering::Equal => *head = None,
-                    Ordering::Greater => break,
-                    Ordering::Less => {
-                        first = Some(head);
-                        break;
-                    }
-                }
-            }
-        }
-        Ok(first.and_then(Option::take))
-    }
+    tables.filter(move |info| seen.insert(info.id))
 }

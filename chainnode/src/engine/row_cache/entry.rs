@@ -46,6 +46,16 @@ pub(super) fn capacity(mut entry: &[u8]) -> u16 {
     entry.get_u16_le()
 }
 
+/// Returns the key of an entry.
+pub(super) fn key(mut entry: &[u8]) -> &[u8] {
+    let (_capacity, flags) = (entry.get_u16_le(), entry.get_u16_le());
+    let version = match flags & LONG {
+        0 => SHORT_VERSION_BYTES,
+        _ => LONG_VERSION_BYTES,
+    };
+    &entry[size_of::<u16>() + version..][..(flags & KEY_LENGTH_MASK).into()]
+}
+
 /// Writes an entry whose [`units`] are at most `capacity`.
 pub(super) fn encode(mut into: &mut [u8], capacity: u16, key: &[u8], row: Option<&StoredRow>) {
     let (value, version) = row.map_or((&[][..], 0), |row| (&row.value, row.version.get()));

@@ -8,31 +8,44 @@
 //! because its bucket's change counter has advanced.
 //!
 //! Every write on every member passes through the cache, so it minimizes CPU cache misses. Rows are
-//! stored consecutively in a ring buffer in which the newest overwrite the oldest, and are found
-//! through a lossy index. This is the design of MICA's cache mode. Both parts grow with use.
+//! stored consecutively in a ring buffer, and are found through a lossy index. This is the design of
+//! MICA's cache mode. Both parts grow with use. Keys are spread over shards with a lock each.
+//!
+//! Two rules keep the hot rows in a full cache:
+//!
+//! - **Admission.** A row enters only at its second miss within a short time. A sweep that reads each
+//!   key once evicts nothing, and takes no write lock. Scans do not use the cache at all.
+//! - **Eviction** follows CLOCK: the oldest row leaves only if it has not been read since it entered or
+//!   was last the oldest.
 
 mod entry;
 mod index;
 mod ring;
+mod shard;
 #[cfg(test)]
 mod tests;
 
 use std::hash::BuildHasher;
+use std::num::NonZero;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use foldhash::quality::RandomState;
 use parking_lot::RwLock;
 
-use self::index::{Hash, Index};
-use self::ring::Ring;
+use self::index::Hash;
+use self::shard::Shard;
 use super::prefetch::prefetch;
 use super::{RowChange, StoredRow};
 
 /// Longest value that a write adds to the cache, in bytes. A longer one is cached once it is read,
 /// because the copy would slow down every member's writes.
 const WRITTEN_BYTES_MAX: usize = 4 << 10;
-/// Divisor of the cache size that gives the size of the index: one slot per 64-byte row.
-const INDEX_DIVISOR: usize = 8;
+/// Shards for each core, so that a reader seldom meets a writer, and their limit.
+const SHARDS_PER_CORE: usize = 2;
+const SHARDS_MAX: usize = 64;
+/// The least size of a shard, whose segments then hold the largest rows.
+const SHARD_BYTES_MIN: usize = 8 << 20;
 /// Number of rows that are prefetched together and updated under one lock, which blocks readers for
 /// a few microseconds.
 const ROWS_AT_ONCE: usize = 32;
@@ -42,21 +55,28 @@ const PREFETCHED_BYTES: usize = 128;
 /// A cache of decoded rows with a bounded size.
 pub(super) struct RowCache {
     hasher: RandomState,
-    rows: RwLock<Rows>,
+    /// Their number is a power of two.
+    shards: Box<[ShardLock]>,
+    lent_bytes: AtomicU64,
 }
+
+/// The alignment keeps the locks of two shards out of one CPU cache line.
+#[repr(align(128))]
+struct ShardLock(RwLock<Shard>);
 
 impl RowCache {
     /// Creates an empty cache that uses at most `bytes` of memory.
     pub(super) fn new(bytes: u64) -> Self {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-        let rows = Rows {
-            index: Index::new(bytes / INDEX_DIVISOR),
-            ring: Ring::new(bytes - bytes / INDEX_DIVISOR),
-            clears: 0,
-        };
+        let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
+        let shards = (SHARDS_PER_CORE * cores).min(bytes / SHARD_BYTES_MIN);
+        let shards = 1 << shards.clamp(1, SHARDS_MAX).ilog2();
+        let hasher = RandomState::default();
+        let shard = |_| ShardLock(RwLock::new(Shard::new(bytes / shards, hasher.clone())));
         Self {
-            hasher: RandomState::default(),
-            rows: RwLock::new(rows),
+            shards: (0..shards).map(shard).collect(),
+            hasher,
+            lent_bytes: AtomicU64::new(0),
         }
     }
 
@@ -80,20 +100,25 @@ impl RowCache {
         read: impl FnOnce() -> Result<Option<StoredRow>, E>,
     ) -> Result<Option<StoredRow>, E> {
         let hash = self.hash(key);
+        let lock = self.shard(hash);
         let changes = {
-            let rows = self.rows.read();
-            if let Some(row) = rows
-                .find(hash)
-                .and_then(|held| entry::decode(held, key, copy))
-            {
+            let shard = lock.read();
+            let held = (shard.index.find_to_read(hash)).and_then(|at| shard.ring.at(at));
+            if let Some(row) = held.and_then(|held| entry::decode(held, key, copy)) {
                 return Ok(row);
             }
-            rows.changes(hash)
+            shard.changes(hash)
         };
         let row = read()?;
-        let mut rows = self.rows.write();
-        if rows.changes(hash) == changes {
-            rows.put(hash, key, row.as_ref());
+        let is_admitted = {
+            let shard = lock.read();
+            shard.has_room_for(key, row.as_ref()) || shard.index.note_miss(hash)
+        };
+        if is_admitted {
+            let mut shard = lock.write();
+            if shard.changes(hash) == changes {
+                shard.put(hash, key, row.as_ref());
+            }
         }
         Ok(row)
     }
@@ -110,16 +135,18 @@ impl RowCache {
     pub(super) fn update(&self, changes: &[RowChange]) {
         for changes in changes.chunks(ROWS_AT_ONCE) {
             let hashes = self.fetch(changes.iter().map(|change| &change.key[..]));
-            let mut rows = self.rows.write();
-            for (RowChange { key, row, .. }, hash) in changes.iter().zip(hashes) {
-                rows.index.count_change(hash);
-                let row = row.as_ref();
-                if row.is_some_and(|row| row.value.len() > WRITTEN_BYTES_MAX) {
-                    rows.index.remove(hash);
-                } else if entry::units(key, row).is_some_and(|units| rows.ring.has_room(units))
-                    || rows.find(hash).is_some()
-                {
-                    rows.put(hash, key, row);
+            for no in self.shards_of(&hashes[..changes.len()]) {
+                let mut shard = self.shards[no].0.write();
+                let own =
+                    (changes.iter().zip(hashes)).filter(|(_, hash)| self.shard_no(*hash) == no);
+                for (RowChange { key, row, .. }, hash) in own {
+                    shard.index.count_change(hash);
+                    let row = row.as_ref();
+                    if row.is_some_and(|row| row.value.len() > WRITTEN_BYTES_MAX) {
+                        shard.index.remove(hash);
+                    } else if shard.has_room_for(key, row) || shard.find(hash).is_some() {
+                        shard.put(hash, key, row);
+                    }
                 }
             }
         }
@@ -127,24 +154,51 @@ impl RowCache {
 
     /// Removes a row that changed in the store.
     pub(super) fn invalidate(&self, key: &[u8]) {
-        let (hash, mut rows) = (self.hash(key), self.rows.write());
-        rows.index.count_change(hash);
-        rows.index.remove(hash);
+        let hash = self.hash(key);
+        let mut shard = self.shard(hash).write();
+        shard.index.count_change(hash);
+        shard.index.remove(hash);
     }
 
     /// Empties the cache. Used when the store has changed and the changed keys are not known.
     pub(super) fn clear(&self) {
-        let mut rows = self.rows.write();
-        rows.clears += 1;
-        let _freed_without_the_lock = rows.ring.clear();
-        drop(rows);
+        for ShardLock(lock) in &self.shards {
+            let mut shard = lock.write();
+            shard.clears = shard.clears.wrapping_add(1);
+            let _freed_without_the_lock = shard.ring.clear();
+            drop(shard);
+        }
     }
 
-    /// Leaves `bytes` of the cache's memory to the store, in place of the previous amount.
+    /// Leaves `bytes` of the cache's memory to the store, in place of the previous amount. Calls must
+    /// not overlap.
     pub(super) fn lend(&self, bytes: u64) {
-        let mut rows = self.rows.write();
-        let _freed_without_the_lock = rows.ring.lend(bytes.try_into().unwrap_or(usize::MAX));
-        drop(rows);
+        if self.lent_bytes.swap(bytes, Ordering::Relaxed) == bytes {
+            return;
+        }
+        let share = (usize::try_from(bytes).unwrap_or(usize::MAX)).div_ceil(self.shards.len());
+        for ShardLock(lock) in &self.shards {
+            let _freed_without_the_lock = lock.write().ring.lend(share);
+        }
+    }
+
+    /// Returns keys whose rows have been read since they entered, of up to `bytes_max` together. Each
+    /// counts with the memory of its handle. Writers wait meanwhile.
+    pub(super) fn hot_keys(&self, bytes_max: usize) -> Vec<Bytes> {
+        let mut keys = Vec::new();
+        for ShardLock(lock) in &self.shards {
+            let (shard, mut bytes) = (lock.read(), 0);
+            let entries = shard
+                .index
+                .read_positions()
+                .filter_map(|at| shard.ring.at(at));
+            let own = entries.map(entry::key).take_while(|key| {
+                bytes += size_of::<Bytes>() + key.len();
+                bytes <= bytes_max / self.shards.len()
+            });
+            keys.extend(own.map(Bytes::copy_from_slice));
+        }
+        keys
     }
 
     /// Hashes keys, and prefetches their buckets and rows.
@@ -153,59 +207,42 @@ impl RowCache {
         for (hash, key) in hashes.iter_mut().zip(keys) {
             *hash = self.hash(key);
         }
-        let rows = self.rows.read();
-        for hash in &hashes[..count] {
-            std::hint::black_box(rows.index.changes(*hash));
+        // Taking a lock waits for all earlier loads, so the locks come first. A busy shard is skipped.
+        let mut guards = [const { None }; SHARDS_MAX];
+        for no in self.shards_of(&hashes[..count]) {
+            guards[no] = self.shards[no].0.try_read();
+        }
+        let locked = || {
+            let hashes = hashes[..count].iter();
+            hashes.filter_map(|hash| Some((guards[self.shard_no(*hash)].as_deref()?, *hash)))
+        };
+        for (shard, hash) in locked() {
+            std::hint::black_box(shard.index.changes(hash));
         }
         let mut entries = [&[][..]; ROWS_AT_ONCE];
-        for (entry, hash) in entries.iter_mut().zip(&hashes[..count]) {
-            let held = rows.find(*hash).unwrap_or_default();
+        for (entry, (shard, hash)) in entries.iter_mut().zip(locked()) {
+            let held = shard.find(hash).unwrap_or_default();
             *entry = &held[..held.len().min(PREFETCHED_BYTES)];
         }
-        entries.into_iter().for_each(prefetch);
+        entries[..count].iter().copied().for_each(prefetch);
         hashes
     }
 
     fn hash(&self, key: &[u8]) -> Hash {
         Hash::new(self.hasher.hash_one(key))
     }
-}
 
-/// The contents of the cache, which one lock guards.
-struct Rows {
-    index: Index,
-    ring: Ring,
-    clears: u64,
-}
-
-impl Rows {
-    /// Returns a number that grows whenever the row of `hash` may have changed in the store.
-    fn changes(&self, hash: Hash) -> u64 {
-        self.clears + self.index.changes(hash)
+    const fn shard_no(&self, hash: Hash) -> usize {
+        hash.shard as usize & (self.shards.len() - 1)
     }
 
-    /// Returns bytes that start with the entry of `hash`.
-    fn find(&self, hash: Hash) -> Option<&[u8]> {
-        self.ring.at(self.index.find(hash)?)
+    fn shard(&self, hash: Hash) -> &RwLock<Shard> {
+        &self.shards[self.shard_no(hash)].0
     }
 
-    /// Replaces any entry of `key` with `row`, or only removes it if the row is too large.
-    fn put(&mut self, hash: Hash, key: &[u8], row: Option<&StoredRow>) {
-        let Some(units) = entry::units(key, row) else {
-            return self.index.remove(hash);
-        };
-        let held = self.index.find(hash).and_then(|at| self.ring.at_mut(at));
-        if let Some(held) = held.filter(|held| entry::capacity(held) >= units) {
-            return entry::encode(held, entry::capacity(held), key, row);
-        }
-        self.index.remove(hash);
-        if self.ring.is_worn_out() {
-            self.index.clear();
-            self.ring.restart();
-        }
-        if let Some((position, space)) = self.ring.allocate(units) {
-            entry::encode(space, units, key, row);
-            self.index.insert(hash, position);
-        }
+    /// Iterates over the numbers of the shards that have any of `hashes`.
+    fn shards_of(&self, hashes: &[Hash]) -> impl Iterator<Item = usize> + use<> {
+        let bits = (hashes.iter()).fold(0_u64, |bits, hash| bits | 1 << self.shard_no(*hash));
+        (0..self.shards.len()).filter(move |no| bits >> no & 1 == 1)
     }
 }

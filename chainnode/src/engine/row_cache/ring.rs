@@ -1,6 +1,8 @@
 //! The ring buffer of the row cache: a queue of segments, of which the oldest is reused.
 //!
-//! Positions only grow, so one that lies before the first segment belongs to an evicted entry.
+//! Positions only grow, so one that lies before the first segment belongs to an evicted entry. In a
+//! full ring, a *hand* moves through the oldest segment as fast as the newest one fills. It thus has
+//! passed every entry by the time that segment is reused.
 
 use std::collections::VecDeque;
 
@@ -23,8 +25,8 @@ pub(super) struct Ring {
     segment_bits: u32,
     bytes_max: usize,
     segments_max: usize,
-    /// True if the last segment has replaced an older one.
-    is_reused: bool,
+    /// The offset of the hand in the oldest segment.
+    hand: usize,
 }
 
 impl Ring {
@@ -37,12 +39,17 @@ impl Ring {
             segment_bits,
             bytes_max,
             segments_max: bytes_max / (UNIT_BYTES << segment_bits),
-            is_reused: false,
+            hand: 0,
         }
     }
 
     const fn segment_bytes(&self) -> usize {
         UNIT_BYTES << self.segment_bits
+    }
+
+    /// Returns the least position that is not evicted.
+    pub(super) const fn first_position(&self) -> u64 {
+        self.first << self.segment_bits
     }
 
     /// Returns the index of a position's segment and its offset there.
@@ -70,9 +77,25 @@ impl Ring {
         last.is_some_and(|last| last.len() + bytes <= self.segment_bytes())
     }
 
-    /// Returns true if allocating `units` takes no space that an eviction has made or must make.
+    /// Returns true if allocating `units` leaves a segment unused. The last one is the hand's, which
+    /// needs room for the entries that it keeps.
     pub(super) fn has_room(&self, units: u16) -> bool {
-        self.segments.len() < self.segments_max || (!self.is_reused && self.last_has_room(units))
+        self.segments.len() + usize::from(!self.last_has_room(units)) < self.segments_max
+    }
+
+    /// Returns the position of the hand and the bytes from there, if it must move before `units` are
+    /// allocated.
+    pub(super) fn at_hand(&self, units: u16) -> Option<(u64, &[u8])> {
+        let (oldest, newest) = (self.segments.front()?, self.segments.back()?);
+        let due = (oldest.len()).min(newest.len() + usize::from(units) * UNIT_BYTES);
+        let position = self.first_position() + (self.hand / UNIT_BYTES) as u64;
+        (self.segments.len() >= self.segments_max && self.hand < due)
+            .then(|| (position, &oldest[self.hand..]))
+    }
+
+    /// Moves the hand past an entry of `units`.
+    pub(super) const fn advance_hand(&mut self, units: u16) {
+        self.hand += units as usize * UNIT_BYTES;
     }
 
     /// Returns the position and the space of a new entry, or `None` if no segment can hold it.
@@ -83,11 +106,10 @@ impl Ring {
         }
         if !self.last_has_room(units) {
             let mut segment = Segment::new();
-            self.is_reused = self.segments.len() >= self.segments_max;
-            if self.is_reused {
+            if self.segments.len() >= self.segments_max {
                 segment = self.segments.pop_front()?;
                 segment.clear();
-                self.first += 1;
+                (self.first, self.hand) = (self.first + 1, 0);
             }
             segment.try_reserve_exact(self.segment_bytes()).ok()?;
             self.segments.push_back(segment);
@@ -112,7 +134,9 @@ impl Ring {
     }
 
     fn evict(&mut self, segments: usize) -> Vec<Segment> {
-        self.first += segments as u64;
+        if segments > 0 {
+            (self.first, self.hand) = (self.first + segments as u64, 0);
+        }
         self.segments.drain(..segments).collect()
     }
 
@@ -124,7 +148,7 @@ impl Ring {
     /// Evicts all entries and starts at position zero. No earlier position may be used again.
     pub(super) fn restart(&mut self) {
         self.segments.clear();
-        self.first = 0;
+        (self.first, self.hand) = (0, 0);
     }
 
     /// Returns the memory of the segments.

@@ -2,6 +2,7 @@ use bytes::Bytes;
 use catena_proto::ids::{LogTime, Seq};
 use proptest::prelude::*;
 
+use super::index::Index;
 use super::*;
 
 fn row(version: u64) -> Option<StoredRow> {
@@ -39,7 +40,7 @@ proptest! {
     ) {
         let (cache, mut store) = (RowCache::new(bytes), vec![None; 16]);
         if is_old {
-            cache.rows.write().ring.age();
+            cache.shards[0].0.write().ring.age();
         }
         for (no, (key, action, len)) in (1..).zip(steps) {
             let stored = &mut store[usize::from(key)];
@@ -66,10 +67,8 @@ proptest! {
 #[test]
 fn keys_that_share_a_slot_are_distinguished() {
     let cache = RowCache::new(1 << 20);
-    cache
-        .rows
-        .write()
-        .put(cache.hash(b"key"), b"other", row(1).as_ref());
+    let hash = cache.hash(b"key");
+    (cache.shard(hash).write()).put(hash, b"other", row(1).as_ref());
     assert_eq!(read(&cache, row(2)), row(2));
 }
 
@@ -124,7 +123,8 @@ fn writes_evict_nothing_from_a_full_cache() {
     for at in 0..40_000 {
         renew(at, 1);
     }
-    // This miss evicts a segment, whose space is only for further misses.
+    // These misses start the last segment, whose space is only for further misses.
+    read(&cache, row(1));
     read(&cache, row(1));
     let held = (0..40_000).find(|at| holds(&cache, &key(*at)));
     let held = held.expect("some rows are cached");
@@ -150,8 +150,10 @@ fn a_failed_read_is_not_cached() {
 }
 
 fn bytes_of(cache: &RowCache) -> usize {
-    let rows = cache.rows.read();
-    rows.index.bytes() + rows.ring.bytes()
+    let shards = cache.shards.iter().map(|lock| lock.0.read());
+    shards
+        .map(|shard| shard.index.bytes() + shard.ring.bytes())
+        .sum()
 }
 
 #[test]
@@ -159,7 +161,7 @@ fn the_size_is_bounded_also_after_lending_memory() {
     let cache = RowCache::new(1 << 20);
     for lent in [0, 1 << 19] {
         cache.lend(lent as u64);
-        for at in 0..80_000_u32 {
+        for at in (0..80_000_u32).flat_map(|at| [at, at]) {
             let found = cache.get(&at.to_le_bytes(), || Ok::<_, ()>(row(1)));
             assert_eq!(found.expect("the read succeeds"), row(1));
         }
@@ -186,23 +188,91 @@ fn a_large_value_is_cached_by_a_read_and_a_huge_one_never() {
 #[test]
 fn memory_grows_with_the_rows_and_the_index_loses_few_while_it_doubles() {
     let cache = RowCache::new(1 << 30);
-    assert!(bytes_of(&cache) < 2 << 20);
+    assert!(bytes_of(&cache) < cache.shards.len() << 19);
     let version = |at: u32| u64::from(at) + 1;
     for at in 0..150_000_u32 {
         write(&cache, &at.to_le_bytes(), row(version(at)));
     }
     let is_held = |at: &u32| cache.get(&at.to_le_bytes(), || Err(())) == Ok(row(version(*at)));
     assert!((0..150_000).filter(is_held).count() > 149_000);
-    assert!(cache.rows.read().index.bytes() >= 8 << 20);
+    let shards = cache.shards.iter().map(|lock| lock.0.read().index.bytes());
+    assert!(shards.sum::<usize>() >= 4 << 20);
 }
 
 #[test]
 fn a_change_still_counts_after_its_bucket_has_split() {
-    let (mut index, hasher) = (Index::new(1 << 30), RandomState::default());
+    let (mut index, hasher) = (Index::new(1 << 27), RandomState::default());
     let hashes = |count: u32| (0..count).map(|at| Hash::new(hasher.hash_one(at)));
     hashes(100).for_each(|hash| index.count_change(hash));
     let bytes = index.bytes();
-    hashes(50_000).for_each(|hash| index.insert(hash, 1));
+    hashes(50_000).for_each(|hash| index.insert(hash, 1, 0));
     assert!(index.bytes() > bytes);
     assert!(hashes(100).all(|hash| index.changes(hash) > 0));
+}
+
+/// Reads keys, and returns how many missed.
+fn misses(cache: &RowCache, keys: impl IntoIterator<Item = u32>) -> usize {
+    let mut misses = 0;
+    for no in keys {
+        let found = cache.get(&no.to_le_bytes(), || {
+            misses += 1;
+            Ok::<_, ()>(row(no.into()))
+        });
+        assert_eq!(found, Ok(row(no.into())));
+    }
+    misses
+}
+
+#[test]
+fn a_sweep_of_ten_times_the_cache_evicts_no_hot_row() {
+    let cache = RowCache::new(1 << 20);
+    misses(&cache, 1_000_000..1_100_000);
+    let hot = || 0..1_000;
+    misses(&cache, (0..16).flat_map(|_| hot()));
+    let before = misses(&cache, hot());
+    misses(&cache, 2_000_000..2_400_000);
+    assert!(before < 10 && misses(&cache, hot()) < 10, "{before}");
+}
+
+#[test]
+fn rows_that_are_read_now_and_then_outlast_a_stream_of_new_ones() {
+    let cache = RowCache::new(4 << 20);
+    let large = |no: u32| {
+        let value = Bytes::from(vec![7; 500]);
+        Ok::<_, ()>(row(no.into()).map(|row| StoredRow { value, ..row }))
+    };
+    assert_eq!(misses(&cache, (0..2_000).chain(0..2_000)) / 100, 20);
+    for no in 1_000_000..1_010_000_u32 {
+        assert_eq!(cache.get(&no.to_le_bytes(), || large(no)), large(no));
+    }
+    // Each round adds a quarter of the cache's size, in rows that are admitted but never hit.
+    for round in 1..=20_u32 {
+        for no in (round * 10_000..).take(2_000).flat_map(|no| [no, no]) {
+            assert_eq!(cache.get(&no.to_le_bytes(), || large(no)), large(no));
+        }
+        let missed = misses(&cache, 0..2_000);
+        assert!(missed < 100, "round {round}: {missed}");
+    }
+    let newest = (200_000..202_000_u32).filter(|no| holds(&cache, &no.to_le_bytes()));
+    assert!(newest.count() > 1_800);
+}
+
+#[test]
+fn a_locked_shard_delays_neither_a_read_of_another_nor_a_prefetch() {
+    let cache = RowCache::new(64 << 20);
+    let _locked = cache.shards[0].0.write();
+    let is_free = |no: &u32| cache.shard_no(cache.hash(&no.to_le_bytes())) > 0;
+    cache.prefetch(&[b"a", b"b", b"c", b"d", b"e", b"f", b"g", b"h"]);
+    assert!(misses(&cache, (0..1_000).filter(is_free)) > 400);
+}
+
+#[test]
+fn the_hot_keys_are_those_that_were_read_again_and_are_bounded() {
+    let cache = RowCache::new(64 << 20);
+    misses(&cache, (0..1_000).chain(0..100));
+    let number = |key: &Bytes| u32::from_le_bytes(*key.first_chunk().expect("a number"));
+    let mut hot = Vec::from_iter(cache.hot_keys(1 << 20).iter().map(number));
+    hot.sort_unstable();
+    assert_eq!(hot, Vec::from_iter(0..100));
+    assert!((1..=20).contains(&cache.hot_keys(20 * 36).len()));
 }

@@ -16,6 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use catena_proto::level::Level;
 
 use self::maintenance::{MaintenanceThread, Mirrored};
 use super::lsm::LsmStore;
@@ -169,6 +170,10 @@ impl Store for SledStore {
 
     fn sampled_rows(&self, span: Span<'_>) -> Vec<(Bytes, u64)> {
         self.stores.durable.sampled_rows(span)
+    }
+
+    fn set_level(&self, level: Level) {
+        self.stores.durable.set_level(level);
     }
 
     fn borrowed_bytes(&self) -> u64 {

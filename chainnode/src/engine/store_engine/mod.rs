@@ -17,6 +17,7 @@ use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::ShardId;
 use catena_proto::internal::merge::MergeRecord;
+use catena_proto::level::Level;
 use catena_proto::load::SizeProfile;
 use parking_lot::{Mutex, RwLock};
 
@@ -183,7 +184,7 @@ impl<S: Store> StoreEngine<S> {
     fn stored(&self, key: &[u8]) -> Result<Option<StoredRow>, EngineError> {
         blocking::may_read_disk();
         match self.store.get(Space::Rows, key)? {
-            Some(raw) => rows::read_row(key, &raw).map(Some),
+            Some(raw) => rows::read_row(key, raw).map(Some),
             None => Ok(None),
         }
     }
@@ -360,7 +361,7 @@ impl<S: Store> Engine for StoreEngine<S> {
     ) -> Option<Option<StoredRow>> {
         let buffered = || {
             let raw = self.store.get_buffered(Space::Rows, key).ok_or(())?;
-            let row = raw.map(|raw| rows::read_row(key, &raw));
+            let row = raw.map(|raw| rows::read_row(key, raw));
             row.transpose().map_err(drop)
         };
         let stored = match &self.cache {
@@ -380,6 +381,10 @@ impl<S: Store> Engine for StoreEngine<S> {
         if let Some(cache) = &self.cache {
             cache.prefetch(keys);
         }
+    }
+
+    fn hot_keys(&self, bytes_max: usize) -> Vec<Bytes> {
+        (self.cache.as_ref()).map_or_else(Vec::new, |cache| cache.hot_keys(bytes_max))
     }
 
     fn view(&self) -> Result<Box<dyn View + '_>, EngineError> {
@@ -420,6 +425,10 @@ impl<S: Store> Engine for StoreEngine<S> {
 
     fn continue_handover(&self, shard: ShardId) -> Result<bool, EngineError> {
         self.step_handovers(shard)
+    }
+
+    fn set_level(&self, level: Level) {
+        self.store.set_level(level);
     }
 
     fn wipes(&self) -> u64 {

@@ -109,7 +109,7 @@ impl Shifts {
 
     /// Decodes a stored row, and returns it with its real deadline.
     pub(super) fn decode_row(&self, key: &[u8], raw: &Bytes) -> Result<StoredRow, EngineError> {
-        rows::read_row(key, raw).map(|row| self.read(key, row))
+        rows::read_row(key, raw.clone()).map(|row| self.read(key, row))
     }
 
     /// Returns the digest of a stored row, which may be corrupt. It is the same on every member,

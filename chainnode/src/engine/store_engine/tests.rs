@@ -405,27 +405,37 @@ fn only_a_wipe_that_removes_rows_empties_the_row_cache() {
 }
 
 #[test]
-fn pinned_filters_and_indexes_take_their_memory_from_the_row_cache() {
+fn resident_filters_and_indexes_take_their_memory_from_the_row_cache() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let options = EngineOptions {
         cache_bytes: 0,
-        row_cache_bytes: 64 << 10,
+        row_cache_bytes: 256 << 10,
         ..EngineOptions::default()
     };
     let cache = Some(RowCache::new(options.row_cache_bytes));
     let engine = StoreEngine::open(fjall_at(dir.path(), options), cache).expect("it opens");
     let row = |no: u32| RowChange {
         key: Bytes::copy_from_slice(&no.to_be_bytes()),
-        ..put("", 1)
+        row: Some(StoredRow {
+            value: Bytes::from_static(&[7; 200]),
+            version: Seq::new(1),
+            expires: None,
+        }),
+        seq: Seq::new(1),
     };
-    // The filter of these rows is larger than the whole cache.
+    engine.set_level(Level::RELEASE_0_5);
+    // The filter of these rows takes more than a quarter of the cache.
     engine
         .apply(SHARD, batch_of((0..50_000).map(row).collect()))
         .expect("applied");
     engine.flush().expect("flushed");
-    for is_cached in [true, false] {
-        assert!(engine.get(&row(7).key).expect("a read").is_some());
-        assert_eq!(engine.get_cached(&row(7).key).is_some(), is_cached);
-        engine.apply(SHARD, Batch::default()).expect("applied");
-    }
+    // The cache has filled up with the first rows, and gives up the oldest at the next commit.
+    let cached = || {
+        (0..200)
+            .filter(|no| engine.get_cached(&row(*no).key).is_some())
+            .count()
+    };
+    assert!(cached() > 0);
+    engine.apply(SHARD, Batch::default()).expect("applied");
+    assert_eq!(cached(), 0);
 }

@@ -20,6 +20,11 @@ pub(super) fn register(stats: EngineStats, registry: &mut Registry) {
         ConstGauge::new(gauge_value(stats.sorted_runs)),
     );
     registry.register(
+        "state_legacy_bytes",
+        "Size of the tables in the format of catena 0.4, which are rewritten from level 5 on",
+        ConstGauge::new(gauge_value(stats.legacy_bytes)),
+    );
+    registry.register(
         "memtable_flushes",
         "Flushes of the memtable",
         ConstCounter::new(stats.flushes),

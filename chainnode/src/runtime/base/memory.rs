@@ -1,6 +1,6 @@
 //! The default of a node's memory budget, from the machine and its cgroup.
 
-/// The smallest budget: below it nothing is left for the block cache.
+/// The smallest budget: below it nothing is left for the caches.
 pub const MEMORY_BUDGET_BYTES_MIN: u64 = 128 << 20;
 /// The default budget is the available memory divided by this. The rest serves as the kernel's page
 /// cache, and covers the queues of an overloaded node.

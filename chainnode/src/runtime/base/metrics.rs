@@ -116,7 +116,7 @@ impl Default for Metrics {
         );
         registry.register(
             "cache_misses",
-            "Reads of one key that searched the state's tables, in the block cache or on disk",
+            "Reads of one key that searched the state's tables, in the page cache or on disk",
             cache_misses.clone(),
         );
         registry.register_with_unit(

@@ -317,6 +317,7 @@ impl Driver {
         let room = self.memory_per_replica();
         self.step_all(|| Input::Room(room));
         self.step_all(|| Input::Level(config.level));
+        self.ctx.reads.storage.engine.set_level(config.level);
         self.on_disk_space();
         self.chains_changed = true;
     }

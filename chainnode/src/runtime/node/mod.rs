@@ -236,6 +236,7 @@ impl Node {
         tracing::info!(node = %me.node, disk = %me.disk, incarnation = %me.incarnation, %addr, "starting");
         let memory = engine_options(limits.memory_budget_bytes);
         let engine = open_engine(&mut data_dir, config.engine, &found, memory)?;
+        engine.set_level(first.0.level);
         let (alive, gone) = mpsc::channel(1);
         let advertised = advertised_info(&config, addr, http);
         let loaded = Loaded {

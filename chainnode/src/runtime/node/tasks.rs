@@ -31,7 +31,7 @@ use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyThread, PendingInpu
 use crate::runtime::storage::disk_space::{MonitorContext, SpaceMonitor};
 use crate::runtime::storage::epoch_file::{self, EpochFiles};
 use crate::runtime::storage::log_thread::{self, LogThread};
-use crate::runtime::storage::{load_monitor, spare_segment};
+use crate::runtime::storage::{hot_keys, load_monitor, spare_segment};
 
 /// Recovers every shard from the log and the engine, then starts the storage threads and the
 /// driver.
@@ -208,6 +208,12 @@ pub(super) fn start_background(
         Arc::clone(&parts.lifecycle),
     );
     essential::spawn("load monitor", measuring);
+    let warming = hot_keys::run(
+        Arc::clone(&parts.storage),
+        Arc::clone(&parts.topology),
+        Arc::clone(&parts.lifecycle),
+    );
+    essential::spawn("hot keys", warming);
     essential::spawn(
         "expiry index",
         expiry::collect_garbage(parts.expiry_context()),

@@ -10,6 +10,7 @@ pub mod data_dir;
 pub(crate) mod disk_space;
 pub(crate) mod disk_watch;
 pub(crate) mod epoch_file;
+pub(crate) mod hot_keys;
 pub(crate) mod load_monitor;
 pub(crate) mod log_thread;
 pub(crate) mod measure;

@@ -16,15 +16,15 @@ struct Tables {
     other: PathBuf,
 }
 
-fn three_tables() -> (Tables, LsmStore) {
+fn three_tables(level: Level) -> (Tables, LsmStore) {
     let no_cache = EngineOptions {
         cache_bytes: 0,
         ..QUIET
     };
-    let (dir, store) = new_store(no_cache);
+    let (dir, store) = new_store_at(level, no_cache);
     let rounds = [(0..ROWS, b'o'), (0..ROWS, b'n'), (ROWS..2 * ROWS, b'n')];
     let [_, victim, other] = rounds.map(|(keys, byte)| {
-        write(&store, keys, Some(&[byte; VALUE_BYTES]));
+        write_noise(&store, keys, byte, VALUE_BYTES);
         store.flush().expect("a flush");
         let version = store.storage.version();
         let newest = version.fragments().last().expect("a table");
@@ -47,21 +47,31 @@ enum Harm {
     RepeatBlock,
 }
 
-/// Returns each harm with a path that it applies to, relative to the table's directory.
-fn cases() -> Vec<(Harm, &'static str)> {
+/// Returns the level of each format with each harm and a path that it applies to, relative to the table.
+fn cases() -> Vec<(Level, Harm, &'static str)> {
     use Harm::{Empty, Halve, Overwrite, Remove, Rename, RepeatBlock, Replace};
-    let mut cases = vec![(RepeatBlock, "tables/0")];
+    let [legacy, current] = LEVELS;
+    let mut cases = vec![
+        (legacy, RepeatBlock, "tables/0"),
+        (current, RepeatBlock, ""),
+    ];
     for harm in [Remove, Rename] {
-        cases.extend(["", "tables"].map(|name| (harm, name)));
+        cases.extend(["", "tables"].map(|name| (legacy, harm, name)));
     }
     for harm in [Remove, Rename, Empty, Halve, Overwrite, Replace] {
-        cases.extend(["current", "v1", "tables/0"].map(|name| (harm, name)));
+        cases.extend(["current", "v1", "tables/0"].map(|name| (legacy, harm, name)));
+        cases.push((current, harm, ""));
     }
     cases
 }
 
-/// Returns the offsets of the blocks of a table file.
-pub(super) fn block_offsets(file: &[u8]) -> Vec<usize> {
+/// Returns true unless a get can miss the harm, as it can a misplaced block in a legacy table.
+fn is_noticed_by_gets(level: Level, harm: Harm) -> bool {
+    level == Level::RELEASE_0_5 || !matches!(harm, Harm::RepeatBlock)
+}
+
+/// Returns the offsets of the first blocks of a table file, which all start with the same bytes.
+fn block_offsets(file: &[u8]) -> Vec<usize> {
     let magic = &file[..4];
     let offsets = 0..file.len();
     offsets
@@ -71,7 +81,7 @@ pub(super) fn block_offsets(file: &[u8]) -> Vec<usize> {
 
 fn apply(harm: Harm, tables: &Tables, name: &str) {
     let path: PathBuf = tables.victim.join(name).components().collect();
-    let other = tables.other.join(name);
+    let other: PathBuf = tables.other.join(name).components().collect();
     let done = match harm {
         Harm::Remove if path.is_dir() => fs::remove_dir_all(&path),
         Harm::Remove => fs::remove_file(&path),
@@ -130,17 +140,16 @@ fn sorted_files(dir: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn a_compaction_refuses_a_harmed_table_and_creates_nothing() {
-    for (harm, name) in cases() {
-        let (case, (tables, store)) = (format!("{harm:?} {name}"), three_tables());
+    for (level, harm, name) in cases() {
+        let (case, (tables, store)) = (format!("{level} {harm:?} {name}"), three_tables(level));
         apply(harm, &tables, name);
         let before = sorted_files(tables.dir.path());
-        let compacted = store.compact(&mut |_| ControlFlow::Continue(()));
+        let compacted = compact(&store);
         let is_refused = matches!(compacted, Err(EngineError::Damaged { .. }));
         assert!(is_refused, "{case}: {compacted:?}");
         assert_eq!(sorted_files(tables.dir.path()), before, "{case}");
         assert!(store.corruption().is_some(), "{case}");
-        // A get cannot notice a misplaced block of its own table.
-        if !matches!(harm, Harm::RepeatBlock) {
+        if is_noticed_by_gets(level, harm) {
             assert_right_or_refused(&store, &case);
         }
     }
@@ -148,13 +157,13 @@ fn a_compaction_refuses_a_harmed_table_and_creates_nothing() {
 
 #[test]
 fn a_harmed_table_is_noticed_without_a_read_and_reads_stay_right() {
-    for (harm, name) in cases() {
-        let (case, (tables, store)) = (format!("{harm:?} {name}"), three_tables());
+    for (level, harm, name) in cases() {
+        let (case, (tables, store)) = (format!("{level} {harm:?} {name}"), three_tables(level));
         apply(harm, &tables, name);
         assert_eq!(store.storage.check_tables(0, 2), 2);
         assert_eq!(store.storage.check_tables(2, 2), 0);
         assert!(store.corruption().is_some(), "{case}");
-        if !matches!(harm, Harm::RepeatBlock) {
+        if is_noticed_by_gets(level, harm) {
             assert_right_or_refused(&store, &case);
         }
     }
@@ -162,12 +171,12 @@ fn a_harmed_table_is_noticed_without_a_read_and_reads_stay_right() {
 
 #[test]
 fn a_harmed_table_is_refused_at_the_start_and_nothing_is_created() {
-    for (harm, name) in cases() {
+    for (level, harm, name) in cases() {
         // Finding this one would need a read of the whole state.
         if matches!(harm, Harm::RepeatBlock) {
             continue;
         }
-        let (tables, store) = three_tables();
+        let (tables, store) = three_tables(level);
         drop(store);
         apply(harm, &tables, name);
         let before = sorted_files(tables.dir.path());
@@ -179,9 +188,9 @@ fn a_harmed_table_is_refused_at_the_start_and_nothing_is_created() {
 }
 
 #[test]
-fn a_file_that_is_overwritten_by_another_table_hides_no_key_before_any_check() {
+fn a_legacy_file_that_is_overwritten_by_another_table_hides_no_key_before_any_check() {
     let (tables, store) = loop {
-        let (tables, store) = three_tables();
+        let (tables, store) = three_tables(Level::RELEASE_0_4);
         // One pair of tables in a few thousand has the same padding. Only the check protects those.
         let padding = |table: &Path| {
             let name = table.file_name().and_then(|name| name.to_str());
@@ -197,20 +206,33 @@ fn a_file_that_is_overwritten_by_another_table_hides_no_key_before_any_check() {
 
 #[test]
 fn a_table_whose_files_are_only_touched_or_put_back_is_intact() {
-    let (tables, store) = three_tables();
-    let (current, aside) = (
-        tables.victim.join("current"),
-        tables.dir.path().join("aside"),
-    );
-    fs::rename(&current, &aside).expect("moved");
-    store.storage.check_tables(0, usize::MAX);
+    for (level, name) in LEVELS.into_iter().zip(["current", ""]) {
+        let (tables, store) = three_tables(level);
+        let file: PathBuf = tables.victim.join(name).components().collect();
+        let aside = tables.dir.path().join("aside");
+        fs::rename(&file, &aside).expect("moved");
+        store.storage.check_tables(0, usize::MAX);
+        assert!(store.corruption().is_some());
+        fs::copy(&aside, &file).expect("put back");
+        store.storage.check_tables(0, usize::MAX);
+        assert!(store.corruption().is_none());
+        compact(&store).expect("a compaction");
+        assert_eq!(count_rows(&store).expect("a walk"), 2 * ROWS as usize);
+    }
+}
+
+#[test]
+fn a_corrupt_filter_is_reported_at_the_start_and_hides_no_key() {
+    let (tables, store) = three_tables(Level::RELEASE_0_5);
+    drop(store);
+    let mut bytes = fs::read(&tables.victim).expect("read");
+    // The footer starts with the offset of the filter.
+    let filter = u32::from_le_bytes(*bytes[bytes.len() - 24..].first_chunk().expect("a footer"));
+    bytes[filter as usize..][..1_000].fill(0);
+    fs::write(&tables.victim, bytes).expect("written");
+    let store = open_store(tables.dir.path(), QUIET);
     assert!(store.corruption().is_some());
-    fs::copy(&aside, &current).expect("put back");
-    store.storage.check_tables(0, usize::MAX);
-    assert!(store.corruption().is_none());
-    let compacted = store.compact(&mut |_| ControlFlow::Continue(()));
-    compacted.expect("a compaction");
-    assert_eq!(count_rows(&store).expect("a walk"), 2 * ROWS as usize);
+    assert_right_or_refused(&store, "a corrupt filter");
 }
 
 #[test]

@@ -4,15 +4,17 @@
     reason = "the tests inspect and corrupt the store's files"
 )]
 
+mod formats;
 mod lost_files;
 mod point_reads;
 mod sorted_loads;
 
 use std::fs;
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use catena_proto::rng::{Rng, mix};
 use tempfile::TempDir;
 
 use super::*;
@@ -27,12 +29,46 @@ const QUIET: EngineOptions = EngineOptions {
     write_buffer_bytes: 1 << 30,
     ..OPTIONS
 };
+/// A level for each format of tables.
+const LEVELS: [Level; 2] = [Level::RELEASE_0_4, Level::RELEASE_0_5];
 
 fn new_store(options: EngineOptions) -> (TempDir, LsmStore) {
+    new_store_at(Level::RELEASE_0_5, options)
+}
+
+fn new_store_at(level: Level, options: EngineOptions) -> (TempDir, LsmStore) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     LsmStore::create(dir.path(), options).expect("a new store");
-    let store = LsmStore::open(dir.path(), options).expect("the store opens");
+    let store = open_store(dir.path(), options);
+    store.set_level(level);
     (dir, store)
+}
+
+fn open_store(dir: &Path, options: EngineOptions) -> LsmStore {
+    LsmStore::open(dir, options).expect("the store opens")
+}
+
+fn compact(store: &LsmStore) -> Result<(), EngineError> {
+    store.compact(&mut |_| ControlFlow::Continue(()))
+}
+
+/// Returns bytes that differ from call to call, and so never compress.
+fn noise(count: usize) -> Vec<u8> {
+    static CALLS: AtomicU64 = AtomicU64::new(0);
+    let mut rng = Rng::new(mix(CALLS.fetch_add(1, Ordering::Relaxed)));
+    let words = std::iter::repeat_with(|| rng.next_u64().to_le_bytes());
+    words.flatten().take(count).collect()
+}
+
+/// Writes incompressible values that start with `first_byte`.
+fn write_noise(store: &LsmStore, keys: impl IntoIterator<Item = u32>, first_byte: u8, size: usize) {
+    for no in keys {
+        write(
+            store,
+            [no],
+            Some(&[vec![first_byte], noise(size - 1)].concat()),
+        );
+    }
 }
 
 fn key(no: u32) -> Vec<u8> {
@@ -72,14 +108,17 @@ fn count_rows(store: &LsmStore) -> Result<usize, EngineError> {
     Ok(count)
 }
 
+/// Returns a count of this thread's reads from files.
+fn io_counter(name: &str) -> u64 {
+    let io = fs::read_to_string("/proc/thread-self/io").unwrap_or_default();
+    let value = |line: &str| line.strip_prefix(name)?[2..].parse().ok();
+    io.lines().find_map(value).unwrap_or(0)
+}
+
 /// Returns the entries that `work` visits and the bytes that it reads from files.
 fn cost(store: &LsmStore, work: impl FnOnce()) -> (u64, u64) {
-    let counters = || {
-        let io = fs::read_to_string("/proc/thread-self/io").unwrap_or_default();
-        let read = io.lines().find_map(|line| line.strip_prefix("rchar: "));
-        let read: u64 = read.map_or(0, |bytes| bytes.parse().expect("a number"));
-        (store.storage.entries_visited.load(Ordering::Relaxed), read)
-    };
+    let visited = &store.storage.entries_visited;
+    let counters = || (visited.load(Ordering::Relaxed), io_counter("rchar"));
     let before = counters();
     work();
     let after = counters();
@@ -141,8 +180,7 @@ fn a_wipe_reads_the_same_for_ten_times_the_rows_and_frees_their_space() {
         let (visited, read) = cost(&store, || wipe().expect("a wipe"));
         assert!(visited <= 1 && read < 32 << 10, "{rows}: {visited}, {read}");
         assert_eq!(count_rows(&store).expect("a walk"), 0);
-        let compact = || store.compact(&mut |_| ControlFlow::Continue(()));
-        let (_, read) = cost(&store, || compact().expect("a compaction"));
+        let (_, read) = cost(&store, || compact(&store).expect("a compaction"));
         // At most the index of the table, and none of its rows.
         assert!(read < 64 << 10, "{rows}: {read}");
         wait_for_size(dir.path(), 1 << 10);
@@ -227,11 +265,11 @@ fn a_key_put_among_skipped_tombstones_is_found_whenever_the_walk_ran() {
 fn space_comes_back_after_deletes_and_after_overwrites_with_small_values() {
     for small in [None, Some(&b"small"[..])] {
         let (dir, store) = new_store(OPTIONS);
-        write(&store, 0..2_000, Some(&[7; 10_000]));
+        write_noise(&store, 0..2_000, 7, 10_000);
         store.flush().expect("a flush");
         // The estimate of the live data must survive a restart.
         drop(store);
-        let store = LsmStore::open(dir.path(), OPTIONS).expect("the store opens");
+        let store = open_store(dir.path(), OPTIONS);
         write(&store, (0..2_000).filter(|no| no % 10 != 0), small);
         store.flush().expect("a flush");
         wait_for_size(dir.path(), 2 * 200 * 10_000);
@@ -244,14 +282,14 @@ fn space_comes_back_after_deletes_and_after_overwrites_with_small_values() {
 fn a_requested_compaction_needs_little_extra_space_and_can_stop_at_any_step() {
     let (dir, store) = new_store(OPTIONS);
     for offset in 0..2 {
-        write(&store, (offset..16_000).step_by(2), Some(&[7; 1_000]));
+        write_noise(&store, (offset..16_000).step_by(2), 7, 1_000);
     }
     store.flush().expect("a flush");
     store
         .compact(&mut |_| ControlFlow::Break(()))
         .expect("one step");
     drop(store);
-    let store = LsmStore::open(dir.path(), OPTIONS).expect("the store opens");
+    let store = open_store(dir.path(), OPTIONS);
     let usage = store.disk_usage();
     let mut reports = Vec::new();
     let compacted = store.compact(&mut |progress| {
@@ -277,34 +315,12 @@ fn a_requested_compaction_needs_little_extra_space_and_can_stop_at_any_step() {
     assert_eq!(count_rows(&store).expect("a walk"), 16_000);
 }
 
-#[test]
-fn an_uncached_get_reads_a_few_blocks_when_the_cache_is_smaller_than_a_filter() {
-    let tiny_cache = EngineOptions {
-        cache_bytes: 32 << 10,
-        ..QUIET
-    };
-    let (dir, store) = new_store(tiny_cache);
-    // The first table's filter is pinned, which uses up the allowance; the second is partitioned.
-    for keys in [0..50_000, 50_000..100_000] {
-        write(&store, keys, Some(b"v"));
-        store.flush().expect("a flush");
-    }
-    let assert_cheap = |store: &LsmStore| {
-        let get = |no| assert!(store.get(Space::Rows, &key(no)).expect("a read").is_some());
-        let (_, read) = cost(store, || (0..100_000).step_by(1_000).for_each(get));
-        assert!(read / 100 <= 16 << 10, "{} bytes a get", read / 100);
-    };
-    assert_cheap(&store);
-    drop(store);
-    assert_cheap(&LsmStore::open(dir.path(), tiny_cache).expect("the store opens"));
-}
-
 /// Writes two tables with the same keys and layout, closes the store, and returns their files.
-fn two_tables() -> (TempDir, [PathBuf; 2]) {
-    let (dir, store) = new_store(QUIET);
+fn two_tables(level: Level) -> (TempDir, [PathBuf; 2]) {
+    let (dir, store) = new_store_at(level, QUIET);
     let tables = [b'o', b'n'].map(|byte| {
         let before = files(dir.path());
-        write(&store, 0..100, Some(&[byte; 5_000]));
+        write_noise(&store, 0..100, byte, 5_000);
         store.flush().expect("a flush");
         let new = files(dir.path())
             .into_iter()
@@ -316,7 +332,11 @@ fn two_tables() -> (TempDir, [PathBuf; 2]) {
 
 #[test]
 fn blocks_of_an_older_table_are_never_served_nor_compacted_into_a_new_one() {
-    let (dir, [older, newer]) = two_tables();
+    LEVELS.into_iter().for_each(check_blocks_of_an_older_table);
+}
+
+fn check_blocks_of_an_older_table(level: Level) {
+    let (dir, [older, newer]) = two_tables(level);
     let (old, mut new) = (
         fs::read(older).expect("read"),
         fs::read(&newer).expect("read"),
@@ -352,10 +372,12 @@ fn blocks_of_an_older_table_are_never_served_nor_compacted_into_a_new_one() {
 
 #[test]
 fn a_whole_table_in_the_place_of_another_is_refused() {
-    let (dir, [older, newer]) = two_tables();
-    fs::copy(older, newer).expect("copied");
-    let opened = LsmStore::open(dir.path(), QUIET);
-    assert!(matches!(opened, Err(EngineError::Unusable { .. })));
+    for level in LEVELS {
+        let (dir, [older, newer]) = two_tables(level);
+        fs::copy(older, newer).expect("copied");
+        let opened = LsmStore::open(dir.path(), QUIET);
+        assert!(matches!(opened, Err(EngineError::Unusable { .. })));
+    }
 }
 
 #[test]

@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use catena_proto::rng::Rng;
-
 use super::super::compaction::Compactor;
+use super::super::cursor::Merge;
 use super::super::version::SortedRun;
 use super::*;
 
@@ -22,8 +21,7 @@ const FLUSHES: u32 = 160;
 /// Distance between the first keys of two streams.
 const STREAM_KEYS: u32 = 1_000_000;
 
-/// A store without its thread, so that merges do not depend on timing. They still vary a little
-/// with the tables' random padding.
+/// A store without its thread, so that merges do not depend on timing.
 struct Driven {
     storage: Arc<Storage>,
     compactor: Compactor,
@@ -35,6 +33,7 @@ impl Driven {
         let dir = tempfile::tempdir().expect("a temporary directory");
         Storage::create(dir.path(), options).expect("a new store");
         let storage = Arc::new(Storage::open(dir.path(), options).expect("the store opens"));
+        storage.dir.stop_writing_legacy();
         let compactor = Compactor::new(Arc::clone(&storage));
         Self {
             storage,
@@ -83,14 +82,14 @@ fn load(flushes: u32, first_key: impl Fn(u32) -> u32) -> Cost {
     let store = Driven::new(SMALL);
     for request in 0..requests {
         let keys = (first_key(request)..).take(REQUEST_ROWS as usize);
-        store.put(keys.map(|no| (no, Some(vec![7; VALUE_BYTES]))));
+        store.put(keys.map(|no| (no, Some(noise(VALUE_BYTES)))));
         if (request + 1) % FLUSH_REQUESTS == 0 {
             store.flush(usize::MAX);
         }
     }
     let (version, rows) = (store.storage.version(), keys::of_prefixes(1, 1));
-    let mut found = version.range(&rows, false);
-    let found = std::iter::from_fn(|| found.try_next().expect("a row")).count();
+    let mut found = Merge::new(&version.runs, &rows, false);
+    let found = std::iter::from_fn(|| found.advance().expect("a row").map(drop)).count();
     assert_eq!(found, (requests * REQUEST_ROWS) as usize);
     let loaded_bytes = found as u64 * row_bytes(&key(0), &[7; VALUE_BYTES]);
     let tables = version.tables().len() as u64;
@@ -148,7 +147,7 @@ fn scattered_requests_are_rewritten_once_for_each_tier_into_full_tables() {
         return;
     }
     let cost = load(40, scatter);
-    // Two tiers, and the padding of the tables.
+    // Two tiers, and the overhead of the tables.
     assert!(cost.rewritten <= 205, "{cost:?}");
     assert!(cost.on_disk <= 110 && cost.tables <= 120, "{cost:?}");
 }

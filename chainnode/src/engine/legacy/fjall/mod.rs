@@ -32,9 +32,9 @@ use std::path::Path;
 use lsm_tree::{AbstractTree, AnyTree, Config, Guard, SeqNo, SequenceNumberCounter, Slice};
 
 use self::ingest_intent::IngestIntent;
-use super::store::Space;
 use super::table_list::TableList;
-use super::{EngineError, meta, open};
+use crate::engine::store::Space;
+use crate::engine::{EngineError, meta, open};
 
 const ENGINE: &str = "fjall";
 /// Contents of the file `version` of a fjall 3 database.
@@ -54,7 +54,7 @@ type Visit<'a> = dyn FnMut(Space, &[u8], &[u8]) -> Result<(), EngineError> + 'a;
 /// # Errors
 /// Those of `visit`; [`EngineError::Unusable`] if a file is missing or corrupt;
 /// [`EngineError::Full`] or [`EngineError::Failed`] for a disk error.
-pub(super) fn read(dir: &Path, visit: &mut Visit<'_>) -> Result<(), EngineError> {
+pub(in crate::engine) fn read(dir: &Path, visit: &mut Visit<'_>) -> Result<(), EngineError> {
     let (mut meta, rows) = recover(dir)?;
     meta.overlay.insert(meta::INGESTION_COUNTER.into(), None);
     meta.walk(Space::Meta, visit)?;

@@ -1,0 +1,165 @@
+//! Cursors over a table, a run and several runs. Each lends its current entry until its next step, so
+//! an entry that is skipped or copied into another table is neither allocated nor decompressed.
+
+use std::cmp::Ordering;
+use std::io;
+
+use catena_table::internal::{self as table, Value};
+
+use super::error::Error;
+use super::keys::{KeySpan, SAMPLE};
+use super::sstable::{JobNo, SsTable};
+use super::version::{Fragment, SortedRun};
+use crate::engine::legacy::table as legacy;
+
+/// A position in a table.
+#[allow(
+    clippy::large_enum_variant,
+    reason = "the large variant is the usual one"
+)]
+pub(super) enum TableCursor<'a> {
+    Current(table::Cursor<'a>),
+    Legacy(legacy::Cursor),
+}
+
+impl TableCursor<'_> {
+    fn advance(&mut self) -> io::Result<bool> {
+        match self {
+            Self::Current(cursor) => cursor.advance(),
+            Self::Legacy(cursor) => cursor.advance(),
+        }
+    }
+
+    /// Returns the current table key.
+    #[inline]
+    pub(super) fn key(&self) -> &[u8] {
+        match self {
+            Self::Current(cursor) => cursor.key(),
+            Self::Legacy(cursor) => cursor.key(),
+        }
+    }
+
+    /// Returns the current value, or `None` for a tombstone.
+    #[inline]
+    pub(super) fn value(&self) -> Option<Value<'_>> {
+        match self {
+            Self::Current(cursor) => cursor.value(),
+            Self::Legacy(cursor) => cursor.value().map(Value::from),
+        }
+    }
+}
+
+/// A position in a run. It opens each table when it gets there.
+struct RunCursor<'a> {
+    ahead: std::slice::Iter<'a, Fragment>,
+    current: Option<(&'a SsTable, TableCursor<'a>)>,
+    /// True if the current entry has been returned or hidden, and before the first step.
+    is_consumed: bool,
+}
+
+impl RunCursor<'_> {
+    fn advance(&mut self, keys: &KeySpan, reverse: bool, job: Option<JobNo>) -> Result<(), Error> {
+        self.is_consumed = false;
+        loop {
+            if let Some((table, cursor)) = &mut self.current {
+                match cursor.advance() {
+                    Ok(true) => return Ok(()),
+                    Ok(false) => {}
+                    // No client would report what a compaction finds.
+                    Err(why) if job.is_some() => return Err(table.fail(why)),
+                    Err(why) => return Err(table.error(why)),
+                }
+            }
+            self.current = None;
+            let next = if reverse {
+                self.ahead.next_back()
+            } else {
+                self.ahead.next()
+            };
+            let Some(part) = next else { return Ok(()) };
+            let start = (&part.keys.start).max(&keys.start).clone();
+            let end = (&part.keys.end).min(&keys.end).clone();
+            let job = job.filter(|_| !is_sample(&start));
+            self.current = Some((&part.table, part.table.cursor(start..end, reverse, job)?));
+        }
+    }
+
+    fn entry(&self) -> Option<&TableCursor<'_>> {
+        self.current.as_ref().map(|(_, cursor)| cursor)
+    }
+}
+
+/// Returns true if a range that begins at `start` holds only the byte sample. That is an estimate,
+/// and not worth the check of a whole table, of which a wipe may have left nothing else.
+pub(super) fn is_sample(start: &[u8]) -> bool {
+    start.first() == Some(&SAMPLE)
+}
+
+/// A cursor over the newest entry of each key of several runs, tombstones included.
+pub(super) struct Merge<'a> {
+    /// The runs, oldest first.
+    inputs: Vec<RunCursor<'a>>,
+    keys: &'a KeySpan,
+    reverse: bool,
+    /// The compaction that reads, if any.
+    pub(super) job: Option<JobNo>,
+    /// Index of the input with the current entry.
+    current: Option<usize>,
+    /// Index of the input that was read last. After an error, this is the input that failed.
+    pub(super) last_input: usize,
+}
+
+impl<'a> Merge<'a> {
+    /// Creates a cursor before the first entry of a non-empty range. `runs` are given oldest first.
+    pub(super) fn new(runs: &'a [SortedRun], keys: &'a KeySpan, reverse: bool) -> Self {
+        let input = |run: &'a SortedRun| RunCursor {
+            ahead: run.within(keys).iter(),
+            current: None,
+            is_consumed: true,
+        };
+        Self {
+            inputs: runs.iter().map(input).collect(),
+            keys,
+            reverse,
+            job: None,
+            current: None,
+            last_input: 0,
+        }
+    }
+
+    /// Returns the current entry; `None` before the first step and at the end.
+    #[inline]
+    pub(super) fn entry(&self) -> Option<&TableCursor<'_>> {
+        self.inputs[self.current?].entry()
+    }
+
+    /// Moves to the next entry, and returns it.
+    pub(super) fn advance(&mut self) -> Result<Option<&TableCursor<'_>>, Error> {
+        if let Some(current) = self.current.take() {
+            self.inputs[current].is_consumed = true;
+        }
+        for position in (0..self.inputs.len()).rev() {
+            self.last_input = position;
+            loop {
+                if self.inputs[position].is_consumed {
+                    self.inputs[position].advance(self.keys, self.reverse, self.job)?;
+                }
+                let order = match (self.inputs[position].entry(), self.entry()) {
+                    (None, _) => Ordering::Greater,
+                    (Some(_), None) => Ordering::Less,
+                    (Some(own), Some(first)) if self.reverse => first.key().cmp(own.key()),
+                    (Some(own), Some(first)) => own.key().cmp(first.key()),
+                };
+                if order.is_lt() {
+                    self.current = Some(position);
+                }
+                if order.is_ne() {
+                    break;
+                }
+                // A newer run hides the entry.
+                self.inputs[position].is_consumed = true;
+            }
+        }
+        Ok(self.entry())
+    }
+}

@@ -1,0 +1,190 @@
+//! The directory of a store's tables, and the writing of new ones in the format that the cluster's
+//! level allows.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: creates and removes the engine's files"
+)]
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use catena_proto::config::key_after;
+use catena_table::internal::{self as table, Compression, Value};
+
+use super::super::EngineOptions;
+use super::error::Error;
+use super::keys::{KeySpan, SAMPLE};
+use super::outline::OutlineBuilder;
+use super::sstable::{Format, SsTable, TableInfo, entry_bytes};
+use super::table_files::{self, TableFiles};
+use crate::engine::legacy::table as legacy;
+
+/// Divisor of a table's target size. A table below that size also takes the byte sample's entries;
+/// a larger one ends before them.
+const BEFORE_SAMPLE_DIVISOR: u64 = 8;
+
+/// Parameters of a new table.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TableOptions {
+    /// Target size of the table without compression, in bytes.
+    pub(super) bytes_max: u64,
+    /// Bytes between two fsyncs. Each fsync of the log waits for all earlier writes to the disk.
+    pub(super) unsynced_bytes_max: u64,
+}
+
+/// The directory of a store's tables, and the state that they share.
+pub(super) struct TableDir {
+    path: PathBuf,
+    pub(super) compression: Compression,
+    pub(super) legacy_cache: legacy::BlockCache,
+    /// True while the previous release must be able to read new tables.
+    writes_legacy: AtomicBool,
+}
+
+impl TableDir {
+    pub(super) fn new(path: &Path, options: EngineOptions) -> Self {
+        Self {
+            path: path.to_owned(),
+            compression: Compression::default(),
+            legacy_cache: legacy::BlockCache::new(options.cache_bytes),
+            writes_legacy: AtomicBool::new(true),
+        }
+    }
+
+    pub(super) fn writes_legacy(&self) -> bool {
+        self.writes_legacy.load(Ordering::Relaxed)
+    }
+
+    /// Makes all later tables have the current format.
+    pub(super) fn stop_writing_legacy(&self) {
+        self.writes_legacy.store(false, Ordering::Relaxed);
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    fn table_path(&self, id: u64) -> PathBuf {
+        self.path.join(format!("{id:016x}"))
+    }
+
+    /// Returns the ids of all tables on disk, including those that no manifest names.
+    pub(super) fn list(&self) -> io::Result<Vec<u64>> {
+        let mut ids = Vec::new();
+        for entry in fs::read_dir(&self.path)? {
+            let name = entry?.file_name();
+            let name = name.to_str().filter(|name| name.len() == 16);
+            ids.extend(name.and_then(|name| u64::from_str_radix(name, 16).ok()));
+        }
+        Ok(ids)
+    }
+
+    /// Removes a table that is not open.
+    pub(super) fn remove(&self, id: u64) -> io::Result<()> {
+        table_files::remove(&self.table_path(id))
+    }
+
+    /// Opens a table of the manifest.
+    pub(super) fn open(&self, info: TableInfo) -> Result<SsTable, Error> {
+        SsTable::open(self, info, TableFiles::new(self.table_path(info.id), false))
+    }
+
+    /// Writes a durable table with the entries that `fill` adds, at least one, and returns it with
+    /// the range of its keys. Dropping the table removes it, until [`SsTable::set_obsolete`] clears
+    /// that flag.
+    pub(super) fn write(
+        &self,
+        options: TableOptions,
+        fill: impl FnOnce(&mut TableWriter<'_>) -> Result<(), Error>,
+    ) -> Result<(SsTable, KeySpan), Error> {
+        let id = getrandom::u64().map_err(|why| Error::Disk(io::Error::other(why.to_string())))?;
+        let files = TableFiles::new(self.table_path(id), true);
+        let (path, unsynced_bytes_max) = (&files.path, options.unsynced_bytes_max);
+        let fill = |append: Append<'_>| {
+            let mut writer = TableWriter {
+                append,
+                bytes_max: options.bytes_max,
+                first: Bytes::new(),
+                last: Vec::new(),
+                outline: OutlineBuilder::new(options.bytes_max),
+                bytes: 0,
+            };
+            fill(&mut writer)?;
+            let outline = writer.outline.finish(&writer.last, writer.bytes);
+            Ok::<_, Error>((writer.first..key_after(&writer.last), outline, writer.bytes))
+        };
+        let (keys, outline, format) = if self.writes_legacy() {
+            let (keys, outline, _) =
+                legacy::Writer::write(path, id, unsynced_bytes_max, |table| {
+                    fill(&mut |key, value| {
+                        table.add(key, value.map(Value::decode).transpose()?.as_deref())
+                    })
+                })?;
+            let metadata_checksum = legacy::metadata_checksum(path)?;
+            (keys, outline, Format::Legacy { metadata_checksum })
+        } else {
+            let file = File::create_new(path)?;
+            let mut table = table::Writer::new(&file, id, &self.compression, unsynced_bytes_max);
+            let (keys, outline, plain_bytes) = fill(&mut |key, value| table.add(key, value))?;
+            table.finish()?;
+            (keys, outline, Format::Current { plain_bytes })
+        };
+        let bytes = files.bytes()?;
+        let mut table = SsTable::open(self, TableInfo { id, bytes, format }, files)?;
+        table.outline = outline;
+        Ok((table, keys))
+    }
+}
+
+/// The function that appends an entry to a table of either format.
+type Append<'a> = &'a mut dyn FnMut(&[u8], Option<Value<'_>>) -> io::Result<()>;
+
+/// A table that is being written.
+pub(super) struct TableWriter<'a> {
+    append: Append<'a>,
+    bytes_max: u64,
+    first: Bytes,
+    last: Vec<u8>,
+    outline: OutlineBuilder,
+    bytes: u64,
+}
+
+impl TableWriter<'_> {
+    /// Appends an entry; a `value` of `None` is a tombstone. Keys must ascend.
+    pub(super) fn add(&mut self, key: &[u8], value: Option<Value<'_>>) -> Result<(), Error> {
+        if key <= &self.last[..] {
+            let why = "the keys of a table are out of order";
+            return Err(Error::Corrupt(why.into()));
+        }
+        if self.bytes == 0 {
+            self.first = Bytes::copy_from_slice(key);
+        }
+        key.clone_into(&mut self.last);
+        (self.append)(key, value)?;
+        self.outline.add(key, value.is_none(), self.bytes);
+        self.bytes += entry_bytes(key, value.map_or(0, Value::plain_bytes));
+        Ok(())
+    }
+
+    /// Returns the size of the entries so far, without compression.
+    pub(super) const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns true if the next key, which starts with `prefix`, should go into this table.
+    ///
+    /// A large table ends before the byte sample's entries. Those few entries sort last, and would
+    /// keep the whole table on disk until the end of a compaction.
+    pub(super) fn has_room_for(&self, prefix: u8) -> bool {
+        let starts_sample = prefix == SAMPLE && self.last.first() != Some(&SAMPLE);
+        let part = if starts_sample {
+            BEFORE_SAMPLE_DIVISOR
+        } else {
+            1
+        };
+        self.bytes == 0 || self.bytes < self.bytes_max / part
+    }
+}

@@ -1,0 +1,93 @@
+//! The change from legacy tables to the current format, and the effects of compression.
+
+use super::*;
+
+const ROWS: u32 = 6_000;
+
+fn manifest_format(dir: &Path) -> u8 {
+    fs::read(dir.join("manifest")).expect("a manifest")[4]
+}
+
+fn assert_rows(store: &LsmStore) {
+    assert_eq!(count_rows(store).expect("a walk"), ROWS as usize / 2);
+    for no in 0..ROWS {
+        let found = store.get(Space::Rows, &key(no)).expect("a read");
+        let expected = (no % 2 == 1).then(|| vec![(no % 3 == 0).into(); 500]);
+        assert_eq!(found.map(Vec::from), expected, "key {no}");
+    }
+}
+
+#[test]
+fn legacy_tables_are_written_below_level_5_and_then_rewritten_one_at_a_time() {
+    let (dir, store) = new_store_at(Level::RELEASE_0_4, OPTIONS);
+    write(&store, (1..ROWS).step_by(2), Some(&[0; 500]));
+    write(&store, (3..ROWS).step_by(6), Some(&[1; 500]));
+    write(&store, (0..ROWS).step_by(2), None);
+    store.flush().expect("a flush");
+    while store.compaction.compactor.run_step().expect("a step") {}
+    let usage = store.disk_usage();
+    assert_eq!(store.stats().legacy_bytes, usage.disk_bytes);
+    assert_eq!(manifest_format(dir.path()), 3);
+    drop(store);
+
+    // One step between restarts. After the first one, the store knows the level from its tables.
+    let mut steps = 0;
+    loop {
+        let storage = Arc::new(Storage::open(dir.path(), OPTIONS).expect("the store opens"));
+        if steps == 0 {
+            storage.dir.stop_writing_legacy();
+        }
+        let compactor = compaction::Compactor::new(Arc::clone(&storage));
+        if storage.version().legacy_bytes() == 0 {
+            break;
+        }
+        assert!(compactor.run_step().expect("a step") && steps < 20);
+        assert!(storage.version().bytes() <= usage.disk_bytes + (64 << 10));
+        steps += 1;
+    }
+    assert!(steps >= 2 && manifest_format(dir.path()) == 5);
+    assert_eq!(files(dir.path()).len(), fs::read_dir(&dir).unwrap().count());
+    assert_rows(&open_store(dir.path(), OPTIONS));
+}
+
+#[test]
+fn an_idle_store_rewrites_its_legacy_tables_when_the_level_rises() {
+    let (_dir, store) = new_store_at(Level::RELEASE_0_4, QUIET);
+    write(&store, 0..100, Some(b"value"));
+    store.flush().expect("a flush");
+    assert!(store.stats().legacy_bytes > 0);
+    store.set_level(Level::RELEASE_0_5);
+    catena_testkit::wait_until("the rewrite", || store.stats().legacy_bytes == 0);
+    assert_eq!(count_rows(&store).expect("a walk"), 100);
+}
+
+#[test]
+fn garbage_is_reclaimed_although_it_takes_less_space_than_the_live_rows_without_compression() {
+    let (dir, store) = new_store(OPTIONS);
+    // A quarter of each value is incompressible.
+    let value = [noise(2_500), vec![7; 7_500]].concat();
+    write(&store, 0..4_000, Some(&value));
+    store.flush().expect("a flush");
+    let usage = store.disk_usage();
+    assert!(usage.disk_bytes < 12 << 20 && usage.live_bytes > usage.disk_bytes / 4 * 3);
+    write(&store, (0..4_000).filter(|no| no % 3 != 0), None);
+    store.flush().expect("a flush");
+    wait_for_size(dir.path(), usage.disk_bytes / 2);
+}
+
+#[test]
+fn a_requested_compaction_leaves_nothing_of_a_deleted_value_in_a_dictionary() {
+    let (dir, store) = new_store(QUIET);
+    let secret = noise(1_000);
+    write(&store, 0..1_000, Some(&secret));
+    write(&store, [1_000], Some(&[7; 1_000]));
+    store.flush().expect("a flush");
+    write(&store, 0..1_000, None);
+    store.flush().expect("a flush");
+    compact(&store).expect("a compaction");
+    assert_eq!(count_rows(&store).expect("a walk"), 1);
+    for file in files(dir.path()) {
+        let bytes = fs::read(file).expect("a file");
+        assert!(!bytes.windows(16).any(|part| part == &secret[500..516]));
+    }
+}

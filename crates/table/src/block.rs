@@ -1,0 +1,108 @@
+//! Checksummed blocks, and the footer that locates them.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+pub(crate) const CHECKSUM_BYTES: usize = 8;
+/// True under `cargo fuzz`. A fuzzer cannot guess checksums, and would never reach the parsers.
+#[allow(unexpected_cfgs, reason = "`cargo fuzz` sets it")]
+const IS_FUZZED: bool = cfg!(fuzzing);
+
+/// A range of offsets in a table's file.
+pub(crate) type Extent = Range<usize>;
+
+/// Returns the error for a file that does not hold what a writer has put there.
+#[cold]
+pub(crate) fn corrupt(why: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, why.into())
+}
+
+pub(crate) fn checksum(table_id: u64, offset: usize, contents: &[u8]) -> [u8; CHECKSUM_BYTES] {
+    (xxh3_64(contents) ^ table_id ^ offset as u64).to_le_bytes()
+}
+
+/// The file of an open table.
+pub(crate) struct BlockFile {
+    pub(crate) file: File,
+    pub(crate) table_id: u64,
+    pub(crate) bytes: usize,
+}
+
+impl BlockFile {
+    /// Reads into the start of `buffer`, which only grows, so that a reused one is not zeroed again.
+    pub(crate) fn read_raw<'a>(
+        &self,
+        extent: &Extent,
+        buffer: &'a mut Vec<u8>,
+    ) -> io::Result<&'a [u8]> {
+        if extent.end > self.bytes {
+            return Err(corrupt("a block lies beyond the end of the file"));
+        }
+        if buffer.len() < extent.len() {
+            buffer.resize(extent.len(), 0);
+        }
+        let raw = &mut buffer[..extent.len()];
+        self.file.read_exact_at(raw, extent.start as u64)?;
+        Ok(raw)
+    }
+
+    /// Reads one block into the start of `buffer`, and returns its verified contents.
+    pub(crate) fn read<'a>(
+        &self,
+        extent: &Extent,
+        buffer: &'a mut Vec<u8>,
+    ) -> io::Result<&'a [u8]> {
+        self.verify(extent.start, self.read_raw(extent, buffer)?)
+    }
+
+    /// Returns the contents of the block that was read at `offset`.
+    pub(crate) fn verify<'a>(&self, offset: usize, block: &'a [u8]) -> io::Result<&'a [u8]> {
+        match block.split_last_chunk() {
+            Some((contents, stored))
+                if *stored == checksum(self.table_id, offset, contents) || IS_FUZZED =>
+            {
+                Ok(contents)
+            }
+            _ => Err(corrupt(format!(
+                "the block at offset {offset} does not match its checksum"
+            ))),
+        }
+    }
+}
+
+/// The sections of a file that follow its data blocks.
+pub(crate) struct Footer {
+    pub(crate) filter: Extent,
+    pub(crate) leaves: Extent,
+    pub(crate) root: Extent,
+    pub(crate) dictionaries: Extent,
+}
+
+impl Footer {
+    pub(crate) const BYTES: usize = 4 * size_of::<u32>() + CHECKSUM_BYTES;
+
+    pub(crate) fn read(file: &BlockFile) -> io::Result<Self> {
+        let invalid = || corrupt("the footer is invalid");
+        let start = file.bytes.checked_sub(Self::BYTES).ok_or_else(invalid)?;
+        let mut offsets = [start; 5];
+        let mut buffer = Vec::new();
+        let (numbers, _) = file.read(&(start..file.bytes), &mut buffer)?.as_chunks();
+        for (offset, number) in offsets.iter_mut().zip(numbers) {
+            *offset = u32::from_le_bytes(*number) as usize;
+        }
+        if !offsets.is_sorted() {
+            return Err(invalid());
+        }
+        let [filter, leaves, root, dictionaries, end] = offsets;
+        Ok(Self {
+            filter: filter..leaves,
+            leaves: leaves..root,
+            root: root..dictionaries,
+            dictionaries: dictionaries..end,
+        })
+    }
+}

@@ -1,0 +1,243 @@
+//! An open table: point reads, and the parts that it keeps in memory.
+
+use std::cell::RefCell;
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+use parking_lot::{RwLock, RwLockReadGuard};
+use sbbf_rs_safe::Filter;
+
+use crate::block::{BlockFile, CHECKSUM_BYTES, Extent, Footer, corrupt};
+use crate::compression::{Compression, Dictionary, Value};
+use crate::cursor::Cursor;
+use crate::data::{self, FIRST_DICTIONARY, PLAIN, TOMBSTONE};
+use crate::filter::{self, HashedKey};
+use crate::index::Index;
+
+/// The largest read buffer that a thread keeps.
+const BUFFER_BYTES_MAX: usize = 64 << 10;
+const CACHE_LINE_BYTES: usize = 64;
+
+thread_local! {
+    static BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+}
+
+/// A part of a table that can be resident: kept in memory. Otherwise each use reads a small piece
+/// of it from the file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part {
+    /// The filter, which each get probes.
+    Filter,
+    /// The leaves of the index, which scans and the gets that pass the filter search.
+    Index,
+}
+
+/// The filter of a table, locked in memory.
+pub struct ResidentFilter<'a>(RwLockReadGuard<'a, Option<Filter>>);
+
+impl ResidentFilter<'_> {
+    /// Returns true if the table is known to lack the key.
+    #[inline]
+    #[must_use]
+    pub fn excludes(&self, key: HashedKey<'_>) -> bool {
+        (self.0.as_ref()).is_some_and(|filter| !filter.contains_hash(key.hash))
+    }
+}
+
+/// An open table. Its locks are never held during I/O.
+pub struct Table {
+    pub(crate) file: BlockFile,
+    pub(crate) footer: Footer,
+    root: Vec<u8>,
+    dictionaries: Vec<Arc<Dictionary>>,
+    filter: RwLock<Option<Filter>>,
+    /// The verified section of the leaves.
+    leaves: RwLock<Option<Vec<u8>>>,
+}
+
+impl Table {
+    /// Opens a table, with no resident part.
+    ///
+    /// # Errors
+    /// Those of the disk, and corruption, which includes the file of another table.
+    pub fn open(file: File, table_id: u64, compression: &Compression) -> io::Result<Self> {
+        let bytes = usize::try_from(file.metadata()?.len()).unwrap_or(usize::MAX);
+        let file = BlockFile {
+            file,
+            table_id,
+            bytes,
+        };
+        let (footer, mut buffer) = (Footer::read(&file)?, Vec::new());
+        let root = file.read(&footer.root, &mut buffer)?.to_vec();
+        let (mut rest, mut dictionaries) = (file.read(&footer.dictionaries, &mut buffer)?, vec![]);
+        while !rest.is_empty() {
+            let length = rest.try_get_u32_le().ok();
+            let bytes = length.and_then(|length| rest.split_off(..length as usize));
+            let bytes = bytes.filter(|_| dictionaries.len() < usize::from(u8::MAX));
+            let bytes = bytes.ok_or_else(|| corrupt("the list of dictionaries is invalid"))?;
+            dictionaries.push(compression.dictionary(bytes)?);
+        }
+        Ok(Self {
+            file,
+            footer,
+            root,
+            dictionaries,
+            filter: RwLock::default(),
+            leaves: RwLock::default(),
+        })
+    }
+
+    /// Returns the memory that the table needs with no resident part.
+    #[must_use]
+    pub fn fixed_bytes(&self) -> u64 {
+        (size_of::<Self>() + self.root.len()) as u64
+    }
+
+    /// Returns the memory that a part takes while it is resident.
+    #[must_use]
+    pub fn part_bytes(&self, part: Part) -> u64 {
+        match part {
+            Part::Filter => self.footer.filter.len() as u64,
+            Part::Index => self.footer.leaves.len() as u64,
+        }
+    }
+
+    /// Loads a part into memory, or frees it. Does nothing if it is in that state already.
+    ///
+    /// # Errors
+    /// Those of the disk, and corruption. The part then stays in the file, and only the reads that
+    /// need its corrupt piece fail.
+    pub fn set_resident(&self, part: Part, is_resident: bool) -> io::Result<()> {
+        match part {
+            Part::Filter => set(&self.filter, is_resident, || {
+                filter::load(&self.file, &self.footer.filter)
+            }),
+            Part::Index => set(&self.leaves, is_resident, || self.load_leaves()),
+        }
+    }
+
+    fn load_leaves(&self) -> io::Result<Vec<u8>> {
+        let (root, mut leaves) = (self.root()?, Vec::new());
+        self.file.read_raw(&self.footer.leaves, &mut leaves)?;
+        for extent in (0..root.len()).map(|no| root.child(no)) {
+            let block = self.leaf_in(&leaves, &extent);
+            self.file.verify(extent.start, block)?;
+        }
+        Ok(leaves)
+    }
+
+    /// Returns a leaf with its checksum, or nothing if it lies outside their section.
+    fn leaf_in<'a>(&self, leaves: &'a [u8], extent: &Extent) -> &'a [u8] {
+        let start = extent.start.checked_sub(self.footer.leaves.start);
+        let block = start.and_then(|start| leaves.get(start..start + extent.len()));
+        block.unwrap_or_default()
+    }
+
+    pub(crate) fn root(&self) -> io::Result<Index<'_>> {
+        Index::parse(&self.root)
+    }
+
+    /// Passes the contents of a leaf to `then`, from memory or through `buffer`.
+    pub(crate) fn with_leaf<T>(
+        &self,
+        extent: &Extent,
+        buffer: &mut Vec<u8>,
+        then: impl FnOnce(&[u8]) -> T,
+    ) -> io::Result<T> {
+        if let Some(leaves) = &*self.leaves.read() {
+            let block = self.leaf_in(leaves, extent);
+            return Ok(then(&block[..block.len().saturating_sub(CHECKSUM_BYTES)]));
+        }
+        self.file.read(extent, buffer).map(then)
+    }
+
+    /// Returns the value of an entry, or `None` for a tombstone.
+    pub(crate) fn value<'a>(&'a self, kind: u8, stored: &'a [u8]) -> Option<Value<'a>> {
+        let no = kind.checked_sub(FIRST_DICTIONARY);
+        let dictionary = no.and_then(|no| self.dictionaries.get(usize::from(no)));
+        (kind != TOMBSTONE).then_some(Value { stored, dictionary })
+    }
+
+    pub(crate) fn check_kind(&self, kind: u8) -> io::Result<()> {
+        if usize::from(kind) >= usize::from(FIRST_DICTIONARY) + self.dictionaries.len() {
+            return Err(data::invalid_entry());
+        }
+        Ok(())
+    }
+
+    /// Locks the filter, so that a caller can probe those of several tables without a lock in between.
+    #[inline]
+    #[must_use]
+    pub fn try_filter(&self) -> Option<ResidentFilter<'_>> {
+        self.filter.try_read().map(ResidentFilter)
+    }
+
+    /// Returns the entry under `key`: a value, or `Some(None)` for a tombstone.
+    ///
+    /// # Errors
+    /// Those of the disk, and corruption of a block that the read needs.
+    pub fn get(&self, key: HashedKey<'_>) -> io::Result<Option<Option<Bytes>>> {
+        let may_have = (self.filter.read().as_ref()).map(|filter| filter.contains_hash(key.hash));
+        if may_have == Some(false) {
+            return Ok(None);
+        }
+        BUFFER.with_borrow_mut(|buffer| {
+            let section = &self.footer.filter;
+            if may_have.is_none() && !filter::probe_stored(&self.file, section, key.hash, buffer)? {
+                return Ok(None);
+            }
+            let found = self.find(key.bytes, buffer);
+            if buffer.len() > BUFFER_BYTES_MAX {
+                *buffer = Vec::new();
+            }
+            found
+        })
+    }
+
+    fn find(&self, key: &[u8], buffer: &mut Vec<u8>) -> io::Result<Option<Option<Bytes>>> {
+        let root = self.root()?;
+        let extent = self.with_leaf(&root.child(root.find(key)), buffer, |contents| {
+            // The CPU fetches all cache lines at once. The search would wait for one after another.
+            let lines = contents.iter().step_by(CACHE_LINE_BYTES);
+            std::hint::black_box(lines.fold(0, |sum, byte| sum ^ byte));
+            Index::parse(contents).map(|leaf| leaf.child(leaf.find(key)))
+        })??;
+        let block = self.file.read(&extent, buffer)?;
+        let Some(data::Entry { kind, value, .. }) = data::find(block, key)? else {
+            return Ok(None);
+        };
+        self.check_kind(kind)?;
+        if kind == PLAIN && value.len() > BUFFER_BYTES_MAX {
+            let buffer = Bytes::from(std::mem::take(buffer));
+            return Ok(Some(Some(buffer.slice(value))));
+        }
+        let value = self.value(kind, &block[value]).map(Value::decode);
+        Ok(Some(value.transpose()?.map(Bytes::from)))
+    }
+
+    /// Reads the whole file, and checks every block.
+    ///
+    /// # Errors
+    /// Those of the disk, and corruption.
+    pub fn verify(&self) -> io::Result<()> {
+        filter::load(&self.file, &self.footer.filter)?;
+        self.load_leaves()?;
+        let mut cursor = Cursor::new(self, Bytes::new(), None, false);
+        while cursor.advance()? {}
+        Ok(())
+    }
+}
+
+fn set<T>(
+    slot: &RwLock<Option<T>>,
+    is_resident: bool,
+    load: impl FnOnce() -> io::Result<T>,
+) -> io::Result<()> {
+    if slot.read().is_some() != is_resident {
+        let new = is_resident.then(load).transpose()?;
+        let _freed_without_the_lock = std::mem::replace(&mut *slot.write(), new);
+    }
+    Ok(())
+}
