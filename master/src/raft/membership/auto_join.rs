@@ -12,9 +12,7 @@ use tokio::sync::watch;
 use super::changes::MembershipChange;
 use super::operator::{MembershipError, check_address};
 use crate::raft::RaftHandle;
-
-/// The ID and address of a master that is in no Raft group.
-pub(crate) type Newcomer = (MasterId, String);
+use crate::raft::transport::handshake::Newcomer;
 
 /// The result of [`RaftHandle::admit`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,9 +14,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::raft::bootstrap_options::BootstrapOptions;
-use crate::raft::membership::auto_join::Newcomer;
 use crate::raft::types::{LogId, MasterNode, MasterRaft, Membership};
 use crate::state::MasterState;
+
+/// The ID and address of a master that is in no Raft group.
+pub(crate) type Newcomer = (MasterId, String);
 
 /// The message in which a master identifies itself. Its JSON names are part of the protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
