@@ -119,10 +119,6 @@ fn every_node_is_a_master_to_a_direct_client_while_others_use_sentinel() {
             }
             let role = [Value::bulk("master"), Value::Integer(0), Value::bulks(&[])];
             assert_eq!(client.run("ROLE").items(), role);
-            let first = client.run("INFO").text();
-            assert!(first.lines().any(|line| line == "role:master"));
-            // The first one of ioredis is its ready check, which must find no role.
-            assert_eq!(has_role_line(&first), library != Some("ioredis"));
             assert!(has_role_line(&client.run("INFO").text()));
             assert!(has_role_line(&client.run("INFO replication").text()));
         }

@@ -46,7 +46,6 @@ impl Connection {
                     executor: self.executor()?.clone(),
                     readable: self.access.readable(&DATABASE_ROWS),
                     is_monitor: self.access.is_monitor(),
-                    is_ready_check: args.len() == 1 && self.session.take_ready_check(),
                 };
                 Ok(Box::pin(self.listener.info(&args[1..], viewer)).await)
             }

@@ -22,7 +22,6 @@ pub(super) struct Session {
     pub(super) protocol: Protocol,
     pub(super) database: Database,
     pub(super) subscriptions: Subscriptions,
-    has_sent_plain_info: bool,
 }
 
 fn label(text: &[u8], what: &str) -> Result<String, Reply> {
@@ -87,7 +86,6 @@ impl Session {
             protocol: Protocol::default(),
             database: Database::default(),
             subscriptions: Subscriptions::default(),
-            has_sent_plain_info: false,
         }
     }
 
@@ -121,12 +119,6 @@ impl Session {
         description.is_in_multi = is_in_multi;
         description.channels = self.subscriptions.channels.len();
         description.patterns = self.subscriptions.patterns.len();
-    }
-
-    /// Records an `INFO` without arguments. Returns true if it is the first from ioredis, which
-    /// sends that by itself, and leaves a replica whose `role` is `master`.
-    pub(super) fn take_ready_check(&mut self) -> bool {
-        !std::mem::replace(&mut self.has_sent_plain_info, true) && self.is_ioredis()
     }
 
     /// Returns true if the client is ioredis, or its fork for Valkey.

@@ -53,8 +53,6 @@ pub(crate) struct Viewer {
     pub(crate) readable: Vec<KeyRange>,
     /// True if the user may read the node's metrics.
     pub(crate) is_monitor: bool,
-    /// True if this is the ready check of ioredis, which must not find the field `role`.
-    pub(crate) is_ready_check: bool,
 }
 
 impl Listener {
@@ -102,11 +100,7 @@ impl Listener {
         for (section, fields) in self.sections(&viewer, &count, replicas) {
             if is_wanted(section) {
                 let gap = if text.is_empty() { "" } else { "\r\n" };
-                // ioredis splits only at CRLF, and so takes the role for a part of the heading. A
-                // program that has turned the ready check off still finds it in the text.
-                let hides_role = viewer.is_ready_check && section == "Replication";
-                let line_end = if hides_role { "\n" } else { "\r\n" };
-                text.extend([gap, "# ", section, line_end]);
+                text.extend([gap, "# ", section, "\r\n"]);
                 text.extend(fields.split_whitespace().flat_map(|field| [field, "\r\n"]));
             }
         }

@@ -30,7 +30,7 @@ async function follow(name, client, write, connect) {
 for (const [name, options] of [
   ["ioredis", { failoverDetector: true }],
   ["ioredis/one-sentinel", { sentinels: nodes.slice(0, 1) }],
-  ["ioredis/replica", { role: "slave" }],
+  ["ioredis/replica", { role: "slave", enableReadyCheck: false }],
 ]) {
   const io = new Redis({
     name: "catena",
