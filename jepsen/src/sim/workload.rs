@@ -4,6 +4,9 @@ use catena_proto::rng::Rng;
 
 use super::cluster::Cluster;
 
+/// Makes a full disk accept two of the workload's markers, so that runs reach the limit (D1).
+pub(super) const MARKERS_LIMIT: &str = "markers 150";
+
 /// The keys of a run and the counter for unique values.
 #[derive(Debug)]
 pub(super) struct Workload {
@@ -36,6 +39,13 @@ impl Workload {
 
     /// Draws a write for an idle worker, or a batch.
     pub(super) fn write(&mut self, world: &Cluster, rng: &mut Rng) -> Option<String> {
+        let mut replicas = world
+            .nodes
+            .values()
+            .filter_map(|node| node.replica.as_ref());
+        if replicas.any(|replica| replica.own_shortage().is_some()) && rng.one_in(2) {
+            return Self::markers(world, rng);
+        }
         if rng.one_in(12) {
             return self.batch(world, rng);
         }
@@ -76,6 +86,20 @@ impl Workload {
             3 => format!("at {head} batch append t {value}, + put u {value} + read t"),
             _ => format!("at {head} batch if t absent + put t {value} + read t + else + del t"),
         })
+    }
+
+    /// Draws a batch of markers, one that only resembles it, or the deletion of a marker (D1).
+    fn markers(world: &Cluster, rng: &mut Rng) -> Option<String> {
+        let head = world.chain_of(world.shard_of(b"t"))?.head()?.node;
+        let (key, declaration) = (format!("t{}", rng.below(4)), "if t9 absent + del t9");
+        let batch = match rng.below(8) {
+            0 => format!("del {key}"),
+            1 => format!("del t9 + put {key} m"),
+            2 => format!("{declaration} + put {key} {}", "m".repeat(65)),
+            3 => format!("{declaration} + if {key} present + put {key} m"),
+            _ => format!("{declaration} + put {key} m"),
+        };
+        Some(format!("at {head} batch {batch}"))
     }
 
     /// Draws a command that starts or finishes a read at node `n`.

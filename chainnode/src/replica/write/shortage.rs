@@ -24,6 +24,9 @@ const MARKER_BYTES_MAX: usize = 64;
 /// The markers that a head admits during one shortage, beyond the rows that are deleted. The
 /// largest batch fits, and a log that cannot be trimmed has room for the deletes that follow.
 const MARKERS_BYTES_MAX: usize = 8 << 20;
+/// The puts of a batch of markers that do not count, because their rows must exist. A layer needs a
+/// few for its own rows. Without a limit, batches of any size could pass again and again.
+const FREE_OVERWRITES_MAX: usize = 2;
 
 /// A replica's knowledge of full disks in its chain.
 #[derive(Clone, Copy, Debug, Default)]
@@ -37,6 +40,8 @@ pub(in crate::replica) struct Shortages {
     pub(in crate::replica) downstream: Option<Shortage>,
     /// The markers that this replica has admitted as the head, less the rows deleted since.
     markers_bytes: usize,
+    /// The simulation's replacement for [`MARKERS_BYTES_MAX`].
+    markers_bytes_max: Option<usize>,
 }
 
 impl Shortages {
@@ -48,7 +53,8 @@ impl Shortages {
             Command::Transaction(transaction) => markers_bytes(&transaction.batch),
             _ => None,
         };
-        bytes.filter(|bytes| self.markers_bytes + bytes <= MARKERS_BYTES_MAX)
+        let bytes_max = self.markers_bytes_max.unwrap_or(MARKERS_BYTES_MAX);
+        bytes.filter(|bytes| self.markers_bytes + bytes <= bytes_max)
     }
 
     /// Accounts for a record, whose command was admitted with `markers_bytes`.
@@ -98,6 +104,18 @@ impl Replica {
         )
     }
 
+    /// Lowers the amount of markers that this replica admits as the head.
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) const fn limit_markers(&mut self, bytes_max: Option<usize>) {
+        self.shortages.markers_bytes_max = bytes_max;
+    }
+
+    /// Returns the amount of markers that counts against the limit.
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) const fn markers_bytes(&self) -> usize {
+        self.shortages.markers_bytes
+    }
+
     fn is_downstream(&self, node: NodeId) -> bool {
         let position = |node| self.chain()?.position(node);
         position(self.id.node).is_some_and(|own| position(node) > Some(own))
@@ -112,7 +130,8 @@ impl Replica {
         }
         let markers_bytes = self.shortages.admit_markers(command);
         self.check_space_for(markers_bytes.is_none() && adds_data(command))?;
-        Ok(markers_bytes.unwrap_or(0))
+        let counted = markers_bytes.filter(|_| !self.has_mutant(Mutant::MarkersNotCounted));
+        Ok(counted.unwrap_or(0))
     }
 
     /// Like [`Self::check_space`], for any write.
@@ -165,7 +184,7 @@ fn is_renewal(batch: &Batch) -> bool {
     ttl.is_some() && value.len() <= RENEWAL_BYTES_MAX && batch.conditions.iter().any(keeps_size)
 }
 
-/// Returns the size of the rows that a batch of markers may create, or `None` for any other batch.
+/// Returns the size with which a batch of markers counts, or `None` for any other batch.
 ///
 /// Such a batch has only deletes and small puts, and declares itself by deleting a row that it
 /// requires to be absent. Ordinary small writes would otherwise use up the room for markers.
@@ -184,11 +203,13 @@ fn markers_bytes(batch: &Batch) -> Option<usize> {
             Expect::Present | Expect::Version(_) | Expect::Value(_) => present.insert(key),
         };
     }
-    let (mut is_declared, mut bytes) = (false, 0);
+    let (mut is_declared, mut bytes, mut free) = (false, 0, FREE_OVERWRITES_MAX);
     for Change { key, op } in &batch.changes {
         if *op == ChangeOp::Delete {
             is_declared |= absent.contains(key);
-        } else if !present.contains(key) {
+        } else if free > 0 && present.contains(key) {
+            free -= 1;
+        } else {
             bytes += marker_bytes(key);
         }
     }
@@ -257,6 +278,23 @@ mod tests {
         assert_eq!(shortages.admit_markers(&overwriting), Some(0));
         shortages.on_record(0, &[effect(NewValue::Gone)]);
         assert!(shortages.admit_markers(&marker).is_some());
+    }
+
+    #[test]
+    fn only_a_few_overwrites_in_a_batch_are_free() {
+        let Command::Batch(mut batch) = marking(0, &[("flag", Expect::Absent)]) else {
+            unreachable!("it is a batch");
+        };
+        let put = batch.changes.remove(0).op;
+        for key in (0..100).map(|number| Bytes::from(vec![number])) {
+            let (expect, op) = (Expect::Present, put.clone());
+            batch.changes.push(Change {
+                key: key.clone(),
+                op,
+            });
+            batch.conditions.push(Condition { key, expect });
+        }
+        assert_eq!(markers_bytes(&batch), Some(98 * marker_bytes(b"k")));
     }
 
     #[test]

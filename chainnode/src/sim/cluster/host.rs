@@ -46,6 +46,7 @@ impl Host for NodeHost<'_> {
             let mut out = Outputs::default();
             let mut replica = Replica::start(id, SETTINGS, found, mutant, now, &mut out);
             replica.limit_sessions(world.session_limits);
+            replica.limit_markers(world.markers_bytes_max);
             world.node(n).replica = Some(replica);
             let handovers = std::mem::take(&mut out.handovers);
             world.handle_outputs(n, out);

@@ -89,6 +89,8 @@ pub struct World {
     pub(in crate::sim) mutant: Option<Mutant>,
     /// The capacity of every replica's session table.
     pub(in crate::sim) session_limits: SessionLimits,
+    /// The amount of markers that a full disk accepts, if a script has lowered it.
+    pub(in crate::sim) markers_bytes_max: Option<usize>,
     transcript: String,
     pub(in crate::sim) links: BTreeMap<(u64, u64), VecDeque<Message>>,
     pub(in crate::sim) partitioned: BTreeSet<(u64, u64)>,

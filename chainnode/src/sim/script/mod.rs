@@ -15,6 +15,7 @@
 //! | `delete 3 EPOCH` | allows a node to delete its replica (M5) |
 //! | `clock 1 PPM` | sets a clock's drift; use before `nodes` |
 //! | `sessions 2 4` | limits each shard's sessions and slots |
+//! | `markers BYTES` | limits the markers that a full disk accepts (D1) |
 //! | `level 2` | sets the protocol level of the running replicas |
 //! | `at 1 put k v [@session/slot/no]` | submits a request: `put del incr append cas open close` |
 //! | `at 1 open by=alice` | submits any request as a user instead of anonymously (E2) |
@@ -169,6 +170,7 @@ pub fn execute(world: &mut World, command: &str) -> Result<(), ScriptError> {
                 .or_else(|| configs(world, &words))
                 .or_else(|| clients(world, &words))
                 .or_else(|| world.play_session_limits(&words))
+                .or_else(|| world.play_markers_limit(&words))
                 .or_else(|| world.play_level(&words))
                 .or_else(|| world.play_transactions(&words))
                 .or_else(|| world.play_turns(&words))
