@@ -21,7 +21,7 @@ use crate::etcd::port::{Port, Unary, address};
 use crate::etcd::requests::{
     compact, delete, get, grant, op, put, put_leased, span, time_to_live, txn, watch,
 };
-use crate::harness::Cluster;
+use crate::harness::{Cluster, catena};
 use crate::security::client::Credentials;
 
 const DENIED: &str = "etcdserver: permission denied";
@@ -35,7 +35,12 @@ struct Secure {
 
 impl Secure {
     fn start() -> Self {
-        let cluster = Cluster::start(&["--secure", "--masters", "1", "--nodes", "2"]);
+        Self::start_with(catena())
+    }
+
+    fn start_with(program: std::process::Command) -> Self {
+        let flags = ["--secure", "--masters", "1", "--nodes", "2"];
+        let cluster = Cluster::start_with_program(program, &flags);
         let certs = cluster.node(1).dir.with_file_name("certs");
         let (cert, key) = (certs.join("ca.pem"), certs.join("ca.key"));
         let trusted = std::fs::read_to_string(&cert).expect("a CA");
@@ -329,25 +334,64 @@ async fn each_call_needs_credentials_and_the_rights_that_the_guide_lists() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn only_a_user_who_can_read_the_tombstones_exports_keys() {
-    let secure = Secure::start();
+async fn a_grant_on_keys_is_enough_to_export_them_unless_a_deletion_is_pending() {
+    // No value is moved until its key is put again.
+    let mut program = catena();
+    program.env("CATENA_TESTING_ETCD_DEFER", "1");
+    let secure = Secure::start_with(program);
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let export = async |user: &str, grants| {
+    let file = |user: &str| dir.path().join(user).display().to_string();
+    let mut ports = Vec::new();
+    for (user, grants) in [
+        ("web", "--read-write @/app/"),
+        ("all", "--read-write @"),
+        ("root", "--read-write etcd/"),
+        ("outsider", "--read etcd/other/k/ --write @"),
+    ] {
         let token = secure.add_user(user, grants);
         let port = secure.with_token(&token);
         port.once_served(put("/app/x", "1")).await;
-        let file = dir.path().join(user).display().to_string();
-        std::fs::write(&file, token).expect("written");
-        let prefix = "etcd/default/k//app/";
-        let export = ["export", "-", "--prefix", prefix, "--token-file", &file];
-        secure.cluster.run_as_printed(true, &export)
-    };
-    for (user, grants) in [("web", "--read-write @/app/"), ("all", "--read-write @")] {
-        let refused = export(user, grants).await.ended(7);
-        assert!(refused.stdout.is_empty(), "{refused:?}");
-        let fix = "--read etcd/default/`";
-        assert!(refused.stderr.contains(fix), "{refused:?}");
+        ports.push(port);
+        std::fs::write(file(user), token).expect("written");
     }
-    let done = export("backup", "--read etcd/default/ --write @/app/").await;
-    assert!(done.ended(0).text().contains("k//app/x"));
+    let run = |user: &str, line: &str| {
+        let (line, file) = (line.replace('@', "etcd/default/k/"), file(user));
+        let words = Vec::from_iter(line.split(' ').chain(["--token-file", &file]));
+        secure.cluster.run_as_printed(true, &words)
+    };
+    let exports = [
+        ("web", "export - --prefix @/app/"),
+        ("web", "export - --prefix @/app/ --per-shard"),
+        ("all", "export - --prefix @"),
+    ];
+    let assert_exported = |count: usize| {
+        for (user, line) in exports {
+            let done = run(user, &format!("{line} --timeout 30s")).ended(0);
+            let rows = done.text();
+            assert!(rows.contains("k//app/x"), "{rows}");
+            assert_eq!(rows.matches("etcd/default/").count(), count, "{rows}");
+        }
+    };
+    assert_exported(1);
+    ports[0].put("/app/deleted", "1").await;
+    ports[0].ok(delete("/app/deleted")).await;
+    for (user, line) in exports {
+        let refused = run(user, &format!("{line} --timeout 1s")).ended(5);
+        assert!(refused.stdout.is_empty(), "{refused:?}");
+        assert!(refused.stderr.contains("large deletion"), "{refused:?}");
+    }
+    let complete = run("root", "export - --prefix @").ended(0);
+    assert_eq!(complete.text().matches("etcd/default/").count(), 1);
+
+    for row in ["@", "etcd/default/deferred"] {
+        run("web", &format!("get {row}")).ended(0);
+        run("web", &format!("del {row}")).ended(7);
+        run("outsider", &format!("get {row}")).ended(7);
+    }
+    for row in ["@/other", "etcd/default/state"] {
+        run("web", &format!("get {row}")).ended(7);
+    }
+    // The next export begins before the listener has noticed the move, and waits for that.
+    ports[0].put("/app/deleted", "2").await;
+    assert_exported(2);
 }

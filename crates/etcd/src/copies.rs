@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use catena_client::{Batch, Client, Error, ScanRow};
+use catena_client::{Batch, Client, Error, ScanRow, Seq};
 use catena_proto::range::KeyRange;
 use futures::{StreamExt, TryStreamExt};
 
@@ -24,7 +24,9 @@ pub struct DeletedValues {
     rows: BTreeSet<Bytes>,
     /// The namespace of the last row that was a key's.
     last_with_keys: Option<Bytes>,
-    is_out_of_order: bool,
+    /// The namespace of the last row `deferred`, which precedes all tombstones.
+    last_with_history: Option<Bytes>,
+    has_missed_tombstones: bool,
 }
 
 impl DeletedValues {
@@ -37,7 +39,7 @@ impl DeletedValues {
         (has_keys && range.start > replaced.start).then_some(replaced)
     }
 
-    /// Returns false for a tombstone, and for the row that holds its value.
+    /// Returns false for a tombstone, the row that holds its value, and the row `k/`.
     pub fn admits(&mut self, name: &[u8], contents: &Bytes) -> bool {
         let Some(rows) = Rows::containing(name) else {
             return true;
@@ -48,21 +50,57 @@ impl DeletedValues {
                 let is_tombstone = matches!(decoded, Some((_, None)));
                 self.rows.extend(is_tombstone.then(|| rows.key(key)));
                 let follows_keys = self.last_with_keys.as_ref() == Some(&rows.prefix);
-                self.is_out_of_order |= is_tombstone && follows_keys;
+                self.has_missed_tombstones |= is_tombstone && follows_keys;
                 !is_tombstone
             }
             Name::Key(_) => {
                 self.last_with_keys = Some(rows.prefix);
                 !self.rows.remove(name)
             }
+            Name::Deferred => {
+                self.last_with_history = Some(rows.prefix);
+                true
+            }
+            Name::Pending => {
+                self.has_missed_tombstones |= self.last_with_history != Some(rows.prefix);
+                false
+            }
             _ => true,
         }
     }
 
-    /// Returns true if a tombstone has come after the keys, so that its value may have passed.
+    /// Returns true if the rows show that there are tombstones which have not preceded the keys.
     #[must_use]
-    pub const fn is_out_of_order(&self) -> bool {
-        self.is_out_of_order
+    pub const fn has_missed_tombstones(&self) -> bool {
+        self.has_missed_tombstones
+    }
+}
+
+/// The state of a namespace's large deletions, which any reader of its keys may learn (K22). No
+/// value was unmoved between two reads that return the same `Finished`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Deletions {
+    /// Some rows may be those of deleted keys.
+    Pending,
+    /// No value is unmoved. This is the revision of the last large deletion, if there was one.
+    Finished(Option<Seq>),
+}
+
+impl Deletions {
+    /// Reads the state of the namespace that `row` would belong to.
+    ///
+    /// # Errors
+    /// Those of a get.
+    pub async fn read(client: &Client, row: &[u8]) -> Result<Self, Error> {
+        let Some(rows) = Rows::containing(row) else {
+            return Ok(Self::Finished(None));
+        };
+        // A deletion that begins and ends between two calls shows in the second one's `deferred`.
+        let deferred = client.get(rows.deferred).await?;
+        Ok(match client.get(rows.pending).await? {
+            Some(_) => Self::Pending,
+            None => Self::Finished(deferred.map(|row| row.version)),
+        })
     }
 }
 

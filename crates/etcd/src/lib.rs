@@ -44,7 +44,7 @@ mod wire;
 pub mod internal {
     pub use crate::access::{Authenticator, Caller, Credentials, Need};
     pub use crate::config::{Config, LevelSource, Mutant, Version, parse_namespace};
-    pub use crate::copies::{DeletedValues, finish_deletions};
+    pub use crate::copies::{DeletedValues, Deletions, finish_deletions};
     pub use crate::limits::{
         CONNECTION_WINDOW_BYTES, REVISION_KEYS_MAX, STREAM_WINDOW_BYTES, TXN_OPS_DEFAULT,
     };

@@ -67,6 +67,9 @@ pub(crate) struct Rows {
     /// A row with which a listener of release 0.4 holds back all writes but its own. From level 5
     /// on it never exists, so a batch of markers can declare itself with it (K21).
     pub(crate) gate: Bytes,
+    /// An empty row that exists while any value is unmoved (K22). It has the name that the empty
+    /// key would have, which etcd refuses, so a scan of all keys begins with it.
+    pub(crate) pending: Bytes,
     /// A row whose version is the current revision (K2).
     pub(crate) revision: Bytes,
     pub(crate) state: Bytes,
@@ -77,6 +80,7 @@ pub(crate) struct Rows {
 pub(crate) enum Name<'a> {
     Anchor,
     Deferred,
+    Pending,
     /// The value that `key` had from the revision `modified` on, and no longer has.
     Replaced {
         modified: i64,
@@ -103,6 +107,7 @@ impl Rows {
             anchor: named(ANCHOR),
             deferred: named(DEFERRED),
             gate: named(GATE),
+            pending: named(KEYS),
             revision: named(REVISION),
             state: named(STATE),
             prefix,
@@ -182,8 +187,10 @@ impl Rows {
 
     pub(crate) fn parse<'a>(&self, row: &'a [u8]) -> Name<'a> {
         let name = row.strip_prefix(&self.prefix[..]).unwrap_or_default();
-        if let Some(key) = name.strip_prefix(KEYS) {
-            return Name::Key(key);
+        match name.strip_prefix(KEYS) {
+            Some([]) => return Name::Pending,
+            Some(key) => return Name::Key(key),
+            None => {}
         }
         if let Some((modified, [b'/', key @ ..])) = name.strip_prefix(REPLACED).and_then(hex) {
             return Name::Replaced { modified, key };
@@ -433,6 +440,7 @@ mod tests {
                 "etcd/n/pins/000000000000001a/0000000000000001",
                 Name::Pin(26),
             ),
+            (rows.pending.clone(), "etcd/n/k/", Name::Pending),
             (rows.gate.clone(), "etcd/n/gate", Name::Other),
             (rows.member(3), "etcd/n/members/3", Name::Other),
             (rows.revision.clone(), "etcd/n/revision", Name::Revision),

@@ -37,6 +37,7 @@ pub(crate) async fn run(store: &Store) {
     tokio::join!(
         Box::pin(end_leases(store)),
         Box::pin(move_deleted(store)),
+        Box::pin(clear_pending(store)),
         Box::pin(purge_compacted(store)),
         Box::pin(compact(store)),
         Box::pin(anchor(store)),
@@ -86,10 +87,15 @@ async fn move_deleted(store: &Store) {
     if store.namespace.config.defers_all_deletions {
         return;
     }
+    repeat_with_backoff(|| move_all(store)).await;
+}
+
+/// Runs `attempt` about once a tick, and less often while it fails. It never returns.
+async fn repeat_with_backoff<F: Future<Output = Result<()>>>(mut attempt: impl FnMut() -> F) {
     let mut backoff = TICK;
     loop {
         sleep(backoff / 2 + jitter(backoff / 2)).await;
-        backoff = match move_all(store).await {
+        backoff = match attempt().await {
             Ok(()) => TICK,
             Err(_) => MOVE_BACKOFF_MAX.min(backoff * 2),
         };
@@ -101,6 +107,23 @@ async fn move_all(store: &Store) -> Result<()> {
         let unmoved = first_batch(store.index()?.unmoved());
         if unmoved.is_empty() || !store.vacate(&unmoved, Vacate::Move).await? {
             return Ok(());
+        }
+    }
+}
+
+/// Deletes the row `k/` once the last unmoved value is moved or purged (K22).
+async fn clear_pending(store: &Store) {
+    let mut cleared = None;
+    loop {
+        sleep(TICK).await;
+        let index = store.index().ok();
+        let finished =
+            index.and_then(|index| (index.unmoved_count() == 0).then(|| index.deferred()));
+        if let Some(deferred) = finished
+            && finished != cleared
+            && store.clear_pending(deferred).await.is_ok()
+        {
+            cleared = finished;
         }
     }
 }
@@ -210,6 +233,28 @@ async fn anchor(store: &Store) {
         if store.is_unanchored.load(Ordering::Relaxed) {
             // It fails while the disk is full.
             let _ = store.anchor().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::Error;
+
+    #[tokio::test(start_paused = true)]
+    async fn refused_moves_back_off_to_a_minute_and_a_success_ends_that() {
+        let longest_pauses = [1, 2, 4, 8, 16, 32, 60, 60, 60, 1, 1].map(Duration::from_secs);
+        let (mut pauses, mut last) = (Vec::new(), Instant::now());
+        let repeating = repeat_with_backoff(|| {
+            pauses.push(last.elapsed());
+            last = Instant::now();
+            std::future::ready((pauses.len() > 8).then_some(()).ok_or(Error::NoSpace))
+        });
+        let _ = tokio::time::timeout(longest_pauses.iter().sum(), repeating).await;
+        assert!(pauses.len() >= longest_pauses.len(), "{pauses:?}");
+        for (pause, longest) in pauses.iter().zip(longest_pauses) {
+            assert!((longest / 2..=longest).contains(pause), "{pauses:?}");
         }
     }
 }

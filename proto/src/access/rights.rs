@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use super::{ADMIN_ROLE, AccessTable, Grant, MONITOR_ROLE, User};
 use crate::batch::{Batch, Change, ChangeOp, Condition};
+use crate::internal::etcd_keys_described_by;
 use crate::op::{Command, WriteOp};
 use crate::range::KeyRange;
 
@@ -156,7 +157,11 @@ impl Rights {
     /// The first grant that is missing.
     pub fn check(&self, action: Action<'_>) -> Result<(), Denied> {
         match action {
-            Action::Get(key) => self.read.check_key(key),
+            Action::Get(key) => self.read.check_key(key).or_else(|denied| {
+                let keys = etcd_keys_described_by(key);
+                let reads_some = keys.is_some_and(|keys| !self.readable(&keys).is_empty());
+                reads_some.then_some(()).ok_or(denied)
+            }),
             Action::Scan(range) | Action::Watch(range) => self.read.check_range(range),
             Action::DeleteRange(range) => {
                 self.write.check_range(range)?;

@@ -44,6 +44,16 @@ pub fn listener_rights() -> Rights {
     Rights::of_grants(&[&redis, &etcd])
 }
 
+/// Returns the rows of a namespace's etcd keys, if `row` is one of the two empty rows which show
+/// whether deleted keys are among them. Whoever may read some of those keys may get these (K22).
+pub(crate) fn etcd_keys_described_by(row: &[u8]) -> Option<KeyRange> {
+    let rest = row.strip_prefix(ETCD_PREFIX.as_bytes())?;
+    let name = rest.splitn(2, |byte| *byte == b'/').nth(1)?;
+    let namespace = &row[..row.len() - name.len()];
+    let keys = || KeyRange::prefix([namespace, b"k/"].concat().into());
+    matches!(name, b"k/" | b"deferred").then(keys)
+}
+
 /// Returns true if `rights` allow writing some key of `range`.
 #[must_use]
 pub fn may_write_within(rights: &Rights, range: &KeyRange) -> bool {

@@ -145,12 +145,16 @@ async fn a_listener_whose_index_is_behind_neither_reads_nor_replaces_an_unmoved_
         prev_kv: true,
         ..put("k", "1")
     };
-    for round in 0..20 {
+    for round in 0..40 {
         assert_eq!(other.ok(replace.clone()).await.prev_kv, None);
         signal(cluster.pid(2), Signal::STOP);
         // The feed must get through this value first.
         port.ok(put("large", value_of(round, MIB))).await;
         assert_eq!(port.ok(delete("k")).await.deleted, 1);
+        if round % 4 < 2 {
+            // The row `revision` must still show that there may be tombstones.
+            port.put("later", "").await;
+        }
         signal(cluster.pid(2), Signal::CONT);
         if round % 2 == 0 {
             assert_eq!(other.ok(get("k")).await.count, 0);
@@ -201,13 +205,21 @@ async fn unmoved_values_stay_deleted_through_restarts_puts_purges_and_imports() 
     let copied = Port::of(&copy, 1).await;
     let counted = copy.json(&["import", &file, "--dry-run"])["rows"].clone();
     assert_eq!(copy.json(&["import", &file])["rows"], counted);
-    // Four tombstones and their values are left out.
+    // Four tombstones, their values and the row `k/` are left out.
     let scanned = std::fs::read_to_string(&file).expect("read");
-    assert_eq!(counted, scanned.lines().count() - 8);
+    assert_eq!(counted, scanned.lines().count() - 9);
     let reversed = Vec::from_iter(scanned.lines().rev()).join("\n");
     std::fs::write(&file, reversed).expect("written");
     let refused = copy.run(&["import", &file]).ended(1);
     assert!(refused.stderr.contains("key order"), "{refused:?}");
+    // The rows below `k/` show that some keys are deleted, but not which.
+    let keys = ["scan", "--prefix", "etcd/default/k/", "--output", "json"];
+    for order in [&[][..], &["--reverse"]] {
+        let scan = cluster.run(&[&keys[..], order].concat());
+        std::fs::write(&file, scan.ended(0).stdout).expect("written");
+        let refused = copy.run(&["import", &file]).ended(1);
+        assert!(refused.stderr.contains("catena export"), "{refused:?}");
+    }
     let all = eventually_some("the import is served", async || {
         copied.call(get("*")).await.ok().filter(|all| all.count > 0)
     })
@@ -218,6 +230,9 @@ async fn unmoved_values_stay_deleted_through_restarts_puts_purges_and_imports() 
     restart_with(&mut cluster, 1, &[]);
     Port::of(&cluster, 1).await;
     wait_moved(&cluster);
+    wait_until("no deletion is pending", || {
+        cluster.run(&["get", "etcd/default/k/"]).status == 3
+    });
     restart_with(&mut cluster, 1, &[]);
     let port = Port::of(&cluster, 1).await;
     assert_eq!(

@@ -85,7 +85,10 @@ fn rows(cluster: &Cluster, kind: &str) -> usize {
         "--output",
         "json",
     ];
-    cluster.run(&scan).ended(0).lines().len()
+    let rows = cluster.run(&scan).ended(0).lines();
+    // This row is no key, and is deleted a moment after the last move.
+    let is_counted = |row: &&serde_json::Value| row["key"] != "etcd/default/k/";
+    rows.iter().filter(is_counted).count()
 }
 
 async fn assert_lease_lives(port: &Port) {

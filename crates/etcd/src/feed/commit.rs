@@ -63,13 +63,15 @@ impl<'a> Commit<'a> {
                 (Name::Replaced { modified, key }, None) => commit.purged.push((key, modified)),
                 (Name::Revision, Some(_)) => commit.is_revision = true,
                 (Name::State, Some(contents)) => commit.state = Some(State::decode(&contents)?),
-                (Name::Deferred, Some(_)) => commit.is_deferred = true,
+                (Name::Deferred | Name::Pending, Some(_)) => commit.is_deferred = true,
                 (Name::Revision | Name::State | Name::Deferred, None) => return None,
                 (Name::Anchor, Some(_)) => puts_anchor = true,
                 (Name::Anchor, None) => commit.is_anchor_deleted = true,
                 (Name::Timer(id), None) => commit.ended_timers.push(id),
                 (Name::Lease(id), None) => commit.deleted_leases.push(id),
-                (Name::Timer(_) | Name::Lease(_), Some(_)) | (Name::Pin(_) | Name::Other, _) => {}
+                (Name::Timer(_) | Name::Lease(_), Some(_))
+                | (Name::Pending, None)
+                | (Name::Pin(_) | Name::Other, _) => {}
             }
         }
         // Without a revision, the row of a key is deleted only together with its tombstone (K18).
@@ -129,6 +131,7 @@ mod tests {
         assert!(!is_own(&[moved]));
         assert!(!is_own(&[(moved.0, None), ("k/b", None)]));
         assert!(!is_own(&[("deferred", EMPTY)]));
+        assert!(is_own(&[("k/", None)]) && !is_own(&[("k/", EMPTY)]));
         assert!(!is_own(&[("k/a", VALUE)]));
         assert!(!is_own(&[("k/a", None)]));
         assert!(!is_own(&[("k/a", Some("text")), ("revision", EMPTY)]));

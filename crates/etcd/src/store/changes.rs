@@ -177,6 +177,7 @@ impl<'a> Changes<'a> {
                 tokio::task::coop::consume_budget().await;
             }
             self.with(|batch| batch.put(rows.deferred.clone(), Bytes::new()));
+            self.with(|batch| batch.put(rows.pending.clone(), Bytes::new()));
             return Ok(());
         }
         let mut unread = Vec::new();
@@ -284,7 +285,7 @@ impl<'a> Changes<'a> {
 }
 
 /// Returns the condition that a row has this version, or does not exist.
-fn written_at(revision: Option<i64>) -> Expect {
+pub(super) fn written_at(revision: Option<i64>) -> Expect {
     revision.map_or(Expect::Absent, |at| Expect::Version(version_of(at)))
 }
 

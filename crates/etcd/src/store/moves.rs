@@ -5,6 +5,7 @@ use bytes::Bytes;
 use catena_client::{Batch, Expect};
 use futures::{StreamExt, TryStreamExt};
 
+use super::changes::written_at;
 use super::read::READS_PER_CALL;
 use super::{Outcome, Store, version_of};
 use crate::error::Result;
@@ -65,6 +66,17 @@ const fn bytes_of(key: &[u8], record: &Record) -> usize {
 }
 
 impl Store {
+    /// Deletes the row `k/`, unless a revision after `deferred` has written tombstones (K22). The
+    /// index must have had that version of the row `deferred`, and no unmoved value.
+    pub(crate) async fn clear_pending(&self, deferred: Option<i64>) -> Result<()> {
+        let rows = self.rows();
+        if self.client.get(rows.pending.clone()).await?.is_some() {
+            let batch = Batch::new().expect(rows.deferred.clone(), written_at(deferred));
+            self.execute(batch.delete(rows.pending.clone())).await?;
+        }
+        Ok(())
+    }
+
     /// Frees the rows of unmoved values, which come from [`first_batch`]. Returns once the index
     /// has fewer of them, with false if that is the work of somebody else.
     pub(crate) async fn vacate(&self, unmoved: &[(Key, Record)], fate: Vacate) -> Result<bool> {

@@ -64,7 +64,7 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     let what = format!("export {file}");
     let destination = Destination::open(&args.file, &what)?;
     let client = connect(global).await?;
-    let mut selection = Selection::of(&client, range, &what).await?;
+    let mut selection = Selection::of(&client, range, global.timeout, &what).await?;
     let mut writer = destination.begin(client.cluster(), false)?;
     let bar = ProgressBar::new_spinner();
     let copied = async {
@@ -137,6 +137,7 @@ async fn copy_consistent(
         match scan.next_page().await {
             Ok(None) => return Ok(()),
             Ok(Some(rows)) => {
+                selection.confirm(client, &rows, what).await?;
                 for row in rows.iter().filter(|row| selection.admits(row)) {
                     match writer.row(&row.key, &row.value, row.version.get(), row.ttl) {
                         Err(full) if writer.is_stdout() => return Err(NoSnapshot::TooLarge(full)),
@@ -187,6 +188,7 @@ async fn copy_shards(
             }
             Err(error) => return Err(Failure::read(what, &error)),
         };
+        selection.confirm(client, &rows, what).await?;
         for row in rows {
             if coverage.on_row(row.shard, &row.key).map_err(incomplete)? {
                 writer.keep(output)?;

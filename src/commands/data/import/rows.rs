@@ -151,10 +151,11 @@ impl<R: Read> Rows<R> {
                 self.summary.rows += 1;
                 return Ok(Some(row));
             }
-            if self.deleted.is_out_of_order() {
+            if self.deleted.has_missed_tombstones() {
                 return Err(invalid(
-                    "the tombstone of a deleted etcd key follows the keys, so the import could \
-                     bring that key back: put the rows in key order",
+                    "some rows are those of deleted etcd keys, and the tombstones that name them \
+                     do not come first: copy the keys with `catena export`, or scan the whole \
+                     namespace in key order",
                 ));
             }
         }
