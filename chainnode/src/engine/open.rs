@@ -102,8 +102,8 @@ impl FromStr for EngineKind {
 /// Memory limits of an engine. The memory engine ignores them and uses what its rows need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EngineOptions {
-    /// Memory for the filters and indexes of the tables, in bytes. It is also the size of the block
-    /// cache of the tables that are still in the format of catena 0.4.
+    /// Memory for the filters and indexes of the tables, in bytes, and for the block cache of
+    /// those that are still in the format of catena 0.4.
     pub cache_bytes: u64,
     /// Size of the row cache, in bytes. The filters and indexes of a large state take a part of it.
     pub row_cache_bytes: u64,

@@ -158,10 +158,9 @@ impl Compression {
     }
 
     /// Keeps all present dictionaries out of new tables. They hold pieces of values that may have been
-    /// deleted since, and a requested compaction must leave nothing of those on the disk.
+    /// deleted since. No table may be in the process of being written or opened.
     pub fn retire_dictionaries(&self) {
-        let mut learner = self.learner.lock();
-        *learner = Learner::default();
+        *self.learner.lock() = Learner::default();
         for used in self.dictionaries.lock().iter().filter_map(Weak::upgrade) {
             used.is_retired.store(true, Ordering::Relaxed);
         }
@@ -205,12 +204,7 @@ impl Compression {
         else {
             return Ok(current);
         };
-        let mut learner = self.learner.lock();
-        if current.dictionary.is_retired() {
-            better.dictionary.is_retired.store(true, Ordering::Relaxed);
-        } else {
-            learner.encoder = Some(Arc::clone(&better));
-        }
+        self.learner.lock().encoder = Some(Arc::clone(&better));
         Ok(better)
     }
 
@@ -272,6 +266,8 @@ pub(crate) struct Compressor<'a> {
     /// Encrypted or compressed data thus costs almost nothing.
     skipped: u32,
     skips_left: u32,
+    /// The size of that value.
+    missed_bytes: usize,
 }
 
 impl<'a> Compressor<'a> {
@@ -282,18 +278,22 @@ impl<'a> Compressor<'a> {
             output: Vec::new(),
             skipped: 0,
             skips_left: 0,
+            missed_bytes: 0,
         }
     }
 
     /// Returns the compressed value and its dictionary, or `None` if compression gains too little.
+    /// A value that `was_compressed` is never skipped, or a compaction could inflate the state.
     pub(crate) fn compress(
         &mut self,
         value: &[u8],
+        was_compressed: bool,
     ) -> io::Result<Option<(&[u8], Arc<Dictionary>)>> {
         if !VALUE_BYTES.contains(&value.len()) {
             return Ok(None);
         }
-        if self.skips_left > 0 {
+        // Small incompressible values say nothing about a large one.
+        if self.skips_left > 0 && !was_compressed && value.len() <= 2 * self.missed_bytes {
             self.skips_left -= 1;
             return Ok(None);
         }
@@ -302,11 +302,11 @@ impl<'a> Compressor<'a> {
         self.output.reserve(zstd_safe::compress_bound(value.len()));
         let bytes = (self.context).compress_using_cdict(&mut self.output, value, &encoder.prepared);
         if bytes.is_ok_and(|bytes| bytes <= value.len() - value.len() / GAIN_DIVISOR_MAX) {
-            self.skipped = 0;
+            (self.skipped, self.skips_left) = (0, 0);
             return Ok(Some((&self.output, Arc::clone(&encoder.dictionary))));
         }
         // The first miss skips nothing, so values of two kinds that alternate are still compressed.
-        self.skips_left = self.skipped / 2;
+        (self.skips_left, self.missed_bytes) = (self.skipped / 2, value.len());
         self.skipped = (2 * self.skipped).clamp(1, 2 * SKIPPED_MAX);
         Ok(None)
     }

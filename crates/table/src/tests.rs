@@ -16,6 +16,7 @@ use crate::internal::*;
 
 const ID: u64 = 0x1234_5678_9abc_def0;
 
+type Entry = (Vec<u8>, Option<Vec<u8>>);
 type Entries = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 fn write_with(compression: &Compression, fill: impl FnOnce(&mut Writer<'_>)) -> Table {
@@ -63,7 +64,7 @@ fn get(table: &Table, key: &[u8]) -> io::Result<Option<Option<Vec<u8>>>> {
     Ok(found.map(|value| value.map(Vec::from)))
 }
 
-fn scan(mut cursor: Cursor<'_>) -> io::Result<Vec<(Vec<u8>, Option<Vec<u8>>)>> {
+fn scan(mut cursor: Cursor<'_>) -> io::Result<Vec<Entry>> {
     let mut found = Vec::new();
     while cursor.advance()? {
         let value = cursor.value().map(Value::decode).transpose()?;
@@ -327,6 +328,35 @@ fn incompressible_values_stay_plain_and_do_not_keep_their_neighbors_plain() {
         plain += usize::from(cursor.value().unwrap().plain().is_some());
     }
     assert!((700..780).contains(&plain), "{plain}");
+}
+
+#[test]
+fn incompressible_neighbors_inflate_neither_a_larger_value_nor_one_that_was_compressed() {
+    let (compression, mut rng) = (Compression::default(), Rng::new(1));
+    let single = |no: u8| Entries::from([(vec![no, 100], Some(vec![no; 1_000]))]);
+    for (neighbor_bytes, is_copied) in [(300, false), (1_000, true)] {
+        let table = write_with(&compression, |writer| {
+            for no in 0..20 {
+                for neighbor in 0..20 {
+                    let value = random_bytes(&mut rng, neighbor_bytes);
+                    writer.add(&[no, neighbor], Some(value[..].into())).unwrap();
+                }
+                let other = Compression::default();
+                let source = write(&other, &single(no));
+                other.retire_dictionaries();
+                let mut cursor = Cursor::new(&source, Bytes::new(), None, false);
+                assert!(cursor.advance().unwrap());
+                let plain = [no; 1_000];
+                let value = cursor.value().filter(|_| is_copied);
+                (writer.add(cursor.key(), value.or(Some(plain[..].into())))).unwrap();
+            }
+        });
+        let mut cursor = Cursor::new(&table, Bytes::new(), None, false);
+        while cursor.advance().unwrap() {
+            let is_plain = cursor.value().unwrap().plain().is_some();
+            assert!(cursor.key()[1] < 100 || !is_plain, "{:?}", cursor.key());
+        }
+    }
 }
 
 #[test]

@@ -79,7 +79,8 @@ impl<'a> Writer<'a> {
         } else {
             value.stored
         };
-        if let Some((stored, dictionary)) = self.compressor.compress(plain)?
+        let was_compressed = value.dictionary.is_some();
+        if let Some((stored, dictionary)) = self.compressor.compress(plain, was_compressed)?
             && let Some(kind) = kind_of(&mut self.dictionaries, &dictionary, DICTIONARIES_MAX)
         {
             return add(kind, stored);

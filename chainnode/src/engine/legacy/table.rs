@@ -18,25 +18,29 @@ use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use lsm_tree::config::{PartitioningPolicy, PinningPolicy};
+use lsm_tree::config::{BlockSizePolicy, PartitioningPolicy, PinningPolicy};
 use lsm_tree::{AbstractTree, AnyIngestion, AnyTree, Cache, Config, Guard, IterGuardImpl};
 use lsm_tree::{SeqNo, SequenceNumberCounter, Slice};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::table_list::TableList;
-use crate::engine::open;
+use crate::engine::{EngineOptions, open};
 
 const TAG_BYTES: usize = 4;
 const TOMBSTONE: u32 = 1;
 /// The key of the padding. It sorts before every other key, and lies in no fragment.
 const PADDING_KEY: &[u8] = &[0];
-/// The library's size of a data block. The padding fills one or two.
-const BLOCK_BYTES: u64 = 4 << 10;
+/// Minimum size of a data block, in bytes, and as a multiple of the mean key length. The index repeats
+/// one key of each block, so long keys need larger blocks.
+const BLOCK_BYTES_MIN: u64 = 4 << 10;
+const BLOCK_KEYS_MIN: u64 = 16;
+/// The size up to which the block cache grows by borrowing from the row cache.
+const BORROWING_CACHE_BYTES_MAX: u64 = 96 << 20;
 
 fn corrupt(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.into())
@@ -55,14 +59,21 @@ fn convert(error: lsm_tree::Error) -> io::Error {
 
 /// The block cache of a store's tables of this format. It exists only while one of them is open.
 pub(in crate::engine) struct BlockCache {
-    bytes: u64,
+    pub(in crate::engine) bytes: u64,
     shared: Mutex<Weak<Cache>>,
+    /// The memory that further tables may take for their filters and indexes, outside the cache. Only
+    /// the tables of an earlier release take much, and they are all opened at the start.
+    pinnable_bytes: AtomicU64,
 }
 
 impl BlockCache {
-    pub(in crate::engine) const fn new(bytes: u64) -> Self {
-        let shared = Mutex::new(Weak::new());
-        Self { bytes, shared }
+    pub(in crate::engine) fn new(options: EngineOptions) -> Self {
+        let borrowing = options.cache_bytes + options.row_cache_bytes / 4;
+        Self {
+            bytes: (options.cache_bytes).max(borrowing.min(BORROWING_CACHE_BYTES_MAX)),
+            shared: Mutex::default(),
+            pinnable_bytes: AtomicU64::new(options.row_cache_bytes / 2),
+        }
     }
 
     fn get(&self) -> Arc<Cache> {
@@ -78,13 +89,14 @@ impl BlockCache {
 fn config(path: &Path, cache: Option<&BlockCache>) -> Config {
     let counter = SequenceNumberCounter::default;
     let no_cache = || Arc::new(Cache::with_capacity_bytes(0));
+    let pins = cache.is_some_and(|cache| cache.pinnable_bytes.load(Ordering::Relaxed) > 0);
     Config::new(path, counter(), counter())
         .use_cache(cache.map_or_else(no_cache, BlockCache::get))
         // A shared descriptor cache would keep removed files open, and their space in use.
         .use_descriptor_table(None)
         // The cache keeps no large block, so a filter or index that is not partitioned must be pinned.
-        .filter_block_pinning_policy(PinningPolicy::all(cache.is_some()))
-        .index_block_pinning_policy(PinningPolicy::all(cache.is_some()))
+        .filter_block_pinning_policy(PinningPolicy::all(pins))
+        .index_block_pinning_policy(PinningPolicy::all(pins))
 }
 
 /// Returns a checksum of the files at the top of a table's directory, whatever their format.
@@ -171,13 +183,16 @@ impl Table {
         check_metadata(path, metadata_checksum)?;
         let tree = config(path, Some(cache)).open().map_err(convert)?;
         check_owner(&tree, id)?;
-        Ok(Self {
+        let table = Self {
             tree,
             path: path.to_owned(),
             id,
             metadata_checksum,
             is_foreign: AtomicBool::new(false),
-        })
+        };
+        let take = |left: u64| left.saturating_sub(table.pinned_bytes());
+        (cache.pinnable_bytes).update(Ordering::Relaxed, Ordering::Relaxed, take);
+        Ok(table)
     }
 
     /// Returns the memory of the filter and the index outside the block cache.
@@ -296,10 +311,13 @@ impl Writer<'_> {
     pub(in crate::engine) fn write<T, E: From<io::Error>>(
         path: &Path,
         id: u64,
+        key_bytes_mean: u64,
         unsynced_bytes_max: u64,
         fill: impl FnOnce(&mut Writer<'_>) -> Result<T, E>,
     ) -> Result<T, E> {
+        let block_bytes = (key_bytes_mean * BLOCK_KEYS_MIN).max(BLOCK_BYTES_MIN);
         let empty = config(path, None)
+            .data_block_size_policy(BlockSizePolicy::all(block_bytes as u32))
             .filter_block_partitioning_policy(PartitioningPolicy::all(true))
             .index_block_partitioning_policy(PartitioningPolicy::all(true))
             .open()
@@ -312,7 +330,7 @@ impl Writer<'_> {
             unsynced_bytes: 0,
             unsynced_bytes_max,
         };
-        let padding = vec![0; (BLOCK_BYTES + (id >> 32) % BLOCK_BYTES) as usize];
+        let padding = vec![0; (block_bytes + (id >> 32) % BLOCK_BYTES_MIN) as usize];
         writer.add(PADDING_KEY, Some(&padding))?;
         let filled = fill(&mut writer)?;
         let entries = writer.entries;

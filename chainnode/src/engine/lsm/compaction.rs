@@ -101,6 +101,8 @@ struct Schedule {
     /// True while disk space is short. Merges then reuse no table, since that leaves garbage.
     is_short: bool,
     scan_credit: ScanCredit,
+    /// True while legacy tables are left that cannot be rewritten, which has been logged.
+    is_rewrite_stuck: bool,
 }
 
 /// The compaction of one store. Any thread may run its steps, one at a time.
@@ -158,6 +160,8 @@ impl Compactor {
     ) -> Result<(), Error> {
         let (started, total_bytes) = {
             let mut schedule = self.schedule.lock();
+            // A requested compaction should leave nothing of deleted values in the tables.
+            self.storage.retire_dictionaries();
             let job = self.full_job(schedule.hidden_bytes);
             let started = job.full;
             (schedule.jobs, schedule.corrupt) = (vec![job], None);
@@ -217,6 +221,7 @@ impl Compactor {
         let disk = self.storage.disk_size();
         let garbage = Garbage {
             state_bytes,
+            disk_bytes: version.bytes(),
             live_bytes,
             dead_bytes: schedule.last_full.map(|(_, then)| dead_bytes - then),
             slack_bytes: self.storage.buffer_bytes / SLACK_BUFFER_DIVISOR,
@@ -244,6 +249,15 @@ impl Compactor {
         }
         if schedule.jobs.is_empty() && !self.storage.dir.writes_legacy() {
             (schedule.jobs).extend(Job::for_legacy_table(&version, first_free, disk));
+            let is_stuck = schedule.jobs.is_empty() && version.legacy_bytes() > 0;
+            if is_stuck && !schedule.is_rewrite_stuck {
+                tracing::warn!(
+                    free_bytes = disk.free_bytes,
+                    "cannot rewrite the tables of the previous release yet: free the space for two \
+                     tables, or repair the corrupt one"
+                );
+            }
+            schedule.is_rewrite_stuck = is_stuck;
         }
     }
 

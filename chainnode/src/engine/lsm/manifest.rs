@@ -4,12 +4,12 @@
 //! fragment is four numbers about its table, then its first key and its end key, each after its
 //! length. Numbers are little-endian, and u64 unless stated.
 //!
-//! | Format | The numbers about a table |
-//! |---|---|
-//! | 3 | Its id, its size, a hint that is now zero, and the checksum of its metadata |
-//! | 5 | Its id, its size, its format, and then the same checksum for format 3 or its size without compression for format 5 |
+//! The numbers are the table's id, its size, and two that depend on its format:
 //!
-//! A manifest has format 3, which the previous release reads, as long as all its tables have.
+//! - Legacy: the mean length of its keys, and the checksum of its metadata.
+//! - Current: [`CURRENT_TABLE`], and its size without compression.
+//!
+//! A manifest has format 3, which the previous release reads, as long as all its tables are legacy.
 #![allow(
     clippy::disallowed_methods,
     reason = "runtime: reads and replaces the engine's manifest"
@@ -30,9 +30,11 @@ use super::sstable::{Format, TableInfo};
 use super::table_dir::TableDir;
 use super::version::{Fragment, SortedRun, Version};
 
-/// The format versions of the manifest and of tables, which are the levels that introduced them.
+/// The format versions of the manifest, which are the levels that introduced them.
 pub(super) const FORMAT: u32 = 5;
 const LEGACY_FORMAT: u32 = 3;
+/// The mark of a table in the current format. No mean length of keys is that large.
+const CURRENT_TABLE: u64 = u64::MAX;
 const NAME: &str = "manifest";
 const NEW_NAME: &str = "manifest.new";
 
@@ -120,12 +122,14 @@ fn encode(version: &Version) -> Vec<u8> {
         for Fragment { table, keys } in &run.0 {
             body.put_u64_le(table.info.id);
             body.put_u64_le(table.info.bytes);
-            let (format, number) = match table.info.format {
-                Format::Current { plain_bytes } => (FORMAT, plain_bytes),
-                Format::Legacy { metadata_checksum } => (LEGACY_FORMAT, metadata_checksum),
+            let numbers = match table.info.format {
+                Format::Current { plain_bytes } => [CURRENT_TABLE, plain_bytes],
+                Format::Legacy {
+                    key_bytes_mean,
+                    metadata_checksum,
+                } => [key_bytes_mean, metadata_checksum],
             };
-            body.put_u64_le(if is_legacy { 0 } else { format.into() });
-            body.put_u64_le(number);
+            body.put_slice(numbers.map(u64::to_le_bytes).as_flattened());
             for key in [&keys.start, &keys.end] {
                 body.put_u64_le(key.len() as u64);
                 body.put_slice(key);
@@ -143,9 +147,8 @@ fn decode(mut raw: &[u8]) -> Result<Vec<DecodedRun>, Error> {
         return Err(corrupt());
     }
     match raw.try_get_u32_le().map_err(|_| corrupt())? {
-        format @ (LEGACY_FORMAT | FORMAT) => {
-            let run = |raw: &mut &[u8]| decode_list(raw, |raw| decode_fragment(raw, format));
-            decode_list(&mut raw, run).ok_or_else(corrupt)
+        LEGACY_FORMAT | FORMAT => {
+            decode_list(&mut raw, |raw| decode_list(raw, decode_fragment)).ok_or_else(corrupt)
         }
         other => Err(Error::Format(other)),
     }
@@ -155,17 +158,15 @@ fn decode_list<T>(raw: &mut &[u8], item: impl Fn(&mut &[u8]) -> Option<T>) -> Op
     (0..raw.try_get_u64_le().ok()?).map(|_| item(raw)).collect()
 }
 
-fn decode_fragment(raw: &mut &[u8], manifest_format: u32) -> Option<(TableInfo, KeySpan)> {
+fn decode_fragment(raw: &mut &[u8]) -> Option<(TableInfo, KeySpan)> {
     let mut next = || raw.try_get_u64_le().ok();
-    let (id, bytes, format, number) = (next()?, next()?, next()?, next()?);
-    let format = if manifest_format == FORMAT && format == u64::from(FORMAT) {
-        Format::Current {
-            plain_bytes: number,
-        }
-    } else {
-        Format::Legacy {
-            metadata_checksum: number,
-        }
+    let (id, bytes) = (next()?, next()?);
+    let format = match (next()?, next()?) {
+        (CURRENT_TABLE, plain_bytes) => Format::Current { plain_bytes },
+        (key_bytes_mean, metadata_checksum) => Format::Legacy {
+            key_bytes_mean,
+            metadata_checksum,
+        },
     };
     let info = TableInfo { id, bytes, format };
     let mut key = || {

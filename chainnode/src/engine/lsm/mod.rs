@@ -107,7 +107,9 @@ impl LsmStore {
         let failed = |why: Error| why.during(super::MIGRATION);
         let imported = self.storage.add_run(|run| {
             let mut write = |chunk: ChangeList, is_last| {
-                let options = self.storage.table_options();
+                let key_bytes: usize = chunk.iter().map(|change| change.key.len()).sum();
+                let key_bytes_mean = key_bytes / chunk.iter().count().max(1);
+                let options = self.storage.table_options(key_bytes_mean);
                 run.write(options, chunk.iter(), is_last).map_err(failed)
             };
             let (mut chunk, mut chunk_bytes) = (ChangeList::default(), 0);
@@ -269,7 +271,6 @@ impl Store for LsmStore {
         &self,
         report: &mut dyn FnMut(CompactionProgress) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
-        self.storage.dir.compression.retire_dictionaries();
         let compacted = self.compaction.compactor.compact_all(report);
         compacted.map_err(|why| why.during("compact"))
     }

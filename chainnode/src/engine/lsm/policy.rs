@@ -106,8 +106,10 @@ impl ScanCredit {
 /// The inputs of [`Garbage::needs_full_compaction`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Garbage {
-    /// Size of all tables without compression, like the other sizes.
+    /// Size of all tables without compression, like all sizes but the next.
     pub(super) state_bytes: u64,
+    /// Size of all tables as they are stored.
+    pub(super) disk_bytes: u64,
     /// Estimated size of the live entries.
     pub(super) live_bytes: u64,
     /// Estimated garbage made since the last full compaction started; `None` if there was none.
@@ -124,7 +126,9 @@ impl Garbage {
     pub(super) fn needs_full_compaction(self) -> bool {
         let has_died = |bytes| self.dead_bytes.is_none_or(|dead| dead > bytes);
         if self.is_short {
-            return self.state_bytes > 0 && has_died(self.live_bytes / SHORT_GARBAGE_DIVISOR);
+            // The live data may compress far better than the garbage.
+            let stored_bytes = self.live_bytes.min(self.disk_bytes);
+            return self.state_bytes > 0 && has_died(stored_bytes / SHORT_GARBAGE_DIVISOR);
         }
         self.state_bytes > self.live_bytes / 100 * SPACE_PERCENT_MAX + self.slack_bytes
             && has_died(self.live_bytes / 4)
@@ -199,6 +203,7 @@ mod tests {
         let needs = |state_bytes, dead_bytes, is_short| {
             let garbage = Garbage {
                 state_bytes,
+                disk_bytes: state_bytes / 10,
                 live_bytes: 1000,
                 dead_bytes,
                 slack_bytes: 100,
@@ -209,5 +214,9 @@ mod tests {
         assert!(needs(2000, None, false) && needs(2000, Some(1000), false));
         assert!(!needs(2000, Some(0), false) && !needs(2000, Some(0), true));
         assert!(!needs(1050, Some(50), false) && needs(1050, Some(50), true));
+        assert!(
+            needs(1005, Some(5), true),
+            "a twentieth of the disk's bytes"
+        );
     }
 }

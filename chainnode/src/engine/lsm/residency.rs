@@ -7,9 +7,10 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use catena_table::internal::{Compression, Part};
+use catena_table::internal::Part;
 
 use super::super::EngineOptions;
+use super::table_dir::TableDir;
 use super::version::Version;
 
 /// Divisor of the row cache's size that gives the memory which tables may borrow from it.
@@ -38,16 +39,15 @@ impl Residency {
     }
 
     /// Frees and loads parts for a change from `old` to `new`. Calls must not overlap.
-    pub(super) fn update(&self, old: &Version, new: &Version, compression: &Compression) {
+    pub(super) fn update(&self, old: &Version, new: &Version, dir: &TableDir) {
         let mut ids = BTreeSet::new();
         let newest_first = new.runs.iter().rev().flat_map(|run| &run.0);
         let tables = newest_first.map(|fragment| &*fragment.table);
         let tables = Vec::from_iter(tables.filter(|table| ids.insert(table.info.id)));
-        let mut used_bytes = compression.memory_bytes();
+        let mut used_bytes = dir.compression.memory_bytes();
         used_bytes += tables.iter().map(|table| table.fixed_bytes()).sum::<u64>();
         if tables.iter().any(|table| table.info.is_legacy()) {
-            // The size of their block cache.
-            used_bytes += self.own_bytes;
+            used_bytes += dir.legacy_cache.bytes;
         }
         let mut resident = Vec::new();
         for part in [Part::Filter, Part::Index] {

@@ -1,6 +1,6 @@
 //! The state that the writer, readers and compaction share, and each change to it.
 //!
-//! Lock order: `sample`, `manifest`, `state`. Only `state` is taken by readers, and it is never
+//! Lock order: the compaction's `schedule`, `sample`, `manifest`, `state`. Only `state` is taken by readers, and it is never
 //! held during I/O.
 #![allow(
     clippy::disallowed_methods,
@@ -99,7 +99,7 @@ impl Storage {
         let dir = TableDir::new(path, options);
         let manifest = Manifest::open(&dir)?;
         let residency = Residency::new(options);
-        residency.update(&Version::default(), manifest.version(), &dir.compression);
+        residency.update(&Version::default(), manifest.version(), &dir);
         let sample = ByteSample::load(manifest.version())?;
         let state = State {
             version: Arc::clone(manifest.version()),
@@ -139,6 +139,15 @@ impl Storage {
     /// See [`ByteSample::rows`]. Waits for a flush that is in progress.
     pub(super) fn sampled_rows(&self) -> Vec<(Bytes, u64)> {
         self.sample.lock().rows()
+    }
+
+    /// Keeps the present dictionaries out of new tables, if the disk has room for values that then
+    /// compress worse. Waits for a flush that is in progress. No compaction step may be running.
+    pub(super) fn retire_dictionaries(&self) {
+        let _no_flush = self.sample.lock();
+        if self.disk_size().free_bytes >= 2 * self.version().bytes() {
+            self.dir.compression.retire_dictionaries();
+        }
     }
 
     pub(super) fn disk_size(&self) -> DiskSize {
@@ -210,13 +219,14 @@ impl Storage {
         if free_bytes < memtable.bytes() as u64 && free_bytes < changes().map(bytes).sum() {
             return Err(Error::Full);
         }
-        let options = self.table_options();
+        let options = self.table_options(memtable.key_bytes_mean());
         self.add_run(|run| run.write(options, changes(), true))?
     }
 
-    pub(super) const fn table_options(&self) -> TableOptions {
+    pub(super) const fn table_options(&self, key_bytes_mean: usize) -> TableOptions {
         TableOptions {
             bytes_max: self.table_bytes,
+            key_bytes_mean: key_bytes_mean as u64,
             unsynced_bytes_max: FLUSH_UNSYNCED_BYTES_MAX,
         }
     }
@@ -296,7 +306,7 @@ impl Storage {
     /// Publishes a new version to readers together with `update`. The replaced values are dropped
     /// after the lock is released, because dropping a table removes files.
     fn publish<T>(&self, mut version: Arc<Version>, update: impl FnOnce(&mut State) -> T) {
-        (self.residency).update(&self.version(), &version, &self.dir.compression);
+        (self.residency).update(&self.version(), &version, &self.dir);
         let mut state = self.state.write();
         std::mem::swap(&mut state.version, &mut version);
         let _replaced = update(&mut state);

@@ -11,7 +11,7 @@ use super::cursor::{Merge, is_sample};
 use super::error::Error;
 use super::keys::KeySpan;
 use super::reuse::{self, SeamFinder};
-use super::sstable::{JobNo, entry_bytes};
+use super::sstable::{Format, JobNo, entry_bytes};
 use super::state::Storage;
 use super::table_dir::TableOptions;
 use super::version::{Fragment, Version};
@@ -142,9 +142,16 @@ impl Step<'_> {
     }
 
     fn table_options(&self) -> TableOptions {
+        let runs = self.version.runs[self.runs.clone()].iter();
+        let tables = runs.flat_map(|run| &run.0).map(|part| part.table.info);
+        let key_bytes_mean = match tables.max_by_key(|info| info.bytes).map(|info| info.format) {
+            Some(Format::Legacy { key_bytes_mean, .. }) => key_bytes_mean,
+            _ => 0,
+        };
         let room = (self.storage.disk_size().free_bytes / 2).max(OUTPUT_BYTES_MIN);
         TableOptions {
             bytes_max: self.storage.table_bytes.min(room),
+            key_bytes_mean,
             unsynced_bytes_max: UNSYNCED_BYTES_MAX,
         }
     }

@@ -31,6 +31,8 @@ const BEFORE_SAMPLE_DIVISOR: u64 = 8;
 pub(super) struct TableOptions {
     /// Target size of the table without compression, in bytes.
     pub(super) bytes_max: u64,
+    /// Expected mean length of the keys, which sizes the blocks of a legacy table.
+    pub(super) key_bytes_mean: u64,
     /// Bytes between two fsyncs. Each fsync of the log waits for all earlier writes to the disk.
     pub(super) unsynced_bytes_max: u64,
 }
@@ -49,7 +51,7 @@ impl TableDir {
         Self {
             path: path.to_owned(),
             compression: Compression::default(),
-            legacy_cache: legacy::BlockCache::new(options.cache_bytes),
+            legacy_cache: legacy::BlockCache::new(options),
             writes_legacy: AtomicBool::new(true),
         }
     }
@@ -117,14 +119,20 @@ impl TableDir {
             Ok::<_, Error>((writer.first..key_after(&writer.last), outline, writer.bytes))
         };
         let (keys, outline, format) = if self.writes_legacy() {
+            let (mut key_bytes, mut entries) = (0, 0);
+            let fill = |table: &mut legacy::Writer<'_>| {
+                fill(&mut |key, value| {
+                    (key_bytes, entries) = (key_bytes + key.len() as u64, entries + 1);
+                    table.add(key, value.map(Value::decode).transpose()?.as_deref())
+                })
+            };
             let (keys, outline, _) =
-                legacy::Writer::write(path, id, unsynced_bytes_max, |table| {
-                    fill(&mut |key, value| {
-                        table.add(key, value.map(Value::decode).transpose()?.as_deref())
-                    })
-                })?;
-            let metadata_checksum = legacy::metadata_checksum(path)?;
-            (keys, outline, Format::Legacy { metadata_checksum })
+                legacy::Writer::write(path, id, options.key_bytes_mean, unsynced_bytes_max, fill)?;
+            let format = Format::Legacy {
+                key_bytes_mean: key_bytes / entries.max(1),
+                metadata_checksum: legacy::metadata_checksum(path)?,
+            };
+            (keys, outline, format)
         } else {
             let file = File::create_new(path)?;
             let mut table = table::Writer::new(&file, id, &self.compression, unsynced_bytes_max);

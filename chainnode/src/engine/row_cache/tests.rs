@@ -276,3 +276,18 @@ fn the_hot_keys_are_those_that_were_read_again_and_are_bounded() {
     assert_eq!(hot, Vec::from_iter(0..100));
     assert!((1..=20).contains(&cache.hot_keys(20 * 36).len()));
 }
+
+#[test]
+fn a_large_row_enters_a_cache_that_is_full_of_small_ones() {
+    let cache = RowCache::new(4 << 20);
+    misses(&cache, 0..200_000);
+    let value = Bytes::from(vec![7; 30_000]);
+    let large = row(1).map(|row| StoredRow { value, ..row });
+    for key in [b"one", b"two"].into_iter().flat_map(|key| [key, key]) {
+        assert_eq!(
+            cache.get(key, || Ok::<_, ()>(large.clone())),
+            Ok(large.clone())
+        );
+    }
+    assert!(holds(&cache, b"one") && holds(&cache, b"two"));
+}

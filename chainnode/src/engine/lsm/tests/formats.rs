@@ -77,17 +77,38 @@ fn garbage_is_reclaimed_although_it_takes_less_space_than_the_live_rows_without_
 
 #[test]
 fn a_requested_compaction_leaves_nothing_of_a_deleted_value_in_a_dictionary() {
-    let (dir, store) = new_store(QUIET);
+    // The deletes start a compaction in the background, which the requested one meets.
+    let (dir, store) = new_store(OPTIONS);
     let secret = noise(1_000);
-    write(&store, 0..1_000, Some(&secret));
-    write(&store, [1_000], Some(&[7; 1_000]));
+    write(&store, 0..3_000, Some(&secret));
+    write(&store, 3_000..4_000, Some(&[7; 1_000]));
     store.flush().expect("a flush");
-    write(&store, 0..1_000, None);
-    store.flush().expect("a flush");
-    compact(&store).expect("a compaction");
-    assert_eq!(count_rows(&store).expect("a walk"), 1);
+    write(&store, 0..3_000, None);
+    compact_after_flush(&store);
+    assert_eq!(count_rows(&store).expect("a walk"), 1_000);
+    drop(store);
     for file in files(dir.path()) {
         let bytes = fs::read(file).expect("a file");
         assert!(!bytes.windows(16).any(|part| part == &secret[500..516]));
     }
+}
+
+#[test]
+fn long_keys_take_little_space_in_either_format() {
+    for level in LEVELS {
+        let (_dir, store) = new_store_at(level, QUIET);
+        let mut changes = ChangeList::default();
+        for no in 0..2_000 {
+            changes.raw(Space::Rows, &[vec![7; 4_000], key(no)].concat(), Some(b"1"));
+        }
+        store.commit(changes).expect("a commit");
+        compact_after_flush(&store);
+        let bytes = store.disk_usage().disk_bytes;
+        assert!(bytes < 2_000 * 1_000, "level {level}: {bytes}");
+    }
+}
+
+fn compact_after_flush(store: &LsmStore) {
+    store.flush().expect("a flush");
+    compact(store).expect("a compaction");
 }
