@@ -121,11 +121,16 @@ impl Transport for NodeTransport {
     fn open_local_pipe(&self) -> Option<Box<dyn LocalPipe>> {
         let mut headers = HeaderMap::new();
         self.authenticate(&mut headers);
-        Some(Box::new(NodePipe(self.pipes.get()?.open(&headers)?)))
+        let node = self.pipes.get()?.clone();
+        let handler = node.open(&headers)?;
+        Some(Box::new(NodePipe { handler, node }))
     }
 }
 
-struct NodePipe(Box<dyn PipeHandler + Send>);
+struct NodePipe {
+    handler: Box<dyn PipeHandler + Send>,
+    node: LocalPipes,
+}
 
 impl LocalPipe for NodePipe {
     fn poll_response(
@@ -133,7 +138,7 @@ impl LocalPipe for NodePipe {
         requests: &mut PipeRequests<'_>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame, Refusal>>> {
-        self.0.poll_response(requests, context)
+        self.handler.poll_response(requests, context)
     }
 
     fn get_directly(
@@ -143,6 +148,10 @@ impl LocalPipe for NodePipe {
         on_response: &mut dyn FnMut(usize, CallResponse),
         context: &mut Context<'_>,
     ) -> Result<(), Refusal> {
-        self.0.get_directly(route, keys, on_response, context)
+        self.handler.get_directly(route, keys, on_response, context)
+    }
+
+    fn is_disk_busy(&self) -> bool {
+        self.node.is_disk_busy()
     }
 }

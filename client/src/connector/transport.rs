@@ -46,6 +46,9 @@ pub trait LocalPipe: Send {
         on_response: &mut dyn FnMut(usize, CallResponse),
         context: &mut Context<'_>,
     ) -> Result<(), Refusal>;
+
+    /// Returns true while the node's reads queue up for its disk.
+    fn is_disk_busy(&self) -> bool;
 }
 
 /// A way to connect to nodes and to authenticate calls.

@@ -30,7 +30,7 @@ const FRAMES_AT_ONCE: usize = 4;
 #[derive(Default)]
 pub(super) struct Local {
     connection: Mutex<Option<Box<Connection>>>,
-    /// The requests that had no response when the node last ran out of work.
+    /// The requests that had no response when the node last ran out of work, if its disk was busy.
     backlog: AtomicUsize,
     /// The gets that were served without a frame. They earn retries like any request.
     pub(super) direct_gets: AtomicU64,
@@ -91,7 +91,8 @@ impl Pipe {
         *slot = Some(connection);
     }
 
-    /// Returns the number of requests that the node in this process could not serve at once.
+    /// Returns the number of requests that wait at the node in this process while its disk is busy.
+    /// Rows in the page cache take a moment too, but less than a trip to another member.
     pub(crate) fn local_backlog(&self) -> usize {
         self.local.backlog.load(Ordering::Relaxed)
     }
@@ -103,7 +104,9 @@ impl Pipe {
         };
         if connection.end.is_none() {
             connection.exchange(self, is_urgent);
-            (self.local.backlog).store(self.outstanding(), Ordering::Relaxed);
+            let waiting = Some(self.outstanding()).filter(|count| *count > 0);
+            let backlog = waiting.filter(|_| connection.node.is_disk_busy());
+            (self.local.backlog).store(backlog.unwrap_or(0), Ordering::Relaxed);
         }
         **slot = Some(connection);
         true

@@ -92,6 +92,8 @@ struct Queue {
     jobs: BTreeMap<u64, Job>,
     arrivals: u64,
     threads: usize,
+    /// True from the time when a job has waited for [`ADD_THREAD_AFTER`] until the queue is idle.
+    is_slow: bool,
 }
 
 /// A node's pool of threads for blocking engine calls, with one queue for each [`Lane`].
@@ -160,6 +162,8 @@ impl ReadPool {
             if !ticket.add_thread(lane.threads_max()) {
                 break;
             }
+            let mut queue = ticket.0.lock();
+            queue.is_slow = queue.threads > 0;
         }
         let result = match tokio::time::timeout(clock::until(deadline), &mut result).await {
             Ok(result) => result,
@@ -177,6 +181,11 @@ impl ReadPool {
     ) -> Result<T, PoolError> {
         let deadline = clock::now().plus(BACKGROUND_TIMEOUT);
         self.run(lane, deadline, job).await
+    }
+
+    /// Returns true while gets queue up, which reads from the page cache seldom make them do.
+    pub(crate) fn is_disk_busy(&self) -> bool {
+        self.0[Lane::Point as usize].lock().is_slow
     }
 
     /// Returns the number of jobs that are queued or running.
@@ -204,6 +213,7 @@ fn drain(queue_lock: &Mutex<Queue>) {
         let mut queue = queue_lock.lock();
         let Some((_, job)) = queue.jobs.pop_first() else {
             queue.threads -= 1;
+            queue.is_slow &= queue.threads > 0;
             return;
         };
         drop(queue);
@@ -279,8 +289,11 @@ mod tests {
         for lane in [Lane::Point, Lane::Scan] {
             let _held = occupy(&pool, lane);
             let deadline = clock::now().plus(Duration::from_secs(30));
+            assert!(lane == Lane::Scan || !pool.is_disk_busy());
             assert_eq!(pool.run(lane, deadline, || 1).await, Ok(1));
+            assert!(lane == Lane::Scan || pool.is_disk_busy());
         }
+        catena_testkit::wait_until("the disk is idle", || !pool.is_disk_busy());
     }
 
     #[tokio::test]

@@ -22,6 +22,7 @@ use crate::{Connector, Options};
 struct State {
     received: Vec<CallId>,
     is_slow: bool,
+    is_disk_busy: bool,
     is_revoked: bool,
     waker: Option<Waker>,
 }
@@ -29,6 +30,10 @@ struct State {
 struct FakeNode(Arc<Mutex<State>>);
 
 impl LocalPipe for FakeNode {
+    fn is_disk_busy(&self) -> bool {
+        self.0.lock().is_disk_busy
+    }
+
     fn poll_response(
         &mut self,
         requests: &mut dyn FnMut(&mut Context<'_>) -> Poll<Option<Bytes>>,
@@ -110,7 +115,10 @@ async fn a_caller_gets_ready_responses_by_itself_and_later_ones_from_the_task() 
     assert_eq!(pipe.local_backlog(), 0);
 
     state.lock().is_slow = true;
-    let slow = send(&pipe, 3);
+    let mut slow = send(&pipe, 2);
+    assert_eq!(pipe.local_backlog(), 0);
+    state.lock().is_disk_busy = true;
+    slow.extend(send(&pipe, 1));
     assert_eq!((pipe.local_backlog(), state.lock().received.len()), (3, 3));
     state.lock().is_slow = false;
     state.lock().waker.take().expect("registered").wake();

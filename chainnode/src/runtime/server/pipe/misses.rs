@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::ShardId;
 use catena_proto::limits;
@@ -16,6 +15,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
 use super::reads::{CommitWait, READS_AT_ONCE, Reader};
+use super::value_arena::ValueArena;
 use super::{Connection, Get, ResponseQueue, refuse_oversized};
 use crate::replica::PrereadRows;
 use crate::runtime::base::clock;
@@ -72,9 +72,10 @@ pub(super) struct Misses {
 
 impl Misses {
     pub(super) fn add_gets(&mut self, gets: Vec<Get>) {
-        for mut get in gets {
+        let mut arena = ValueArena::default();
+        for (remaining, mut get) in (1..=gets.len()).rev().zip(gets) {
             // A slice would keep its whole frame in memory.
-            get.key = Bytes::copy_from_slice(&get.key);
+            get.key = arena.copy(&get.key, remaining);
             self.gets_bytes += weight(&get);
             self.gets.push_back(get);
         }

@@ -68,6 +68,12 @@ impl LocalPipes {
         ctx.map_or(Level::OLDEST, |ctx| ctx.topology.config().level)
     }
 
+    /// Returns true while the node's gets queue up for its disk.
+    #[must_use]
+    pub fn is_disk_busy(&self) -> bool {
+        (self.0.upgrade()).is_some_and(|ctx| ctx.reads.storage.read_pool.is_disk_busy())
+    }
+
     /// Opens a pipe for the caller that `headers` name. Returns `None` if the node is stopping or
     /// refuses that caller. The owner must drop the pipe once it has ended.
     #[must_use]
