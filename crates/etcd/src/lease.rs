@@ -161,10 +161,13 @@ pub(crate) async fn finish(store: &Store, id: i64) -> Result<Option<i64>> {
     let mut wanted = None;
     let mut disk = Disk::Free;
     while Instant::now() < deadline {
-        let mut turn = None;
+        let (mut turn, mut gate) = (None, None);
         if let Some(work) = wanted.take() {
             let claim = store.claim_of_namespace();
             turn = Box::pin(contender.take_turn(&store.client, &claim, work, deadline)).await;
+            if turn.is_none() {
+                gate = Box::pin(store.close_gate()).await;
+            }
         }
         let began = Instant::now();
         let Some(lease) = Lease::read(store, id).await? else {
@@ -176,6 +179,7 @@ pub(crate) async fn finish(store: &Store, id: i64) -> Result<Option<i64>> {
         // Every key was attached before the timer ended, so the index then has them all.
         store.wait_for(store.current_revision().await?).await?;
         let mut changes = Changes::new(store, disk);
+        changes.gate = gate;
         changes.with(|batch| {
             lease
                 .require(store, batch)

@@ -86,6 +86,14 @@ async fn listeners_of_two_releases_share_a_namespace_until_the_upgrade_ends() {
     let (count, written) = under_writers(&new, "new/", deleting).await;
     assert_eq!(count + new.count("new/*").await, written);
 
+    // The head runs the old release and grants no turn, so the new listener needs the gate too.
+    let deleting = async {
+        for _ in 0..20 {
+            new.ok(delete("old/*")).await;
+        }
+    };
+    under_writers(&old, "old/", deleting).await;
+
     grant_all(&old, 1..=2).await;
     new.ok(lock("m", 1)).await;
     let waiting = Waiting::start(&new, lock("m", 2), "m/2").await;

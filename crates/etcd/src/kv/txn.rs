@@ -84,10 +84,13 @@ async fn decide<'r>(
         } else {
             call.charge()
         };
-        let mut turn = None;
+        let (mut turn, mut gate) = (None, None);
         if let Some((claim, work)) = wanted.take() {
             turn = Box::pin(contender.take_turn(&store.client, &claim, work, deadline)).await;
-            if is_ranged && turn.is_some() {
+            if is_ranged && turn.is_none() {
+                gate = Box::pin(store.close_gate()).await;
+            }
+            if is_ranged && (turn.is_some() || gate.is_some()) {
                 store.namespace.counters.gates.inc();
             }
         }
@@ -98,6 +101,7 @@ async fn decide<'r>(
             None
         };
         let mut attempt = Attempt::new(store, charge, revision, is_ranged, turn.as_ref(), disk);
+        attempt.changes.gate = gate;
         let decided = attempt.run(request).await;
         let has_puts = attempt.changes.has_puts();
         let is_full = decided.is_ok() && has_puts && (disk == Disk::Full || store.is_full()?);

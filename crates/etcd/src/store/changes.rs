@@ -6,6 +6,7 @@ use bytes::Bytes;
 use catena_client::internal::Turn;
 use catena_client::{Batch, Expect};
 
+use super::gate::Gate;
 use super::{Entry, Footprint, Outcome, Store, version_of};
 use crate::budget::Charge;
 use crate::config::Mutant;
@@ -47,6 +48,8 @@ pub(crate) struct Changes<'a> {
     /// The leases that must not have ended.
     leases: Vec<i64>,
     has_puts: bool,
+    /// The gate that holds back the other writers until these changes end.
+    pub(crate) gate: Option<Gate>,
 }
 
 /// The outcome of [`Changes::commit`].
@@ -72,6 +75,7 @@ impl<'a> Changes<'a> {
             required_revision: None,
             leases: Vec::new(),
             has_puts: false,
+            gate: None,
         }
     }
 
@@ -223,7 +227,8 @@ impl<'a> Changes<'a> {
             batch = batch.put(rows.revision.clone(), contents.clone());
             // A listener of release 0.4 takes no turns. It puts this row for a write of a range,
             // which would starve if the others did not wait.
-            if !store.namespace.has_rows_of_0_5() || self.disk == Disk::Full {
+            let heeds_gate = !store.namespace.has_rows_of_0_5() && self.gate.is_none();
+            if heeds_gate || self.disk == Disk::Full {
                 gate_condition = Some(batch.conditions().count());
                 batch = batch.expect(rows.gate.clone(), Expect::Absent);
             }

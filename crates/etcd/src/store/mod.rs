@@ -4,6 +4,7 @@
 
 mod changes;
 mod footprint;
+mod gate;
 mod lead;
 mod moves;
 mod pin;
