@@ -102,6 +102,8 @@ fn no_advice_skips_the_confirmation() {
     for place in ADVICE {
         all_files(&root.join(place), &mut paths);
     }
+    // The chart runs this command itself. The flag there confirms only fewer masters, as requested.
+    paths.retain(|path| !path.ends_with("chart/templates/resize.yaml"));
     let (flag, mut wrong) = (["--", "yes"].concat(), Vec::new());
     for path in &paths {
         // Images and archives are not text.

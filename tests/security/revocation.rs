@@ -222,6 +222,9 @@ async fn with_the_master_dead_restarted_nodes_keep_users_and_revocations() {
             cluster.metric(node, "access_table_version") == Some(5)
         });
     }
+    wait_until("the master has published a config", || {
+        cluster.newest_snapshot().is_file()
+    });
     for process in [MASTER, NODES[0], NODES[1]] {
         cluster.kill(process);
     }

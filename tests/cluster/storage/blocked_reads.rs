@@ -113,10 +113,11 @@ fn leases_writes_and_cached_reads_continue_while_engine_reads_are_blocked() {
 #[test]
 fn a_row_that_was_being_read_needs_no_disk_after_a_restart() {
     let mut cluster = Cluster::start(&["--nodes", "1"]);
-    for key in ["hot", "cold"] {
+    // The overlay lags one batch, and a row that is read from there does not count as hot.
+    for key in ["hot", "cold", "filler", "filler"] {
         cluster.run(&["put", key, "1"]).ended(0);
+        super::compaction::wait_applied(&cluster, 1);
     }
-    super::compaction::wait_applied(&cluster, 1);
     cluster.run(&["get", "hot"]).ended(0);
     cluster.stop_node(1);
     cluster.restart(1);
