@@ -104,7 +104,8 @@ def measure(args: Namespace, values: str, stack: ExitStack) -> Rows:
             options = dict(nodes=1, replicas=1, memory_budget=f"{args.memory_mib}MiB")
             cluster = stack.enter_context(dev(binary, 'log_retained_bytes = "256MiB"', **options))
             cluster.binary, clusters[name] = args.binary, cluster
-            cluster.preload(preload_order="random", **load)
+            # A node that is behind with compaction refuses writes for a while.
+            cluster.preload(preload_order="random", timeout="120s", **load)
             settle(cluster)
             rows[name] = {
                 "load_cpu_us": cpu_s(cluster.pids()[0]) * 1e6 / args.keys,
