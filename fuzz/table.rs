@@ -37,9 +37,9 @@ fn value(no: u8) -> Option<Vec<u8>> {
     }
 }
 
-/// Fuzzes the reader. Each four bytes of input overwrite one byte of a valid table: the distance from
-/// its end, where the index is, and the value. A read may fail, but must return nothing wrong. Under
-/// `cargo fuzz` the reader ignores checksums, so that the parsers see the changes.
+/// Fuzzes the reader. Each four bytes of input overwrite one byte of a valid table: the distance
+/// from its end, where the index is, and the value. A read may fail, but must return nothing wrong.
+/// Under `cargo fuzz` the reader ignores checksums, so that the parsers see the changes.
 #[allow(unexpected_cfgs, reason = "`cargo fuzz` sets it")]
 pub fn table(data: &[u8]) {
     let mut bytes = INTACT.clone();

@@ -22,8 +22,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The longest wait for the compaction that follows the load.
 const SETTLE_LIMIT: Duration = Duration::from_secs(30);
 
-/// Writes every key in random order, and waits until the servers are idle. With `indexed`, Redis can
-/// scan the keys.
+/// Writes every key in random order, and waits until the servers are idle. With `indexed`, Redis
+/// can scan the keys.
 pub(crate) async fn preload(servers: &Servers, keys: &Keys, indexed: bool) -> Result<(), BoxError> {
     let bar = ProgressBar::new(keys.count()).with_finish(ProgressFinish::AndClear);
     let (values, next) = (Values::new(Content::Random, VALUE_BYTES, 1), Cell::new(0));

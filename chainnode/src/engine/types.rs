@@ -189,8 +189,8 @@ pub struct RowRepair {
     pub row: Option<StoredRow>,
     /// The position at which `row` is correct.
     pub as_of: Seq,
-    /// The value of [`Engine::wipes`](super::Engine::wipes) before the bad row was found. The repair is skipped after any
-    /// later wipe.
+    /// The value of [`Engine::wipes`](super::Engine::wipes) before the bad row was found. The
+    /// repair is skipped after any later wipe.
     pub wipes: u64,
 }
 

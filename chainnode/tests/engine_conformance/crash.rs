@@ -260,8 +260,8 @@ pub(crate) fn a_flipped_bit_is_never_read(kind: EngineKind) {
     );
 }
 
-/// Corrupts every byte of the table lists, of which legacy tables have their own. If a table were dropped silently, the rest would be
-/// valid but stale.
+/// Corrupts every byte of the table lists, of which legacy tables have their own. If a table were
+/// dropped silently, the rest would be valid but stale.
 pub(crate) fn a_corrupt_table_list_is_refused(kind: EngineKind) {
     if kind != EngineKind::Fjall {
         return;

@@ -33,7 +33,8 @@ pub(crate) struct BlockFile {
 }
 
 impl BlockFile {
-    /// Reads into the start of `buffer`, which only grows, so that a reused one is not zeroed again.
+    /// Reads into the start of `buffer`, which only grows, so that a reused one is not zeroed
+    /// again.
     pub(crate) fn read_raw<'a>(
         &self,
         extent: &Extent,

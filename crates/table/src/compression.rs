@@ -1,7 +1,7 @@
 //! Compression of single values, with dictionaries that a store learns from what it writes.
 //!
-//! A JSON document of 1 KiB shrinks to a half by itself, and to a third with a dictionary of what such
-//! documents share. Each value is compressed separately, so a get decompresses no other, and a
+//! A JSON document of 1 KiB shrinks to a half by itself, and to a third with a dictionary of what
+//! such documents share. Each value is compressed separately, so a get decompresses no other, and a
 //! compaction copies it as it is. Every table contains the dictionaries that its values need.
 
 use std::cell::RefCell;
@@ -16,8 +16,8 @@ use crate::block::corrupt;
 
 /// Flushes compress, so speed comes first. Level 3 saves another tenth, and takes a third longer.
 const LEVEL: i32 = 1;
-/// The sizes of the values that are compressed. A smaller one saves too few bytes for the fixed cost,
-/// about a microsecond. The upper limit bounds what a reader allocates.
+/// The sizes of the values that are compressed. A smaller one saves too few bytes for the fixed
+/// cost, about a microsecond. The upper limit bounds what a reader allocates.
 const VALUE_BYTES: std::ops::RangeInclusive<usize> = 256..=32 << 20;
 /// A value is stored plain unless compression saves one part in this many.
 const GAIN_DIVISOR_MAX: usize = 8;
@@ -34,8 +34,8 @@ const STRIDE_FACTOR: usize = 8;
 const STRIDE_MAX: usize = 512;
 /// One sample in this many is kept out of the training, to judge its result.
 const TEST_SAMPLE_STRIDE: usize = 8;
-/// The size of the test samples under a new dictionary, in percent of that under the current one, up
-/// to which the new one is adopted. Data that does not change thus keeps one dictionary.
+/// The size of the test samples under a new dictionary, in percent of that under the current one,
+/// up to which the new one is adopted. Data that does not change thus keeps one dictionary.
 const ADOPTED_PERCENT_MAX: usize = 95;
 
 thread_local! {
@@ -157,8 +157,8 @@ impl Compression {
             .sum()
     }
 
-    /// Keeps all present dictionaries out of new tables. They hold pieces of values that may have been
-    /// deleted since. No table may be in the process of being written or opened.
+    /// Keeps all present dictionaries out of new tables. They hold pieces of values that may have
+    /// been deleted since. No table may be in the process of being written or opened.
     pub fn retire_dictionaries(&self) {
         *self.learner.lock() = Learner::default();
         for used in self.dictionaries.lock().iter().filter_map(Weak::upgrade) {
@@ -262,8 +262,8 @@ pub(crate) struct Compressor<'a> {
     shared: &'a Compression,
     context: CCtx<'static>,
     output: Vec<u8>,
-    /// The values that were skipped after the last incompressible one, and those that remain to skip.
-    /// Encrypted or compressed data thus costs almost nothing.
+    /// The values that were skipped after the last incompressible one, and those that remain to
+    /// skip. Encrypted or compressed data thus costs almost nothing.
     skipped: u32,
     skips_left: u32,
     /// The size of that value.

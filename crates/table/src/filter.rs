@@ -75,8 +75,8 @@ pub(crate) fn probe_stored(
     hash: u64,
     buffer: &mut Vec<u8>,
 ) -> io::Result<bool> {
-    // The hash's upper half is the position in the filter, as a fraction. Times the number of pages,
-    // its integer part is the page, and its fraction the position in that page.
+    // The hash's upper half is the position in the filter, as a fraction. Times the number of
+    // pages, its integer part is the page, and its fraction the position in that page.
     let position = (hash >> 32) * pages(section)? as u64;
     let start = section.start + (position >> 32) as usize * STORED_PAGE_BYTES;
     let page = Filter::from_bytes(file.read(&(start..start + STORED_PAGE_BYTES), buffer)?);

@@ -4,9 +4,9 @@
 //! count | prefix length | start of the first child | count × (suffix end, child end) | prefix | suffixes
 //! ```
 //!
-//! All numbers are u32. A child's key is the prefix followed by its suffix, whose end counts from the
-//! start of the prefix. That key is above all keys of the previous child, and at most the child's
-//! first one.
+//! All numbers are u32. A child's key is the prefix followed by its suffix, whose end counts from
+//! the start of the prefix. That key is above all keys of the previous child, and at most the
+//! child's first one.
 
 use std::cmp::Ordering;
 use std::io;

@@ -1,5 +1,5 @@
-//! The storage engine's tables: immutable files of sorted entries, made for point reads of more data
-//! than fits in memory. Only the chain node uses this crate, so it has no public API.
+//! The storage engine's tables: immutable files of sorted entries, made for point reads of more
+//! data than fits in memory. Only the chain node uses this crate, so it has no public API.
 //!
 //! A get probes one cache line of a filter, searches a flat index, and reads one small block into a
 //! reused buffer. There is no block cache: the kernel's page cache has the blocks, and the engine's
@@ -9,9 +9,10 @@
 //! ```text
 //! data blocks | filter pages | index leaves | index root | dictionaries | footer
 //! ```
-//! Each of these is a *block*: its contents, and a checksum of 8 bytes. The checksum is the XXH3-64 of
-//! the contents, XOR the table's random ID, XOR the block's offset. A valid block therefore fails at
-//! any other offset, and in any other table. Numbers are little-endian, and offsets are u32.
+//! Each of these is a *block*: its contents, and a checksum of 8 bytes. The checksum is the XXH3-64
+//! of the contents, XOR the table's random ID, XOR the block's offset. A valid block therefore
+//! fails at any other offset, and in any other table. Numbers are little-endian, and offsets are
+//! u32.
 //!
 //! | Block | Contents |
 //! |---|---|

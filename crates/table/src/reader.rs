@@ -167,7 +167,8 @@ impl Table {
         Ok(())
     }
 
-    /// Locks the filter, so that a caller can probe those of several tables without a lock in between.
+    /// Locks the filter, so that a caller can probe those of several tables without a lock in
+    /// between.
     #[inline]
     #[must_use]
     pub fn try_filter(&self) -> Option<ResidentFilter<'_>> {

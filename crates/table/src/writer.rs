@@ -21,7 +21,8 @@ const LEAF_BLOCKS: usize = 64;
 /// are compressed again, so that old dictionaries do not accumulate.
 const ADOPTED_DICTIONARIES_MAX: usize = 8;
 const DICTIONARIES_MAX: usize = 16;
-/// The unit of writes. Aligned ones let the kernel cache the file in large folios, which it finds faster.
+/// The unit of writes. Aligned ones let the kernel cache the file in large folios, which it finds
+/// faster.
 const WRITE_BYTES: usize = 256 << 10;
 
 /// A table that is being written.
@@ -123,8 +124,8 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Returns the kind of the entries that need `dictionary`. Adds it to a table's dictionaries if they
-/// are fewer than `count_max`.
+/// Returns the kind of the entries that need `dictionary`. Adds it to a table's dictionaries if
+/// they are fewer than `count_max`.
 fn kind_of(
     dictionaries: &mut Vec<Arc<Dictionary>>,
     dictionary: &Arc<Dictionary>,

@@ -32,8 +32,8 @@ pub(crate) const KEYS: u32 = 8000;
 /// The amount by which each batch advances the log time.
 pub(crate) const TIME_PER_SEQ: u64 = 10;
 
-/// The bytes of which every value is a slice. Those in the first half of the range of a value's start
-/// compress to about a half, and the others not at all.
+/// The bytes of which every value is a slice. Those in the first half of the range of a value's
+/// start compress to about a half, and the others not at all.
 static VALUES: LazyLock<Bytes> = LazyLock::new(|| {
     let mut rng = Rng::new(0);
     let word = |no| {
@@ -128,7 +128,8 @@ pub(crate) enum Step {
     Read(Keys),
     HoldView,
     ReleaseView,
-    /// Raises the level from 4 to 5, so that tables get the current format and old ones are rewritten.
+    /// Raises the level from 4 to 5, so that tables get the current format and old ones are
+    /// rewritten.
     RaiseLevel,
     FillDisk,
     FreeDisk,

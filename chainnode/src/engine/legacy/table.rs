@@ -4,10 +4,10 @@
 //! Each is an `lsm-tree` tree in a directory of its own. The library's checksums do not say where a
 //! block belongs, so the format has these additions:
 //!
-//! - Every value starts with a four-byte tag: 31 bits of the table's random id, and one bit that marks
-//!   a tombstone. The id exposes a valid block of another table.
-//! - The first entry is padding of a random length, so that the blocks of a file that overwrites the
-//!   table lie at other offsets and fail their checksums.
+//! - Every value starts with a four-byte tag: 31 bits of the table's random id, and one bit that
+//!   marks a tombstone. The id exposes a valid block of another table.
+//! - The first entry is padding of a random length, so that the blocks of a file that overwrites
+//!   the table lie at other offsets and fail their checksums.
 //! - The manifest has a checksum of the library's metadata, which has one of each data file.
 #![allow(
     clippy::disallowed_methods,
@@ -35,8 +35,8 @@ const TAG_BYTES: usize = 4;
 const TOMBSTONE: u32 = 1;
 /// The key of the padding. It sorts before every other key, and lies in no fragment.
 const PADDING_KEY: &[u8] = &[0];
-/// Minimum size of a data block, in bytes, and as a multiple of the mean key length. The index repeats
-/// one key of each block, so long keys need larger blocks.
+/// Minimum size of a data block, in bytes, and as a multiple of the mean key length. The index
+/// repeats one key of each block, so long keys need larger blocks.
 const BLOCK_BYTES_MIN: u64 = 4 << 10;
 const BLOCK_KEYS_MIN: u64 = 16;
 /// The size up to which the block cache grows by borrowing from the row cache.
@@ -61,8 +61,8 @@ fn convert(error: lsm_tree::Error) -> io::Error {
 pub(in crate::engine) struct BlockCache {
     pub(in crate::engine) bytes: u64,
     shared: Mutex<Weak<Cache>>,
-    /// The memory that further tables may take for their filters and indexes, outside the cache. Only
-    /// the tables of an earlier release take much, and they are all opened at the start.
+    /// The memory that further tables may take for their filters and indexes, outside the cache.
+    /// Only the tables of an earlier release take much, and they are all opened at the start.
     pinnable_bytes: AtomicU64,
 }
 
@@ -94,7 +94,8 @@ fn config(path: &Path, cache: Option<&BlockCache>) -> Config {
         .use_cache(cache.map_or_else(no_cache, BlockCache::get))
         // A shared descriptor cache would keep removed files open, and their space in use.
         .use_descriptor_table(None)
-        // The cache keeps no large block, so a filter or index that is not partitioned must be pinned.
+        // The cache keeps no large block, so a filter or index that is not partitioned must be
+        // pinned.
         .filter_block_pinning_policy(PinningPolicy::all(pins))
         .index_block_pinning_policy(PinningPolicy::all(pins))
 }

@@ -70,8 +70,8 @@ impl Job {
 
     /// Returns a job that rewrites one legacy table of the runs from `first_run` on, in its place.
     ///
-    /// A table is freed only when all of it is rewritten, so the job starts only if the disk has room
-    /// for that. It thus never takes the last free bytes, and needs no more than any step.
+    /// A table is freed only when all of it is rewritten, so the job starts only if the disk has
+    /// room for that. It thus never takes the last free bytes, and needs no more than any step.
     fn for_legacy_table(version: &Version, first_run: usize, disk: DiskSize) -> Option<Self> {
         let is_due = |part: &&Fragment| {
             part.table.info.is_legacy() && 2 * part.table.info.bytes <= disk.free_bytes
@@ -301,8 +301,8 @@ impl Compactor {
             job: job.no,
             runs: job.runs.clone(),
             rest: job.rest.clone(),
-            // The purpose of a full compaction is to drop garbage, and that of a job with one run is to
-            // rewrite.
+            // The purpose of a full compaction is to drop garbage, and that of a job with one run
+            // is to rewrite.
             may_reuse: job.full.is_none() && job.runs.len() > 1 && !schedule.is_short,
             last_input: 0,
         };

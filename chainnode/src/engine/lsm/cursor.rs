@@ -1,5 +1,5 @@
-//! Cursors over a table, a run and several runs. Each lends its current entry until its next step, so
-//! an entry that is skipped or copied into another table is neither allocated nor decompressed.
+//! Cursors over a table, a run and several runs. Each lends its current entry until its next step,
+//! so an entry that is skipped or copied into another table is neither allocated nor decompressed.
 
 use std::cmp::Ordering;
 use std::io;

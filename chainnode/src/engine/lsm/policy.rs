@@ -20,8 +20,8 @@ const SPACE_PERCENT_MAX: u64 = 160;
 /// Divisor of the live data's size that gives the amount of garbage at which all runs are merged
 /// while disk space is short.
 const SHORT_GARBAGE_DIVISOR: u64 = 64;
-/// Upper limit of a table's target size without compression, in bytes. A compaction step should take
-/// at most about a second.
+/// Upper limit of a table's target size without compression, in bytes. A compaction step should
+/// take at most about a second.
 const TABLE_BYTES_MAX: u64 = 64 << 20;
 /// Divisor of the file system's size that caps the size of a table. The cap also keeps the free
 /// space that compaction needs small.

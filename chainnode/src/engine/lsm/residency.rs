@@ -1,8 +1,9 @@
 //! Decides which filters and indexes are kept in memory.
 //!
-//! Usually all of them fit. Otherwise filters come first, because a get probes one in every run, but
-//! searches only one index. Newer runs come first, because they are smaller and probed as often. A part
-//! that stays in its file costs each use a read of 1 KiB, which the page cache usually serves.
+//! Usually all of them fit. Otherwise filters come first, because a get probes one in every run,
+//! but searches only one index. Newer runs come first, because they are smaller and probed as
+//! often. A part that stays in its file costs each use a read of 1 KiB, which the page cache
+//! usually serves.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};

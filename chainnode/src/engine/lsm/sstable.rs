@@ -51,8 +51,8 @@ pub(super) enum Format {
 }
 
 impl TableInfo {
-    /// Returns the size without compression. The compaction policy uses this size, since it knows only
-    /// that of the live data.
+    /// Returns the size without compression. The compaction policy uses this size, since it knows
+    /// only that of the live data.
     pub(super) const fn plain_bytes(self) -> u64 {
         match self.format {
             Format::Current { plain_bytes } => plain_bytes,
@@ -166,8 +166,8 @@ impl SsTable {
         found.map_err(|why| self.error(why))
     }
 
-    /// Returns a cursor over a non-empty range. The entries that a compaction `job` reads are known to
-    /// be complete only if [`SsTable::check`] passes afterwards.
+    /// Returns a cursor over a non-empty range. The entries that a compaction `job` reads are known
+    /// to be complete only if [`SsTable::check`] passes afterwards.
     pub(super) fn cursor(
         &self,
         keys: KeySpan,

@@ -1,7 +1,7 @@
 //! The state that the writer, readers and compaction share, and each change to it.
 //!
-//! Lock order: the compaction's `schedule`, `sample`, `manifest`, `state`. Only `state` is taken by readers, and it is never
-//! held during I/O.
+//! Lock order: the compaction's `schedule`, `sample`, `manifest`, `state`. Only `state` is taken by
+//! readers, and it is never held during I/O.
 #![allow(
     clippy::disallowed_methods,
     reason = "runtime: locks the engine's directory and reads the size of its file system"

@@ -92,7 +92,8 @@ impl Version {
             for (table, run) in tables.iter_mut().zip(runs.iter().rev()) {
                 *table = run.table_for(key);
             }
-            // Each probe misses the CPU's caches. Without a lock between them, those misses overlap.
+            // Each probe misses the CPU's caches. Without a lock between them, those misses
+            // overlap.
             let filters = tables.map(|table| table?.try_filter());
             for (table, filter) in tables.iter_mut().zip(&filters) {
                 table.take_if(|_| filter.as_ref().is_some_and(|own| own.excludes(hashed)));
@@ -135,8 +136,8 @@ impl Version {
     }
 }
 
-/// Iterates over the fragments' tables. Each comes once: while a merge reuses a table, its fragments
-/// lie in different runs.
+/// Iterates over the fragments' tables. Each comes once: while a merge reuses a table, its
+/// fragments lie in different runs.
 pub(super) fn infos<'a>(
     parts: impl Iterator<Item = &'a Fragment>,
 ) -> impl Iterator<Item = TableInfo> {

@@ -27,8 +27,8 @@ const LOAD_MAX: usize = 2;
 /// Buckets that an insertion splits during a doubling, which so ends before the load has grown.
 const SPLITS_AT_ONCE: usize = 16;
 
-/// A key's shard, bucket and tag. Keys with equal hashes share a slot and evict each other, so a write
-/// need not compare keys.
+/// A key's shard, bucket and tag. Keys with equal hashes share a slot and evict each other, so a
+/// write need not compare keys.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Hash {
     pub(super) shard: u8,
@@ -179,8 +179,8 @@ impl Index {
         }
     }
 
-    /// Adds a hash that the index does not have. It takes a free slot of its bucket, or else the oldest
-    /// that is evicted or has not been read. Entries before `first_position` are evicted.
+    /// Adds a hash that the index does not have. It takes a free slot of its bucket, or else the
+    /// oldest that is evicted or has not been read. Entries before `first_position` are evicted.
     pub(super) fn insert(&mut self, hash: Hash, position: u64, first_position: u64) {
         let is_hot = |bits: u64| bits & WAS_READ != 0 && bits >> POSITION_SHIFT >= first_position;
         let slots = self.bucket_mut(hash).slots.iter_mut();

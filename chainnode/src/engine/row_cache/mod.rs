@@ -8,15 +8,15 @@
 //! because its bucket's change counter has advanced.
 //!
 //! Every write on every member passes through the cache, so it minimizes CPU cache misses. Rows are
-//! stored consecutively in a ring buffer, and are found through a lossy index. This is the design of
-//! MICA's cache mode. Both parts grow with use. Keys are spread over shards with a lock each.
+//! stored consecutively in a ring buffer, and are found through a lossy index. This is the design
+//! of MICA's cache mode. Both parts grow with use. Keys are spread over shards with a lock each.
 //!
 //! Two rules keep the hot rows in a full cache:
 //!
-//! - **Admission.** A row enters only at its second miss within a short time. A sweep that reads each
-//!   key once evicts nothing, and takes no write lock. Scans do not use the cache at all.
-//! - **Eviction** follows CLOCK: the oldest row leaves only if it has not been read since it entered or
-//!   was last the oldest.
+//! - **Admission.** A row enters only at its second miss within a short time. A sweep that reads
+//!   each key once evicts nothing, and takes no write lock. Scans do not use the cache at all.
+//! - **Eviction** follows CLOCK: the oldest row leaves only if it has not been read since it
+//!   entered or was last the oldest.
 
 mod entry;
 mod index;
@@ -170,8 +170,8 @@ impl RowCache {
         }
     }
 
-    /// Leaves `bytes` of the cache's memory to the store, in place of the previous amount. Calls must
-    /// not overlap.
+    /// Leaves `bytes` of the cache's memory to the store, in place of the previous amount. Calls
+    /// must not overlap.
     pub(super) fn lend(&self, bytes: u64) {
         if self.lent_bytes.swap(bytes, Ordering::Relaxed) == bytes {
             return;
@@ -182,8 +182,8 @@ impl RowCache {
         }
     }
 
-    /// Returns keys whose rows have been read since they entered, of up to `bytes_max` together. Each
-    /// counts with the memory of its handle. Writers wait meanwhile.
+    /// Returns keys whose rows have been read since they entered, of up to `bytes_max` together.
+    /// Each counts with the memory of its handle. Writers wait meanwhile.
     pub(super) fn hot_keys(&self, bytes_max: usize) -> Vec<Bytes> {
         let mut keys = Vec::new();
         for ShardLock(lock) in &self.shards {
@@ -207,7 +207,8 @@ impl RowCache {
         for (hash, key) in hashes.iter_mut().zip(keys) {
             *hash = self.hash(key);
         }
-        // Taking a lock waits for all earlier loads, so the locks come first. A busy shard is skipped.
+        // Taking a lock waits for all earlier loads, so the locks come first. A busy shard is
+        // skipped.
         let mut guards = [const { None }; SHARDS_MAX];
         for no in self.shards_of(&hashes[..count]) {
             guards[no] = self.shards[no].0.try_read();

@@ -1,8 +1,8 @@
 //! The ring buffer of the row cache: a queue of segments, of which the oldest is reused.
 //!
 //! Positions only grow, so one that lies before the first segment belongs to an evicted entry. In a
-//! full ring, a *hand* moves through the oldest segment as fast as the newest one fills. It thus has
-//! passed every entry by the time that segment is reused.
+//! full ring, a *hand* moves through the oldest segment as fast as the newest one fills. It thus
+//! has passed every entry by the time that segment is reused.
 
 use std::collections::VecDeque;
 
@@ -77,14 +77,14 @@ impl Ring {
         last.is_some_and(|last| last.len() + bytes <= self.segment_bytes())
     }
 
-    /// Returns true if allocating `units` leaves a segment unused. The last one is the hand's, which
-    /// needs room for the entries that it keeps.
+    /// Returns true if allocating `units` leaves a segment unused. The last one is the hand's,
+    /// which needs room for the entries that it keeps.
     pub(super) fn has_room(&self, units: u16) -> bool {
         self.segments.len() + usize::from(!self.last_has_room(units)) < self.segments_max
     }
 
-    /// Returns the position of the hand and the bytes from there, if it must move before `units` are
-    /// allocated.
+    /// Returns the position of the hand and the bytes from there, if it must move before `units`
+    /// are allocated.
     pub(super) fn at_hand(&self, units: u16) -> Option<(u64, &[u8])> {
         let (oldest, newest) = (self.segments.front()?, self.segments.back()?);
         let due = (oldest.len()).min(newest.len() + usize::from(units) * UNIT_BYTES);

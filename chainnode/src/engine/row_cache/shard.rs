@@ -12,7 +12,8 @@ use super::ring::{Ring, UNIT_BYTES};
 /// Divisor of the cache size that gives the size of the index: one slot per 64-byte row.
 const INDEX_DIVISOR: usize = 8;
 /// The most entries that the hand passes to make room for one row, while readers of the shard wait:
-/// this many, and one for each [`UNITS_PER_STEP`] of the row. If that is not enough, it is not cached.
+/// this many, and one for each [`UNITS_PER_STEP`] of the row. If that is not enough, it is not
+/// cached.
 const HAND_STEPS_MAX: u16 = 32;
 const UNITS_PER_STEP: u16 = 2;
 
@@ -69,8 +70,9 @@ impl Shard {
         }
     }
 
-    /// Moves the ring's hand ahead of an entry of `units`. Each entry that it passes is moved to the
-    /// newest end if it has been read since it was added, and is otherwise left to be overwritten.
+    /// Moves the ring's hand ahead of an entry of `units`. Each entry that it passes is moved to
+    /// the newest end if it has been read since it was added, and is otherwise left to be
+    /// overwritten.
     fn make_room(&mut self, units: u16) -> bool {
         for _ in 0..HAND_STEPS_MAX + units / UNITS_PER_STEP {
             let Some((position, held)) = self.ring.at_hand(units) else {

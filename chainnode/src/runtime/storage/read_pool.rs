@@ -150,8 +150,8 @@ impl ReadPool {
         };
         let ticket = self.submit(lane, Box::new(job))?;
         if lane == Lane::Point {
-            // Waking a thread costs more than a read from the page cache. The worker first serves the
-            // other connections that are ready, so that their misses share one wake-up.
+            // Waking a thread costs more than a read from the page cache. The worker first serves
+            // the other connections that are ready, so that their misses share one wake-up.
             tokio::task::yield_now().await;
         }
         ticket.add_thread(lane.threads_eager());

@@ -1,7 +1,7 @@
 //! Decides whether a poll may stop waiting for processes that have not responded. No I/O.
 //!
-//! A host without power refuses no connection, so every poll would wait for its whole timeout. But a
-//! short timeout would report a slow process as down. A poll therefore ends early only if the
+//! A host without power refuses no connection, so every poll would wait for its whole timeout. But
+//! a short timeout would report a slow process as down. A poll therefore ends early only if the
 //! masters' leader agrees.
 
 use std::collections::BTreeSet;

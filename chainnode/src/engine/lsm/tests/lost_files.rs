@@ -47,7 +47,8 @@ enum Harm {
     RepeatBlock,
 }
 
-/// Returns the level of each format with each harm and a path that it applies to, relative to the table.
+/// Returns the level of each format with each harm and a path that it applies to, relative to the
+/// table.
 fn cases() -> Vec<(Level, Harm, &'static str)> {
     use Harm::{Empty, Halve, Overwrite, Remove, Rename, RepeatBlock, Replace};
     let [legacy, current] = LEVELS;
