@@ -1,7 +1,7 @@
 //! An index block, which maps keys to consecutive child blocks. It is searched as it is stored.
 //!
 //! ```text
-//! count | prefix length | start of the first child | count × (suffix end, child end) | prefix | suffixes
+//! count | prefix length | first child's start | count × (suffix end, child end) | prefix | suffixes
 //! ```
 //!
 //! All numbers are u32. A child's key is the prefix followed by its suffix, whose end counts from
