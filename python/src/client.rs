@@ -79,7 +79,7 @@ impl Drop for Connection {
     }
 }
 
-/// What an operation needs besides the SDK's client, to outlive its call.
+/// The state that an operation needs besides the SDK's client, to outlive its call.
 struct Context {
     driver: &'static Driver,
     open: watch::Receiver<()>,

@@ -18,7 +18,7 @@ use crate::rows::{DEFERRED_NOW, encode_revision, encode_tombstone, encode_value}
 /// The pause of a write that has met the gate of a listener of release 0.4. Most last as long.
 const GATE_PAUSE: Duration = Duration::from_millis(10);
 
-/// What a write assumes about the disks of the chain.
+/// The assumption of a write about the disks of the chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disk {
     Free,
