@@ -45,7 +45,7 @@ pub fn listener_rights() -> Rights {
 }
 
 /// Returns the rows of a namespace's etcd keys, if `row` is one of the two empty rows which show
-/// whether deleted keys are among them. Whoever may read some of those keys may get these (K22).
+/// whether deleted keys are among them. A reader of some of those keys may get these (K22).
 pub(crate) fn etcd_keys_described_by(row: &[u8]) -> Option<KeyRange> {
     let rest = row.strip_prefix(ETCD_PREFIX.as_bytes())?;
     let name = rest.splitn(2, |byte| *byte == b'/').nth(1)?;
