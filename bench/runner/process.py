@@ -90,6 +90,12 @@ def host_and_port(address: str) -> tuple[str, int]:
     return host, int(port)
 
 
+def cpu_s(*pids: int) -> float:
+    """Returns the CPU time that these processes have used so far."""
+    stats = [Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split() for pid in pids]
+    return sum(int(stat[11]) + int(stat[12]) for stat in stats) / os.sysconf("SC_CLK_TCK")
+
+
 def flags(**values: object) -> list[str]:
     """Returns `--some-name=value` for each value, a bare flag for True, and nothing for None."""
     named = {"--" + name.replace("_", "-"): it for name, it in values.items() if it is not None}

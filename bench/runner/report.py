@@ -1,6 +1,7 @@
 """Progress, medians, ratios and tables."""
 
 import itertools
+import math
 import statistics
 import sys
 from collections.abc import Iterable, Iterator, Sequence
@@ -9,6 +10,8 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 Row = dict[str, Any]
 Rows = Iterator[Row]
+# The result of each round, by the names of its load and its system.
+Runs = dict[tuple[str, str], list[Row]]
 
 
 def note(text: str) -> None:
@@ -32,6 +35,34 @@ def spread(values: Iterable[float]) -> Row:
 def ratios(rates: Iterable[float], bases: Iterable[float]) -> Row:
     """Returns the spread of the ratios within each round."""
     return spread(rate / base for rate, base in zip(rates, bases, strict=True))
+
+
+def rounded(value: float, is_up: bool) -> float:
+    """Rounds in one direction, to the digits that a table shows."""
+    scale = 100 if value < 100 else 1
+    # Without `round`, the error of the product could add or drop a whole digit.
+    return (math.ceil if is_up else math.floor)(round(value * scale, 6)) / scale
+
+
+def comparison(runs: Runs) -> Rows:
+    """Yields the medians of each load and system, none of them rounded in Catena's favor.
+
+    A ratio is the rate of the load's first system divided by the row's, within each round.
+    """
+    firsts: dict[str, list[Row]] = {}
+    for (load, system), results in runs.items():
+        row: Row = {"load": load, "system": system}
+        for key in ("ops_per_s", "p50_us", "p99_us", "server_cpu_us", "client_cpu_us"):
+            values = [result[key] for result in results if result[key] is not None]
+            is_up = system.startswith("Catena") != (key == "ops_per_s")
+            row[key] = rounded(statistics.median(values), is_up) if values else None
+        first, row["ratio"] = firsts.setdefault(load, results), None
+        if first is not results and all(result["ops_per_s"] for result in results):
+            each = [a["ops_per_s"] / b["ops_per_s"] for a, b in zip(first, results, strict=True)]
+            figures = {"median": statistics.median(each), "min": min(each), "max": max(each)}
+            row["ratio"] = {name: rounded(value, False) for name, value in figures.items()}
+        rounds = [{key: it and round(it, 3) for key, it in run.items()} for run in results]
+        yield row | {"rounds": rounds}
 
 
 def cell(value: object) -> str:

@@ -115,7 +115,7 @@ class Etcd(Scope):
         super().__init__()
         self.binary = binary
 
-    def start_hosts(self, hosts: Sequence[Host]) -> None:
+    def start_hosts(self, hosts: Sequence[Host], **more: object) -> None:
         for host in hosts:
             options = flags(
                 name=f"m{host.number}",
@@ -125,6 +125,7 @@ class Etcd(Scope):
                 listen_client_urls=f"http://{host.client}",
                 advertise_client_urls=f"http://{host.client}",
                 initial_cluster=",".join(f"m{it.number}=http://{it.peer}" for it in hosts),
+                **more,
             )
             with host.inside():
                 host.processes = [self.spawn(self.binary, *options)]

@@ -129,18 +129,13 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         &["catena-platform", "catena-proto", "catena-client"],
     ),
     (
-        "catena-etcd-load",
-        "bench/etcd",
-        &["catena-client", "catena-etcd"],
-    ),
-    (
-        "catena-peers",
-        "bench/peers",
+        "catena-load",
+        "bench/load",
         &[
-            "catena-platform",
             "catena-proto",
             "catena-client",
             "catena-bench",
+            "catena-etcd",
         ],
     ),
     ("catena-gateway", "examples/gateway", &["catena-client"]),

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from runner.arguments import Parser, executable
 from runner.cluster import Cluster, dev
-from runner.process import BenchError, Scope, flags, sleep
+from runner.process import BenchError, Scope, cpu_s, flags, sleep
 from runner.report import Row, Rows, median, note, ratios
 
 VALUE_BYTES = {"random": 100, "json": 1024}
@@ -34,11 +34,6 @@ def add_flags(parser: Parser) -> None:
     parser.number("--memory-mib", 128, "memory budget of the node")
     parser.number("--rounds", 5, "rounds of each load")
     parser.number("--seconds", 2, "length of a run")
-
-
-def cpu_s(pid: int) -> float:
-    ticks = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[11:13]
-    return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
 
 
 def settle(cluster: Cluster) -> None:

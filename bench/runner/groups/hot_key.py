@@ -13,9 +13,9 @@ from argparse import Namespace
 
 from runner.arguments import Parser
 from runner.cluster import dev
-from runner.groups.resp import start_replicated_redis
 from runner.process import TIMEOUT_S, Scope, host_and_port, sleep
 from runner.report import Rows, alternating, median, note, ratios
+from runner.systems import start_replicated_redis
 
 SCRIPT = "return redis.call('set', KEYS[1], (redis.call('get', KEYS[1]) or 0) + 1)"
 

@@ -15,9 +15,10 @@ from pathlib import Path
 
 from runner.arguments import Parser, executable
 from runner.cluster import dev
-from runner.groups.resp import VALUE_BYTES, preload, start_replicated_redis
+from runner.groups.resp import VALUE_BYTES, preload
 from runner.process import TIMEOUT_S
 from runner.report import Rows, alternating, median, note, ratios
+from runner.systems import start_replicated_redis
 
 LOAD = Path(__file__).parent.with_name("python_load.py")
 PRELOAD = """

@@ -16,17 +16,15 @@ from argparse import Namespace
 
 from runner.arguments import Parser
 from runner.cluster import dev
-from runner.process import TIMEOUT_S, Scope, flags, free_address, host_and_port, require
+from runner.process import TIMEOUT_S, Scope, flags, host_and_port
 from runner.report import Row, Rows, alternating, median, note, ratios
+from runner.systems import start_replicated_redis
 
 # The connections and the pipeline depth of each load.
 SHAPES = [(256, 1), (256, 16), (1, 1)]
 VALUE_BYTES = 100
 # The columns of redis-benchmark's CSV.
 COLUMNS = {"ops_per_s": 1, "p50_ms": 4, "p99_ms": 6}
-REDIS = (
-    "--bind 127.0.0.1 --appendonly yes --appendfsync always --repl-diskless-sync-delay 0".split()
-)
 
 
 def add_flags(parser: Parser) -> None:
@@ -35,27 +33,6 @@ def add_flags(parser: Parser) -> None:
     parser.number("--rounds", 3, "rounds of each load")
     parser.number("--seconds", 3, "approximate length of a run")
     parser.number("--keys", 100_000, "distinct keys")
-
-
-def start_redis(scope: Scope, ready: str, *words: object) -> int:
-    """Returns the port once the log has `ready`, so nothing is sent to another program's port."""
-    _, port = host_and_port(free_address())
-    (directory := scope.dir / f"redis-{port}").mkdir()
-    redis = scope.spawn(
-        "redis-server", *REDIS, "--port", port, "--dir", directory, "--save", "", *words
-    )
-    redis.wait_until(f"logging {ready!r}", lambda: ready in redis.out.read_text())
-    return port
-
-
-def start_replicated_redis(scope: Scope) -> int:
-    """Returns the port of a primary with two replicas."""
-    for program in ("redis-server", "redis-cli", "redis-benchmark"):
-        require(program, "redis-server and redis-tools")
-    primary = start_redis(scope, "Ready to accept connections")
-    for _ in range(2):
-        start_redis(scope, "sync: Finished with success", "--replicaof", "127.0.0.1", primary)
-    return primary
 
 
 def preload(scope: Scope, port: int, keys: int) -> None:

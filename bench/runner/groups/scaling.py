@@ -20,7 +20,7 @@ from pathlib import Path
 
 from runner.arguments import Parser
 from runner.cluster import SMALL_NODE_MIB, Cluster, small_dev
-from runner.plot import plot
+from runner.plot import scaling_plot
 from runner.process import BenchError, Process, free_address, host_and_port, sleep
 from runner.report import Row, Rows, note, spread
 from runner.throttle import Throttle
@@ -109,6 +109,6 @@ def run(args: Namespace) -> Rows:
     totals = dict(puts=result["ops"], failed=failed, slowest_put_ms=round(result["max_us"] / 1e3))
     yield totals | dict(timeline=timeline, events=events)
     if args.plot:
-        args.plot.write_text(plot(phases[:-1], timeline, args.cpu_percent))
+        args.plot.write_text(scaling_plot(phases[:-1], timeline, args.cpu_percent))
     if failed or "first_error" in result:
         raise BenchError(f"puts failed; the first error was: {result.get('first_error')}")

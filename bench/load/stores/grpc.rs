@@ -1,5 +1,5 @@
-//! gRPC calls directly on HTTP/2. The client shares the cores with the servers, so it leaves out the
-//! tasks and queues of a tonic channel.
+//! gRPC calls directly on HTTP/2. The client shares the cores with the servers, so it leaves out
+//! the tasks and queues of a tonic channel.
 
 use std::net::SocketAddr;
 
@@ -14,8 +14,6 @@ use tonic::{Code, Status};
 
 use crate::Result;
 
-/// Connections to each endpoint, as in the other benchmarks with shared connections.
-pub(crate) const CONNECTIONS_PER_ENDPOINT: usize = 8;
 /// The size of the prefix of a message: a compression flag, and the length.
 const PREFIX_BYTES: usize = 5;
 /// The flow control window, which is so large that no server waits for it.
@@ -27,7 +25,7 @@ const HEADERS: [(HeaderName, &str); 2] = [
 
 /// One connection. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Connection {
+pub(crate) struct Channel {
     sender: SendRequest<Bytes>,
     authority: Authority,
 }
@@ -38,15 +36,8 @@ pub(crate) struct Responses {
     received: BytesMut,
 }
 
-impl Connection {
-    /// Opens the connections that `clients` clients share, to each endpoint in turn.
-    pub(crate) async fn open_shared(endpoints: &[SocketAddr], clients: usize) -> Result<Vec<Self>> {
-        let count = clients.min(endpoints.len() * CONNECTIONS_PER_ENDPOINT);
-        let endpoints = endpoints.iter().cycle().take(count);
-        futures::future::try_join_all(endpoints.map(|addr| Self::open(*addr))).await
-    }
-
-    async fn open(addr: SocketAddr) -> Result<Self> {
+impl Channel {
+    pub(super) async fn open(addr: SocketAddr) -> Result<Self> {
         let socket = TcpStream::connect(addr).await;
         let socket = socket.map_err(|why| format!("cannot connect to {addr}: {why}"))?;
         socket.set_nodelay(true)?;
@@ -61,7 +52,7 @@ impl Connection {
     }
 
     /// Makes a unary call.
-    pub(crate) async fn call<M: Message + Default>(
+    pub(super) async fn call<M: Message + Default>(
         &mut self,
         path: &'static str,
         request: &impl Message,

@@ -1,0 +1,98 @@
+//! Redis, Valkey and Kvrocks, and Catena's listener for Redis clients.
+
+use bytes::Bytes;
+use catena_bench::Connection;
+use redis::aio::MultiplexedConnection;
+
+use super::{Store, expect_rows};
+use crate::args::Args;
+use crate::{Error, Result};
+
+/// Timeout of Redis's `WAIT`, after which it returns even if the replicas lack the write.
+const WAIT_MS: u32 = 2_000;
+/// The sorted set of all keys, scored by a hash of the key, as in YCSB's binding for Redis.
+const INDEX: &str = "_indices";
+
+/// One connection.
+#[derive(Clone)]
+pub(crate) struct Resp {
+    connection: MultiplexedConnection,
+    /// The number of replicas that each write waits for with `WAIT`.
+    replicas: u32,
+    /// True if new keys are added to [`INDEX`], so that they can be scanned.
+    is_indexed: bool,
+}
+
+impl Resp {
+    /// Sends writes whose replies are ignored unless they are errors, and waits for the replicas.
+    async fn write(&mut self, pipeline: &mut redis::Pipeline) -> Result<()> {
+        if self.replicas == 0 {
+            return Ok(pipeline.exec_async(&mut self.connection).await?);
+        }
+        pipeline.cmd("WAIT").arg(self.replicas).arg(WAIT_MS);
+        let (replicas,): (u32,) = pipeline.query_async(&mut self.connection).await?;
+        if replicas < self.replicas {
+            return Err(format!("only {replicas} replicas acknowledged the write").into());
+        }
+        Ok(())
+    }
+}
+
+impl Store for Resp {
+    async fn connect(args: &Args, _: usize) -> Result<Self> {
+        let client = redis::Client::open(format!("redis://{}/", args.endpoints[0]))?;
+        Ok(Self {
+            connection: client.get_multiplexed_async_connection().await?,
+            replicas: args.wait_replicas,
+            is_indexed: args.workload.is_ycsb(),
+        })
+    }
+
+    async fn put_many(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<()> {
+        let mut pipeline = redis::pipe();
+        pipeline.cmd("MSET").ignore();
+        for (key, value) in &rows {
+            pipeline.arg(&key[..]).arg(&value[..]);
+        }
+        if self.is_indexed {
+            pipeline.cmd("ZADD").arg(INDEX).ignore();
+            for (key, _) in &rows {
+                pipeline.arg(crc32fast::hash(key)).arg(&key[..]);
+            }
+        }
+        self.write(&mut pipeline).await
+    }
+}
+
+impl Connection for Resp {
+    type Error = Error;
+
+    async fn put(&mut self, key: Bytes, value: Bytes) -> Result<()> {
+        let mut pipeline = redis::pipe();
+        pipeline.cmd("SET").arg(&key[..]).arg(&value[..]).ignore();
+        self.write(&mut pipeline).await
+    }
+
+    async fn insert(&mut self, key: Bytes, value: Bytes) -> Result<()> {
+        self.put_many(vec![(key, value)]).await
+    }
+
+    async fn get(&mut self, key: Bytes) -> Result<()> {
+        let mut get = redis::cmd("GET");
+        let value: Option<Vec<u8>> = get.arg(&key[..]).query_async(&mut self.connection).await?;
+        expect_rows(value.iter().count())
+    }
+
+    /// Reads in the order of the index. YCSB's binding makes a round trip for each value; one
+    /// `MGET` is faster.
+    async fn scan(&mut self, from: Bytes, rows: u64) -> Result<()> {
+        let mut range = redis::cmd("ZRANGEBYSCORE");
+        range.arg(INDEX).arg(crc32fast::hash(&from)).arg("+inf");
+        range.arg("LIMIT").arg(0).arg(rows);
+        let keys: Vec<Vec<u8>> = range.query_async(&mut self.connection).await?;
+        expect_rows(keys.len())?;
+        let mut get = redis::cmd("MGET");
+        let values: Vec<Option<Vec<u8>>> = get.arg(keys).query_async(&mut self.connection).await?;
+        expect_rows(values.iter().flatten().count())
+    }
+}
