@@ -1,7 +1,9 @@
-//! Checks of the documentation: the protocol's rule table, and a stated reason for each dependency.
+//! Checks of the documentation: the protocol's rule table, the diagram of the crates, and a stated
+//! reason for each dependency.
 
 use std::collections::BTreeMap;
 
+use crate::dependencies::ALLOWED_DEPENDENCIES;
 use crate::{assert_none, repository};
 
 const PROTOCOL: &str = "docs/internals/protocol.md";
@@ -28,14 +30,14 @@ fn the_protocol_page_has_a_row_for_every_rule() {
 }
 
 #[test]
-fn the_protocol_page_names_only_files_that_exist() {
-    let page = repository::text(PROTOCOL).unwrap_or_default();
-    let missing: Vec<String> = sources_named_in(&page)
-        .into_iter()
-        .filter(|path| repository::text(path).is_none())
-        .map(|path| format!("{path}: no such file (paths are relative to the repository root)"))
-        .collect();
-    assert_none(&format!("{PROTOCOL} is out of date:"), &missing);
+fn the_crate_diagram_matches_the_dependency_rules() {
+    let page = repository::text("docs/internals/architecture.md").expect("the page exists");
+    let (_, section) = page.split_once("## Crates").expect("the section exists");
+    let diagram = section.split("```").nth(1).expect("it has a diagram");
+    assert_none(
+        "The crate diagram in docs/internals/architecture.md is out of date:",
+        &diagram_defects(diagram, ALLOWED_DEPENDENCIES),
+    );
 }
 
 #[test]
@@ -54,6 +56,31 @@ fn every_dependency_has_a_stated_reason() {
         .map(|name| format!("{name}: no row in docs/decisions/001-dependencies.md"))
         .collect();
     assert_none("A dependency has no stated reason:", &missing);
+}
+
+/// Returns the crates that the diagram lacks, and the dependencies that do not point to the right.
+fn diagram_defects(diagram: &str, crates: &[(&str, &str, &[&str])]) -> Vec<String> {
+    let column = |package: &str| {
+        let name = package.trim_start_matches("catena-");
+        diagram.lines().find_map(|line| {
+            let before = line.split(' ').take_while(|word| *word != name);
+            let column: usize = before.map(|word| word.chars().count() + 1).sum();
+            (column < line.chars().count()).then_some(column)
+        })
+    };
+    let mut violations = Vec::new();
+    for (package, _, dependencies) in crates {
+        let Some(own) = column(package) else {
+            violations.push(format!("{package} is missing"));
+            continue;
+        };
+        for dependency in *dependencies {
+            if column(dependency).is_some_and(|other| other <= own) {
+                violations.push(format!("{dependency} is not to the right of {package}"));
+            }
+        }
+    }
+    violations
 }
 
 /// Returns the defects of the rule table: rules without a row, and rows whose last cell does not
@@ -98,18 +125,6 @@ fn cells(line: &str) -> Option<Vec<String>> {
     Some(row.split('|').map(bare).collect())
 }
 
-/// Returns the source files that a document names in backticks, without `::item` or `:line`.
-fn sources_named_in(page: &str) -> Vec<String> {
-    page.split('`')
-        .skip(1)
-        .step_by(2)
-        .filter(|code| {
-            code.contains('/') && code.contains(".rs") && !code.contains(['*', '{', ' '])
-        })
-        .map(|code| code.split(':').next().unwrap_or(code).to_owned())
-        .collect()
-}
-
 fn has_a_reason(dependency: &str, reasons: &str) -> bool {
     reasons.lines().filter_map(cells).any(|cells| {
         cells.first().is_some_and(|first| {
@@ -140,9 +155,18 @@ fn a_missing_rule_and_an_empty_cell_are_detected() {
 }
 
 #[test]
-fn named_sources_are_read_without_their_items() {
-    let page = "see `crates/wal/src/cut.rs::Cut`, `a/b.rs:12`, `Seq`, `x/*.rs` and `target/`";
-    assert_eq!(sources_named_in(page), ["crates/wal/src/cut.rs", "a/b.rs"]);
+fn a_missing_or_misplaced_crate_is_detected() {
+    let crates: &[(&str, &str, &[&str])] = &[
+        ("catena-a", "", &["catena-b"]),
+        ("catena-b", "", &[]),
+        ("catena-c", "", &[]),
+    ];
+    assert!(diagram_defects("a ─▶ b\n     c", crates).is_empty());
+    assert_eq!(diagram_defects("a ─▶ b", crates), ["catena-c is missing"]);
+    assert_eq!(
+        diagram_defects("c ─▶ a\n     b", crates),
+        ["catena-b is not to the right of catena-a"]
+    );
 }
 
 #[test]

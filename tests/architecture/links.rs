@@ -95,19 +95,41 @@ fn missing_modules(page: &str) -> Vec<&str> {
         let starts_here = |base: &&PathBuf| !top.is_empty() && base.join(top).is_dir();
         let paths = Vec::from_iter(bases.iter().filter(starts_here).map(|base| base.join(name)));
         let exists = |path: &PathBuf| path.exists() || path.with_extension("rs").exists();
-        !paths.is_empty() && !paths.iter().any(exists)
+        // Other pages also quote keys and directories of data, such as `user/a`.
+        let is_module = declared.is_some() || !paths.is_empty();
+        is_module && !paths.iter().any(exists)
     };
-    let quoted = prose(page).flat_map(|line| line.split('`').skip(1).step_by(2));
-    quoted.filter(is_missing).collect()
+    quoted(page).filter(is_missing).collect()
+}
+
+/// Returns the Rust files in backquotes that are neither at the root nor the end of a path in
+/// `sources`. Pages often shorten a path, as in `control/limits.rs`.
+fn missing_sources<'a>(page: &'a str, sources: &[String]) -> Vec<&'a str> {
+    let exists = |name: &str| {
+        let mut paths = sources.iter().map(Path::new);
+        repository::root().join(name).exists() || paths.any(|path| path.ends_with(name))
+    };
+    quoted(page)
+        .filter(|name| name.ends_with(".rs") && !name.contains(['*', '{', ' ']))
+        .filter(|name| !exists(name))
+        .collect()
+}
+
+/// Returns the texts in backquotes, outside code blocks.
+fn quoted(page: &str) -> impl Iterator<Item = &str> {
+    prose(page).flat_map(|line| line.split('`').skip(1).step_by(2))
 }
 
 #[test]
-fn modules_named_in_the_internals_exist() {
+fn modules_named_in_the_manual_exist() {
+    let directories = source_directories();
+    let sources = directories.iter().map(|dir| repository::files(dir, "rs"));
+    let sources = Vec::from_iter(sources.flatten());
     let mut missing = Vec::new();
-    for path in repository::files("docs/internals", "md") {
+    for path in pages() {
         let page = repository::text(&path).expect("the page exists");
-        let modules = missing_modules(&page).into_iter();
-        missing.extend(modules.map(|module| format!("{path}: {module}")));
+        let modules = [missing_modules(&page), missing_sources(&page, &sources)].concat();
+        missing.extend(modules.iter().map(|module| format!("{path}: {module}")));
     }
     assert_none("These modules do not exist:", &missing);
 }
@@ -157,6 +179,11 @@ fn a_missing_file_or_heading_is_found() {
     let text = "See `src/main.rs` and src/gone.rs.";
     assert_eq!(missing_files(text, &["src".to_owned()]), ["src/gone.rs"]);
     let page = "Module names are relative to `chainnode/src/runtime`. See `server/pipe`, \
-                `server/watch`, `server/gone`, `crates/gone/`, and the key `user/a`.";
-    assert_eq!(missing_modules(page), ["server/gone", "crates/gone/"]);
+                `server/watch`, `server/gone`, and `moved/pipe`.";
+    assert_eq!(missing_modules(page), ["server/gone", "moved/pipe"]);
+    let page = "See `crates/wal/`, `crates/gone/`, and the key `user/a`.";
+    assert_eq!(missing_modules(page), ["crates/gone/"]);
+    let page = "See `src/main.rs`, `b/limits.rs`, `limits.rs`, `c/limits.rs` and `its.rs`.";
+    let sources = ["a/b/limits.rs".to_owned()];
+    assert_eq!(missing_sources(page, &sources), ["c/limits.rs", "its.rs"]);
 }
