@@ -12,6 +12,8 @@ pub struct EngineStats {
     pub sorted_runs: u64,
     /// Size of the tables in the format of levels 3 and 4, in bytes.
     pub legacy_bytes: u64,
+    /// Size of the tables that were written under load and are still to be compressed, in bytes.
+    pub compression_backlog_bytes: u64,
     /// Number of flushes.
     pub flushes: u64,
     /// Number of finished compactions.

@@ -14,7 +14,8 @@ use zstd_safe::{CCtx, CDict, DCtx, DDict};
 
 use crate::block::corrupt;
 
-/// Flushes compress, so speed comes first. Level 3 saves another tenth, and takes a third longer.
+/// Level 3 saves another tenth, and takes a third longer. Level -1 decompresses a third faster, but
+/// lacks the entropy coding that IDs and numbers need, and takes at least a sixth more space.
 const LEVEL: i32 = 1;
 /// The sizes of the values that are compressed. A smaller one saves too few bytes for the fixed
 /// cost, about a microsecond. The upper limit bounds what a reader allocates.
@@ -23,6 +24,8 @@ const VALUE_BYTES: std::ops::RangeInclusive<usize> = 256..=32 << 20;
 const GAIN_DIVISOR_MAX: usize = 8;
 /// The most values that a writer skips after an incompressible one.
 const SKIPPED_MAX: u32 = 64;
+/// The values that a deferring writer skips after a compressible one.
+const DEFERRED_PER_SAMPLE: u32 = 127;
 const DICTIONARY_BYTES: usize = 32 << 10;
 /// The bytes of samples for one dictionary. Training takes about 40 ms.
 const TRAINING_BYTES: usize = 256 << 10;
@@ -268,6 +271,9 @@ pub(crate) struct Compressor<'a> {
     skips_left: u32,
     /// The size of that value.
     missed_bytes: usize,
+    pub(crate) is_deferring: bool,
+    deferrals_left: u32,
+    pub(crate) deferred_bytes: u64,
 }
 
 impl<'a> Compressor<'a> {
@@ -279,6 +285,9 @@ impl<'a> Compressor<'a> {
             skipped: 0,
             skips_left: 0,
             missed_bytes: 0,
+            is_deferring: false,
+            deferrals_left: 0,
+            deferred_bytes: 0,
         }
     }
 
@@ -292,6 +301,11 @@ impl<'a> Compressor<'a> {
         if !VALUE_BYTES.contains(&value.len()) {
             return Ok(None);
         }
+        if self.deferrals_left > 0 && !was_compressed {
+            self.deferrals_left -= 1;
+            self.deferred_bytes += value.len() as u64;
+            return Ok(None);
+        }
         // Small incompressible values say nothing about a large one.
         if self.skips_left > 0 && !was_compressed && value.len() <= 2 * self.missed_bytes {
             self.skips_left -= 1;
@@ -303,6 +317,9 @@ impl<'a> Compressor<'a> {
         let bytes = (self.context).compress_using_cdict(&mut self.output, value, &encoder.prepared);
         if bytes.is_ok_and(|bytes| bytes <= value.len() - value.len() / GAIN_DIVISOR_MAX) {
             (self.skipped, self.skips_left) = (0, 0);
+            if self.is_deferring {
+                self.deferrals_left = DEFERRED_PER_SAMPLE;
+            }
             return Ok(Some((&self.output, Arc::clone(&encoder.dictionary))));
         }
         // The first miss skips nothing, so values of two kinds that alternate are still compressed.

@@ -59,6 +59,17 @@ impl<'a> Writer<'a> {
         }
     }
 
+    /// Makes the writer compress only a sample of the plain values, to save CPU time.
+    pub const fn defer_compression(&mut self) {
+        self.compressor.is_deferring = true;
+    }
+
+    /// Returns the size of the values that were left plain although their sample compressed well.
+    #[must_use]
+    pub const fn deferred_bytes(&self) -> u64 {
+        self.compressor.deferred_bytes
+    }
+
     /// Appends an entry. A `value` of `None` is a tombstone.
     ///
     /// # Errors

@@ -16,13 +16,14 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use catena_daemon::essential::spawn_thread;
+use catena_platform::internal::ThreadStats;
 use parking_lot::{FairMutex, Mutex};
 
 use super::super::{CompactionProgress, EngineStats};
 use super::error::Error;
 use super::keys::{self, KeySpan, SAMPLE};
 use super::policy::{self, DiskSize, Garbage, ScanCredit};
-use super::sstable::JobNo;
+use super::sstable::{JobNo, TableInfo};
 use super::state::Storage;
 use super::step::Step;
 use super::version::{self, Fragment, SortedRun, Version};
@@ -55,6 +56,8 @@ struct Job {
     rest: KeySpan,
     /// For a merge of all runs: its start, and `dead_bytes` at that time.
     full: Option<(Instant, u64)>,
+    /// True if the job compresses even while the store is busy.
+    must_compress: bool,
 }
 
 impl Job {
@@ -65,22 +68,30 @@ impl Job {
             runs,
             rest,
             full,
+            must_compress: false,
         }
     }
 
-    /// Returns a job that rewrites one legacy table of the runs from `first_run` on, in its place.
+    /// Returns a job that rewrites one table that `needs_rewrite`, in its place. It considers the
+    /// runs from `first_run` on, oldest first, because the newer ones will soon be merged anyway.
     ///
     /// A table is freed only when all of it is rewritten, so the job starts only if the disk has
     /// room for that. It thus never takes the last free bytes, and needs no more than any step.
-    fn for_legacy_table(version: &Version, first_run: usize, disk: DiskSize) -> Option<Self> {
+    fn for_table(
+        version: &Version,
+        first_run: usize,
+        disk: DiskSize,
+        needs_rewrite: fn(TableInfo) -> bool,
+    ) -> Option<Self> {
         let is_due = |part: &&Fragment| {
-            part.table.info.is_legacy() && 2 * part.table.info.bytes <= disk.free_bytes
+            needs_rewrite(part.table.info) && 2 * part.table.info.bytes <= disk.free_bytes
         };
         let mut runs = version.runs.iter().enumerate().skip(first_run);
         let (run, part) = runs.find_map(|(no, run)| Some((no, run.0.iter().find(is_due)?)))?;
         let rest = part.keys.clone();
         Some(Self {
             rest,
+            must_compress: true,
             ..Self::new(run..run + 1, None)
         })
     }
@@ -162,7 +173,10 @@ impl Compactor {
             let mut schedule = self.schedule.lock();
             // A requested compaction should leave nothing of deleted values in the tables.
             self.storage.retire_dictionaries();
-            let job = self.full_job(schedule.hidden_bytes);
+            let job = Job {
+                must_compress: true,
+                ..self.full_job(schedule.hidden_bytes)
+            };
             let started = job.full;
             (schedule.jobs, schedule.corrupt) = (vec![job], None);
             (started, self.storage.version().bytes())
@@ -248,7 +262,8 @@ impl Compactor {
             schedule.jobs.push(job);
         }
         if schedule.jobs.is_empty() && !self.storage.dir.writes_legacy() {
-            (schedule.jobs).extend(Job::for_legacy_table(&version, first_free, disk));
+            let job = Job::for_table(&version, first_free, disk, TableInfo::is_legacy);
+            schedule.jobs.extend(job);
             let is_stuck = schedule.jobs.is_empty() && version.legacy_bytes() > 0;
             if is_stuck && !schedule.is_rewrite_stuck {
                 tracing::warn!(
@@ -258,6 +273,11 @@ impl Compactor {
                 );
             }
             schedule.is_rewrite_stuck = is_stuck;
+        }
+        let may_compress = garbage.is_short || self.storage.deferral.may_rewrite(Instant::now());
+        if schedule.jobs.is_empty() && may_compress {
+            let job = Job::for_table(&version, first_free, disk, TableInfo::is_deferred);
+            schedule.jobs.extend(job);
         }
     }
 
@@ -293,7 +313,7 @@ impl Compactor {
             let state = self.storage.state.read();
             (Arc::clone(&state.version), state.removals)
         };
-        let began = Instant::now();
+        let (began, cpu_wait_before) = (Instant::now(), cpu_wait());
         let mut step = Step {
             storage: &self.storage,
             is_stopping: &self.is_stopping,
@@ -304,10 +324,19 @@ impl Compactor {
             // The purpose of a full compaction is to drop garbage, and that of a job with one run
             // is to rewrite.
             may_reuse: job.full.is_none() && job.runs.len() > 1 && !schedule.is_short,
+            defers_compression: !job.must_compress && self.storage.defers_compression(),
             last_input: 0,
         };
         let (output, corrupt_run) = (step.run(), step.last_input);
         drop(version);
+        if job.must_compress {
+            // Without the kernel's statistics, no core counts as spare.
+            let waited = match (cpu_wait_before, cpu_wait()) {
+                (Some(before), Some(after)) => after.saturating_sub(before),
+                _ => Duration::MAX,
+            };
+            (self.storage.deferral).on_rewrite(Instant::now(), began.elapsed(), waited);
+        }
         let output = match output {
             Err(Error::Corrupt(why)) => {
                 tracing::error!(
@@ -351,6 +380,11 @@ impl Compactor {
         }
         Ok(true)
     }
+}
+
+/// Returns the total time for which the calling thread has waited for a core.
+fn cpu_wait() -> Option<Duration> {
+    ThreadStats::current()?.cpu_wait()
 }
 
 /// The background thread of a [`Compactor`]. Dropping it ends the current step and waits.

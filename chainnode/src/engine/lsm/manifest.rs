@@ -7,7 +7,7 @@
 //! The numbers are the table's id, its size, and two that depend on its format:
 //!
 //! - Legacy: the mean length of its keys, and the checksum of its metadata.
-//! - Current: [`CURRENT_TABLE`], and its size without compression.
+//! - Current: [`CURRENT_TABLE`] or [`DEFERRED_TABLE`], and its size without compression.
 //!
 //! A manifest has format 3, which the previous release reads, as long as all its tables are legacy.
 #![allow(
@@ -35,6 +35,8 @@ pub(super) const FORMAT: u32 = 5;
 const LEGACY_FORMAT: u32 = 3;
 /// The mark of a table in the current format. No mean length of keys is that large.
 const CURRENT_TABLE: u64 = u64::MAX;
+/// The same for a table that is still to be compressed.
+const DEFERRED_TABLE: u64 = u64::MAX - 1;
 const NAME: &str = "manifest";
 const NEW_NAME: &str = "manifest.new";
 
@@ -123,7 +125,11 @@ fn encode(version: &Version) -> Vec<u8> {
             body.put_u64_le(table.info.id);
             body.put_u64_le(table.info.bytes);
             let numbers = match table.info.format {
-                Format::Current { plain_bytes } => [CURRENT_TABLE, plain_bytes],
+                Format::Current {
+                    plain_bytes,
+                    is_deferred: true,
+                } => [DEFERRED_TABLE, plain_bytes],
+                Format::Current { plain_bytes, .. } => [CURRENT_TABLE, plain_bytes],
                 Format::Legacy {
                     key_bytes_mean,
                     metadata_checksum,
@@ -162,7 +168,10 @@ fn decode_fragment(raw: &mut &[u8]) -> Option<(TableInfo, KeySpan)> {
     let mut next = || raw.try_get_u64_le().ok();
     let (id, bytes) = (next()?, next()?);
     let format = match (next()?, next()?) {
-        (CURRENT_TABLE, plain_bytes) => Format::Current { plain_bytes },
+        (mark @ (CURRENT_TABLE | DEFERRED_TABLE), plain_bytes) => Format::Current {
+            plain_bytes,
+            is_deferred: mark == DEFERRED_TABLE,
+        },
         (key_bytes_mean, metadata_checksum) => Format::Legacy {
             key_bytes_mean,
             metadata_checksum,

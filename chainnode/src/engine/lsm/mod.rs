@@ -6,6 +6,7 @@
 
 mod compaction;
 mod cursor;
+mod deferral;
 mod error;
 mod flush;
 mod gaps;
@@ -237,7 +238,9 @@ impl Store for LsmStore {
     fn disk_usage(&self) -> DiskUsage {
         let state = self.storage.state.read();
         let (disk_bytes, buffered_bytes) = (state.version.bytes(), state.memtable.bytes() as u64);
-        let compaction_bytes = policy::headroom_bytes(disk_bytes, self.storage.table_bytes);
+        // A flush turns the memtable into tables, which a compaction then has to rewrite too.
+        let flushed_bytes = disk_bytes + buffered_bytes;
+        let compaction_bytes = policy::headroom_bytes(flushed_bytes, self.storage.table_bytes);
         // The live data is taken to compress as well as the garbage.
         let live_share = state.live_bytes as f64 / state.version.plain_bytes().max(1) as f64;
         DiskUsage {
@@ -254,6 +257,7 @@ impl Store for LsmStore {
             memtable_bytes: state.memtable.bytes() as u64,
             sorted_runs: state.version.runs.len() as u64,
             legacy_bytes: state.version.legacy_bytes(),
+            compression_backlog_bytes: state.version.deferred_bytes(),
             flushes: state.flushes,
             ..compaction
         }

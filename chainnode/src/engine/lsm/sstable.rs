@@ -41,7 +41,8 @@ pub(super) struct TableInfo {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
     /// A file of `catena_table`, with the sum of the [`entry_bytes`] of its entries.
-    Current { plain_bytes: u64 },
+    /// `is_deferred` marks one that a rewrite would compress.
+    Current { plain_bytes: u64, is_deferred: bool },
     /// A directory of levels 3 and 4, with the mean length of its keys and its
     /// [`legacy::metadata_checksum`].
     Legacy {
@@ -55,13 +56,17 @@ impl TableInfo {
     /// only that of the live data.
     pub(super) const fn plain_bytes(self) -> u64 {
         match self.format {
-            Format::Current { plain_bytes } => plain_bytes,
+            Format::Current { plain_bytes, .. } => plain_bytes,
             Format::Legacy { .. } => self.bytes,
         }
     }
 
     pub(super) const fn is_legacy(self) -> bool {
         matches!(self.format, Format::Legacy { .. })
+    }
+
+    pub(super) const fn is_deferred(self) -> bool {
+        matches!(self.format, Format::Current { is_deferred, .. } if is_deferred)
     }
 }
 

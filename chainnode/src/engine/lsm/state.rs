@@ -12,12 +12,14 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use super::super::EngineOptions;
 use super::super::store::{Change, ChangeList, Space, Span};
+use super::deferral::Deferral;
 use super::error::Error;
 use super::flush::RunWriter;
 use super::gaps::Gaps;
@@ -60,6 +62,7 @@ pub(super) struct Storage {
     sample: Mutex<ByteSample>,
     pub(super) dir: TableDir,
     pub(super) residency: Residency,
+    pub(super) deferral: Deferral,
     /// Size of the memtable at which it is flushed.
     pub(super) buffer_bytes: u64,
     /// Target size of a table, in bytes.
@@ -112,6 +115,7 @@ impl Storage {
             sample: Mutex::new(sample),
             dir,
             residency,
+            deferral: Deferral::default(),
             buffer_bytes: options.write_buffer_bytes,
             table_bytes: policy::table_bytes(options.write_buffer_bytes, disk_size(path)),
             entries_visited: AtomicU64::new(0),
@@ -161,6 +165,9 @@ impl Storage {
             (state.memtable.clone(), Arc::clone(&state.gaps))
         };
         let gaps = gaps.after(&changes).map_or(gaps, Arc::new);
+        if memtable.bytes() == 0 {
+            self.deferral.on_first_commit(Instant::now());
+        }
         memtable.add(changes);
         let is_full = memtable.bytes() as u64 >= self.buffer_bytes;
         let mut state = self.state.write();
@@ -214,21 +221,28 @@ impl Storage {
         };
         // A flush that cannot succeed must not take the last free bytes from the log.
         let free_bytes = self.disk_size().free_bytes;
-        let bytes =
-            |change: Change<'_>| entry_bytes(change.key, change.value.map_or(0, <[u8]>::len));
-        if free_bytes < memtable.bytes() as u64 && free_bytes < changes().map(bytes).sum() {
+        if free_bytes < memtable.bytes() as u64 && free_bytes < stored_bytes(changes()) {
             return Err(Error::Full);
         }
+        (self.deferral).on_flush(Instant::now(), memtable.bytes() as u64);
         let options = self.table_options(memtable.key_bytes_mean());
         self.add_run(|run| run.write(options, changes(), true))?
     }
 
-    pub(super) const fn table_options(&self, key_bytes_mean: usize) -> TableOptions {
+    pub(super) fn table_options(&self, key_bytes_mean: usize) -> TableOptions {
         TableOptions {
             bytes_max: self.table_bytes,
             key_bytes_mean: key_bytes_mean as u64,
             unsynced_bytes_max: FLUSH_UNSYNCED_BYTES_MAX,
+            defers_compression: self.defers_compression(),
         }
+    }
+
+    /// Returns true while CPU time is worth more than disk space.
+    pub(super) fn defers_compression(&self) -> bool {
+        let headroom_bytes = || policy::headroom_bytes(self.version().bytes(), self.table_bytes);
+        self.deferral.is_busy(Instant::now())
+            && !policy::is_short(self.disk_size(), headroom_bytes())
     }
 
     /// Replaces the memtable with the run that `write` produces. The inner error is `write`'s.
@@ -278,10 +292,10 @@ impl Storage {
     pub(super) fn sync_version(&self) -> Result<(), Error> {
         let mut manifest = self.manifest.lock();
         let version = self.version();
-        match Arc::ptr_eq(manifest.version(), &version) {
-            true => Ok(()),
-            false => manifest.write(&self.dir, &version),
+        if Arc::ptr_eq(manifest.version(), &version) {
+            return Ok(());
         }
+        manifest.write(&self.dir, &version)
     }
 
     /// Durably applies a compaction's `edit` to the version. `removals` is the count of range
@@ -312,6 +326,18 @@ impl Storage {
         let _replaced = update(&mut state);
         drop(state);
     }
+}
+
+/// Returns about the size of sorted changes in a table, if no value compresses. A table stores only
+/// the part of a key that differs from the previous one, which makes tombstones small.
+fn stored_bytes<'a>(changes: impl Iterator<Item = Change<'a>>) -> u64 {
+    let mut previous: &[u8] = &[];
+    let bytes = |Change { key, value, .. }: Change<'a>| {
+        let pairs = key.iter().zip(std::mem::replace(&mut previous, key));
+        let shared = pairs.take_while(|(own, other)| own == other).count();
+        entry_bytes(&key[shared..], value.map_or(0, <[u8]>::len))
+    };
+    changes.map(bytes).sum()
 }
 
 /// Returns the size of the file system; one that cannot be measured counts as unlimited.

@@ -37,6 +37,7 @@ pub(super) struct Step<'a> {
     /// Keys that are not merged yet; never empty.
     pub(super) rest: KeySpan,
     pub(super) may_reuse: bool,
+    pub(super) defers_compression: bool,
     /// Position among the input runs of the one that was read last, and so the source of an error.
     pub(super) last_input: usize,
 }
@@ -153,6 +154,7 @@ impl Step<'_> {
             bytes_max: self.storage.table_bytes.min(room),
             key_bytes_mean,
             unsynced_bytes_max: UNSYNCED_BYTES_MAX,
+            defers_compression: self.defers_compression,
         }
     }
 

@@ -25,6 +25,8 @@ use crate::engine::legacy::table as legacy;
 /// Divisor of a table's target size. A table below that size also takes the byte sample's entries;
 /// a larger one ends before them.
 const BEFORE_SAMPLE_DIVISOR: u64 = 8;
+/// Divisor of a table's size. Fewer compressible bytes than that are not worth a rewrite.
+const DEFERRED_DIVISOR: u64 = 8;
 
 /// Parameters of a new table.
 #[derive(Clone, Copy, Debug)]
@@ -35,6 +37,8 @@ pub(super) struct TableOptions {
     pub(super) key_bytes_mean: u64,
     /// Bytes between two fsyncs. Each fsync of the log waits for all earlier writes to the disk.
     pub(super) unsynced_bytes_max: u64,
+    /// True to leave compression to a later rewrite.
+    pub(super) defers_compression: bool,
 }
 
 /// The directory of a store's tables, and the state that they share.
@@ -136,9 +140,20 @@ impl TableDir {
         } else {
             let file = File::create_new(path)?;
             let mut table = table::Writer::new(&file, id, &self.compression, unsynced_bytes_max);
+            if options.defers_compression {
+                table.defer_compression();
+            }
             let (keys, outline, plain_bytes) = fill(&mut |key, value| table.add(key, value))?;
+            let is_deferred = table.deferred_bytes() > plain_bytes / DEFERRED_DIVISOR;
             table.finish()?;
-            (keys, outline, Format::Current { plain_bytes })
+            (
+                keys,
+                outline,
+                Format::Current {
+                    plain_bytes,
+                    is_deferred,
+                },
+            )
         };
         let bytes = files.bytes()?;
         let mut table = SsTable::open(self, TableInfo { id, bytes, format }, files)?;

@@ -134,6 +134,12 @@ impl Version {
         let legacy = infos(self.fragments()).filter(|info| info.is_legacy());
         legacy.map(|info| info.bytes).sum()
     }
+
+    /// Returns the size of the tables whose compression is deferred.
+    pub(super) fn deferred_bytes(&self) -> u64 {
+        let deferred = infos(self.fragments()).filter(|info| info.is_deferred());
+        deferred.map(|info| info.bytes).sum()
+    }
 }
 
 /// Iterates over the fragments' tables. Each comes once: while a merge reuses a table, its

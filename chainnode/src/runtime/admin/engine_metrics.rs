@@ -25,6 +25,11 @@ pub(super) fn register(stats: EngineStats, registry: &mut Registry) {
         ConstGauge::new(gauge_value(stats.legacy_bytes)),
     );
     registry.register(
+        "state_compression_backlog_bytes",
+        "Size of the tables that were written under load and are still to be compressed",
+        ConstGauge::new(gauge_value(stats.compression_backlog_bytes)),
+    );
+    registry.register(
         "memtable_flushes",
         "Flushes of the memtable",
         ConstCounter::new(stats.flushes),

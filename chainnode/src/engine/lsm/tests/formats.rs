@@ -62,12 +62,54 @@ fn an_idle_store_rewrites_its_legacy_tables_when_the_level_rises() {
 }
 
 #[test]
+fn a_busy_store_compresses_later_and_only_what_gains_from_it() {
+    for (value, is_compressible) in [(vec![7; 1_000], true), (noise(1_000), false)] {
+        let (dir, store) = new_store(QUIET);
+        drop(store);
+        let storage = Storage::open(dir.path(), QUIET).expect("the store opens");
+        storage.dir.stop_writing_legacy();
+        let later = std::time::Instant::now() + std::time::Duration::from_secs(3_600);
+        storage.deferral.on_first_commit(later);
+        storage.deferral.on_flush(later, 1 << 30);
+        let mut changes = ChangeList::default();
+        for no in 0..1_000 {
+            changes.raw(Space::Rows, &key(no), Some(&value));
+        }
+        storage.commit(changes);
+        storage.flush().expect("a flush");
+        let flushed_bytes = storage.version().bytes();
+        assert!(flushed_bytes > 950_000);
+        drop(storage);
+
+        // The manifest remembers what is left to do.
+        let storage = Arc::new(Storage::open(dir.path(), QUIET).expect("the store opens"));
+        assert_eq!(storage.version().deferred_bytes() > 0, is_compressible);
+        storage.deferral.on_first_commit(later);
+        storage.deferral.on_flush(later, 1 << 30);
+        let compactor = compaction::Compactor::new(Arc::clone(&storage));
+        assert_eq!(compactor.run_step().expect("a step"), is_compressible);
+        assert_eq!(storage.version().deferred_bytes(), 0);
+        assert_eq!(
+            storage.version().bytes() < flushed_bytes / 10,
+            is_compressible
+        );
+        drop((compactor, storage));
+        let store = open_store(dir.path(), QUIET);
+        assert_eq!(count_rows(&store).expect("a walk"), 1_000);
+        let found = store.get(Space::Rows, &key(500)).expect("a read");
+        assert_eq!(found.map(Vec::from), Some(value));
+    }
+}
+
+#[test]
 fn garbage_is_reclaimed_although_it_takes_less_space_than_the_live_rows_without_compression() {
     let (dir, store) = new_store(OPTIONS);
     // A quarter of each value is incompressible.
     let value = [noise(2_500), vec![7; 7_500]].concat();
     write(&store, 0..4_000, Some(&value));
     store.flush().expect("a flush");
+    let backlog_bytes = || store.stats().compression_backlog_bytes;
+    catena_testkit::wait_until("the compression", || backlog_bytes() == 0);
     let usage = store.disk_usage();
     assert!(usage.disk_bytes < 12 << 20 && usage.live_bytes > usage.disk_bytes / 4 * 3);
     write(&store, (0..4_000).filter(|no| no % 3 != 0), None);
