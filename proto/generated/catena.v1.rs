@@ -6575,6 +6575,9 @@ pub struct Shortage {
     /// True if the member cannot even log a delete.
     #[prost(bool, tag = "2")]
     pub log_full: bool,
+    /// True if the member still has room for markers. Releases before 0.5 neither send nor read it.
+    #[prost(bool, tag = "3")]
+    pub accepts_markers: bool,
 }
 impl ::prost::Name for Shortage {
     const NAME: &'static str = "Shortage";

@@ -195,6 +195,8 @@ pub struct Shortage {
     pub node: NodeId,
     /// True if the member has no space even to log a delete.
     pub log_full: bool,
+    /// True if the member still has room for the small rows that mark a deletion.
+    pub accepts_markers: bool,
 }
 
 /// A request for the next chunk of a state transfer.

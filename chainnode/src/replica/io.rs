@@ -267,6 +267,9 @@ pub enum Input {
     ReadOnly(bool),
     /// True if the log is too full for any record. The head then accepts nothing (D1).
     LogFull(bool),
+    /// True if the node needs its remaining disk space for flushes and compactions. While the disk
+    /// is full, the head then refuses markers too (D1).
+    ReserveSpent(bool),
     /// The replica's settings have changed.
     Settings(ReplicaSettings),
     /// This replica's share of the node's memory.

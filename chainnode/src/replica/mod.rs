@@ -204,6 +204,7 @@ impl Replica {
             Input::LogTrimmed { start } => self.log.trimmed(start),
             Input::ReadOnly(full) => self.shortages.disk_full = full,
             Input::LogFull(full) => self.shortages.log_full = full,
+            Input::ReserveSpent(spent) => self.shortages.reserve_spent = spent,
             Input::Settings(settings) => self.settings = settings,
             Input::Room(budget) => self.memory = budget,
             Input::Level(level) => self.level = level,

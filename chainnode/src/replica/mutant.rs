@@ -197,7 +197,7 @@ catena_proto::named! {
         LearnerReplaysMerge = "learner-replays-merge",
         /// J7: a seal outlasts a recovery or a restore of the masters.
         VoidSealKept = "void-seal-kept",
-        /// D1: markers do not use up the room for them.
-        MarkersNotCounted = "markers-not-counted",
+        /// D1: the head admits markers for which a member has no room.
+        MarkersNotBounded = "markers-not-bounded",
     }
 }

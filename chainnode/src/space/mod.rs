@@ -6,7 +6,8 @@
 //! 1. The log gives up the segments that it retains for followers and watches.
 //! 2. The level becomes `Low`, which is only a warning.
 //! 3. The log stops growing and reuses its segments.
-//! 4. The level becomes `Full`: only deletes are accepted.
+//! 4. The level becomes `Full`: only deletes and the markers of deletions are accepted.
+//! 5. The reserve is spent: markers are refused too, so that they leave the engine its headroom.
 //!
 //! Deletes free space only after a flush and a compaction, which both write. The node therefore
 //! holds a reserve file of the engine's headroom. It shrinks the file only while the engine has
@@ -94,6 +95,8 @@ pub(crate) struct Plan {
     pub(crate) level: SpaceLevel,
     /// True if the log has no space for any record, so that even deletes are refused.
     pub(crate) log_full: bool,
+    /// True if the reserve and the free space together no longer exceed the engine's headroom.
+    pub(crate) is_reserve_spent: bool,
     /// Size that the reserve file should have now.
     pub(crate) reserve_bytes: u64,
     /// True if the engine has garbage to compact. It then gets its headroom from the reserve if
@@ -112,6 +115,7 @@ impl Plan {
     pub(crate) const UNLIMITED: Self = Self {
         level: SpaceLevel::Ok,
         log_full: false,
+        is_reserve_spent: false,
         reserve_bytes: 0,
         is_compacting: false,
         log_retained_bytes: u64::MAX,
@@ -143,6 +147,8 @@ struct Loan {
     /// The part of the reserve that is not lent. It remains for a later delete if another program
     /// takes the rest.
     kept_bytes: u64,
+    /// The size of the reserve and of the engine's files when the loan started.
+    budget_bytes: u64,
     /// The time of the latest change to the engine's files.
     active_at: Mono,
 }
@@ -210,14 +216,29 @@ impl SpacePolicy {
         Plan {
             level: self.level,
             log_full,
+            is_reserve_spent: self.available_bytes(sample) < headroom + SLACK_BYTES,
             reserve_bytes: self.reserve_bytes(now, sample, reserve, headroom),
             is_compacting: self.loan.is_some(),
-            log_retained_bytes: match sample.allocation_failed {
-                true => 0,
-                false => (usable.saturating_add(sample.log_bytes)).saturating_sub(wanted_free),
+            log_retained_bytes: if sample.allocation_failed {
+                0
+            } else {
+                let with_log = usable.saturating_add(sample.log_bytes);
+                with_log.saturating_sub(wanted_free)
             },
             log_may_grow,
             may_transfer: usable >= MARGIN_BYTES_MIN && !sample.allocation_failed,
+        }
+    }
+
+    /// Returns the space that the engine could still use.
+    fn available_bytes(&self, sample: &Sample) -> u64 {
+        if !sample.allocation_failed {
+            return sample.free_bytes.saturating_add(sample.reserve_bytes);
+        }
+        // Under a quota the free space means nothing, except for what the reserve has lent.
+        match self.loan {
+            Some(loan) => loan.budget_bytes.saturating_sub(sample.state_bytes),
+            None => sample.reserve_bytes,
         }
     }
 
@@ -231,11 +252,12 @@ impl SpacePolicy {
         let garbage = state.saturating_sub(live);
         let has_shrunk = live + live / 64 < self.live_bytes_peak;
         if has_changed && (self.loan.is_some() || has_shrunk || garbage >= state / 8) {
-            let kept_bytes = (sample.reserve_bytes / 4).max(RESERVE_FLOOR_BYTES);
-            self.loan = Some(Loan {
-                kept_bytes: self.loan.map_or(kept_bytes, |loan| loan.kept_bytes),
+            let loan = self.loan.get_or_insert(Loan {
+                kept_bytes: (sample.reserve_bytes / 4).max(RESERVE_FLOOR_BYTES),
+                budget_bytes: sample.reserve_bytes + state,
                 active_at: now,
             });
+            loan.active_at = now;
             self.live_bytes_peak = live;
         }
         self.loan.take_if(|loan| {
@@ -250,9 +272,10 @@ impl SpacePolicy {
         if held <= target {
             self.reserve_needed_at = now;
         }
-        let limit = match now.since(self.reserve_needed_at) < RESERVE_SHRINKS_AFTER {
-            true => target.max(held),
-            false => target,
+        let limit = if now.since(self.reserve_needed_at) < RESERVE_SHRINKS_AFTER {
+            target.max(held)
+        } else {
+            target
         };
         let available = sample.free_bytes.saturating_add(held);
         let size = match self.loan.map(|loan| loan.kept_bytes.min(held)) {

@@ -141,6 +141,31 @@ fn a_quota_is_a_full_disk_whatever_the_free_space() {
 }
 
 #[test]
+fn markers_may_use_the_margin_and_the_reserve_but_not_the_headroom() {
+    for has_quota in [false, true] {
+        let mut model = Model::new(None);
+        model.disk.allocation_failed = has_quota;
+        let plan = model.with_free_mib(if has_quota { 200 } else { 0 });
+        assert!(plan.level == SpaceLevel::Full && !plan.is_reserve_spent);
+        // Markers in the memtable need space for their flush.
+        model.disk.headroom_bytes += 6 * MIB;
+        let mut restarted = SpacePolicy::new(model.now, None, SEGMENT);
+        assert!(restarted.step(model.now, &model.disk).is_reserve_spent);
+        model.disk.headroom_bytes -= 6 * MIB;
+        // Lent space stays available, until the engine's files take it.
+        model.disk.live_bytes = 50 * MIB;
+        assert_eq!(model.after_seconds(1).reserve_bytes, 5 * MIB);
+        assert!(!model.after_seconds(1).is_reserve_spent);
+        model.disk.state_bytes += 6 * MIB;
+        model.disk.free_bytes -= 6 * MIB;
+        assert!(model.after_seconds(1).is_reserve_spent);
+    }
+    let mut model = Model::new(None);
+    model.disk.headroom_bytes += 20 * MIB;
+    assert!(!model.with_free_mib(20).is_reserve_spent);
+}
+
+#[test]
 fn the_reserve_of_a_small_state_is_small() {
     let mut model = Model::new(None);
     model.disk.headroom_bytes = 0;

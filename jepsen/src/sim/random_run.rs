@@ -24,7 +24,7 @@ use super::loader::Loader;
 use super::mutants::AnyMutant;
 use super::trace::Trace;
 use super::transactor::Transactor;
-use super::workload::{MARKERS_LIMIT, Workload};
+use super::workload::Workload;
 use super::{healing, patterns};
 
 /// The maximum number of steps for which a reconfiguration counts as in progress.
@@ -267,7 +267,6 @@ impl Sim {
         }
         let clients = Workload::setup_commands(&mut self.rng);
         self.play(clients)?;
-        self.play(MARKERS_LIMIT.to_owned())?;
         if self.intruder.is_some() {
             self.play("users".to_owned())?;
         }

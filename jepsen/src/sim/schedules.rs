@@ -243,7 +243,7 @@ pub const SCHEDULES: &[Schedule] = &[
         "replicas are equal"
     ),
     schedule!(VoidSealKept, "void-seal-kept", "liveness"),
-    schedule!(MarkersNotCounted, "markers-not-counted", "D1"),
+    schedule!(MarkersNotBounded, "markers-not-bounded", "D1"),
     schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",

@@ -4,9 +4,6 @@ use catena_proto::rng::Rng;
 
 use super::cluster::Cluster;
 
-/// Makes a full disk accept two of the workload's markers, so that runs reach the limit (D1).
-pub(super) const MARKERS_LIMIT: &str = "markers 150";
-
 /// The keys of a run and the counter for unique values.
 #[derive(Debug)]
 pub(super) struct Workload {

@@ -110,6 +110,7 @@ impl From<Message> for wire::ShardMessage {
                 shortage: commit.shortage.map(|shortage| wire::Shortage {
                     node_id: shortage.node.get(),
                     log_full: shortage.log_full,
+                    accepts_markers: shortage.accepts_markers,
                 }),
             }),
             Body::Announce { reply_wanted } => Wire::Announce(wire::Announce { reply_wanted }),
@@ -181,6 +182,7 @@ impl TryFrom<wire::ShardMessage> for Message {
                 shortage: commit.shortage.map(|shortage| Shortage {
                     node: NodeId::new(shortage.node_id),
                     log_full: shortage.log_full,
+                    accepts_markers: shortage.accepts_markers,
                 }),
             }),
             Wire::Announce(announce) => Body::Announce {

@@ -65,6 +65,7 @@ fn message() -> impl Strategy<Value = Message> {
                 shortage: completed.map(|other| Shortage {
                     node: NodeId::new(other.no.get()),
                     log_full: other.lease_ms % 2 == 0,
+                    accepts_markers: other.lease_ms % 3 == 0,
                 }),
             }),
             _ => Body::Unlink { link },

@@ -11,6 +11,7 @@ use catena_etcd::internal::wire::{
     AlarmRequest, AlarmType, LeaseRevokeRequest, ResignRequest, StatusRequest, WatchCreateRequest,
 };
 use catena_jepsen::live::disks::{FaultyDisk, SmallDisk, corruption};
+use catena_proto::rng::Rng;
 use catena_testkit::{eventually, http, require, wait_until};
 use futures::future::join_all;
 use tonic::Code;
@@ -208,6 +209,65 @@ async fn on_a_full_disk_keys_are_deleted_locks_are_released_and_leases_end() {
     assert_alarm(&cluster, 2, true).await;
 }
 
+/// Returns the keys of a batch of markers. They have 100 KB, and do not compress.
+fn marker_keys(number: u64) -> impl Iterator<Item = Vec<u8>> {
+    let mut rng = Rng::new(number);
+    (0..100).map(move |_| (0..1000).map(|_| rng.below(256) as u8).collect())
+}
+
+fn markers(number: u64) -> Batch {
+    let declared = Batch::new().expect("flag", Expect::Absent).delete("flag");
+    marker_keys(number).fold(declared, |batch, key| batch.put(key, ""))
+}
+
+/// Writes batches of markers from number `first` on. Returns the number of the one that is refused.
+async fn spend_reserve(client: &Client, first: u64) -> u64 {
+    for number in first..DISK_BYTES / 100_000 {
+        if let Err(error) = client.batch(markers(number)).await {
+            assert!(error.to_string().contains("is full"), "{error}");
+            return number;
+        }
+        // The node measures its disk five times a second.
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    panic!("the markers exceed the disk");
+}
+
+async fn delete_markers(client: &Client, batches: u64) {
+    for number in 0..batches {
+        let deletes = marker_keys(number).fold(Batch::new(), Batch::delete);
+        client.batch(deletes).await.expect("deleted");
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn markers_are_bounded_by_the_disk_also_after_a_restart() {
+    let Some((mut cluster, _disk)) = on_a_small_disk() else {
+        return;
+    };
+    let client = connect(&cluster).await;
+    let _foreign = fill(&cluster);
+    let reserve = cluster.node(1).dir.join("reserve").metadata();
+    let reserve_bytes = reserve.expect("a reserve").len();
+    let mut batches = spend_reserve(&client, 0).await;
+    assert!(batches > 0);
+    // A flush leaves some room, because the headroom has counted the memtable twice.
+    for _ in 0..4 {
+        let port = restarted(&mut cluster).await;
+        port.once_served(get("key")).await;
+        batches = spend_reserve(&client, batches).await;
+    }
+    assert!(batches * 100_000 < reserve_bytes, "{batches} batches");
+
+    // The node has kept the space that it needs to flush and compact these deletes.
+    delete_markers(&client, batches).await;
+    eventually("there is room for markers again", async || {
+        client.batch(markers(batches)).await.is_ok()
+    })
+    .await;
+}
+
 /// This is the way out that etcd's manual describes.
 #[tokio::test]
 #[ignore = "slow"]
@@ -218,7 +278,7 @@ async fn a_deletion_and_a_compaction_at_its_revision_free_a_full_disk() {
     };
     let (port, other) = (Port::of(&cluster, 1).await, Port::of(&cluster, 2).await);
     port.put("kept", "1").await;
-    // Their tombstones exceed what a full disk accepts between two compactions.
+    // The tombstones of each group have 5 MB.
     let prefix = "long".repeat(990);
     let groups = ["a", "b"].map(|group| format!("{group}{prefix}"));
     for group in &groups {
@@ -228,11 +288,14 @@ async fn a_deletion_and_a_compaction_at_its_revision_free_a_full_disk() {
 
     let first = port.ok(delete("a*")).await;
     assert_eq!(first.deleted, KEYS as i64 / 2);
+    let client = connect(&cluster).await;
+    let markers = spend_reserve(&client, 0).await;
     port.refuses(delete("b*"), Code::ResourceExhausted, NO_SPACE)
         .await;
     port.ok(compact(revision(first.header))).await;
     assert_eq!((rows(&cluster, "k/a"), rows(&cluster, "h/")), (0, 0));
-    let second = other.ok(delete("b*")).await;
+    delete_markers(&client, markers).await;
+    let second = other.once_served(delete("b*")).await;
     other.ok(compact(revision(second.header))).await;
     assert_eq!((rows(&cluster, "k/"), rows(&cluster, "h/")), (1, 0));
     for port in [port, other] {

@@ -146,7 +146,7 @@ impl Replica {
             self.divert(now, batch, Submission { request, caller }, out)?;
             return Ok(None);
         }
-        let markers_bytes = self.check_space(&request.command)?;
+        self.check_space(&request.command)?;
         if let Some(id) = request.id {
             self.evict_for_result(batch, id)?;
         }
@@ -228,7 +228,6 @@ impl Replica {
             Command::Turn(_) => unreachable!("Q2: the queue grants a turn, and logs nothing"),
         };
         let outcome = record.outcome;
-        self.shortages.on_record(markers_bytes, &record.effects);
         self.add(batch, record);
         Ok(Some((seq, outcome, found)))
     }

@@ -5,27 +5,26 @@
 //! records that cannot commit and that deletes would have to wait behind.
 //!
 //! A layer that keeps a history, such as the listener for etcd clients, deletes by putting a small
-//! *marker*, and removes the data later. The head admits a bounded amount of such markers.
+//! *marker*, and removes the data later. Each member reports whether it has room for markers. It
+//! measures that on its disk (`crate::space`), so the bound covers all its shards and outlives a
+//! restart or a new head.
 
 use std::collections::BTreeSet;
 
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::ids::NodeId;
+use catena_proto::internal::transaction::batch_of;
 use catena_proto::message::Shortage;
 use catena_proto::op::{Command, Expect, WriteOp};
-use catena_proto::record::{Effect, NewValue};
 
 use crate::replica::{Mutant, Refusal, Replica};
 
 /// The largest value that a renewal may write on a full disk. It exceeds the largest row of a lock.
 const RENEWAL_BYTES_MAX: usize = 8 << 10;
-/// The largest value of a marker. Each counts with this size.
+/// The largest value of a marker.
 const MARKER_BYTES_MAX: usize = 64;
-/// The markers that a head admits during one shortage, beyond the rows that are deleted. The
-/// largest batch fits, and a log that cannot be trimmed has room for the deletes that follow.
-const MARKERS_BYTES_MAX: usize = 8 << 20;
-/// The puts of a batch of markers that do not count, because their rows must exist. A layer needs a
-/// few for its own rows. Without a limit, batches of any size could pass again and again.
+/// The markers in a batch that need no room, because their rows must exist. A layer writes a few
+/// rows of its own when it removes data, and that must work when the room for markers is used up.
 const FREE_OVERWRITES_MAX: usize = 2;
 
 /// A replica's knowledge of full disks in its chain.
@@ -35,38 +34,20 @@ pub(in crate::replica) struct Shortages {
     pub(in crate::replica) disk_full: bool,
     /// True if this node's log has no space for any record.
     pub(in crate::replica) log_full: bool,
+    /// True if this node's remaining space is needed for flushes and compactions.
+    pub(in crate::replica) reserve_spent: bool,
     /// The successor's latest report. It outlives the link, so a member that restarts on a full
     /// disk does not return to a backlog of writes.
     pub(in crate::replica) downstream: Option<Shortage>,
-    /// The markers that this replica has admitted as the head, less the rows deleted since.
-    markers_bytes: usize,
-    /// The simulation's replacement for [`MARKERS_BYTES_MAX`].
-    markers_bytes_max: Option<usize>,
 }
 
-impl Shortages {
-    /// Returns the size of a command's markers, or `None` if it is no batch of markers or exceeds
-    /// what is left for them.
-    fn admit_markers(&self, command: &Command) -> Option<usize> {
-        let bytes = match command {
-            Command::Batch(batch) => markers_bytes(batch),
-            Command::Transaction(transaction) => markers_bytes(&transaction.batch),
-            _ => None,
-        };
-        let bytes_max = self.markers_bytes_max.unwrap_or(MARKERS_BYTES_MAX);
-        bytes.filter(|bytes| self.markers_bytes + bytes <= bytes_max)
-    }
-
-    /// Accounts for a record, whose command was admitted with `markers_bytes`.
-    pub(in crate::replica) fn on_record(&mut self, markers_bytes: usize, effects: &[Effect]) {
-        // A batch whose condition fails has no effects.
-        if self.markers_bytes + markers_bytes == 0 || effects.is_empty() {
-            return;
-        }
-        let deleted = effects.iter().filter(|row| row.value == NewValue::Gone);
-        let freed = deleted.map(|row| marker_bytes(&row.key)).sum();
-        self.markers_bytes = (self.markers_bytes + markers_bytes).saturating_sub(freed);
-    }
+/// The disk space that a command needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SpaceNeed {
+    /// The command only deletes rows, or overwrites small ones.
+    Nothing,
+    Markers,
+    Data,
 }
 
 impl Replica {
@@ -76,10 +57,14 @@ impl Replica {
         let Shortages {
             disk_full,
             log_full,
+            reserve_spent,
             ..
         } = self.shortages;
-        let node = self.id.node;
-        (disk_full || log_full).then_some(Shortage { node, log_full })
+        (disk_full || log_full).then_some(Shortage {
+            node: self.id.node,
+            log_full,
+            accepts_markers: !reserve_spent,
+        })
     }
 
     /// Returns the worst disk space shortage among the members from this one to the tail. Of equal
@@ -88,8 +73,9 @@ impl Replica {
         let downstream = self.shortages.downstream.filter(|shortage| {
             self.is_downstream(shortage.node) && !self.has_mutant(Mutant::FullMemberIgnored)
         });
+        let severity = |shortage: Shortage| (shortage.log_full, !shortage.accepts_markers);
         match (self.own_shortage(), downstream) {
-            (Some(own), Some(other)) if other.log_full && !own.log_full => Some(other),
+            (Some(own), Some(other)) if severity(other) > severity(own) => Some(other),
             (own, other) => own.or(other),
         }
     }
@@ -104,34 +90,22 @@ impl Replica {
         )
     }
 
-    /// Lowers the amount of markers that this replica admits as the head.
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) const fn limit_markers(&mut self, bytes_max: Option<usize>) {
-        self.shortages.markers_bytes_max = bytes_max;
-    }
-
-    /// Returns the amount of markers that counts against the limit.
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) const fn markers_bytes(&self) -> usize {
-        self.shortages.markers_bytes
-    }
-
     fn is_downstream(&self, node: NodeId) -> bool {
         let position = |node| self.chain()?.position(node);
         position(self.id.node).is_some_and(|own| position(node) > Some(own))
     }
 
-    /// Refuses a command that adds data while a member's disk is full. Returns the size of the
-    /// markers that it admits nevertheless.
-    pub(in crate::replica) fn check_space(&mut self, command: &Command) -> Result<usize, Refusal> {
-        if self.shortage().is_none() {
-            self.shortages.markers_bytes = 0;
-            return Ok(0);
-        }
-        let markers_bytes = self.shortages.admit_markers(command);
-        self.check_space_for(markers_bytes.is_none() && adds_data(command))?;
-        let counted = markers_bytes.filter(|_| !self.has_mutant(Mutant::MarkersNotCounted));
-        Ok(counted.unwrap_or(0))
+    /// Refuses a command for which a member has no space.
+    pub(in crate::replica) fn check_space(&self, command: &Command) -> Result<(), Refusal> {
+        let Some(shortage) = self.shortage() else {
+            return Ok(());
+        };
+        self.check_space_for(match space_need(command) {
+            SpaceNeed::Nothing => false,
+            SpaceNeed::Markers if self.has_mutant(Mutant::MarkersNotBounded) => false,
+            SpaceNeed::Markers => !shortage.accepts_markers,
+            SpaceNeed::Data => true,
+        })
     }
 
     /// Like [`Self::check_space`], for any write.
@@ -144,6 +118,17 @@ impl Replica {
             }
             _ => Ok(()),
         }
+    }
+}
+
+fn space_need(command: &Command) -> SpaceNeed {
+    if !adds_data(command) {
+        return SpaceNeed::Nothing;
+    }
+    match batch_of(command).and_then(new_markers) {
+        Some(0) => SpaceNeed::Nothing,
+        Some(_) => SpaceNeed::Markers,
+        None => SpaceNeed::Data,
     }
 }
 
@@ -184,11 +169,11 @@ fn is_renewal(batch: &Batch) -> bool {
     ttl.is_some() && value.len() <= RENEWAL_BYTES_MAX && batch.conditions.iter().any(keeps_size)
 }
 
-/// Returns the size with which a batch of markers counts, or `None` for any other batch.
+/// Returns the number of markers in a batch that need room, or `None` for any other batch.
 ///
 /// Such a batch has only deletes and small puts, and declares itself by deleting a row that it
 /// requires to be absent. Ordinary small writes would otherwise use up the room for markers.
-fn markers_bytes(batch: &Batch) -> Option<usize> {
+fn new_markers(batch: &Batch) -> Option<usize> {
     let is_allowed = |change: &Change| match &change.op {
         ChangeOp::Put { value, ttl } => value.len() <= MARKER_BYTES_MAX && ttl.is_none(),
         op => *op == ChangeOp::Delete,
@@ -203,21 +188,17 @@ fn markers_bytes(batch: &Batch) -> Option<usize> {
             Expect::Present | Expect::Version(_) | Expect::Value(_) => present.insert(key),
         };
     }
-    let (mut is_declared, mut bytes, mut free) = (false, 0, FREE_OVERWRITES_MAX);
+    let (mut is_declared, mut markers, mut free) = (false, 0, FREE_OVERWRITES_MAX);
     for Change { key, op } in &batch.changes {
         if *op == ChangeOp::Delete {
             is_declared |= absent.contains(key);
         } else if free > 0 && present.contains(key) {
             free -= 1;
         } else {
-            bytes += marker_bytes(key);
+            markers += 1;
         }
     }
-    is_declared.then_some(bytes)
-}
-
-const fn marker_bytes(key: &[u8]) -> usize {
-    key.len() + MARKER_BYTES_MAX
+    is_declared.then_some(markers)
 }
 
 #[cfg(test)]
@@ -252,32 +233,19 @@ mod tests {
     }
 
     #[test]
-    fn declared_markers_are_admitted_up_to_a_limit_which_deletes_raise() {
+    fn only_small_puts_in_a_declared_batch_are_markers() {
         let declared = [("flag", Expect::Absent)];
         let marker = marking(MARKER_BYTES_MAX, &declared);
+        assert_eq!(space_need(&marker), SpaceNeed::Markers);
         let overwriting = marking(0, &[declared[0].clone(), ("k", Expect::Present)]);
-        let effect = |value| Effect {
-            key: "k".into(),
-            value,
-            expires: None,
-        };
-        let mut shortages = Shortages::default();
-        for refused in [
+        assert_eq!(space_need(&overwriting), SpaceNeed::Nothing);
+        for other in [
             marking(MARKER_BYTES_MAX + 1, &declared),
             marking(0, &[]),
             marking(0, &[("flag", Expect::Present), ("k", Expect::Absent)]),
         ] {
-            assert_eq!(shortages.admit_markers(&refused), None);
+            assert_eq!(space_need(&other), SpaceNeed::Data);
         }
-        shortages.on_record(MARKERS_BYTES_MAX, &[]);
-        for _ in 0..MARKERS_BYTES_MAX / marker_bytes(b"k") {
-            let bytes = shortages.admit_markers(&marker).expect("room");
-            shortages.on_record(bytes, &[effect(NewValue::Whole(Bytes::new()))]);
-        }
-        assert_eq!(shortages.admit_markers(&marker), None);
-        assert_eq!(shortages.admit_markers(&overwriting), Some(0));
-        shortages.on_record(0, &[effect(NewValue::Gone)]);
-        assert!(shortages.admit_markers(&marker).is_some());
     }
 
     #[test]
@@ -294,7 +262,7 @@ mod tests {
             });
             batch.conditions.push(Condition { key, expect });
         }
-        assert_eq!(markers_bytes(&batch), Some(98 * marker_bytes(b"k")));
+        assert_eq!(new_markers(&batch), Some(98));
     }
 
     #[test]

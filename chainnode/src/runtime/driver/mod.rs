@@ -324,6 +324,7 @@ impl Driver {
 
     fn on_disk_space(&mut self) {
         let plan = self.ctx.space.plan();
+        self.step_all(|| Input::ReserveSpent(plan.is_reserve_spent));
         self.step_all(|| Input::ReadOnly(plan.level == SpaceLevel::Full));
         self.step_all(|| Input::LogFull(plan.log_full));
     }

@@ -29,6 +29,7 @@ impl Host for Driver {
         for input in [
             Input::Room(self.memory_per_replica()),
             Input::Level(level),
+            Input::ReserveSpent(space.is_reserve_spent),
             Input::ReadOnly(space.level == SpaceLevel::Full),
             Input::LogFull(space.log_full),
         ] {

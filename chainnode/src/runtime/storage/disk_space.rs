@@ -175,7 +175,8 @@ fn publish(ctx: &MonitorContext, (free_bytes, total_bytes): (u64, u64), plan: Pl
         level,
     };
     let (_, before) = std::mem::replace(&mut *ctx.space.latest.lock(), (space, plan));
-    if (before.level, before.log_full) != (level, plan.log_full) {
+    let admission = |plan: Plan| (plan.level, plan.log_full, plan.is_reserve_spent);
+    if admission(before) != admission(plan) {
         ctx.inbox.push(Work::DiskSpace);
     }
     if before.level == level {

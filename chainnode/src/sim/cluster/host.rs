@@ -8,7 +8,7 @@ use catena_proto::ids::{Incarnation, NodeId, ShardId};
 use catena_proto::level::Level;
 use catena_proto::message::Body;
 
-use super::world::{SETTINGS, World};
+use super::world::{SETTINGS, Space, World};
 use crate::replica::{
     Handover, Host, Identity, Input, Outputs, Recovered, Refusal, Replica, Reply, Startup,
 };
@@ -46,7 +46,6 @@ impl Host for NodeHost<'_> {
             let mut out = Outputs::default();
             let mut replica = Replica::start(id, SETTINGS, found, mutant, now, &mut out);
             replica.limit_sessions(world.session_limits);
-            replica.limit_markers(world.markers_bytes_max);
             world.node(n).replica = Some(replica);
             let handovers = std::mem::take(&mut out.handovers);
             world.handle_outputs(n, out);
@@ -56,8 +55,9 @@ impl Host for NodeHost<'_> {
 
     fn configure_replica(&mut self, shard: ShardId) {
         let node = self.0.node(self.1);
-        let (is_full, is_log_full) = (node.is_full, node.device.reported_full);
-        self.step_replica(shard, Input::ReadOnly(is_full));
+        let (space, is_log_full) = (node.space, node.device.reported_full);
+        self.step_replica(shard, Input::ReserveSpent(space == Space::Spent));
+        self.step_replica(shard, Input::ReadOnly(space != Space::Free));
         self.step_replica(shard, Input::LogFull(is_log_full));
     }
 

@@ -6,7 +6,7 @@ use catena_proto::ids::{DiskId, NodeId, Seq, ShardId};
 use catena_wal::Fault;
 
 use super::host::NodeHost;
-use super::world::World;
+use super::world::{Space, World};
 use crate::node_log::LogContents;
 use crate::replica::{Host, Input, Meta, Recovered, StateProgress};
 use crate::sim::disk::log_device::{Corruption, LogDevice, SyncResult};
@@ -20,7 +20,7 @@ impl World {
         }
         if let Some(found) = self.open_log(n) {
             let node = self.node(n);
-            (node.is_up, node.is_full) = (true, false);
+            (node.is_up, node.space) = (true, Space::Free);
             node.incarnation += 1;
             let mut recovered = BTreeMap::new();
             self.each(|world| {
@@ -334,11 +334,12 @@ impl World {
     }
 
     /// Makes the disk too full for another file, or frees it again.
-    pub(in crate::sim) fn fill(&mut self, n: u64, full: bool) {
+    pub(in crate::sim) fn fill(&mut self, n: u64, space: Space) {
         let node = self.node(n);
-        node.is_full = full;
-        node.device.fill(full);
-        self.each(|world| world.step(n, Input::ReadOnly(full)));
+        node.space = space;
+        node.device.fill(space != Space::Free);
+        self.each(|world| world.step(n, Input::ReserveSpent(space == Space::Spent)));
+        self.each(|world| world.step(n, Input::ReadOnly(space != Space::Free)));
     }
 }
 

@@ -10,7 +10,6 @@ use super::world::World;
 use crate::replica::{
     Input, PrereadRows, Refusal, Replica, ReplyTo, Request, SessionLimits, Submission,
 };
-use crate::sim::checks::full_disks::MarkerAccount;
 
 impl World {
     /// Plays `sessions SESSIONS SLOTS`: sets the capacity of every session table, on every node.
@@ -26,20 +25,6 @@ impl World {
         self.each(|world| {
             let replicas = world.nodes.values_mut().filter_map(|n| n.replica.as_mut());
             replicas.for_each(|replica| replica.limit_sessions(limits));
-        });
-        Some(())
-    }
-
-    /// Plays `markers BYTES`: sets the amount of markers that a full disk accepts, on every node.
-    pub(in crate::sim) fn play_markers_limit(&mut self, words: &[&str]) -> Option<()> {
-        let ["markers", bytes] = words else {
-            return None;
-        };
-        let bytes_max = Some(bytes.parse().ok()?);
-        self.markers_bytes_max = bytes_max;
-        self.each(|world| {
-            let replicas = world.nodes.values_mut().filter_map(|n| n.replica.as_mut());
-            replicas.for_each(|replica| replica.limit_markers(bytes_max));
         });
         Some(())
     }
@@ -78,7 +63,6 @@ impl World {
         let shortages = self
             .settled_shortages(n)
             .filter(|_| !head.is_some_and(is_retry));
-        let markers = head.map(|head| MarkerAccount::before(head, id, &command));
         if let Command::Transaction(transaction) = &command {
             self.ledger.on_request(number, id, transaction);
         }
@@ -103,8 +87,8 @@ impl World {
             deadline,
         };
         self.step(n, Input::Submissions(vec![Submission { request, caller }]));
-        if let Some((shortages, markers)) = shortages.zip(markers) {
-            self.check_admission(n, number, &shortages, &markers);
+        if let Some(shortages) = shortages {
+            self.check_admission(n, number, &shortages);
         }
         number
     }

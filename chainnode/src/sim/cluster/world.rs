@@ -42,6 +42,15 @@ pub(in crate::sim) const SETTINGS: ReplicaSettings = ReplicaSettings {
 /// A cluster that needs more rounds than this to stabilize has a livelock.
 const STABILIZE_ROUNDS_MAX: usize = 10_000;
 
+/// The state of a node's disk space (D1).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::sim) enum Space {
+    Free,
+    Full,
+    /// The disk has no room for markers either.
+    Spent,
+}
+
 /// A simulated node.
 #[derive(Debug)]
 pub struct Node {
@@ -56,7 +65,7 @@ pub struct Node {
     pub(in crate::sim) batches: VecDeque<(ShardId, Apply)>,
     pub(in crate::sim) engine_pace: EnginePace,
     pub(in crate::sim) is_up: bool,
-    pub(in crate::sim) is_full: bool,
+    pub(in crate::sim) space: Space,
     pub(in crate::sim) disk_id: DiskId,
     pub(in crate::sim) incarnation: u64,
     pub(in crate::sim) timers: BTreeMap<Timer, Mono>,
@@ -89,8 +98,6 @@ pub struct World {
     pub(in crate::sim) mutant: Option<Mutant>,
     /// The capacity of every replica's session table.
     pub(in crate::sim) session_limits: SessionLimits,
-    /// The amount of markers that a full disk accepts, if a script has lowered it.
-    pub(in crate::sim) markers_bytes_max: Option<usize>,
     transcript: String,
     pub(in crate::sim) links: BTreeMap<(u64, u64), VecDeque<Message>>,
     pub(in crate::sim) partitioned: BTreeSet<(u64, u64)>,
@@ -170,7 +177,7 @@ impl World {
             batches: VecDeque::new(),
             engine_pace: EnginePace::default(),
             is_up: false,
-            is_full: false,
+            space: Space::Free,
             disk_id: DiskId::new(u128::from(n) * 100),
             incarnation: n * 10,
             timers: BTreeMap::new(),

@@ -15,7 +15,6 @@
 //! | `delete 3 EPOCH` | allows a node to delete its replica (M5) |
 //! | `clock 1 PPM` | sets a clock's drift; use before `nodes` |
 //! | `sessions 2 4` | limits each shard's sessions and slots |
-//! | `markers BYTES` | limits the markers that a full disk accepts (D1) |
 //! | `level 2` | sets the protocol level of the running replicas |
 //! | `at 1 put k v [@session/slot/no]` | submits a request: `put del incr append cas open close` |
 //! | `at 1 open by=alice` | submits any request as a user instead of anonymously (E2) |
@@ -48,7 +47,7 @@
 //! | `lie 1 lost\|misplaced` | acknowledges the next write, but loses or misplaces it |
 //! | `flip 1 SEED`, `wipe 1 SEED` | flips a written bit; zeroes a written sector |
 //! | `pause 1`, `resume 1` | stops a process (SIGSTOP); continues it |
-//! | `full 1`, `room 1` | fills the disk; frees it |
+//! | `full 1 [spent]`, `room 1` | fills the disk, optionally without room for markers (D1); frees it |
 //! | `settings 1 LEASE_MS ROUND_MS` | changes the lease settings |
 //! | `partition 1-2`, `oneway 1->2`, `heal 1-2` | partitions or heals the network |
 //! | `tick MS` | advances time and fires timers |
@@ -88,7 +87,7 @@ use super::checks::oracle::Violation;
 use super::cluster::owners::split_caller;
 use super::cluster::reads::{ReadResponse, StaleReadResponse};
 use super::cluster::shards::FIRST;
-use super::cluster::world::{SETTINGS, World};
+use super::cluster::world::{SETTINGS, Space, World};
 use super::disk::log_device::Corruption;
 use crate::replica::{Input, Mutant, ReplicaSettings};
 
@@ -170,7 +169,6 @@ pub fn execute(world: &mut World, command: &str) -> Result<(), ScriptError> {
                 .or_else(|| configs(world, &words))
                 .or_else(|| clients(world, &words))
                 .or_else(|| world.play_session_limits(&words))
-                .or_else(|| world.play_markers_limit(&words))
                 .or_else(|| world.play_level(&words))
                 .or_else(|| world.play_transactions(&words))
                 .or_else(|| world.play_turns(&words))
@@ -305,8 +303,9 @@ fn processes(world: &mut World, words: &[&str]) -> Option<()> {
             let n = number(n)?;
             world.each(|world| world.step(n, Input::Settings(settings)));
         }
-        ["full", n] => world.fill(number(n)?, true),
-        ["room", n] => world.fill(number(n)?, false),
+        ["full", n] => world.fill(number(n)?, Space::Full),
+        ["full", n, "spent"] => world.fill(number(n)?, Space::Spent),
+        ["room", n] => world.fill(number(n)?, Space::Free),
         ["empty", n] => world.empty_disk(number(n)?),
         ["persist", n] => {
             world.persist(number(n)?);

@@ -45,7 +45,9 @@ pub(in crate::sim) fn message(message: &Message) -> String {
         }
         Body::Commit(c) => {
             let shortage = c.shortage.map_or(String::new(), |s| {
-                format!(" {}full={}", if s.log_full { "log-" } else { "" }, s.node)
+                let log = if s.log_full { "log-" } else { "" };
+                let spent = if s.accepts_markers { "" } else { " spent" };
+                format!(" {log}full={}{spent}", s.node)
             });
             format!(
                 "Commit commit={} received={}{}{shortage}",
