@@ -1,6 +1,10 @@
 //! Credentials, and the table of rights in `docs/guide/etcd.md` (K14).
 
+use std::io::{Read, Write};
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::process::Stdio;
 use std::time::Duration;
 
 use catena_etcd::internal::wire::request_op::Request;
@@ -12,7 +16,7 @@ use catena_etcd::internal::wire::{
 };
 use catena_security::KeyPairFiles;
 use catena_security::issue::{Authority, Validity};
-use catena_testkit::{eventually, http};
+use catena_testkit::{eventually, http, wait_until};
 use serde_json::{Value, json};
 use tonic::Code;
 
@@ -374,7 +378,32 @@ async fn a_grant_on_keys_is_enough_to_export_them_unless_a_deletion_is_pending()
     };
     assert_exported(1);
     ports[0].put("/app/deleted", "1").await;
+
+    // This export has found no deletion. It takes its snapshot once it has printed its header.
+    let (mut reader, mut stdout) = UnixStream::pair().expect("a socket pair");
+    stdout.set_nonblocking(true).expect("set");
+    while stdout.write(b"\n").is_ok() {}
+    stdout.set_nonblocking(false).expect("set");
+    let overtaken = secure
+        .cluster
+        .command_as_printed(true)
+        .args(["export", "-", "--prefix", "etcd/default/k//app/"])
+        .args(["--token-file", &file("web")])
+        .stdout(OwnedFd::from(stdout))
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("started");
+    wait_until("the export waits for its stdout", || {
+        let call = std::fs::read_to_string(format!("/proc/{}/syscall", overtaken.id()));
+        call.expect("readable").split(' ').nth(1) == Some("0x1")
+    });
     ports[0].ok(delete("/app/deleted")).await;
+    let mut printed = String::new();
+    reader.read_to_string(&mut printed).expect("read");
+    let overtaken = overtaken.wait_with_output().expect("ended");
+    assert_eq!(overtaken.status.code(), Some(5), "{overtaken:?}");
+    assert!(!printed.contains("/app/"), "{printed}");
+
     for (user, line) in exports {
         let refused = run(user, &format!("{line} --timeout 1s")).ended(5);
         assert!(refused.stdout.is_empty(), "{refused:?}");

@@ -39,12 +39,19 @@ impl Cluster {
     /// Runs a command with the variables that `dev --secure` printed for the admin, or for the
     /// application user.
     pub(crate) fn run_as_printed(&self, as_user: bool, args: &[&str]) -> super::Finished {
+        super::finish(self.command_as_printed(as_user).args(args), b"")
+    }
+
+    /// Returns the command that [`Self::run_as_printed`] runs, without arguments.
+    pub(crate) fn command_as_printed(&self, as_user: bool) -> std::process::Command {
         let printed = self.dev_output();
         let lines = printed
             .lines()
             .map(|it| if as_user { it.trim() } else { it });
         let variables = lines.filter_map(|line| line.strip_prefix("export ")?.split_once('='));
-        super::finish(super::catena().envs(variables).args(args), b"")
+        let mut command = super::catena();
+        command.envs(variables);
+        command
     }
 
     /// Returns the size of a node's write-ahead log.

@@ -87,6 +87,14 @@ pub enum Deletions {
 }
 
 impl Deletions {
+    /// Returns the row `k/` of the namespace, if `row` holds an etcd key. That row precedes all
+    /// keys, and exists while a deletion is pending.
+    #[must_use]
+    pub fn marker_before(row: &[u8]) -> Option<Bytes> {
+        let rows = Rows::containing(row)?;
+        matches!(rows.parse(row), Name::Key(_)).then_some(rows.pending)
+    }
+
     /// Reads the state of the namespace that `row` would belong to.
     ///
     /// # Errors

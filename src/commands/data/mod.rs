@@ -6,6 +6,7 @@
 mod batch;
 pub(crate) mod claims;
 mod del;
+mod deletions;
 pub(super) mod dump;
 mod export;
 mod get;

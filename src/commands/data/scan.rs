@@ -1,8 +1,12 @@
 //! `catena scan`: prints rows in key order, page by page, so that memory use is bounded.
 
-use catena_client::{ScanRange, ScanRow};
+use bytes::Bytes;
+use catena_client::{Consistency, ScanRange, ScanRow};
+use catena_etcd::internal::Deletions;
+use catena_proto::range::key_after;
 use serde::Serialize;
 
+use super::deletions::NoDeletedRows;
 use super::range::KeyRangeArgs;
 use super::{Encoding, ReadArgs, StalenessLine, connect, millis};
 use crate::cli::exit::Failure;
@@ -62,21 +66,58 @@ impl Args {
 
 /// Prints the rows as JSON lines, or as tab-separated key, value and version.
 pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
-    let range = args.range()?;
+    let mut range = args.range()?;
     let client = connect(global).await?;
     let failed = |error| Failure::read("scan", &error);
-    if args.snapshot {
-        let mut scan = client.scan_consistent(range);
-        while let Some(rows) = scan.next_page().await.map_err(failed)? {
+    let (mut checked, mut unconfirmed) = (None, None::<NoDeletedRows>);
+    'read: loop {
+        let mut snapshot = args.snapshot.then(|| client.scan_consistent(range.clone()));
+        let mut pages = client.scan(range.clone());
+        loop {
+            let page = match &mut snapshot {
+                Some(snapshot) => snapshot.next_page().await,
+                None => pages.next_page().await,
+            };
+            let Some(mut rows) = page.map_err(failed)? else {
+                return Ok(());
+            };
+            // Without a snapshot, a key that is deleted during the scan may be shown anyway.
+            if let Some(state) = unconfirmed.take_if(|_| args.snapshot && !rows.is_empty()) {
+                state.confirm(&client, "scan").await?;
+            }
+            let suspect = first_suspect(&range, &rows, checked.as_ref());
+            let rest = rows.split_off(suspect.unwrap_or(rows.len()));
+            let printed = rows.len() as u64;
+            range.limit = range.limit.map(|limit| limit.saturating_sub(printed));
             print_page(&args, rows, output)?;
-        }
-    } else {
-        let mut scan = client.scan(range);
-        while let Some(rows) = scan.next_page().await.map_err(failed)? {
-            print_page(&args, rows, output)?;
+            let Some(ScanRow { key, .. }) = rest.into_iter().next() else {
+                continue;
+            };
+            // The row may be that of a deleted key, so it is read again after the wait.
+            checked = Deletions::marker_before(&key);
+            unconfirmed = NoDeletedRows::wait(&client, key.clone(), global.timeout, "scan").await?;
+            if range.reverse {
+                range.end = Some(key_after(&key));
+            }
+            continue 'read;
         }
     }
-    Ok(())
+}
+
+/// Returns the index of the first row of an etcd key that the output would show without the marker
+/// of a pending deletion before it (K22). `checked` is a marker that was found absent.
+///
+/// In an ascending scan, this can only be the first row.
+fn first_suspect(range: &ScanRange, rows: &[ScanRow], checked: Option<&Bytes>) -> Option<usize> {
+    // A stale scan must work without a chain, and may show deleted keys anyway.
+    if matches!(range.consistency, Consistency::Stale { .. }) {
+        return None;
+    }
+    rows.iter().position(|row| {
+        Deletions::marker_before(&row.key).is_some_and(|marker| {
+            Some(&marker) != checked && (range.reverse || range.start > marker)
+        })
+    })
 }
 
 fn print_page(args: &Args, rows: Vec<ScanRow>, output: &mut Output) -> Result<(), Failure> {

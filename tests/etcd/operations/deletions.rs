@@ -214,11 +214,26 @@ async fn unmoved_values_stay_deleted_through_restarts_puts_purges_and_imports() 
     assert!(refused.stderr.contains("key order"), "{refused:?}");
     // The rows below `k/` show that some keys are deleted, but not which.
     let keys = ["scan", "--prefix", "etcd/default/k/", "--output", "json"];
-    for order in [&[][..], &["--reverse"]] {
-        let scan = cluster.run(&[&keys[..], order].concat());
-        std::fs::write(&file, scan.ended(0).stdout).expect("written");
-        let refused = copy.run(&["import", &file]).ended(1);
-        assert!(refused.stderr.contains("catena export"), "{refused:?}");
+    std::fs::write(&file, cluster.run(&keys).ended(0).stdout).expect("written");
+    let refused = copy.run(&["import", &file]).ended(1);
+    assert!(refused.stderr.contains("catena export"), "{refused:?}");
+    // These would show no sign of it, so they wait.
+    let without_marker = [
+        "scan --prefix etcd/default/k/old/",
+        "scan --prefix etcd/default/k/old/ --snapshot",
+        "scan --prefix etcd/default/k/ --after etcd/default/k/",
+        "scan --prefix etcd/default/k --reverse --limit 2",
+        "scan --reverse",
+    ];
+    let scan = |cluster: &Cluster, line: &str, timeout| {
+        cluster.run(&Vec::from_iter(
+            line.split(' ').chain(["--timeout", timeout]),
+        ))
+    };
+    for line in without_marker {
+        let refused = scan(&cluster, line, "1s").ended(5);
+        assert!(!refused.text().contains("/k/"), "{refused:?}");
+        assert!(refused.stderr.contains("large deletion"), "{refused:?}");
     }
     let all = eventually_some("the import is served", async || {
         copied.call(get("*")).await.ok().filter(|all| all.count > 0)
@@ -229,6 +244,12 @@ async fn unmoved_values_stay_deleted_through_restarts_puts_purges_and_imports() 
 
     restart_with(&mut cluster, 1, &[]);
     Port::of(&cluster, 1).await;
+    for line in without_marker {
+        let rows = scan(&cluster, line, "30s").ended(0).text();
+        assert_eq!(rows.matches("/k/old/").count(), 1, "{line}: {rows}");
+        let keys = Vec::from_iter(rows.lines().filter_map(|row| row.split('\t').next()));
+        assert!(keys.windows(2).all(|pair| pair[0] != pair[1]), "{rows}");
+    }
     wait_moved(&cluster);
     wait_until("no deletion is pending", || {
         cluster.run(&["get", "etcd/default/k/"]).status == 3

@@ -77,17 +77,18 @@ fn restart_with(cluster: &mut Cluster, node: u64, variables: &[(&str, &str)]) {
 /// Returns the number of rows of one kind, such as `h/`.
 fn rows(cluster: &Cluster, kind: &str) -> usize {
     let prefix = format!("etcd/default/{kind}");
-    let scan = [
-        "scan",
-        "--prefix",
-        &prefix,
-        "--keys-only",
-        "--output",
-        "json",
-    ];
+    // A scan of a longer prefix would wait for a pending deletion.
+    let all = format!(
+        "etcd/default/{}",
+        kind.split_inclusive('/').next().unwrap_or("")
+    );
+    let scan = ["scan", "--prefix", &all, "--keys-only", "--output", "json"];
     let rows = cluster.run(&scan).ended(0).lines();
-    // This row is no key, and is deleted a moment after the last move.
-    let is_counted = |row: &&serde_json::Value| row["key"] != "etcd/default/k/";
+    // The row `k/` is no key, and is deleted a moment after the last move.
+    let is_counted = |row: &&serde_json::Value| match row["key"].as_str() {
+        Some(key) => key.starts_with(&prefix) && key != "etcd/default/k/",
+        None => all == prefix,
+    };
     rows.iter().filter(is_counted).count()
 }
 

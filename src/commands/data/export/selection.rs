@@ -7,15 +7,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::{Cause, Client, Error, KeyRange, ScanRange, ScanRow, SecurityFailure};
-use catena_etcd::internal::{DeletedValues, Deletions};
-use tokio::time::{Instant, sleep};
+use catena_client::{Client, KeyRange, ScanRange, ScanRow};
+use catena_etcd::internal::DeletedValues;
 
-use crate::cli::exit::{Exit, Failure};
-use crate::cli::output::printable;
-
-/// Interval between checks whether a large deletion has finished.
-const DELETION_POLL: Duration = Duration::from_millis(100);
+use crate::cli::exit::Failure;
+use crate::commands::data::deletions::{NoDeletedRows, is_denied};
 
 /// The scan for a requested range, and the filter of its rows.
 #[derive(Debug)]
@@ -25,7 +21,7 @@ pub(super) struct Selection {
     start: Bytes,
     deleted: DeletedValues,
     /// The state that must last until the snapshot is taken, if the scan lacks the tombstones.
-    required: Option<Deletions>,
+    required: Option<NoDeletedRows>,
     is_confirmed: bool,
 }
 
@@ -57,31 +53,12 @@ impl Selection {
         match probe.next_page().await {
             Ok(_) => selection.scanned = wider,
             Err(error) if is_denied(&error) => {
-                selection.required = selection.wait_for_deletions(client, timeout, what).await?;
+                let start = selection.start.clone();
+                selection.required = NoDeletedRows::wait(client, start, timeout, what).await?;
             }
             Err(error) => return Err(Failure::read(what, &error)),
         }
         Ok(selection)
-    }
-
-    async fn wait_for_deletions(
-        &self,
-        client: &Client,
-        timeout: Duration,
-        what: &str,
-    ) -> Result<Option<Deletions>, Failure> {
-        let began = Instant::now();
-        loop {
-            match Deletions::read(client, &self.start).await {
-                Ok(Deletions::Pending) if began.elapsed() < timeout => sleep(DELETION_POLL).await,
-                Ok(Deletions::Pending) => return Err(self.deletion_pending(what)),
-                Ok(finished) => return Ok(Some(finished)),
-                // Either the scan will be refused too, or the node is of release 0.4, and nobody
-                // writes tombstones beside such a node.
-                Err(error) if is_denied(&error) => return Ok(None),
-                Err(error) => return Err(Failure::read(what, &error)),
-            }
-        }
     }
 
     /// Checks that no deletion was pending in the snapshot that has returned `page`.
@@ -91,31 +68,14 @@ impl Selection {
         page: &[ScanRow],
         what: &str,
     ) -> Result<(), Failure> {
-        let is_due = !self.is_confirmed && !page.is_empty();
-        let Some(required) = self.required.filter(|_| is_due) else {
-            return Ok(());
-        };
-        let found = Deletions::read(client, &self.start).await;
-        if found.map_err(|error| Failure::read(what, &error))? != required {
-            return Err(self.deletion_pending(what));
+        if let Some(required) = &self.required
+            && !self.is_confirmed
+            && !page.is_empty()
+        {
+            required.confirm(client, what).await?;
+            self.is_confirmed = true;
         }
-        self.is_confirmed = true;
         Ok(())
-    }
-
-    fn deletion_pending(&self, what: &str) -> Failure {
-        let code = Cause::Interrupted(String::new()).code();
-        let why = format!(
-            "a large deletion of etcd keys is being cleaned up, so the rows from `{}` on may \
-             include deleted keys",
-            printable(&self.start)
-        );
-        let help = "try again, or raise --timeout; on a full disk, run `etcdctl compact` first. A \
-                    user with `read` on the whole namespace need not wait";
-        Failure {
-            retryable: true,
-            ..Failure::new(Exit::Unavailable, code, what, why, help)
-        }
     }
 
     /// Returns true if the next row of the scan is to be written.
@@ -128,8 +88,4 @@ impl Selection {
         self.deleted = DeletedValues::default();
         self.is_confirmed = false;
     }
-}
-
-fn is_denied(error: &Error) -> bool {
-    error.security() == Some(SecurityFailure::PermissionDenied)
 }
