@@ -7,30 +7,23 @@ use catena_client::internal::{Claim, no_wait};
 use catena_client::{Batch, BatchOutcome, Cause, Error, Seq};
 use catena_proto::batch::{Change, ChangeOp, Condition};
 
-use super::Transaction;
+use super::step::Rerun;
+use super::{Attempt, Transaction};
 use crate::reply::Reply;
 use crate::store::failure::Failure;
 use crate::store::shards::Shards;
 use crate::transaction::{Run, Unit};
 
 impl Transaction<'_> {
-    /// Commits a run whose rows are in `shards`. Returns `None` after a conflict.
-    pub(super) async fn commit(
-        &mut self,
-        run: Run,
-        shards: &Shards,
-    ) -> Result<Option<Vec<Reply>>, Failure> {
+    /// Commits a run whose rows are in `shards`.
+    pub(super) async fn commit(&mut self, run: Run, shards: &Shards) -> Result<Attempt, Failure> {
         match self.counter(&run) {
             Some((row, amounts)) => self.increment(row, &amounts).await,
             None => self.send_batch(run, shards).await,
         }
     }
 
-    async fn send_batch(
-        &mut self,
-        run: Run,
-        shards: &Shards,
-    ) -> Result<Option<Vec<Reply>>, Failure> {
+    async fn send_batch(&mut self, run: Run, shards: &Shards) -> Result<Attempt, Failure> {
         let Run {
             replies,
             mut commit,
@@ -46,30 +39,28 @@ impl Transaction<'_> {
         let changes = commit.changes.iter().filter(|_| !read.is_empty());
         let changed = Vec::from_iter(changes.map(|change| change.key.clone()));
         let ends = [commit.keys().min().cloned(), commit.keys().max().cloned()];
-        let mut batch = fill(take(&mut commit.conditions), take(&mut commit.changes));
-        if let Some(turn) = self.turn.take() {
-            batch = turn.end_with(batch);
-        }
+        let batch = fill(take(&mut commit.conditions), take(&mut commit.changes));
+        let mut batch = self.contention.end_turn_with(batch);
         if self.read_limits().1 {
             batch = no_wait(batch);
         }
-        let work = self.work_began.elapsed();
+        let work = self.contention.work();
         let BatchOutcome::Written(written) = self.client.batch(batch).await?.done else {
             let claim = Claim {
                 writes: changed.into_iter().collect(),
                 reads: read.into_iter().collect(),
                 ranges: Vec::new(),
             };
-            self.lost = (claim, work);
+            self.contention.on_batch_failed(claim, work);
             self.loader.clear();
-            return Ok(None);
+            return Ok(Attempt::Again(Rerun::Conflict));
         };
         if written.version == Seq::ZERO {
             // The batch spanned shards. Only a read reveals the versions of its rows.
             if shards.len() <= 1 {
                 self.learn_routes(ends);
             }
-            return Ok(Some(replies));
+            return Ok(Attempt::Done(replies));
         }
         self.next.assumed = commit.assumed_rows(written.version);
         let store = &self.executor.store;
@@ -79,7 +70,7 @@ impl Transaction<'_> {
         if let Some(at) = shards.get(&written.shard) {
             store.note_committed(*at, written.version);
         }
-        Ok(Some(replies))
+        Ok(Attempt::Done(replies))
     }
 
     /// Makes the client learn of a split by reading rows, so that later groups avoid spanning it.
@@ -92,8 +83,9 @@ impl Transaction<'_> {
 
     /// Returns the row and the amounts if a contended group only counts one live key up, or down.
     fn counter(&self, run: &Run) -> Option<(Bytes, Vec<i64>)> {
-        let is_contended = self.expects_rivals || self.has_met_rival || self.is_counting;
-        let is_contended = is_contended && self.turn.is_none() && !self.loader.rows.has_logged();
+        let is_contended = self.contention.is_contended() || self.is_counting;
+        let is_contended =
+            is_contended && !self.contention.has_turn() && !self.loader.rows.has_logged();
         let ([condition], true) = (&run.commit.conditions[..], is_contended) else {
             return None;
         };
@@ -117,17 +109,13 @@ impl Transaction<'_> {
     }
 
     /// Lets the head add the sum, which cannot conflict, and derives each reply from the result.
-    async fn increment(
-        &mut self,
-        row: Bytes,
-        amounts: &[i64],
-    ) -> Result<Option<Vec<Reply>>, Failure> {
+    async fn increment(&mut self, row: Bytes, amounts: &[i64]) -> Result<Attempt, Failure> {
         let sum: i64 = amounts.iter().sum();
         let mut value = match self.client.increment(row, sum).await {
             Ok(counter) => counter.value - sum,
             Err(Error::Failed(Cause::NotANumber | Cause::Overflow)) => {
                 self.loader.clear();
-                return Ok(None);
+                return Ok(Attempt::Again(Rerun::Conflict));
             }
             Err(error) => return Err(error.into()),
         };
@@ -136,7 +124,7 @@ impl Transaction<'_> {
             value += by;
             Reply::Integer(value)
         };
-        Ok(Some(amounts.iter().map(reply).collect()))
+        Ok(Attempt::Done(amounts.iter().map(reply).collect()))
     }
 }
 

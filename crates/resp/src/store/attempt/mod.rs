@@ -1,6 +1,8 @@
 //! The loop of an optimistic transaction: read, run, commit, and start again after a conflict.
 
 mod commit;
+mod contention;
+mod step;
 mod suspend;
 mod turn;
 
@@ -8,26 +10,22 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::internal::{Claim, Contender, Turn};
 use catena_client::{Cause, Client, Error};
 use catena_proto::internal::transaction::SHARDS_AT_LEVEL_4_MAX;
 use tokio::time::Instant;
 
-use self::suspend::SUSPENSIONS_BEFORE_GUESSING;
+use self::contention::Contention;
+use self::step::{Progress, Rerun, Step};
+use self::suspend::Discovery;
 use super::failure::Failure;
 use super::load::{Loader, patiently};
 use super::{Executor, now_us};
 use crate::commands::Effect;
 use crate::limits::{RETRY_TIMEOUT, UNIT_OPS_MAX};
-use crate::lua::Aborted;
 use crate::memory::Charge;
 use crate::reply::Reply;
 use crate::transaction::{self, Needs, Rows, Run, Unit, Void, Wrote};
 
-/// Groups of a lane that take a turn at once, after one has met another writer.
-const CONTENDED_GROUPS: u32 = 16;
-/// Runs that are allowed even after the deadline, for a script whose every run is slow.
-const RUNS_MIN: u32 = 4;
 /// Time by which a request may outlast the deadline, and the least time that any request gets.
 const GRACE: Duration = Duration::from_secs(1);
 /// Interval at which a user who may not delete an expired row checks whether the head has.
@@ -58,6 +56,15 @@ pub(super) struct Transacted {
     pub(super) next: Start,
 }
 
+/// The end of an attempt that has not failed.
+enum Attempt {
+    Done(Vec<Reply>),
+    Again(Rerun),
+}
+
+/// A complete run of the units in memory, or the reason why its result cannot be used.
+type RunResult = Result<Run, Void>;
+
 struct Transaction<'a> {
     executor: &'a Executor,
     client: &'a Client,
@@ -67,29 +74,16 @@ struct Transaction<'a> {
     loader: Loader<'a>,
     deadline: Instant,
     runs: u32,
-    conflicts: u32,
-    /// True if the lane expects other writers of the same keys.
-    expects_rivals: bool,
-    /// True once this transaction has met one.
-    has_met_rival: bool,
+    contention: Contention,
+    /// See [`Start::is_counting`].
     is_counting: bool,
+    /// See [`Start::is_impatient`].
     is_impatient: bool,
-    contender: Contender,
-    /// The turn at the head, from its grant until the batch is sent.
-    turn: Option<Turn>,
-    may_take_turn: bool,
-    /// The number of conflicts at the last request for a turn. Each try asks once.
-    asked_after: Option<u32>,
-    /// The rows of the last batch that failed, and the time that its attempt took before it.
-    lost: (Claim, Duration),
-    /// The time at which the work for the next batch began.
-    work_began: Instant,
-    suspensions_max: usize,
+    discovery: Discovery,
     /// True once a stopped script has been given a snapshot.
     has_retried_script: bool,
     /// The result of the last run: what each unit wrote.
     wrote: Vec<Wrote>,
-    has_failed: bool,
     next: Start,
 }
 
@@ -121,30 +115,26 @@ impl Executor {
             loader: Loader::new(self, client),
             deadline,
             runs: 0,
-            conflicts: 0,
-            expects_rivals: start.contended_groups > 0,
-            has_met_rival: false,
+            contention: Contention::new(since, start.contended_groups),
             is_counting: start.is_counting,
             is_impatient: start.is_impatient,
-            contender: Contender::new(since).no_wait(),
-            turn: None,
-            may_take_turn: true,
-            asked_after: None,
-            lost: Default::default(),
-            work_began: Instant::now(),
-            suspensions_max: SUSPENSIONS_BEFORE_GUESSING,
+            discovery: Discovery::Guessing,
             has_retried_script: false,
             wrote: Vec::new(),
-            has_failed: false,
             next: Start::default(),
         };
         transaction.loader.rows = start.assumed;
-        let replies = transaction.finish().await;
-        let has_failed = transaction.has_failed || replies.is_empty();
-        let contended_groups = match (has_failed, transaction.has_met_rival) {
-            (true, _) => 0,
-            (false, true) => CONTENDED_GROUPS,
-            (false, false) => start.contended_groups.saturating_sub(1),
+        let (replies, has_failed) = match transaction.finish().await {
+            Ok(replies) => {
+                let has_given_way = replies.is_empty();
+                (replies, has_given_way)
+            }
+            Err(failure) => (transaction.error_replies(&failure), true),
+        };
+        let contended_groups = if has_failed {
+            0
+        } else {
+            transaction.contention.contended_groups_left()
         };
         Transacted {
             replies,
@@ -175,44 +165,35 @@ impl Executor {
 }
 
 impl Transaction<'_> {
-    async fn finish(&mut self) -> Vec<Reply> {
+    /// Attempts the units until they have replies or have failed. Returns no replies if it gives way
+    /// to other commands.
+    async fn finish(&mut self) -> Result<Vec<Reply>, Failure> {
         let failure = loop {
             if matches!(&self.units[0], Unit::Call(call) if self.executor.must_split(call)) {
                 self.count = 1;
                 break Failure::TooLarge;
             }
             self.wrote.clear();
-            let result = self.attempt().await;
-            // The handling of an error may take long, or end with other units.
-            if result.is_err() {
-                self.turn = None;
-            }
-            match result {
-                Ok(Some(replies)) => return replies,
-                Ok(None) if self.runs < RUNS_MIN || Instant::now() < self.deadline => {}
-                Ok(None) if self.conflicts == 0 && self.suspensions_max == usize::MAX => {
-                    break Failure::SlowReads;
-                }
-                Ok(None) => break Failure::Contended,
-                Err(Failure::Blocked) => return Vec::new(),
-                Err(failure)
-                    if (failure.is_specific() || failure.is_disk_full())
-                        && self.loader.rows.has_logged() =>
-                {
-                    self.forget_logged_rows();
-                }
-                // Halving would run the script again, and get another thread stuck.
-                Err(Failure::ScriptStuck) if self.count == 1 => {
-                    break Failure::Script(Aborted::ByHost);
-                }
-                Err(failure) if failure.is_disk_full() && self.wrote.contains(&Wrote::Data) => {
-                    for (unit, wrote) in self.units.iter_mut().zip(&self.wrote) {
-                        if *wrote == Wrote::Data {
-                            *unit = Unit::Ready(self.executor.fail(unit, &failure));
-                        }
+            let step = match self.attempt().await {
+                Ok(Attempt::Done(replies)) => return Ok(replies),
+                Ok(Attempt::Again(reason)) => {
+                    if reason == Rerun::Conflict {
+                        self.executor.resources.counters.conflicts.increment();
+                        self.contention.on_conflict();
                     }
+                    self.progress().step_after_rerun()
                 }
-                Err(Failure::NoMemory(bytes)) => {
+                Err(failure) => {
+                    // The handling of an error may take long, or end with other units.
+                    self.contention.release_turn();
+                    self.progress().step_after_failure(failure)
+                }
+            };
+            match step {
+                Step::RunAgain => {}
+                Step::UseCommittedRows => self.forget_logged_rows(),
+                Step::FailWriters(failure) => self.fail_writers(&failure),
+                Step::AwaitMemory(bytes) => {
                     self.loader.clear();
                     self.count = self.count.div_ceil(2);
                     let mut room = Charge::new(&self.executor.resources.budget);
@@ -221,11 +202,12 @@ impl Transaction<'_> {
                         break Failure::NoMemory(bytes);
                     }
                 }
-                Err(failure) if failure.is_specific() && self.count > 1 => {
+                Step::Halve => {
                     self.loader.clear();
                     self.count /= 2;
                 }
-                Err(failure) => break failure,
+                Step::GiveWay => return Ok(Vec::new()),
+                Step::Fail(failure) => break failure,
             }
         };
         if let Unit::Call(call) = &self.units[0]
@@ -233,11 +215,36 @@ impl Transaction<'_> {
             && failure.asks_for_parts(self.units[0].ops() > SHARDS_AT_LEVEL_4_MAX)
         {
             self.loader.clear();
-            return vec![self.executor.run_split(call).await];
+            return Ok(vec![self.executor.run_split(call).await]);
         }
-        self.has_failed = true;
+        Err(failure)
+    }
+
+    fn progress(&self) -> Progress {
+        Progress {
+            units: self.count,
+            runs: self.runs,
+            conflicts: self.contention.conflicts(),
+            is_past_deadline: Instant::now() >= self.deadline,
+            reads_one_by_one: self.discovery == Discovery::OneByOne,
+            has_uncommitted_rows: self.loader.rows.has_logged(),
+            stores_data: self.wrote.contains(&Wrote::Data),
+        }
+    }
+
+    /// Replaces each unit that stores data with its error reply.
+    fn fail_writers(&mut self, failure: &Failure) {
+        for (unit, wrote) in self.units.iter_mut().zip(&self.wrote) {
+            if *wrote == Wrote::Data {
+                *unit = Unit::Ready(self.executor.fail(unit, failure));
+            }
+        }
+    }
+
+    /// Returns the replies of the attempted units after `failure`.
+    fn error_replies(&self, failure: &Failure) -> Vec<Reply> {
         let fail = |(index, unit)| match self.wrote.get(index) {
-            Some(Wrote::Deletes | Wrote::Data) => self.executor.fail(unit, &failure),
+            Some(Wrote::Deletes | Wrote::Data) => self.executor.fail(unit, failure),
             _ => self.executor.fail(unit, &failure.of_read()),
         };
         self.units[..self.count]
@@ -247,8 +254,8 @@ impl Transaction<'_> {
             .collect()
     }
 
-    /// Runs the units once. Returns `None` if they must run again.
-    async fn attempt(&mut self) -> Result<Option<Vec<Reply>>, Failure> {
+    /// Reads the rows, runs the units once, and commits what they wrote.
+    async fn attempt(&mut self) -> Result<Attempt, Failure> {
         if self.should_take_turn() {
             Box::pin(self.take_turn()).await?;
         }
@@ -256,37 +263,12 @@ impl Transaction<'_> {
         self.runs += 1;
         let mut run = match self.run().await? {
             Ok(run) => run,
-            Err(Void::TooLarge) => return Err(Failure::TooLarge),
-            Err(Void::Needs(needs)) => {
-                if (1..SUSPENSIONS_BEFORE_GUESSING).contains(&needs.rows.len()) {
-                    self.suspensions_max = usize::MAX;
-                }
-                let loaded = reading(self.read_limits(), self.load_needs(&needs));
-                return loaded.await.map(|()| None);
-            }
-            Err(Void::Aborted { index, why, torn }) => {
-                // The time that the script took does not count against the others.
-                self.deadline = Instant::now() + RETRY_TIMEOUT;
-                self.count = index + 1;
-                self.turn = None;
-                if self.loader.rows.has_logged() {
-                    self.forget_logged_rows();
-                    return Ok(None);
-                }
-                if !torn.is_empty() && !std::mem::replace(&mut self.has_retried_script, true) {
-                    return self.loader.load_from_head(&torn).await.map(|()| None);
-                }
-                let error = self
-                    .executor
-                    .fail(&self.units[index], &Failure::Script(why));
-                self.units[index] = Unit::Ready(error);
-                return Ok(None);
-            }
+            Err(void) => return self.prepare_rerun(void).await.map(Attempt::Again),
         };
         self.count = run.replies.len();
         self.loader.charge(run.bytes)?;
         if run.commit.changes.is_empty() && run.commit.is_snapshot {
-            return Ok(Some(run.replies));
+            return Ok(Attempt::Done(run.replies));
         }
         let store = &self.executor.store;
         let shards = store.shards_of(run.commit.keys());
@@ -295,15 +277,15 @@ impl Transaction<'_> {
             return Err(Failure::CrossShard);
         }
         // With a turn, a batch of conditions both confirms its rows and ends it.
-        if run.commit.changes.is_empty() && self.turn.is_none() {
+        if run.commit.changes.is_empty() && !self.contention.has_turn() {
             if self.loader.rows.has_assumed() {
                 self.loader.clear();
-                return Ok(None);
+                return Ok(Attempt::Again(Rerun::UnconfirmedRows));
             }
             let keys: Vec<Bytes> = run.commit.keys().cloned().collect();
             if self.loader.count_for_head(&keys) == keys.len() {
-                let loaded = reading(self.read_limits(), self.loader.load_from_head(&keys));
-                return loaded.await.map(|()| None);
+                reading(self.read_limits(), self.loader.load_from_head(&keys)).await?;
+                return Ok(Attempt::Again(Rerun::UnconfirmedRows));
             }
         }
         let _permit = store.admit(run.commit.ops()).await?;
@@ -312,23 +294,51 @@ impl Transaction<'_> {
         let (_, is_impatient) = self.read_limits();
         let result = limited(self.deadline, Error::Unknown, self.commit(run, &shards)).await;
         match result {
-            Ok(Some(_)) => self.executor.resources.counters.commits.increment(),
-            Ok(None) => {
-                self.executor.resources.counters.conflicts.increment();
-                (self.conflicts, self.has_met_rival) = (self.conflicts + 1, true);
-                self.work_began = Instant::now();
-            }
+            Ok(Attempt::Done(_)) => self.executor.resources.counters.commits.increment(),
             Err(failure) if failure.is_denied() && deletes_expired => {
                 self.loader.clear();
                 tokio::time::sleep(EXPIRY_POLL_INTERVAL).await;
-                return Ok(None);
+                return Ok(Attempt::Again(Rerun::ExpiredRow));
             }
             Err(Failure::Sdk(Error::Failed(Cause::TimedOut { .. }))) if is_impatient => {
                 return Err(Failure::Blocked);
             }
-            Err(_) => {}
+            Ok(Attempt::Again(_)) | Err(_) => {}
         }
         result
+    }
+
+    /// Removes the cause of a void run, so that the next one gets further.
+    async fn prepare_rerun(&mut self, void: Void) -> Result<Rerun, Failure> {
+        match void {
+            Void::TooLarge => Err(Failure::TooLarge),
+            Void::Needs(needs) => {
+                self.discovery.on_rows_revealed(needs.rows.len());
+                reading(self.read_limits(), self.load_needs(&needs)).await?;
+                Ok(Rerun::MissingRows)
+            }
+            Void::Aborted { index, why, torn } => {
+                // The time that the script took does not count against the others.
+                self.deadline = Instant::now() + RETRY_TIMEOUT;
+                self.count = index + 1;
+                self.contention.release_turn();
+                // A script may loop only because it saw a state that never existed.
+                if self.loader.rows.has_logged() {
+                    self.forget_logged_rows();
+                    return Ok(Rerun::UnconfirmedRows);
+                }
+                if !torn.is_empty() && !self.has_retried_script {
+                    self.has_retried_script = true;
+                    self.loader.load_from_head(&torn).await?;
+                    return Ok(Rerun::UnconfirmedRows);
+                }
+                let error = self
+                    .executor
+                    .fail(&self.units[index], &Failure::Script(why));
+                self.units[index] = Unit::Ready(error);
+                Ok(Rerun::ScriptStopped)
+            }
+        }
     }
 
     /// Returns the deadline, and whether a blocked request gives way to other commands. Shortly before
@@ -341,7 +351,7 @@ impl Transaction<'_> {
     /// Continues on committed rows. Those of a turn may show a state that never existed, which must
     /// cause no error.
     fn forget_logged_rows(&mut self) {
-        self.may_take_turn = false;
+        self.contention.stop_requesting_turns();
         self.loader.clear();
     }
 
@@ -388,7 +398,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    async fn run(&mut self) -> Result<Result<Run, Void>, Failure> {
+    async fn run(&mut self) -> Result<RunResult, Failure> {
         let units = &self.units[..self.count];
         if units.iter().any(|unit| unit.first_script().is_some()) {
             return Box::pin(self.run_scripts()).await;

@@ -11,17 +11,42 @@ use std::time::{Duration, Instant};
 use futures::future::{Either, select};
 use tokio::sync::mpsc;
 
-use super::{Transaction, reading};
+use super::{RunResult, Transaction, reading};
 use crate::store::failure::Failure;
 use crate::store::now_us;
-use crate::transaction::{self, Needs, RowSource, Rows, Run, Scripting, Void};
+use crate::transaction::{self, Needs, RowSource, Rows, Scripting};
 
 /// Suspensions of a run before it guesses, and the rows that make guessing worth a new run.
-pub(super) const SUSPENSIONS_BEFORE_GUESSING: usize = 16;
+const SUSPENSIONS_BEFORE_GUESSING: usize = 16;
 /// Time for which a thread waits for one read, so that a failover does not occupy all threads.
 const READ_WAIT_MAX: Duration = Duration::from_millis(100);
 /// Time for which a thread waits in one run. The next run starts with the rows of this one.
 const RUN_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// The way in which the runs of a transaction find the rows that a script does not name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Discovery {
+    /// A run is suspended a few times, and then continues with guesses.
+    Guessing,
+    /// A run is suspended for every row.
+    OneByOne,
+}
+
+impl Discovery {
+    /// Stops guessing if a void run has revealed too few `rows` to be worth its cost.
+    pub(super) fn on_rows_revealed(&mut self, rows: usize) {
+        if (1..SUSPENSIONS_BEFORE_GUESSING).contains(&rows) {
+            *self = Self::OneByOne;
+        }
+    }
+
+    const fn suspensions_max(self) -> usize {
+        match self {
+            Self::Guessing => SUSPENSIONS_BEFORE_GUESSING,
+            Self::OneByOne => usize::MAX,
+        }
+    }
+}
 
 /// The script thread's end of the exchange.
 struct Suspender {
@@ -47,12 +72,12 @@ impl RowSource for Suspender {
 
 impl Transaction<'_> {
     /// Runs units with scripts on a thread, and reads what they ask for meanwhile.
-    pub(super) async fn run_scripts(&mut self) -> Result<Result<Run, Void>, Failure> {
+    pub(super) async fn run_scripts(&mut self) -> Result<RunResult, Failure> {
         let (units, rows) = (self.units[..self.count].to_vec(), self.loader.rows.clone());
         let (requests, mut requested) = mpsc::channel(1);
         let mut source = Suspender {
             requests,
-            suspensions_left: self.suspensions_max,
+            suspensions_left: self.discovery.suspensions_max(),
             waited: Duration::ZERO,
         };
         let executor = self.executor;
