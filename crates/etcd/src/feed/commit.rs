@@ -28,6 +28,17 @@ pub(super) struct Commit<'a> {
     pub(super) deleted_leases: Vec<i64>,
 }
 
+/// The kinds of record that a listener writes. A restore or an import copies rows of every kind in
+/// large batches, so its records break the rule of their kind.
+enum Shape {
+    /// Puts the row `anchor`, and nothing else.
+    Anchor,
+    /// Changes keys for a client. It also puts the row `revision`, and never the row `state`.
+    Write,
+    /// Changes no key: it concerns leases, a compaction, or the values of a large deletion.
+    Upkeep,
+}
+
 impl<'a> Commit<'a> {
     /// Parses the events of one record. Returns `None` if no listener can have written it: it comes
     /// from a restore, an import or an operator (K10).
@@ -74,15 +85,28 @@ impl<'a> Commit<'a> {
                 | (Name::Pin(_) | Name::Other, _) => {}
             }
         }
-        // Without a revision, the row of a key is deleted only together with its tombstone (K18).
-        let are_moves_complete = commit.moved.iter().all(|(key, _)| deleted.remove(key));
+        // A value that replaces its tombstone leaves the row of its key in the same record (K18).
+        for (key, _) in &commit.moved {
+            if !deleted.remove(key) {
+                return None;
+            }
+        }
+        // A compaction may delete that row together with the tombstone, which changes no key.
         for (key, _) in &commit.purged {
             deleted.remove(key);
         }
         let changes_keys = !deleted.is_empty() || !commit.values.is_empty() || commit.is_deferred;
-        let is_write = commit.is_revision && commit.state.is_none();
-        let is_own = (is_write || !changes_keys) && (events.len() == 1 || !puts_anchor);
-        (is_own && are_moves_complete).then_some(commit)
+        let shape = match (puts_anchor, changes_keys) {
+            (true, _) => Shape::Anchor,
+            (false, true) => Shape::Write,
+            (false, false) => Shape::Upkeep,
+        };
+        let is_own = match shape {
+            Shape::Anchor => events.len() == 1,
+            Shape::Write => commit.is_revision && commit.state.is_none(),
+            Shape::Upkeep => true,
+        };
+        is_own.then_some(commit)
     }
 
     /// Records the tombstones in an index that has the values.
