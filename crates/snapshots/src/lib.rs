@@ -203,13 +203,14 @@ async fn read(
     for (position, object) in newer.filter(|(_, object)| !refused.contains(object)) {
         let signature = Signature::Trusted(security);
         match fetch(store, cluster, position, &object.location, signature).await {
-            Ok(Ok(config)) => return Ok(Some(config)),
+            Ok(Fetched::Usable(config)) => return Ok(Some(config)),
             // Forged objects do not count as failures, or they could hide the signed snapshots.
-            Ok(Err(why)) if needs_signature => {
-                refused.insert(object, &why);
+            Ok(Fetched::Unusable(defect)) if needs_signature => {
+                refused.insert(object, defect.reason());
                 continue;
             }
-            Ok(Err(why)) => {
+            Ok(Fetched::Unusable(defect)) => {
+                let why = defect.reason();
                 tracing::warn!(object = %object.location, why, "skipping an invalid snapshot");
             }
             // This snapshot was pruned meanwhile or is unreadable; older ones may still work.
@@ -244,11 +245,11 @@ async fn put(
     // contents are never signed, only replaced.
     let signature = Signature::Current(security);
     match fetch(store, config.cluster, config.position, &path, signature).await? {
-        Ok(_) => return Ok(()),
-        Err(why) if why == NOT_CURRENT => {
-            tracing::info!(object = %path, why, "rewriting a snapshot")
+        Fetched::Usable(_) => return Ok(()),
+        Fetched::Unusable(Defect::OutdatedSignature) => {
+            tracing::info!(object = %path, why = NOT_CURRENT, "rewriting a snapshot")
         }
-        Err(why) => {
+        Fetched::Unusable(Defect::Invalid(why)) => {
             tracing::warn!(object = %path, why, "a snapshot in the store is corrupt; rewriting it");
         }
     }
@@ -293,32 +294,58 @@ enum Signature<'a> {
     Current(&'a Security),
 }
 
-/// Reads and validates a snapshot. The inner error explains why it must not be used. Objects above
-/// the size limit of a config are not downloaded.
+/// A snapshot that the store has returned.
+enum Fetched {
+    Usable(ClusterConfig),
+    Unusable(Defect),
+}
+
+/// The reason why a snapshot must not be used.
+enum Defect {
+    /// It is intact, but the writer must sign it again.
+    OutdatedSignature,
+    /// It is corrupt, forged or of another cluster.
+    Invalid(String),
+}
+
+impl Defect {
+    fn reason(&self) -> &str {
+        match self {
+            Self::OutdatedSignature => NOT_CURRENT,
+            Self::Invalid(why) => why,
+        }
+    }
+}
+
+/// Reads and validates a snapshot. Objects above the size limit of a config are not downloaded.
 async fn fetch(
     store: &dyn ObjectStore,
     cluster: ClusterId,
     position: ConfigPosition,
     path: &Path,
     signature: Signature<'_>,
-) -> Result<Result<ClusterConfig, String>, Error> {
+) -> Result<Fetched, Error> {
+    let invalid = |why: String| Fetched::Unusable(Defect::Invalid(why));
     let object = store.get(path).await?;
     let size = object.meta.size;
     if size > limits::CONFIG_BYTES_MAX as u64 {
-        return Ok(Err(format!(
+        return Ok(invalid(format!(
             "its size of {size} bytes exceeds the limit of a config"
         )));
     }
     let bytes = object.bytes().await?;
     Ok(match snapshot::decode(&bytes, Some(cluster)) {
         Ok(config) if config.position == position => match signature {
-            Signature::Trusted(security) => security.verify_snapshot(&bytes).map(|()| config),
+            Signature::Trusted(security) => match security.verify_snapshot(&bytes) {
+                Ok(()) => Fetched::Usable(config),
+                Err(why) => invalid(why),
+            },
             Signature::Current(security) if security.is_snapshot_signature_current(&bytes) => {
-                Ok(config)
+                Fetched::Usable(config)
             }
-            Signature::Current(_) => Err(NOT_CURRENT.to_owned()),
+            Signature::Current(_) => Fetched::Unusable(Defect::OutdatedSignature),
         },
-        Ok(_) => Err("its name does not match its contents".to_owned()),
-        Err(why) => Err(why.to_string()),
+        Ok(_) => invalid("its name does not match its contents".to_owned()),
+        Err(why) => invalid(why.to_string()),
     })
 }

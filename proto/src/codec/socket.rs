@@ -59,6 +59,15 @@ pub enum PipeMessage {
     Error(Box<Refusal>),
 }
 
+/// The start of the receive buffer.
+enum Parsed {
+    Message(PipeMessage),
+    /// The next message lacks at least `missing` bytes.
+    Incomplete {
+        missing: usize,
+    },
+}
+
 /// A byte stream that carries the messages of a pipe. Sending only queues: the owner calls
 /// [`PipeSocket::poll_flush`], and stops sending while [`PipeSocket::is_full`].
 #[derive(Debug)]
@@ -195,8 +204,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> PipeSocket<S> {
     pub fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<io::Result<PipeMessage>> {
         loop {
             let missing = match self.parse()? {
-                Ok(message) => return Poll::Ready(Ok(message)),
-                Err(missing) => missing,
+                Parsed::Message(message) => return Poll::Ready(Ok(message)),
+                Parsed::Incomplete { missing } => missing,
             };
             // Spare room lets a short read show that the socket is drained, which saves a call.
             if self.received.capacity() - self.received.len() < missing + READ_BYTES_MIN {
@@ -212,21 +221,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> PipeSocket<S> {
         }
     }
 
-    /// Takes the next message from the buffer, or returns how many bytes it is known to lack.
-    fn parse(&mut self) -> io::Result<Result<PipeMessage, usize>> {
+    /// Takes the next message from the buffer, if it is complete.
+    fn parse(&mut self) -> io::Result<Parsed> {
         if !self.is_greeted {
             let bytes = self.received.len().min(PIPE_GREETING.len());
             if self.received[..bytes] != PIPE_GREETING[..bytes] {
                 return Err(invalid("the other end does not speak the pipe protocol"));
             } else if bytes < PIPE_GREETING.len() {
-                return Ok(Err(0));
+                return Ok(Parsed::Incomplete { missing: 0 });
             }
             self.received.advance(bytes);
             self.is_greeted = true;
-            return Ok(Ok(PipeMessage::Greeting));
+            return Ok(Parsed::Message(PipeMessage::Greeting));
         }
         let Some(&[kind, high, middle, low]) = self.received.first_chunk() else {
-            return Ok(Err(0));
+            return Ok(Parsed::Incomplete { missing: 0 });
         };
         let (bytes, max) = (
             u32::from_be_bytes([0, high, middle, low]) as usize,
@@ -237,12 +246,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> PipeSocket<S> {
             return Err(invalid(why));
         }
         if let missing @ 1.. = (HEAD_BYTES + bytes).saturating_sub(self.received.len()) {
-            return Ok(Err(missing));
+            return Ok(Parsed::Incomplete { missing });
         }
         self.received.advance(HEAD_BYTES);
         let body = self.received.split_to(bytes).freeze();
         self.bytes_max = PIPE_MESSAGE_BYTES_MAX;
-        Ok(Ok(match kind {
+        Ok(Parsed::Message(match kind {
             FRAME => PipeMessage::Frame(body),
             PING => PipeMessage::Ping,
             PONG => PipeMessage::Pong,

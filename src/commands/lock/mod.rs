@@ -92,6 +92,15 @@ struct EventLine<'a> {
     owner: &'a str,
 }
 
+/// The end of a wait for the lock that has not failed.
+enum Waited {
+    Acquired(Lock),
+    /// A signal has ended the wait.
+    Interrupted {
+        exit_status: u8,
+    },
+}
+
 /// One run of `lock`, or of `elect` as a candidate.
 struct Holding<'a> {
     /// The command and the lock's name, for error messages.
@@ -131,8 +140,8 @@ impl Holding<'_> {
         let client = connect(global).await?;
         let mut signals = Signals::listen()?;
         let status = match self.acquire(&client, &mut signals).await {
-            Ok(Ok(lock)) => self.hold(lock, grace, &mut signals, output).await,
-            Ok(Err(interrupted)) => Ok(interrupted),
+            Ok(Waited::Acquired(lock)) => self.hold(lock, grace, &mut signals, output).await,
+            Ok(Waited::Interrupted { exit_status }) => Ok(exit_status),
             Err(failure) => Err(failure),
         };
         client.close().await;
@@ -150,12 +159,8 @@ impl Holding<'_> {
         Ok(grace)
     }
 
-    /// Returns the lock, or the exit status for a signal that ended the wait.
-    async fn acquire(
-        &self,
-        client: &Client,
-        signals: &mut Signals,
-    ) -> Result<Result<Lock, u8>, Failure> {
+    /// Waits for the lock, or for a signal.
+    async fn acquire(&self, client: &Client, signals: &mut Signals) -> Result<Waited, Failure> {
         let (interrupt, interrupted) = tokio::sync::oneshot::channel::<()>();
         let give_up = async {
             match self.args.wait {
@@ -168,7 +173,7 @@ impl Holding<'_> {
         let mut acquire = Box::pin(request.value(self.value.to_owned()).acquire_until(give_up));
         let signal = tokio::select! {
             result = &mut acquire => return match result {
-                Ok(Some(lock)) => Ok(Ok(lock)),
+                Ok(Some(lock)) => Ok(Waited::Acquired(lock)),
                 Ok(None) => Err(self.not_acquired()),
                 Err(error) => Err(self.acquire_failed(&error)),
             },
@@ -181,7 +186,9 @@ impl Holding<'_> {
             }
         };
         let _ = tokio::time::timeout(LEAVE_TIMEOUT, leave).await;
-        Ok(Err(signals::exit_status(signal)))
+        Ok(Waited::Interrupted {
+            exit_status: signals::exit_status(signal),
+        })
     }
 
     /// Holds the lock until the command ends or a signal arrives, and releases it.

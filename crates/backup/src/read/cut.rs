@@ -10,6 +10,7 @@ use catena_proto::record::RecordView;
 use futures::StreamExt;
 
 use super::ends::Ends;
+use super::fetch::CopyCheck;
 use super::fetch::LogSegment;
 use super::ledger::{Ledger, decode};
 use super::pieces::{Piece, Planner};
@@ -163,7 +164,7 @@ impl Planner<'_> {
                 cut.plan.owners.of_copy(copy),
                 self.rows_for(&cut.plan.range),
             );
-            let Ok(manifest) = backup.check_copy(owner, copy, rows).await? else {
+            let CopyCheck::Intact(manifest) = backup.check_copy(owner, copy, rows).await? else {
                 continue;
             };
             let plan = ShardPlan {

@@ -38,6 +38,14 @@ pub(super) struct FullCopy {
     pub(super) end: Option<Bytes>,
 }
 
+/// The result of checking a copy in a store that works.
+pub(super) enum CopyCheck {
+    /// Its manifest, with only the parts that were checked.
+    Intact(FullCopy),
+    /// Every object of it that is missing or corrupt.
+    Corrupt(Vec<BackupError>),
+}
+
 impl FullCopy {
     /// Returns true if the copy has `key`, which is not before its shard's first one.
     pub(super) fn covers(&self, key: &[u8]) -> bool {
@@ -188,21 +196,21 @@ impl Backup {
         reads.buffered(LARGE_OBJECTS_AT_ONCE).boxed()
     }
 
-    /// Reads the parts of a copy that hold the keys of `range`, if any. Returns its manifest with only
-    /// those parts, or every missing and corrupt object.
+    /// Reads the parts of a copy that hold the keys of `range`, if any. Fails only if the store
+    /// does.
     pub(super) async fn check_copy(
         &self,
         shard: ShardId,
         copy: CopyName,
         range: Option<&KeyRange>,
-    ) -> Result<Result<FullCopy, Vec<BackupError>>, BackupError> {
+    ) -> Result<CopyCheck, BackupError> {
         let mut manifest = match unless_unavailable(self.manifest(shard, copy).await)? {
             Ok(manifest) => manifest,
-            Err(why) => return Ok(Err(vec![why])),
+            Err(why) => return Ok(CopyCheck::Corrupt(vec![why])),
         };
         let Some(range) = range else {
             manifest.parts.clear();
-            return Ok(Ok(manifest));
+            return Ok(CopyCheck::Intact(manifest));
         };
         let skipped = self
             .parts_before(shard, &manifest.parts, &range.start)
@@ -220,7 +228,11 @@ impl Backup {
                 read => problems.extend(read.err()),
             }
         }
-        Ok(problems.is_empty().then_some(manifest).ok_or(problems))
+        Ok(if problems.is_empty() {
+            CopyCheck::Intact(manifest)
+        } else {
+            CopyCheck::Corrupt(problems)
+        })
     }
 
     /// Returns a number of `parts` that hold only keys before `key`, by a binary search.

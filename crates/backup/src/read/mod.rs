@@ -76,13 +76,17 @@ impl Downloaded {
 pub struct Backup {
     store: ClusterStore,
     /// Read before any listing, so that the objects which they name are listed.
-    checkpoints: Arc<BTreeMap<NodeId, Result<Checkpoint, BackupError>>>,
+    checkpoints: Arc<BTreeMap<NodeId, ObjectRead<Checkpoint>>>,
     configs: Arc<[ConfigName]>,
     downloaded: Arc<Downloaded>,
 }
 
-/// A config object, or the reason why it is unusable.
-type ConfigRead = Result<(Metadata, Option<ConfigName>), BackupError>;
+/// An object from a store that works, or the reason why it is unusable: it is missing or corrupt.
+/// A reader then looks for an older object, whereas a failure of the store ends the read.
+type ObjectRead<T> = Result<T, BackupError>;
+
+/// A config object and the name of its predecessor.
+type ConfigRead = ObjectRead<(Metadata, Option<ConfigName>)>;
 
 impl Backup {
     /// Opens the backup of `cluster`.
@@ -207,10 +211,8 @@ impl Backup {
     }
 }
 
-/// Separates a missing or corrupt object, which is the inner error, from a failure of the store.
-fn unless_unavailable<T>(
-    result: Result<T, BackupError>,
-) -> Result<Result<T, BackupError>, BackupError> {
+/// Separates a missing or corrupt object from a failure of the store.
+fn unless_unavailable<T>(result: Result<T, BackupError>) -> Result<ObjectRead<T>, BackupError> {
     match result {
         Err(why) if why.object().is_none() => Err(why),
         result => Ok(result),

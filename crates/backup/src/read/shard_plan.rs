@@ -10,7 +10,7 @@ use catena_proto::record::{Effect, RecordView};
 use futures::StreamExt;
 use parking_lot::Mutex;
 
-use super::fetch::{FullCopy, LogSegment};
+use super::fetch::{CopyCheck, LogSegment};
 use super::ledger::{Ledger, Merge};
 use super::{Backup, unless_unavailable};
 use crate::catalog::{Catalog, LogRun, log_time_before};
@@ -95,7 +95,7 @@ type SharedCheck = Arc<tokio::sync::Mutex<Checked>>;
 
 #[derive(Default)]
 struct Checked {
-    copy: Option<Result<FullCopy, Vec<BackupError>>>,
+    copy: Option<CopyCheck>,
     /// A scan that passed a time, with that time, the segment in which it did and its owner.
     scan: Option<(Scan, Option<u64>, SegmentName, ShardId)>,
 }
@@ -185,13 +185,13 @@ impl Backup {
             let key @ (owner, ..) = (history.owners.of_copy(copy), copy, request.range.is_some());
             let checked = Arc::clone(checks.0.lock().entry(key).or_default());
             let mut checked = checked.lock().await;
-            let manifest = match checked.copy.take() {
-                Some(manifest) => manifest,
+            let check = match checked.copy.take() {
+                Some(check) => check,
                 None => self.check_copy(owner, copy, request.range).await?,
             };
-            let manifest = match checked.copy.insert(manifest) {
-                Ok(manifest) => manifest,
-                Err(found) => {
+            let manifest = match checked.copy.insert(check) {
+                CopyCheck::Intact(manifest) => manifest,
+                CopyCheck::Corrupt(found) => {
                     newest = newest.or(Some((copy.id.recovered, copy.ceiling)));
                     planned.problems.extend_from_slice(found);
                     continue;

@@ -7,6 +7,7 @@ use catena_proto::ids::ShardId;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::family::{CACHED_SEGMENTS_MAX, Family, NO_LATER_THAW};
+use super::fetch::CopyCheck;
 use super::{Backup, METADATA_AT_ONCE, dedup, unless_unavailable};
 use crate::catalog::Catalog;
 use crate::internal::SHARDS_AT_ONCE;
@@ -143,11 +144,11 @@ impl Backup {
                 .check_copy(shard, *copy, Some(&KeyRange::all()))
                 .await?
             {
-                Ok(manifest) => {
+                CopyCheck::Intact(manifest) => {
                     writers.insert(manifest.writer);
                     problems.extend(self.missing_copy(shard, catalog, manifest.previous).await?);
                 }
-                Err(found) => problems.extend(found),
+                CopyCheck::Corrupt(found) => problems.extend(found),
             }
         }
         let is_needed = |it: SegmentName| Some((it.recovered, it.last)) > needed_after;

@@ -11,6 +11,7 @@ use crate::commands::{Outcome, bad_subcommand, word};
 use crate::keyspace::Database;
 use crate::lua::Script;
 use crate::reply::Reply;
+use crate::store::StoreScriptError;
 use crate::transaction::{Eval, Unit};
 
 /// The last script that was found in the cluster for commands that arrived together. The read thus
@@ -38,8 +39,15 @@ impl Connection {
             (false, Some(recent)) if recent.source == args[1] => Arc::clone(recent),
             (false, _) => {
                 let script = Arc::new(Script::new(args[1].clone()));
-                // The script runs even if it cannot be stored. `EVALSHA` then gets `NOSCRIPT`.
-                let _ = self.store_script(&script, false).await?;
+                let (executor, owner) = (self.executor()?, self.access.script_owner());
+                match executor
+                    .store_script(&script, owner.as_deref(), false)
+                    .await
+                {
+                    // The script runs even if it cannot be stored. `EVALSHA` then gets `NOSCRIPT`.
+                    Ok(()) | Err(StoreScriptError::Failed(_)) => {}
+                    Err(StoreScriptError::Invalid(reply)) => return Err(reply),
+                }
                 Arc::clone(self.recent_script.insert(script))
             }
         };
@@ -56,17 +64,6 @@ impl Connection {
             is_read_only,
             readable: self.access.readable(&KeyRange::all()),
         })))
-    }
-
-    async fn store_script(
-        &mut self,
-        script: &Arc<Script>,
-        is_permanent: bool,
-    ) -> Result<Result<(), Reply>, Reply> {
-        let (executor, owner) = (self.executor()?, self.access.script_owner());
-        executor
-            .store_script(script, owner.as_deref(), is_permanent)
-            .await
     }
 
     async fn find_script(&mut self, hash: &[u8]) -> Result<Option<Arc<Script>>, Reply> {
@@ -89,7 +86,10 @@ impl Connection {
         match (word(&args[1]).as_str(), &args[2..]) {
             ("load", [source]) => {
                 let script = Arc::new(Script::new(source.clone()));
-                self.store_script(&script, true).await??;
+                let (executor, owner) = (self.executor()?, self.access.script_owner());
+                executor
+                    .store_script(&script, owner.as_deref(), true)
+                    .await?;
                 Ok(Reply::text(script.sha.clone()))
             }
             ("exists", hashes @ [_, ..]) if hashes.len() <= HASHES_MAX => {

@@ -42,6 +42,7 @@ use self::ordered::Window;
 use self::outage::Outage;
 pub(crate) use self::outage::is_blocked;
 use self::scripts::Scripts;
+pub(crate) use self::scripts::StoreScriptError;
 use self::workers::{Allowance, Workers};
 use crate::commands::{Call, Outcome, VERSION};
 use crate::keyspace::Database;

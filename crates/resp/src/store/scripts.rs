@@ -42,6 +42,22 @@ const LOCAL_SCRIPTS_MAX: usize = 64;
 const LOCAL_SOURCE_BYTES_MAX: usize = 1 << 20;
 const SHA_BYTES: usize = 40;
 
+/// The reason why a script was not stored, with the reply for the client.
+#[derive(Debug)]
+pub(crate) enum StoreScriptError {
+    /// The script does not compile.
+    Invalid(Reply),
+    /// The node or the cluster has failed. The script may still be able to run.
+    Failed(Reply),
+}
+
+impl From<StoreScriptError> for Reply {
+    fn from(error: StoreScriptError) -> Self {
+        let (StoreScriptError::Invalid(reply) | StoreScriptError::Failed(reply)) = error;
+        reply
+    }
+}
+
 /// What a node knows about one user's scripts.
 #[derive(Debug, Default)]
 pub(super) struct Scripts {
@@ -158,14 +174,13 @@ impl Executor {
         Ok(Some(found))
     }
 
-    /// Stores a script if it compiles. `Err` is the compiler's error; the inner `Err` is the
-    /// cluster's.
+    /// Stores a script if it compiles.
     pub(crate) async fn store_script(
         &self,
         script: &Arc<Script>,
         owner: Option<&str>,
         is_permanent: bool,
-    ) -> Result<Result<(), Reply>, Reply> {
+    ) -> Result<(), StoreScriptError> {
         let stored = async {
             let is_kept = |found: Found| {
                 found.is_own
@@ -209,8 +224,8 @@ impl Executor {
             Ok(Ok(()))
         };
         match stored.await {
-            Ok(compiled) => compiled.map(Ok),
-            Err(failure) => Ok(Err(self.fail_script(&failure))),
+            Ok(compiled) => compiled.map_err(StoreScriptError::Invalid),
+            Err(failure) => Err(StoreScriptError::Failed(self.fail_script(&failure))),
         }
     }
 
