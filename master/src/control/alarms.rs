@@ -23,6 +23,14 @@ pub(crate) enum AlarmKind {
 impl AlarmKind {
     const ALL: [Self; 2] = [Self::Hold, Self::Alarm];
 
+    /// Returns the name under which `catena status` and the metrics list one of this kind.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Hold => "SUSPICION_HOLD",
+            Self::Alarm => "CONTROL_ALARM",
+        }
+    }
+
     const fn begin_action(self) -> &'static str {
         match self {
             Self::Hold => "hold",
@@ -35,6 +43,26 @@ impl AlarmKind {
             Self::Hold => "hold-over",
             Self::Alarm => "alarm-over",
         }
+    }
+}
+
+/// The meaning of an event that begins or ends a hold or alarm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AlarmEvent {
+    Began(AlarmKind),
+    Ended(AlarmKind),
+}
+
+impl AlarmEvent {
+    /// Returns `None` for any other event. The kind is stored only as the event's action.
+    pub(crate) fn parse(event: &Event) -> Option<Self> {
+        AlarmKind::ALL.into_iter().find_map(|kind| {
+            if event.action == kind.begin_action() {
+                Some(Self::Began(kind))
+            } else {
+                (event.action == kind.end_action()).then_some(Self::Ended(kind))
+            }
+        })
     }
 }
 
@@ -79,16 +107,18 @@ impl<'a> LoggedAlarms<'a> {
     pub(super) fn read(desired: &'a MasterState, wall: WallMs) -> Self {
         let mut logged = Self::default();
         for event in desired.events().filter(|e| e.by == Controller::Membership) {
-            for kind in AlarmKind::ALL {
-                let subject = event.subject.as_str();
-                if event.action == kind.end_action() {
-                    logged.open.remove(&(kind, subject));
-                } else if event.action == kind.begin_action() {
+            let subject = event.subject.as_str();
+            match AlarmEvent::parse(event) {
+                Some(AlarmEvent::Began(kind)) => {
                     logged.open.insert((kind, subject), event);
                     if wall_distance(wall, event.at) < FULL_WINDOW {
                         *logged.recent.entry(subject).or_default() += 1;
                     }
                 }
+                Some(AlarmEvent::Ended(kind)) => {
+                    logged.open.remove(&(kind, subject));
+                }
+                None => {}
             }
         }
         logged

@@ -25,6 +25,7 @@ mod split;
 mod upgrade;
 mod why;
 
+pub(crate) use self::alarms::AlarmEvent;
 pub(crate) use self::discrepancy::Size;
 pub use self::discrepancy::{
     AbsenceReason, BalanceStep, Discrepancy, DropReason, Measure, MergeStage, RebalanceStep,

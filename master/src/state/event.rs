@@ -56,6 +56,15 @@ pub struct Event {
     pub version: ConfigVersion,
 }
 
+impl Event {
+    /// The action of a request to merge two shards.
+    pub(super) const WANT_MERGE: &str = "want-merge";
+
+    pub(crate) fn is_merge_request(&self) -> bool {
+        self.action == Self::WANT_MERGE
+    }
+}
+
 /// The newest events, oldest first, with consecutive numbers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct EventLog {

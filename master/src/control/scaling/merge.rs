@@ -19,7 +19,7 @@ pub(crate) fn automatic_merges(desired: &MasterState, window: Duration, wall: Wa
     let events = desired.events().rev();
     let recent = events.take_while(|it| is_within(Some(it.at), window, wall));
     recent
-        .filter(|it| it.by == Controller::Scaling && it.action == "want-merge")
+        .filter(|event| event.by == Controller::Scaling && event.is_merge_request())
         .count()
 }
 

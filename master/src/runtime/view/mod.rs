@@ -11,15 +11,12 @@ use catena_proto::time::Mono;
 use catena_proto::wire;
 
 use super::clock;
-use crate::control::{self, Discrepancy, DiscrepancyAges, Observed, ObservedNode, Target};
+use crate::control::{
+    self, AlarmEvent, Discrepancy, DiscrepancyAges, Observed, ObservedNode, Target,
+};
 use crate::rollout::RolloutController;
 use crate::state::ledger::Ledger;
 use crate::state::{Controller, DesiredNodeState, Event, MasterState};
-
-/// The event actions that open a hold or alarm, each with the alarm's name. With the suffix `OVER`
-/// they close it.
-const RAISED: &[(&str, &str)] = &[("hold", "SUSPICION_HOLD"), ("alarm", "CONTROL_ALARM")];
-const OVER: &str = "-over";
 
 /// The leader's view of the cluster at one moment.
 #[derive(Clone, Debug, Default)]
@@ -298,15 +295,17 @@ fn most_severe(found: &[Discrepancy]) -> BTreeMap<ShardId, &Discrepancy> {
 /// Returns the open holds and alarms. They come from the event log, so they survive a change of
 /// leader.
 pub(crate) fn alarms(state: &MasterState) -> Vec<wire::Alarm> {
-    let mut raised: BTreeMap<(String, String), &Event> = BTreeMap::new();
+    let mut raised: BTreeMap<(&str, &str), &Event> = BTreeMap::new();
     for event in state.events() {
-        for (status, name) in RAISED {
-            let key = ((*name).to_owned(), event.subject.clone());
-            if event.action == *status {
-                raised.entry(key).or_insert(event);
-            } else if event.action.strip_suffix(OVER) == Some(status) {
-                raised.remove(&key);
+        let subject = event.subject.as_str();
+        match AlarmEvent::parse(event) {
+            Some(AlarmEvent::Began(kind)) => {
+                raised.entry((kind.name(), subject)).or_insert(event);
             }
+            Some(AlarmEvent::Ended(kind)) => {
+                raised.remove(&(kind.name(), subject));
+            }
+            None => {}
         }
     }
     raised
@@ -316,7 +315,7 @@ pub(crate) fn alarms(state: &MasterState) -> Vec<wire::Alarm> {
             let cause = event.cause.strip_prefix(&format!("{name}: "));
             wire::Alarm {
                 detail: format!("{subject}: {}", cause.unwrap_or(&event.cause)),
-                name,
+                name: name.to_owned(),
                 since_ms: event.at.0,
             }
         })

@@ -1,5 +1,5 @@
 //! The migration from the state of catena 0.4 and earlier, which has no ledger: its facts exist
-//! only as the texts of events. Nothing else may parse an event.
+//! only as the texts of events. Nothing else may take a fact from a cause or a subject.
 
 use catena_proto::ids::{NodeId, ShardId};
 

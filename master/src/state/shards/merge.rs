@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::reconfigure::rule;
 use crate::state::command::{Applied, ChainStep, Command, Controller, Refused, WallMs};
 use crate::state::ledger::Fact;
-use crate::state::{MasterState, Mutant};
+use crate::state::{Event, MasterState, Mutant};
 
 /// A merge that was asked for, and is neither complete nor given up.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -199,7 +199,7 @@ impl MasterState {
                 cancellations: 0,
                 is_withdrawn: false,
             });
-            self.log_merge(command, "want-merge", (left, right));
+            self.log_merge(command, Event::WANT_MERGE, (left, right));
         }
         Ok(Applied::Kept)
     }
