@@ -16,6 +16,7 @@ use bytes::Bytes;
 use catena_proto::call::CallResponse;
 use catena_proto::conversion::frames::CallBodyRef;
 use catena_proto::errors::Reason;
+use catena_proto::internal::backoff::Backoff;
 use catena_proto::internal::turn::{
     self, Granted, HOLD_MAX, HOLD_MIN, RENEWED_HOLD_MAX, TurnRequest,
 };
@@ -54,7 +55,7 @@ pub struct Contender {
     /// The time for which its last turn was granted.
     hold: Option<Duration>,
     /// The longest pause after its next request that fails.
-    pause_max: Duration,
+    pause_max: Backoff,
     /// True if its requests fail instead of waiting for a stalled turn.
     is_no_wait: bool,
     /// True if its last try has waited long for a turn while it held another.
@@ -86,7 +87,7 @@ impl Contender {
         Self {
             since,
             hold: None,
-            pause_max: TURNLESS_PAUSE_MIN,
+            pause_max: Backoff::new(TURNLESS_PAUSE_MIN, PAUSE_MAX),
             is_no_wait: false,
             has_waited_long: false,
         }
@@ -125,8 +126,7 @@ impl Contender {
             }
         }
         let random = client.shared().topology.env().seeds.next() as u16;
-        let pause = self.pause_max * u32::from(random) / u32::from(u16::MAX);
-        self.pause_max = (2 * self.pause_max).min(PAUSE_MAX);
+        let pause = self.pause_max.next_delay() * u32::from(random) / u32::from(u16::MAX);
         sleep_until(deadline.min(Instant::now() + pause)).await;
         None
     }

@@ -12,6 +12,7 @@ use std::process::{ExitStatus, Stdio};
 use std::task::Poll;
 use std::time::Duration;
 
+use catena_proto::internal::backoff::Backoff;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
@@ -61,7 +62,7 @@ pub(crate) struct Process {
     log: PathBuf,
     child: Option<Child>,
     started: Instant,
-    backoff: Duration,
+    backoff: Backoff,
     restart_at: Option<Instant>,
 }
 
@@ -97,7 +98,7 @@ impl Process {
             log,
             child: None,
             started: Instant::now(),
-            backoff: BACKOFF_MIN,
+            backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
             restart_at: None,
         }
     }
@@ -180,12 +181,11 @@ impl Process {
     /// Schedules a restart with exponential backoff, and returns the delay.
     fn schedule_restart(&mut self, now: Instant) -> Duration {
         if now.duration_since(self.started) >= HEALTHY_AFTER {
-            self.backoff = BACKOFF_MIN;
+            self.backoff.reset();
         }
-        let backoff = self.backoff;
-        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
-        self.restart_at = Some(now + backoff);
-        backoff
+        let delay = self.backoff.next_delay();
+        self.restart_at = Some(now + delay);
+        delay
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use catena_client::{Batch, Expect};
+use catena_proto::internal::backoff::Backoff;
 use futures::StreamExt;
 use tokio::time::{Instant, sleep};
 
@@ -92,13 +93,14 @@ async fn move_deleted(store: &Store) {
 
 /// Runs `attempt` about once a tick, and less often while it fails. It never returns.
 async fn repeat_with_backoff<F: Future<Output = Result<()>>>(mut attempt: impl FnMut() -> F) {
-    let mut backoff = TICK;
+    let mut backoff = Backoff::new(TICK, MOVE_BACKOFF_MAX);
     loop {
-        sleep(backoff / 2 + jitter(backoff / 2)).await;
-        backoff = match attempt().await {
-            Ok(()) => TICK,
-            Err(_) => MOVE_BACKOFF_MAX.min(backoff * 2),
-        };
+        let half = backoff.delay() / 2;
+        sleep(half + jitter(half)).await;
+        match attempt().await {
+            Ok(()) => backoff.reset(),
+            Err(_) => backoff.double(),
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Items that other crates of the workspace need. They may change in any release.
 
 pub mod audit;
+pub mod backoff;
 pub mod keep_together;
 pub mod merge;
 pub mod reachability;

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use catena_proto::errors::Refusal;
+use catena_proto::internal::backoff::Backoff;
 use catena_security::exchange::Side;
 use tonic::Code;
 use tonic::transport::Channel;
@@ -19,7 +20,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Keeps one exchange open on the subscription's connection, if that uses TLS. Never resolves, so
 /// that no failure here can end the subscription.
 pub(super) async fn run(store: &AccessStore, channel: Channel) -> Infallible {
-    let (mut backoff, mut logged) = (BACKOFF_MIN, LoggedReasons::default());
+    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+    let mut logged = LoggedReasons::default();
     while store.security.dials_tls() {
         let mut retry_after = Duration::ZERO;
         if let Err(status) = sync::exchange(store, Side::NodeToLeader, channel.clone()).await {
@@ -39,8 +41,8 @@ pub(super) async fn run(store: &AccessStore, channel: Channel) -> Infallible {
                 .retry_after
                 .unwrap_or_default();
         }
-        tokio::time::sleep(retry_after + jitter(backoff / 2, backoff)).await;
-        backoff = (backoff * 2).min(BACKOFF_MAX);
+        let delay = backoff.next_delay();
+        tokio::time::sleep(retry_after + jitter(delay / 2, delay)).await;
     }
     std::future::pending().await
 }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use catena_proto::config::MasterInfo;
+use catena_proto::internal::backoff::Backoff;
 use catena_proto::limits;
 
 use crate::runtime::base::clock::random;
@@ -30,7 +31,8 @@ pub struct MasterSelector {
     /// The address to try next, for example from a redirect. It need not be in `addrs`.
     hint: Option<String>,
     redirects: u32,
-    backoff_max: Duration,
+    /// The upper bound of the next random delay.
+    backoff_max: Backoff,
 }
 
 impl MasterSelector {
@@ -44,7 +46,7 @@ impl MasterSelector {
             addrs,
             hint: None,
             redirects: 0,
-            backoff_max: BACKOFF_MAX_INITIAL,
+            backoff_max: Backoff::new(BACKOFF_MAX_INITIAL, BACKOFF_MAX),
         }
     }
 
@@ -78,7 +80,7 @@ impl MasterSelector {
 
     /// Resets the backoff after a successful subscription.
     pub fn reset_backoff(&mut self) {
-        self.backoff_max = BACKOFF_MAX_INITIAL;
+        self.backoff_max.reset();
         self.redirects = 0;
     }
 
@@ -108,9 +110,7 @@ impl MasterSelector {
 
     /// Returns a random delay whose upper bound doubles with each call.
     pub fn backoff(&mut self) -> Duration {
-        let delay = jitter(BACKOFF_MIN, self.backoff_max);
-        self.backoff_max = (self.backoff_max * 2).min(BACKOFF_MAX);
-        delay
+        jitter(BACKOFF_MIN, self.backoff_max.next_delay())
     }
 
     /// Returns a master's retry delay plus a backoff, so that nodes do not all retry at once.
@@ -121,7 +121,7 @@ impl MasterSelector {
     /// Returns a long delay for use after a protocol error. One side is misconfigured, and a fast
     /// retry would not help.
     pub fn long_backoff(&mut self) -> Duration {
-        self.backoff_max = BACKOFF_MAX;
+        self.backoff_max.saturate();
         jitter(BACKOFF_PROTOCOL_ERROR / 2, BACKOFF_PROTOCOL_ERROR)
     }
 }
@@ -171,7 +171,7 @@ mod tests {
             let delay = masters.backoff();
             assert!(delay >= BACKOFF_MIN && delay <= BACKOFF_MAX);
         }
-        assert_eq!(masters.backoff_max, BACKOFF_MAX);
+        assert_eq!(masters.backoff_max.delay(), BACKOFF_MAX);
         masters.reset_backoff();
         assert!(masters.backoff() <= BACKOFF_MAX_INITIAL);
     }

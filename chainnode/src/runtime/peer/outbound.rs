@@ -9,6 +9,7 @@ use catena_proto::config::ClusterConfig;
 use catena_proto::conversion::chain::LinkOpen;
 use catena_proto::conversion::frames::LinkFrame;
 use catena_proto::ids::NodeId;
+use catena_proto::internal::backoff::Backoff;
 use catena_proto::message::Message;
 use catena_proto::{limits, wire};
 use catena_security::{Peer, Security};
@@ -110,7 +111,7 @@ struct Outgoing {
 impl Outgoing {
     /// Connects and sends, with backoff after failures, until this node stops or the peer moves.
     async fn run(self) {
-        let mut backoff = RETRY_MIN;
+        let mut backoff = Backoff::new(RETRY_MIN, RETRY_MAX);
         // Log each reason once, and again after a stable stream.
         let (mut logged, mut was_grpc) = (LoggedReasons::default(), false);
         while !self.ctx.lifecycle.is_stopping() && !self.queue.has_ended() {
@@ -144,7 +145,7 @@ impl Outgoing {
                     // Only a stable stream resets the backoff, so that a peer that connects and
                     // then refuses is treated like one that is down.
                     if clock::now().since(began) >= STREAM_STABLE_AFTER {
-                        backoff = RETRY_MIN;
+                        backoff.reset();
                         logged.clear();
                     }
                     why
@@ -158,9 +159,8 @@ impl Outgoing {
             let jitter = clock::now().as_nanos() % 50;
             self.ctx
                 .lifecycle
-                .sleep(backoff * (75 + jitter as u32) / 100)
+                .sleep(backoff.next_delay() * (75 + jitter as u32) / 100)
                 .await;
-            backoff = (backoff * 2).min(RETRY_MAX);
         }
     }
 

@@ -11,6 +11,7 @@ use catena_client::plan::session::SessionPlan;
 use catena_client::plan::{PAUSE_MAX, PAUSE_MIN};
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::ShardId;
+use catena_proto::internal::backoff::Backoff;
 use catena_proto::rng::Rng;
 use catena_proto::time::Mono;
 
@@ -77,7 +78,7 @@ impl Sdk {
 
     /// Returns the delay before retry number `no`: capped exponential backoff with jitter.
     pub(super) fn backoff(&mut self, no: u32) -> Duration {
-        let full = PAUSE_MIN.saturating_mul(1 << no.min(10)).min(PAUSE_MAX);
+        let full = Backoff::new(PAUSE_MIN, PAUSE_MAX).delay_after(no);
         let ms = u64::try_from(full.as_millis()).unwrap_or(u64::MAX);
         Duration::from_millis(ms + self.jitter.below(ms))
     }

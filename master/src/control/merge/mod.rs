@@ -9,8 +9,10 @@
 mod align;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use catena_proto::ids::{Epoch, NodeId, ShardId};
+use catena_proto::internal::backoff::Backoff;
 use catena_proto::internal::merge::MergePlan;
 use catena_proto::time::Mono;
 
@@ -264,7 +266,8 @@ fn advance(round: &mut Round<'_>, found: &Discrepancy) -> Option<(ShardId, Strin
 /// Returns true while the last canceled plan is too recent for another one.
 fn is_backing_off(round: &Round<'_>, request: &MergeRequest) -> bool {
     let doublings = request.cancellations.checked_sub(1);
-    let wait = doublings.map(|it| MERGE_RETRY_AFTER.saturating_mul(2_u32.saturating_pow(it)));
+    let backoff = Backoff::new(MERGE_RETRY_AFTER, Duration::MAX);
+    let wait = doublings.map(|doublings| backoff.delay_after(doublings));
     wait.is_some_and(|wait| is_within(Some(request.at), wait, round.wall))
 }
 

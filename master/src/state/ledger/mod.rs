@@ -11,6 +11,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::internal::backoff::Backoff;
 use catena_proto::level::Level;
 use catena_proto::limits::CHAIN_MEMBERS_MAX;
 use catena_proto::shared_map::SharedMap;
@@ -88,8 +89,8 @@ pub(crate) struct Penalty {
 impl NodeEntry {
     /// Returns the penalty for the node's failures, which may have expired.
     pub(crate) fn penalty(&self) -> Option<Penalty> {
-        let factor = 2_u32.saturating_pow(self.failures.checked_sub(PENALIZED_FROM)?);
-        let scaled = |first: Duration| first.saturating_mul(factor).min(PENALTY_MAX);
+        let doublings = self.failures.checked_sub(PENALIZED_FROM)?;
+        let scaled = |first| Backoff::new(first, PENALTY_MAX).delay_after(doublings);
         Some(Penalty {
             wait: scaled(WAIT_FIRST),
             probation: scaled(PROBATION_FIRST),
