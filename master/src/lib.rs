@@ -15,6 +15,8 @@
 pub mod backup;
 mod compat;
 pub mod control;
+#[doc(hidden)]
+pub mod internal;
 pub mod leader;
 pub mod raft;
 pub mod rollout;

@@ -1,70 +1,54 @@
 //! A fake storage node without data or I/O. It applies configs and reports like a real node, and
 //! its replicas are always in sync.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use catena_master::internal::NodeModel;
 use catena_proto::config::{ChainConfig, ChainPhase, ConfigPosition, DeltaItem, Role, Settings};
 use catena_proto::conversion::config::ParsedDelta;
-use catena_proto::ids::{
-    ClusterId, DiskId, Epoch, Incarnation, NodeId, Seq, SettingsVersion, ShardId,
-};
+use catena_proto::ids::{ClusterId, DiskId, NodeId, Seq};
 use catena_proto::level::ProtocolRange;
 use catena_proto::limits::LINK_SILENCE_MS_DEFAULT;
-use catena_proto::report::{
-    ItemRefused, LinkReport, NodeOpen, PeerLatency, PushOutcome, ReplicaReport, ReplicaRole,
-    Report, SettingsReport,
-};
-use catena_proto::stats::RequestStats;
+use catena_proto::report::{ItemRefused, LinkReport, NodeOpen, PushOutcome, ReplicaReport, Report};
 
 use super::store::Snapshot;
 
 /// The config state of one fake node.
 #[derive(Debug)]
 pub(super) struct FakeNode {
-    cluster: ClusterId,
-    node: NodeId,
-    disk: DiskId,
-    zone: String,
-    position: ConfigPosition,
+    /// It keeps only the chains that include this node.
+    model: NodeModel,
     /// The source of the current config, as named in reports.
     source: &'static str,
-    /// The chains that include this node.
-    chains: BTreeMap<ShardId, ChainConfig>,
-    settings: SettingsVersion,
     link_silence: Duration,
     /// The peers that have stopped, each with this node's uptime at its last frame.
     lost: BTreeMap<NodeId, Duration>,
-    reports: u64,
 }
 
 impl FakeNode {
-    pub(super) const fn new(cluster: ClusterId, node: NodeId, disk: DiskId, zone: String) -> Self {
+    pub(super) fn new(cluster: ClusterId, node: NodeId, disk: DiskId, zone: String) -> Self {
+        // The masters probe this address, so it must be on loopback. Nothing listens there.
+        let host = Ipv4Addr::from_bits(0x7f01_0000 + node.get() as u32);
         Self {
-            cluster,
-            node,
-            disk,
-            zone,
-            position: ConfigPosition {
-                generation: catena_proto::ids::Generation::ZERO,
-                version: catena_proto::ids::ConfigVersion::ZERO,
+            model: NodeModel {
+                zone,
+                levels: ProtocolRange::of_this_build(env!("CARGO_PKG_VERSION")),
+                ..NodeModel::new(cluster, node, disk, format!("{host}:1"))
             },
             source: "push",
-            chains: BTreeMap::new(),
-            settings: SettingsVersion::ZERO,
             link_silence: Duration::from_millis(LINK_SILENCE_MS_DEFAULT),
             lost: BTreeMap::new(),
-            reports: 0,
         }
     }
 
     pub(super) const fn node(&self) -> NodeId {
-        self.node
+        self.model.id
     }
 
     pub(super) const fn position(&self) -> ConfigPosition {
-        self.position
+        self.model.acked
     }
 
     pub(super) const fn link_silence(&self) -> Duration {
@@ -73,13 +57,16 @@ impl FakeNode {
 
     /// Makes the peers for which `is_lost` holds silent, from the uptime `since` on.
     pub(super) fn lose_peers(&mut self, is_lost: impl Fn(NodeId) -> bool, since: Duration) {
-        let lost = self.peers().into_iter().filter(|peer| is_lost(*peer));
+        let lost = self.model.peers().into_iter().filter(|peer| is_lost(*peer));
         self.lost = lost.map(|peer| (peer, since)).collect();
     }
 
     /// Returns true if a chain of this node has a member that has stopped.
     pub(super) fn is_blocked(&self) -> bool {
-        self.chains.values().any(|it| self.has_lost_member(it))
+        self.model
+            .chains
+            .values()
+            .any(|it| self.has_lost_member(it))
     }
 
     fn has_lost_member(&self, chain: &ChainConfig) -> bool {
@@ -87,21 +74,10 @@ impl FakeNode {
         members.any(|member| self.lost.contains_key(&member.node))
     }
 
-    fn peers(&self) -> BTreeSet<NodeId> {
-        let members = self.chains.values().flat_map(|chain| &chain.members);
-        let nodes = members.map(|member| member.node);
-        nodes.filter(|node| *node != self.node).collect()
-    }
-
     fn link(&self, peer: NodeId, uptime: Duration) -> LinkReport {
         let last_frame = self.lost.get(&peer).copied().unwrap_or(uptime);
         let silent = uptime.saturating_sub(last_frame);
-        LinkReport {
-            fellow: peer,
-            alive: silent <= self.link_silence,
-            silent: Some(silent),
-            pace: PeerLatency::default(),
-        }
+        NodeModel::link(peer, Some(silent), self.link_silence)
     }
 
     /// Returns true if a link has gone down or become lost between two uptimes. A real node reports
@@ -118,50 +94,35 @@ impl FakeNode {
     /// Returns the number of serving chains that this node heads, except those with a lost member.
     pub(super) fn heads(&self) -> usize {
         let is_head = |chain: &&ChainConfig| {
-            let role = chain.role(self.node);
+            let role = chain.role(self.model.id);
             chain.phase == ChainPhase::Serving && matches!(role, Some(Role::Head | Role::Solo))
         };
-        let headed = self.chains.values().filter(is_head);
+        let headed = self.model.chains.values().filter(is_head);
         headed.filter(|chain| !self.has_lost_member(chain)).count()
     }
 
     /// Returns the first frame of a subscription.
     pub(super) fn open(&self) -> NodeOpen {
-        NodeOpen {
-            cluster: self.cluster,
-            node: self.node,
-            disk: self.disk,
-            incarnation: Incarnation::new(1),
-            // Never dialed: fake nodes do not connect to each other.
-            // The masters probe this address, so it must be on loopback. Nothing listens there.
-            addr: format!(
-                "{}:1",
-                Ipv4Addr::from_bits(0x7f01_0000 + self.node.get() as u32)
-            ),
-            http: String::new(),
-            zone: self.zone.clone(),
-            position: self.position,
-            speaks: ProtocolRange::of_this_build(env!("CARGO_PKG_VERSION")),
-        }
+        self.model.open()
     }
 
     /// Applies a full config from the snapshot store, if it is newer.
     pub(super) fn apply_snapshot(&mut self, snapshot: &Snapshot) {
         let config = &snapshot.config;
-        if config.position > self.position {
-            self.chains.clear();
-            for chain in snapshot.chains_of(self.node) {
+        if config.position > self.model.acked {
+            self.model.chains.clear();
+            for chain in snapshot.chains_of(self.model.id) {
                 self.apply_chain(chain);
             }
             self.apply_settings(&config.settings);
-            self.position = config.position;
+            self.model.advance_to(config.position);
             self.source = "snapshot";
         }
     }
 
     /// Applies a pushed delta. Returns `None` if its base is not the node's position.
     pub(super) fn apply_delta(&mut self, pushed: &ParsedDelta) -> Option<PushOutcome> {
-        if pushed.delta.base != self.position {
+        if pushed.delta.base != self.model.acked {
             return None;
         }
         for item in &pushed.delta.items {
@@ -171,7 +132,7 @@ impl FakeNode {
                 _ => {}
             }
         }
-        self.position = pushed.delta.to;
+        self.model.advance_to(pushed.delta.to);
         self.source = "push";
         let refused = pushed.refused.iter().map(|(index, why)| ItemRefused {
             index: *index,
@@ -184,70 +145,31 @@ impl FakeNode {
     }
 
     const fn apply_settings(&mut self, settings: &Settings) {
-        self.settings = settings.version;
+        self.model.settings.version = settings.version;
         self.link_silence = Duration::from_millis(settings.link_silence_ms);
     }
 
     fn apply_chain(&mut self, chain: &ChainConfig) {
-        if chain.member(self.node, self.disk).is_some() {
-            self.chains.insert(chain.shard, chain.clone());
+        if chain.member(self.model.id, self.model.disk).is_some() {
+            self.model.chains.insert(chain.shard, chain.clone());
         } else {
-            self.chains.remove(&chain.shard);
+            self.model.chains.remove(&chain.shard);
         }
     }
 
     /// Builds the next report.
     pub(super) fn report(&mut self, uptime: Duration) -> Report {
-        self.reports += 1;
+        let replica = |chain: &ChainConfig| ReplicaReport {
+            serving_reads: chain.phase == ChainPhase::Serving,
+            ..self.model.replica(chain, Seq::ZERO)
+        };
         let link = |peer| self.link(peer, uptime);
         Report {
-            no: self.reports,
-            acked: self.position,
-            effective: self.position,
             config_source: self.source.to_owned(),
-            replicas: self
-                .chains
-                .values()
-                .map(|chain| self.replica(chain))
-                .collect(),
-            links: self.peers().into_iter().map(link).collect(),
-            read_only: false,
-            uptime,
-            alarms: Vec::new(),
-            figures: RequestStats::default(),
-            settings: SettingsReport {
-                version: self.settings,
-                ..SettingsReport::default()
-            },
-            leaving: false,
-            forwarded: Vec::new(),
+            replicas: self.model.chains.values().map(replica).collect(),
+            links: self.model.peers().into_iter().map(link).collect(),
             health: Some(Default::default()),
-            load: Default::default(),
-        }
-    }
-
-    fn replica(&self, chain: &ChainConfig) -> ReplicaReport {
-        let member = chain.member(self.node, self.disk);
-        let role = chain.role(self.node);
-        ReplicaReport {
-            shard: chain.shard,
-            epoch: chain.epoch,
-            joined_epoch: member.map_or(Epoch::ZERO, |member| member.joined_epoch),
-            standing: role.map_or(ReplicaRole::Outside, ReplicaRole::Member),
-            synced: true,
-            in_sync: true,
-            last: Seq::ZERO,
-            durable: Seq::ZERO,
-            commit: Seq::ZERO,
-            applied: Seq::ZERO,
-            fenced: false,
-            serving_reads: chain.phase == ChainPhase::Serving,
-            data_range: None,
-            copied_bytes: None,
-            is_merging: false,
-            is_handing_over: false,
-            copying: false,
-            why: String::new(),
+            ..self.model.next_report(uptime)
         }
     }
 }
@@ -255,7 +177,7 @@ impl FakeNode {
 #[cfg(test)]
 mod tests {
     use catena_proto::config::{Delta, KeyRange, Member};
-    use catena_proto::ids::{ConfigVersion, Generation};
+    use catena_proto::ids::{ConfigVersion, Epoch, Generation, ShardId};
 
     use super::*;
 
@@ -302,7 +224,7 @@ mod tests {
             DiskId::new(2),
             String::new(),
         );
-        node.position = at(1);
+        node.model.advance_to(at(1));
         assert_eq!(
             node.apply_delta(&push(2, 3, chain(4, &[1, 2]))),
             None,
@@ -323,7 +245,7 @@ mod tests {
     fn a_lost_peer_is_reported_only_after_the_silence_and_blocks_its_chain_until_it_leaves() {
         let (me, disk) = (NodeId::new(2), DiskId::new(2));
         let mut node = FakeNode::new(ClusterId::new(1), me, disk, String::new());
-        node.position = at(1);
+        node.model.advance_to(at(1));
         node.apply_delta(&push(1, 2, chain(4, &[2, 1, 3])));
         let (since, silence) = (Duration::from_secs(5), node.link_silence());
         node.lose_peers(|peer| peer.get() == 1, since);

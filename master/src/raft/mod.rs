@@ -89,16 +89,6 @@ use crate::state::{Applied, Command, MasterState};
 #[doc(hidden)]
 pub use crate::compat::raft::*;
 
-/// Items for tests, which the compatibility promises do not cover.
-#[cfg(feature = "testing")]
-#[doc(hidden)]
-pub mod internal {
-    /// Adds `delay` to each fsync of a master's Raft log, also to one that is in progress.
-    pub fn delay_fsyncs(raft: &super::RaftHandle, delay: std::time::Duration) {
-        raft.elections.log().delay_fsyncs(delay);
-    }
-}
-
 /// The startup configuration of a master's Raft.
 #[derive(Clone, Debug)]
 pub struct RaftConfig {
@@ -159,6 +149,11 @@ pub struct RaftHandle {
 }
 
 impl RaftHandle {
+    #[cfg(feature = "testing")]
+    pub(crate) fn delay_fsyncs(&self, delay: std::time::Duration) {
+        self.elections.log().delay_fsyncs(delay);
+    }
+
     /// Recovers the state from disk and joins the Raft group. The caller must serve
     /// [`RaftHandle::service`], so that other masters can reach this one.
     ///

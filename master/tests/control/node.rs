@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use catena_proto::config::{ChainConfig, ConfigPosition, Learner};
-use catena_proto::ids::{DiskId, Epoch, NodeId, Seq, ShardId};
+use catena_master::internal::NodeModel;
+use catena_proto::config::ChainConfig;
+use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
 use catena_proto::level::Level;
 use catena_proto::report::{
     LinkReport, NodeHealth, PeerLatency, RANGE_CEDED, ReplicaReport, ReplicaRole,
 };
-use catena_proto::shared_map::SharedMap;
 
 use crate::control::world::{PushBehavior, Space};
 
@@ -20,10 +20,7 @@ pub(super) const LINK_SILENCE: Duration = Duration::from_millis(LINK_SILENCE_MS)
 
 #[derive(Clone, Debug)]
 pub(super) struct Node {
-    pub(super) id: NodeId,
-    pub(super) zone: String,
-    pub(super) disk: DiskId,
-    pub(super) incarnation: u64,
+    pub(super) model: NodeModel,
     pub(super) up: bool,
     pub(super) stopped: bool,
     pub(super) started: u64,
@@ -37,8 +34,6 @@ pub(super) struct Node {
     pub(super) stored: BTreeSet<ShardId>,
     /// True during a graceful shutdown.
     pub(super) leaving: bool,
-    /// The newest protocol level that it supports.
-    pub(super) newest: Level,
     pub(super) lag: u64,
     /// The time since which its disk hangs.
     pub(super) hung_since: Option<u64>,
@@ -53,10 +48,6 @@ pub(super) struct Node {
     /// True while its engine moves expiry entries between shards.
     pub(super) is_handing_over: bool,
     pub(super) copied_bytes: u64,
-    pub(super) acked: ConfigPosition,
-    pub(super) effective: ConfigPosition,
-    pub(super) chains: SharedMap<ShardId, ChainConfig>,
-    pub(super) learners: Vec<Learner>,
     /// The membership periods for which it is synced.
     pub(super) synced: BTreeSet<(ShardId, Epoch)>,
     /// The children of splits for which it has no data yet.
@@ -67,7 +58,6 @@ pub(super) struct Node {
     pub(super) last_contact: BTreeMap<NodeId, u64>,
     /// The peers that it names as lost to the others.
     pub(super) lost: Vec<NodeId>,
-    pub(super) reports: u64,
     pub(super) reported: Option<(u64, Vec<String>)>,
 }
 
@@ -78,17 +68,12 @@ impl Node {
         commit: Seq,
         works: impl Fn(&ChainConfig) -> bool,
     ) -> Vec<ReplicaReport> {
-        let mine = self.chains.values().filter_map(|chain| {
-            let member = chain.member(self.id, self.disk);
-            let follows = |l: &Learner| l.shard == chain.shard && l.node == self.id;
-            let standing = match chain.role(self.id).filter(|_| member.is_some()) {
-                Some(role) => ReplicaRole::Member(role),
-                None if self.learners.iter().any(follows) => ReplicaRole::Learner,
-                None if self.stored.contains(&chain.shard) => ReplicaRole::Outside,
-                None => return None,
-            };
-            let joined_epoch = member.map_or(Epoch::ZERO, |m| m.joined_epoch);
-            let period = (chain.shard, joined_epoch);
+        let mine = self.model.chains.values().filter_map(|chain| {
+            let healthy = self.model.replica(chain, Seq::ZERO);
+            if healthy.standing == ReplicaRole::Outside && !self.stored.contains(&chain.shard) {
+                return None;
+            }
+            let period = (chain.shard, healthy.joined_epoch);
             let has_ceded = self.ceded.contains(&period);
             let synced = self.synced.contains(&period) && !has_ceded;
             let end = match self.placeholders.contains(&chain.shard) && !synced {
@@ -96,25 +81,19 @@ impl Node {
                 false => Seq::new(commit.get().saturating_sub(self.lag)),
             };
             Some(ReplicaReport {
-                shard: chain.shard,
-                epoch: chain.epoch,
-                joined_epoch,
-                standing,
                 synced,
                 in_sync: synced,
                 last: end,
                 durable: end,
                 commit: end,
                 applied: end,
-                fenced: false,
                 serving_reads: synced && works(chain),
-                data_range: None,
                 copying: self.copying,
-                is_merging: false,
                 is_handing_over: self.is_handing_over,
-                copied_bytes: (self.newest >= Level::RELEASE_0_5)
+                copied_bytes: (self.model.levels.newest >= Level::RELEASE_0_5)
                     .then_some(self.copied_bytes * u64::from(chain.shard.get() <= TRANSFERS_MAX)),
                 why: if has_ceded { RANGE_CEDED } else { "" }.to_owned(),
+                ..healthy
             })
         });
         mine.collect()
@@ -122,8 +101,8 @@ impl Node {
 
     /// Approximates S2: a member is in sync 0.3 s after it joined, if it reaches its predecessor.
     pub(super) fn update_sync(&mut self, now: u64) {
-        for chain in self.chains.values() {
-            let Some(member) = chain.member(self.id, self.disk) else {
+        for chain in self.model.chains.values() {
+            let Some(member) = chain.member(self.model.id, self.model.disk) else {
                 continue;
             };
             let period = (chain.shard, member.joined_epoch);
@@ -131,7 +110,7 @@ impl Node {
                 .period_began
                 .get(&period)
                 .is_some_and(|at| now >= at + 300);
-            let before = chain.predecessor(self.id).map(|m| m.node);
+            let before = chain.predecessor(self.model.id).map(|m| m.node);
             if is_due && before.is_none_or(|n| self.last_contact.get(&n) == Some(&now)) {
                 self.synced.insert(period);
             }
@@ -146,7 +125,7 @@ impl Node {
 
     pub(super) fn health(&self, now: u64, logs: &BTreeMap<NodeId, u64>) -> NodeHealth {
         NodeHealth {
-            disk_latency: Duration::from_millis(logs.get(&self.id).copied().unwrap_or(1)),
+            disk_latency: Duration::from_millis(logs.get(&self.model.id).copied().unwrap_or(1)),
             disk_stall: Duration::from_millis(self.hung_since.map_or(0, |since| now - since)),
             is_overloaded: self.is_overloaded,
             is_throttled: self.is_throttled,
@@ -175,7 +154,10 @@ impl Node {
             .collect();
         let link = |l: &LinkReport| format!("{} {} {}", l.fellow, l.alive, l.is_lost(LINK_SILENCE));
         digest.extend(links.iter().map(link));
-        let (positions, health) = ((self.acked, self.effective), health.urgent_part());
+        let (positions, health) = (
+            (self.model.acked, self.model.effective),
+            health.urgent_part(),
+        );
         digest.push(format!(
             "{positions:?} {} {:?} {health:?} {has_news}",
             self.leaving, self.space
@@ -199,35 +181,19 @@ impl Node {
         logs: &BTreeMap<NodeId, u64>,
         round_trips: &BTreeMap<NodeId, u64>,
     ) -> Vec<LinkReport> {
-        let mut peers = BTreeSet::new();
-        for chain in self.chains.values() {
-            let learners = self.learners.iter().filter(|l| l.shard == chain.shard);
-            let all: BTreeSet<NodeId> = chain
-                .members
-                .iter()
-                .map(|m| m.node)
-                .chain(learners.map(|l| l.node))
-                .collect();
-            if all.contains(&self.id) {
-                peers.extend(all);
-            }
-        }
-        peers.remove(&self.id);
         // A slow link is equally slow in both directions.
         let round_trip =
             |node: NodeId| Duration::from_millis(round_trips.get(&node).copied().unwrap_or(1));
         let link = |peer: NodeId| {
             let silent = self.last_contact.get(&peer).map(|at| now - at);
             LinkReport {
-                fellow: peer,
-                alive: silent.is_some_and(|ms| ms <= LINK_SILENCE_MS),
-                silent: silent.map(Duration::from_millis),
                 pace: PeerLatency {
-                    link: Some(round_trip(self.id).max(round_trip(peer))),
+                    link: Some(round_trip(self.model.id).max(round_trip(peer))),
                     log: Some(Duration::from_millis(logs.get(&peer).copied().unwrap_or(1))),
                 },
+                ..NodeModel::link(peer, silent.map(Duration::from_millis), LINK_SILENCE)
             }
         };
-        peers.into_iter().map(link).collect()
+        self.model.peers().into_iter().map(link).collect()
     }
 }

@@ -13,17 +13,16 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use catena_master::control::{Discrepancy, raise_level};
+use catena_master::internal::NodeModel;
 use catena_master::leader::{Leader, StepInput, SubscriptionId};
 use catena_master::state::{Applied, Change, Command, Controller, MasterState, WallMs};
 use catena_proto::config::{ChainPhase, ConfigPosition, Settings};
-use catena_proto::ids::{ClusterId, DiskId, Incarnation, NodeId, Seq};
+use catena_proto::ids::{ClusterId, DiskId, NodeId, Seq};
 use catena_proto::internal::reachability::lost_peers;
-use catena_proto::level::{Level, ProtocolRange};
+use catena_proto::level::Level;
 use catena_proto::report::{
-    DISK_FULL, DISK_LOW, Deletion, ItemRefused, MasterFrame, NodeFrame, NodeOpen, PushOutcome,
-    Report,
+    DISK_FULL, DISK_LOW, Deletion, ItemRefused, MasterFrame, NodeFrame, PushOutcome, Report,
 };
-use catena_proto::shared_map::SharedMap;
 use catena_proto::time::Mono;
 
 use crate::control::node::{LINK_SILENCE, Node};
@@ -155,11 +154,13 @@ impl World {
 
     pub(crate) fn add(&mut self, id: u64, zone: &str) {
         let id = NodeId::new(id);
+        let disk = DiskId::new(u128::from(id.get()) * 1_000);
         let node = Node {
-            id,
-            zone: zone.to_owned(),
-            disk: DiskId::new(u128::from(id.get()) * 1_000),
-            incarnation: 1,
+            model: NodeModel {
+                zone: zone.to_owned(),
+                incarnation: id.get() * 100 + 1,
+                ..NodeModel::new(ClusterId::new(7), id, disk, format!("10.0.0.{id}:1"))
+            },
             up: true,
             stopped: false,
             started: self.now,
@@ -170,7 +171,6 @@ impl World {
             space: Space::Ok,
             stored: BTreeSet::new(),
             leaving: false,
-            newest: Level::NEWEST,
             lag: 0,
             hung_since: None,
             stalls: None,
@@ -181,17 +181,12 @@ impl World {
             is_handing_over: false,
             is_stuck: false,
             copied_bytes: 0,
-            acked: ConfigPosition::default(),
-            effective: ConfigPosition::default(),
-            chains: SharedMap::new(),
-            learners: Vec::new(),
             synced: BTreeSet::new(),
             placeholders: BTreeSet::new(),
             ceded: BTreeSet::new(),
             period_began: BTreeMap::new(),
             last_contact: BTreeMap::new(),
             lost: Vec::new(),
-            reports: 0,
             reported: None,
         };
         self.nodes.insert(id, node);
@@ -214,19 +209,19 @@ impl World {
             return;
         }
         (node.up, node.started, node.opens_at) = (true, now, Some(now + 300));
-        node.incarnation += 1;
+        node.model.incarnation += 1;
         node.leaving = false;
-        node.reports = 0;
+        node.model.reports = 0;
         node.reported = None;
         node.last_contact.clear();
         if new_disk {
-            node.disk = DiskId::new(node.disk.get() + 1);
-            node.chains.clear();
+            node.model.disk = DiskId::new(node.model.disk.get() + 1);
+            node.model.chains.clear();
             node.stored.clear();
-            node.learners.clear();
+            node.model.learners.clear();
             node.synced.clear();
             node.period_began.clear();
-            (node.acked, node.effective) = Default::default();
+            node.model.advance_to(ConfigPosition::default());
         }
     }
 
@@ -259,7 +254,7 @@ impl World {
     /// Restarts the node with a release that supports levels up to `newest`.
     pub(crate) fn restart_with_level(&mut self, id: NodeId, newest: Level) {
         self.kill(id);
-        self.node(id).newest = newest;
+        self.node(id).model.levels.newest = newest;
         self.start(id, false);
     }
 
@@ -388,20 +383,7 @@ impl World {
             return;
         }
         (node.opens_at, node.connected, node.reported) = (None, true, None);
-        let open = NodeOpen {
-            cluster: ClusterId::new(7),
-            node: id,
-            disk: node.disk,
-            incarnation: Incarnation::new(id.get() * 100 + node.incarnation),
-            addr: format!("10.0.0.{id}:1"),
-            http: String::new(),
-            zone: node.zone.clone(),
-            position: node.acked,
-            speaks: ProtocolRange {
-                newest: node.newest,
-                ..ProtocolRange::of_this_build("test")
-            },
-        };
+        let open = node.model.open();
         self.sent.insert(id, open.position);
         let admitted =
             self.leader
@@ -431,15 +413,15 @@ impl World {
                 index: 0,
                 reason: reason.clone(),
             }),
-            PushBehavior::AcksOnly => node.acked = to,
+            PushBehavior::AcksOnly => node.model.acked = to,
             PushBehavior::Good => {
-                (node.acked, node.effective) = (to, to);
-                node.chains.clone_from(&config.chains);
-                node.learners.clone_from(&config.learners);
+                node.model.advance_to(to);
+                node.model.chains.clone_from(&config.chains);
+                node.model.learners.clone_from(&config.learners);
             }
         }
-        for chain in node.chains.values() {
-            if let Some(member) = chain.member(id, node.disk) {
+        for chain in node.model.chains.values() {
+            if let Some(member) = chain.member(id, node.model.disk) {
                 let period = (chain.shard, member.joined_epoch);
                 node.period_began.entry(period).or_insert(now);
             }
@@ -471,27 +453,20 @@ impl World {
         if !node.is_report_due(now, &replicas, &links, health, !forwarded.is_empty()) {
             return;
         }
-        node.reports += 1;
+        let uptime = Duration::from_millis(now - node.started);
         let mut report = Report {
-            no: node.reports,
-            acked: node.acked,
-            effective: node.effective,
-            config_source: "push".into(),
             replicas,
             links,
             forwarded,
             read_only: node.space == Space::Full,
-            uptime: Duration::from_millis(now - node.started),
             alarms: match node.space {
                 Space::Ok => Vec::new(),
                 Space::Low => vec![(DISK_LOW.into(), "the disk is almost full".into())],
                 Space::Full => vec![(DISK_FULL.into(), "the disk is full".into())],
             },
-            figures: Default::default(),
-            settings: Default::default(),
             leaving: node.leaving,
-            health: (node.newest >= Level::RELEASE_0_4).then_some(health),
-            load: Default::default(),
+            health: (node.model.levels.newest >= Level::RELEASE_0_4).then_some(health),
+            ..node.model.next_report(uptime)
         };
         self.add_load(id, &mut report);
         self.send(id, NodeFrame::Report(Box::new(report)));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use catena_master::raft::internal::delay_fsyncs;
+use catena_master::internal::delay_fsyncs;
 use catena_proto::ids::MasterId;
 use catena_testkit::{eventually, eventually_some, require};
 use futures::future::join_all;

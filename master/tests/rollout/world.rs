@@ -6,12 +6,13 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use catena_master::control::Observed;
+use catena_master::internal::NodeModel;
 use catena_master::rollout::RolloutController;
 use catena_master::state::rollout::{RolloutPlan, RolloutStep};
 use catena_master::state::{Applied, Change, Command, Controller, MasterState, WallMs};
-use catena_proto::config::{ConfigPosition, Settings};
-use catena_proto::ids::{ClusterId, DiskId, Incarnation, NodeId, SettingsVersion};
-use catena_proto::report::{ItemRefused, NodeOpen, PushOutcome, Report, SettingsReport};
+use catena_proto::config::Settings;
+use catena_proto::ids::{ClusterId, DiskId, NodeId, SettingsVersion};
+use catena_proto::report::{ItemRefused, PushOutcome, Report, SettingsReport};
 use catena_proto::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
 use catena_proto::time::Mono;
 
@@ -36,17 +37,13 @@ pub(crate) enum Regression {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
-    incarnation: u64,
+    model: NodeModel,
     up: bool,
     starts_at: Option<u64>,
     connected: bool,
-    held: ConfigPosition,
-    settings: SettingsVersion,
     took_at: u64,
-    crashes: u32,
     figures: RequestStats,
     reported_at: u64,
-    reports: u64,
     pub(crate) noise_ms: u64,
     pub(crate) quiet: bool,
     pub(crate) refuses: bool,
@@ -95,18 +92,15 @@ impl World {
     }
 
     pub(crate) fn add(&mut self, id: u64) {
+        let (disk, addr) = (DiskId::new(id.into()), format!("10.0.0.{id}:1"));
         let node = Node {
-            incarnation: 1,
+            model: NodeModel::new(ClusterId::new(7), NodeId::new(id), disk, addr.clone()),
             up: true,
             starts_at: None,
             connected: false,
-            held: ConfigPosition::default(),
-            settings: SettingsVersion::ZERO,
             took_at: self.now,
-            crashes: 0,
             figures: RequestStats::default(),
             reported_at: 0,
-            reports: 0,
             noise_ms: 1,
             quiet: false,
             refuses: false,
@@ -114,8 +108,8 @@ impl World {
         self.nodes.insert(NodeId::new(id), node);
         self.propose(Change::RegisterNode {
             node: NodeId::new(id),
-            disk: DiskId::new(id.into()),
-            addr: format!("10.0.0.{id}:1"),
+            disk,
+            addr,
             http: String::new(),
             zone: String::new(),
         });
@@ -135,8 +129,8 @@ impl World {
     pub(crate) fn start(&mut self, id: NodeId) {
         let now = self.now;
         let node = self.node(id);
-        node.incarnation += 1;
-        node.crashes += 1;
+        node.model.incarnation += 1;
+        node.model.settings.crashes += 1;
         (node.up, node.starts_at, node.took_at) = (true, None, now);
         node.figures = RequestStats::default();
     }
@@ -235,7 +229,7 @@ impl World {
             return;
         }
         let serves = config.chains.values().any(|c| c.position(id).is_some());
-        let has_new = node.settings > config.settings.version;
+        let has_new = node.model.settings.version > config.settings.version;
         for regression in [Some(regression).filter(|_| has_new), Some(regression_all)] {
             if let Some(Regression::Crash(after)) = regression
                 && now >= node.took_at + after * 1_000
@@ -258,19 +252,23 @@ impl World {
         if !node.connected {
             node.connected = true;
             node.reported_at = 0;
-            self.observed.on_open(mono, &node.open(id));
+            self.observed.on_open(mono, &node.model.open());
         }
         let assigned = config.settings_of(id).version;
-        if node.held < config.position {
+        if node.model.acked < config.position {
             let refused = node.refuses && config.candidate.is_some();
             let refused = refused.then(|| ItemRefused {
                 index: 0,
                 reason: "test refusal".into(),
             });
             if refused.is_none() {
-                node.held = config.position;
-                if node.settings != assigned {
-                    (node.settings, node.took_at, node.crashes) = (assigned, now, 0);
+                node.model.advance_to(config.position);
+                if node.model.settings.version != assigned {
+                    node.model.settings = SettingsReport {
+                        version: assigned,
+                        ..SettingsReport::default()
+                    };
+                    node.took_at = now;
                     node.reported_at = 0;
                 }
             }
@@ -282,8 +280,11 @@ impl World {
         }
         if node.reported_at == 0 || now >= node.reported_at + 1_000 {
             node.reported_at = now;
-            node.reports += 1;
-            self.observed.on_report(mono, id, node.report());
+            let report = Report {
+                figures: node.figures,
+                ..node.model.next_report(Duration::from_secs(60))
+            };
+            self.observed.on_report(mono, id, report);
         }
     }
 
@@ -324,43 +325,5 @@ impl Node {
             counts[Latencies::bucket(Duration::from_millis(slow))] = REQUESTS_PER_STEP;
         }
         self.figures.reads = self.figures.reads.plus(&Latencies::new(counts));
-    }
-
-    fn open(&self, id: NodeId) -> NodeOpen {
-        NodeOpen {
-            cluster: ClusterId::new(7),
-            node: id,
-            disk: DiskId::new(id.get().into()),
-            incarnation: Incarnation::new(self.incarnation),
-            addr: format!("10.0.0.{id}:1"),
-            http: String::new(),
-            zone: String::new(),
-            position: self.held,
-            speaks: catena_proto::level::ProtocolRange::of_this_build("test"),
-        }
-    }
-
-    fn report(&self) -> Report {
-        Report {
-            no: self.reports,
-            acked: self.held,
-            effective: self.held,
-            config_source: "push".into(),
-            replicas: Vec::new(),
-            links: Vec::new(),
-            read_only: false,
-            uptime: Duration::from_secs(60),
-            alarms: Vec::new(),
-            figures: self.figures,
-            settings: SettingsReport {
-                version: self.settings,
-                crashes: self.crashes,
-                refused: None,
-            },
-            leaving: false,
-            forwarded: Vec::new(),
-            health: None,
-            load: Default::default(),
-        }
     }
 }

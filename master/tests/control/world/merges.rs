@@ -32,7 +32,7 @@ impl World {
     pub(super) fn merge(&mut self) {
         let (nodes, merges) = (&self.nodes, &mut self.merges);
         merges.seals.retain(|(id, right), plan| {
-            let chain = nodes[id].chains.get(right);
+            let chain = nodes[id].model.chains.get(right);
             is_synced(&nodes[id], *right) && chain.is_some_and(|it| !plan.is_void_in(it))
         });
         let config = self.state.config().expect("created").clone();
@@ -52,17 +52,21 @@ impl World {
             );
             // The right replica stops at once, and the left one reports the config a step later.
             let (is_durable, node) = (at < self.now, self.node(id));
-            let held = node.chains.get(&merged.shard);
+            let held = node.model.chains.get(&merged.shard);
             if is_durable && held.is_some_and(|it| it.epoch < merged.epoch) {
-                node.chains.remove(&right);
+                node.model.chains.remove(&right);
                 node.stored.remove(&right);
-                node.chains.insert(merged.shard, merged);
+                node.model.chains.insert(merged.shard, merged);
             }
         }
         for (id, node) in self.nodes.iter().filter(|_| config.level.get() >= 5) {
-            let chains = node.chains.iter();
+            let chains = node.model.chains.iter();
             (self.merges.held).extend(chains.map(|(shard, it)| ((*id, *shard), it.clone())));
-            let own = node.chains.values().filter(|it| it.position(*id).is_some());
+            let own = node
+                .model
+                .chains
+                .values()
+                .filter(|it| it.position(*id).is_some());
             (self.merges.rows).extend(own.map(|it| ((*id, it.shard), it.range.clone())));
         }
     }
@@ -72,18 +76,20 @@ impl World {
         let is_ready = head.up
             && !head.stopped
             && head.lag == 0
-            && head.effective == self.state.position()
-            && head.chains.get(&right).map(|it| it.epoch) == Some(plan.right_epoch)
+            && head.model.effective == self.state.position()
+            && head.model.chains.get(&right).map(|it| it.epoch) == Some(plan.right_epoch)
             && is_synced(head, right)
             && is_synced(head, plan.left());
         if is_ready {
-            self.merges.seals.insert((head.id, right), plan.clone());
+            self.merges
+                .seals
+                .insert((head.model.id, right), plan.clone());
         }
     }
 
     /// Gives the seal of node `id` to its successors, and commits it if that node is the head.
     fn pass_seal(&mut self, id: NodeId, right: ShardId, plan: &MergePlan) {
-        let chain = self.nodes[&id].chains[&right].clone();
+        let chain = self.nodes[&id].model.chains[&right].clone();
         let Some(at) = chain.position(id) else {
             return;
         };
@@ -111,7 +117,7 @@ impl World {
         for replica in replicas.iter_mut() {
             let rows = merges.rows.get(&(id, replica.shard));
             let lacks_keys = |rows: &&KeyRange| {
-                let chain = node.chains.get(&replica.shard).zip(rows.end.as_ref());
+                let chain = node.model.chains.get(&replica.shard).zip(rows.end.as_ref());
                 chain.is_some_and(|(chain, end)| chain.range.contains(end))
             };
             replica.data_range = rows.filter(lacks_keys).cloned();
@@ -127,27 +133,19 @@ impl World {
         let orphans = node
             .stored
             .iter()
-            .filter(|it| !node.chains.contains_key(it));
+            .filter(|it| !node.model.chains.contains_key(it));
         let orphans = orphans.filter_map(|shard| merges.held.get(&(id, *shard)));
         replicas.extend(orphans.map(|chain| ReplicaReport {
-            shard: chain.shard,
-            epoch: chain.epoch,
             joined_epoch: Epoch::ZERO,
             standing: ReplicaRole::Outside,
             synced: false,
             in_sync: false,
             last: Seq::new(1),
             durable: Seq::new(1),
-            commit: Seq::ZERO,
-            applied: Seq::ZERO,
-            fenced: false,
             serving_reads: false,
             data_range: Some(chain.range.clone()),
-            copying: false,
-            is_merging: false,
-            is_handing_over: false,
             copied_bytes: Some(0),
-            why: String::new(),
+            ..node.model.replica(chain, Seq::ZERO)
         }));
     }
 }

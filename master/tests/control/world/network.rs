@@ -46,13 +46,13 @@ impl World {
 
     pub(super) fn exchange_heartbeats(&mut self) {
         let running = self.nodes.values().filter(|n| n.up && !n.stopped);
-        let running: BTreeSet<NodeId> = running.map(|n| n.id).collect();
+        let running: BTreeSet<NodeId> = running.map(|n| n.model.id).collect();
         for node in self.nodes.values_mut() {
-            if !running.contains(&node.id) || self.closed_ports.contains(&node.id) {
+            if !running.contains(&node.model.id) || self.closed_ports.contains(&node.model.id) {
                 continue;
             }
             for from in &running {
-                if *from != node.id && !self.cuts.contains(&(*from, node.id)) {
+                if *from != node.model.id && !self.cuts.contains(&(*from, node.model.id)) {
                     node.last_contact.insert(*from, self.now);
                 }
             }
@@ -65,7 +65,7 @@ impl World {
         let peers = peers.map(|link| &self.nodes[&link.fellow]);
         let peers = peers.filter(|peer| !peer.lost.is_empty());
         peers
-            .map(|peer| ForwardedLinks::new(peer.id, peer.lost.clone()))
+            .map(|peer| ForwardedLinks::new(peer.model.id, peer.lost.clone()))
             .collect()
     }
 

@@ -23,8 +23,8 @@ pub(super) struct Forks {
 }
 
 pub(super) fn is_synced(node: &Node, shard: ShardId) -> bool {
-    let chain = node.chains.get(&shard);
-    let member = chain.and_then(|chain| chain.member(node.id, node.disk));
+    let chain = node.model.chains.get(&shard);
+    let member = chain.and_then(|chain| chain.member(node.model.id, node.model.disk));
     member.is_some_and(|it| node.synced.contains(&(shard, it.joined_epoch)))
 }
 
@@ -57,7 +57,9 @@ impl World {
     /// Makes a member of `shard` lose its data in a split, and report that it has ceded keys.
     pub(crate) fn cede(&mut self, shard: ShardId, id: NodeId) {
         let node = self.node(id);
-        let member = node.chains[&shard].member(id, node.disk).expect("a member");
+        let member = node.model.chains[&shard]
+            .member(id, node.model.disk)
+            .expect("a member");
         let period = (shard, member.joined_epoch);
         node.ceded.insert(period);
         node.synced.remove(&period);
@@ -72,7 +74,7 @@ impl World {
     pub(super) fn can_commit(&self, chain: &ChainConfig) -> bool {
         let is_ready = |id: NodeId| {
             let node = &self.nodes[&id];
-            let is_current = node.chains.get(&chain.shard) == Some(chain);
+            let is_current = node.model.chains.get(&chain.shard) == Some(chain);
             node.up && !node.stopped && is_current && is_synced(node, chain.shard)
         };
         let is_cut = |a, b| self.cuts.contains(&(a, b)) || self.cuts.contains(&(b, a));
@@ -91,27 +93,27 @@ impl World {
 
     fn fork_on(&mut self, id: NodeId, PendingSplit { parent, child }: PendingSplit, first: Epoch) {
         let now = self.now;
-        let chains = &self.nodes[&id].chains;
+        let chains = &self.nodes[&id].model.chains;
         if !(chains.contains_key(&child) && chains.contains_key(&parent)) {
             return;
         }
         for half in [parent, child] {
             let node = self.node(id);
-            let recovered = node.chains[&half].recovered_member();
+            let recovered = node.model.chains[&half].recovered_member();
             let period = recovered
                 .filter(|it| it.node == id)
                 .map(|it| it.joined_epoch);
             node.synced.extend(period.map(|epoch| (half, epoch)));
         }
         let node = &self.nodes[&id];
-        let chain = &node.chains[&child];
-        let member = chain.member(id, node.disk);
+        let chain = &node.model.chains[&child];
+        let member = chain.member(id, node.model.disk);
         let Some(member) = member.filter(|it| it.joined_epoch < first && !is_synced(node, child))
         else {
             return;
         };
         let period = (child, member.joined_epoch);
-        let source = &node.chains[&parent];
+        let source = &node.model.chains[&parent];
         if !is_synced(node, parent) {
             self.forks.ceded.insert((child, id));
         }
