@@ -6,5 +6,6 @@
 mod control;
 mod cost;
 mod engine_conformance;
+mod nodes;
 mod scenarios;
 mod three_nodes;

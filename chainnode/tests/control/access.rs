@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
-use super::nodes::{CLUSTER, Nodes, SHARD};
+use crate::nodes::{CLUSTER, Nodes, SHARD};
 
 fn token() -> Token {
     Token::from_random([7; 32])

@@ -14,7 +14,7 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::master::{Master, Session};
-use super::nodes::{CLUSTER, Nodes, at, delta};
+use crate::nodes::{CLUSTER, Nodes, at, delta};
 
 fn alive(report: &Report) -> Vec<(u64, bool)> {
     let link = |l: &catena_proto::report::LinkReport| (l.fellow.get(), l.alive);

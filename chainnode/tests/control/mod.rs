@@ -8,7 +8,6 @@
 mod access;
 mod links;
 mod master;
-mod nodes;
 mod pushes;
 mod secured_links;
 mod sources;

@@ -9,7 +9,7 @@ use catena_proto::{config::Role, wire};
 use catena_testkit::WAIT_TIMEOUT;
 
 use super::master::Master;
-use super::nodes::{Nodes, at, delta, version};
+use crate::nodes::{Nodes, at, delta, version};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]

@@ -11,7 +11,7 @@ use catena_security::{Peer, Security};
 use catena_testkit::WAIT_TIMEOUT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::nodes::{CLUSTER, Nodes};
+use crate::nodes::{CLUSTER, Nodes};
 
 const GREETING: &[u8] = b"catena.v1.Chain/Link\r\n\r\n";
 

@@ -11,7 +11,7 @@ use catena_testkit::WAIT_TIMEOUT;
 use tonic::Status;
 
 use super::master::Master;
-use super::nodes::{Nodes, at, delta, version};
+use crate::nodes::{Nodes, at, delta, version};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_without_config_refuses_scans() {

@@ -5,7 +5,7 @@ use catena_proto::report::{MasterFrame, Report};
 use catena_testkit::http;
 
 use super::master::{Master, Session};
-use super::nodes::{Nodes, at, delta};
+use crate::nodes::{Nodes, at, delta};
 
 fn switch(nodes: &Nodes, n: u64, query: &str) {
     let path = format!("/debug/testing/refuse-configs?{query}");

@@ -13,7 +13,8 @@ use catena_proto::ids::Epoch;
 use catena_proto::wire;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::three_nodes::cluster::{Cluster, SHARD, channel};
+use crate::nodes::pipe::channel;
+use crate::nodes::{Nodes, SHARD};
 use crate::three_nodes::short_scans::scan_from;
 
 const KEY: Bytes = Bytes::from_static(b"key");
@@ -86,7 +87,7 @@ async fn reads(addr: SocketAddr, read: CallBodyRef<'_>, per_frame: u64) {
 #[test]
 fn a_request_allocates_a_bounded_number_of_times_however_it_arrives() {
     let nodes = runtime();
-    let cluster = nodes.block_on(Cluster::start(EngineKind::Fjall));
+    let cluster = nodes.block_on(Nodes::serving(EngineKind::Fjall));
     nodes.block_on(async { cluster.pipe(1).await.put("earlier", &"x".repeat(100)).await });
     let (head, tail) = (cluster.addr(1), cluster.addr(3));
     // Timers allocate too, more so on a slow machine. The least of a few runs leaves that out.

@@ -10,7 +10,7 @@ use catena_proto::ids::{Epoch, ShardId};
 use catena_testkit::eventually;
 use catena_transport::PipeHandler;
 
-use crate::three_nodes::cluster::{Cluster, SHARD};
+use crate::nodes::{Nodes, SHARD};
 
 const KEYS: usize = 16;
 
@@ -30,9 +30,9 @@ fn count(pipe: &mut dyn PipeHandler, shard: ShardId, expected: fn(&CallResponse)
 
 #[tokio::test]
 async fn direct_gets_allocate_little_and_need_an_opened_pipe_and_a_lease() {
-    let mut cluster = Cluster::start(EngineKind::Fjall).await;
+    let mut cluster = Nodes::serving(EngineKind::Fjall).await;
     cluster.pipe(1).await.put("key", "value").await;
-    let pipes = cluster.nodes[2].as_ref().expect("running").local_pipes();
+    let pipes = cluster.running[2].as_ref().expect("running").local_pipes();
     let mut pipe = pipes.open(&Default::default()).expect("admitted");
     assert_eq!(count(&mut *pipe, SHARD, |_| true), 0);
     let mut opening = Some(Bytes::new());
@@ -55,7 +55,7 @@ async fn direct_gets_allocate_little_and_need_an_opened_pipe_and_a_lease() {
     let is_refused: fn(&CallResponse) -> bool =
         |response| matches!(response, CallResponse::Refused(_));
     assert_eq!(count(&mut *pipe, ShardId::new(9), is_refused), KEYS);
-    cluster.stop_node(1).await;
+    cluster.stop(1).await;
     eventually("the lease has expired", async || {
         count(&mut *pipe, SHARD, is_refused) == KEYS
     })

@@ -5,7 +5,6 @@
     reason = "these tests run real nodes: threads, files, sockets, time-outs"
 )]
 
-mod cluster;
 mod costs;
 mod direct_gets;
 mod short_scans;
@@ -19,13 +18,14 @@ use catena_proto::wire;
 use catena_testkit::{eventually_some, http};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use cluster::{Cluster, SHARD, channel, get, write};
+use crate::nodes::pipe::{channel, get, write};
+use crate::nodes::{CLUSTER, Nodes, SHARD};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn write_is_readable_on_every_member_and_survives_restarts() {
     for engine in [EngineKind::Fjall, EngineKind::Memory] {
-        let mut cluster = Cluster::start(engine).await;
+        let mut cluster = Nodes::serving(engine).await;
         let mut head = cluster.pipe(1).await;
         head.put("a", "1").await;
         let one = head.write("n", WriteOp::Incr { by: 41 }).await;
@@ -40,9 +40,9 @@ async fn write_is_readable_on_every_member_and_survives_restarts() {
         assert_eq!(cluster.read_everywhere("nothing").await, vec![None; 3]);
 
         for n in 1..=3 {
-            cluster.stop_node(n).await;
-            cluster.start_node(n).await;
-            cluster.until(|r| r.serving_reads).await;
+            cluster.stop(n).await;
+            cluster.start(n).await;
+            cluster.until_replicas(|r| r.serving_reads).await;
             let mut head = cluster.pipe(1).await;
             head.put("a", &format!("after {n}")).await;
             head.write("n", WriteOp::Incr { by: 1 }).await;
@@ -51,12 +51,12 @@ async fn write_is_readable_on_every_member_and_survives_restarts() {
         }
 
         for n in 1..=3 {
-            cluster.stop_node(n).await;
+            cluster.stop(n).await;
         }
         for n in [2, 3, 1] {
-            cluster.start_node(n).await;
+            cluster.start(n).await;
         }
-        cluster.until(|r| r.serving_reads).await;
+        cluster.until_replicas(|r| r.serving_reads).await;
         assert_eq!(
             cluster.read_everywhere("a").await,
             vec![Some("after 3".to_owned()); 3]
@@ -70,7 +70,7 @@ async fn write_is_readable_on_every_member_and_survives_restarts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_request_of_a_frame_gets_its_own_response() {
-    let cluster = Cluster::start(EngineKind::Memory).await;
+    let cluster = Nodes::serving(EngineKind::Memory).await;
     let mut head = cluster.pipe(1).await;
     let mut bodies = Vec::new();
     for i in 0..1000 {
@@ -112,8 +112,8 @@ async fn every_request_of_a_frame_gets_its_own_response() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn any_node_serves_unary_calls_and_scan_returns_each_row_once() {
-    let cluster = Cluster::start(EngineKind::Fjall).await;
-    let channel = cluster::channel(cluster.addr(3)).await.expect("connected");
+    let cluster = Nodes::serving(EngineKind::Fjall).await;
+    let channel = channel(cluster.addr(3)).await.expect("connected");
     let mut tail = wire::kv_client::KvClient::new(channel);
     for i in 0..300 {
         let put = wire::PutRequest {
@@ -159,7 +159,7 @@ async fn any_node_serves_unary_calls_and_scan_returns_each_row_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn http_endpoints_report_liveness_readiness_and_metrics() {
-    let cluster = Cluster::start(EngineKind::Memory).await;
+    let cluster = Nodes::serving(EngineKind::Memory).await;
     let page = |path: &str| http::get(&cluster.http(1).to_string(), path);
     assert_eq!(page("/livez").status, 200);
     assert_eq!(page("/readyz").status, 200);
@@ -202,11 +202,11 @@ async fn first_page(channel: tonic::transport::Channel) -> Option<wire::ScanResp
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn refused_scans_do_not_deadlock_the_node() {
-    let mut cluster = Cluster::start(EngineKind::Memory).await;
+    let mut cluster = Nodes::serving(EngineKind::Memory).await;
     // Without its peers the head loses its lease, while its lease rounds continue.
-    cluster.stop_node(2).await;
-    cluster.stop_node(3).await;
-    cluster.until_node(1, |r| !r.serving_reads).await;
+    cluster.stop(2).await;
+    cluster.stop(3).await;
+    cluster.until_replica(1, |r| !r.serving_reads).await;
     let node = channel(cluster.addr(1)).await.expect("connected");
     let scans = (0..16).map(|_| {
         let mut scanner = wire::kv_client::KvClient::new(node.clone());
@@ -242,7 +242,7 @@ async fn refused_scans_do_not_deadlock_the_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hot_key_can_be_read_and_scanned_on_every_member() {
-    let cluster = Cluster::start(EngineKind::Memory).await;
+    let cluster = Nodes::serving(EngineKind::Memory).await;
     let writing = std::sync::atomic::AtomicBool::new(true);
     let write_on = async || {
         let mut head = cluster.pipe(1).await;
@@ -262,7 +262,7 @@ async fn hot_key_can_be_read_and_scanned_on_every_member() {
                 "node {n} went back from {newest} to {found}"
             );
             newest = found;
-            let channel = cluster::channel(cluster.addr(n)).await.expect("connected");
+            let channel = channel(cluster.addr(n)).await.expect("connected");
             let page = first_page(channel).await;
             let text = page.map(|p| p.rows[0].value.clone()).unwrap_or_default();
             let found = String::from_utf8_lossy(&text).parse().unwrap_or(0);
@@ -289,38 +289,38 @@ async fn hot_key_can_be_read_and_scanned_on_every_member() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn lost_state_is_rebuilt_and_lost_log_ends_membership() {
-    let mut cluster = Cluster::start(EngineKind::Fjall).await;
+    let mut cluster = Nodes::serving(EngineKind::Fjall).await;
     cluster.pipe(1).await.put("a", "1").await;
-    cluster.stop_node(3).await;
-    std::fs::remove_dir_all(cluster.node_dir(3).join("state")).expect("removed");
-    cluster.start_node(3).await;
-    cluster.until(|r| r.serving_reads).await;
+    cluster.stop(3).await;
+    std::fs::remove_dir_all(cluster.dir(3).join("state")).expect("removed");
+    cluster.start(3).await;
+    cluster.until_replicas(|r| r.serving_reads).await;
     assert_eq!(cluster.pipe(3).await.get("a").await, Some("1".to_owned()));
 
-    cluster.stop_node(3).await;
-    std::fs::remove_dir_all(cluster.node_dir(3).join("log")).expect("removed");
-    cluster.start_node(3).await;
+    cluster.stop(3).await;
+    std::fs::remove_dir_all(cluster.dir(3).join("log")).expect("removed");
+    cluster.start(3).await;
     cluster
-        .until_node(3, |r| r.role == "none" && r.why.contains("rule C4"))
+        .until_replica(3, |r| r.role == "none" && r.why.contains("rule C4"))
         .await;
     // The chain cannot commit without one of its members.
-    cluster.until_node(1, |r| !r.serving_reads).await;
+    cluster.until_replica(1, |r| !r.serving_reads).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn foreign_and_malformed_input_is_refused_without_affecting_serving() {
-    let cluster = Cluster::start(EngineKind::Memory).await;
+    let cluster = Nodes::serving(EngineKind::Memory).await;
     let mut foreign =
         catena_proto::config::ClusterConfig::empty(catena_proto::ids::ClusterId::new(9));
     foreign.position.generation = catena_proto::ids::Generation::new(7);
-    cluster::put(&cluster.store(), &foreign);
+    cluster.publish(&foreign);
     let garbage = catena_proto::snapshot::name(catena_proto::config::ConfigPosition {
         generation: catena_proto::ids::Generation::new(8),
         version: catena_proto::ids::ConfigVersion::new(1),
     });
     std::fs::write(cluster.store().join(garbage), b"CATSNAP and then nothing").expect("written");
 
-    let channel = cluster::channel(cluster.addr(2)).await.expect("connected");
+    let channel = channel(cluster.addr(2)).await.expect("connected");
     let mut chain = wire::chain_client::ChainClient::new(channel.clone());
     let open = |cluster_id: u128, node_id, disk_id: u128| wire::LinkFrame {
         open: Some(wire::LinkOpen {
@@ -333,7 +333,7 @@ async fn foreign_and_malformed_input_is_refused_without_affecting_serving() {
         }),
         ..Default::default()
     };
-    let ours = cluster::CLUSTER.get();
+    let ours = CLUSTER.get();
     for (first, part) in [
         (open(9, 1, 1), "cluster"),
         (open(ours, 9, 1), "not known"),
@@ -375,7 +375,7 @@ async fn foreign_and_malformed_input_is_refused_without_affecting_serving() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_frame_ends_the_pipe_after_responding_to_executed_writes() {
-    let cluster = Cluster::start(EngineKind::Memory).await;
+    let cluster = Nodes::serving(EngineKind::Memory).await;
     let mut head = cluster.pipe(1).await;
     head.put("ready", "").await;
     let put = |id: u64| {

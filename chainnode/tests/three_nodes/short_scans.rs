@@ -12,7 +12,8 @@ use catena_proto::limits::SCANS_PER_NODE_MAX;
 use catena_proto::op::WriteOp;
 use catena_testkit::eventually_some;
 
-use crate::three_nodes::cluster::{Cluster, Pipe, write};
+use crate::nodes::Nodes;
+use crate::nodes::pipe::{Pipe, write};
 
 pub(crate) fn scan_from(start: &str, limit: u64) -> ScanCall {
     ScanCall {
@@ -42,7 +43,7 @@ async fn rows(pipe: &mut Pipe, scan: ScanCall) -> Result<Vec<(Bytes, Bytes)>, Re
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_short_scan_merges_the_engine_with_recent_writes() {
-    let cluster = Cluster::start(EngineKind::Fjall).await;
+    let cluster = Nodes::serving(EngineKind::Fjall).await;
     let (mut head, mut tail) = (cluster.pipe(1).await, cluster.pipe(3).await);
     let mut model = BTreeMap::new();
     let key = |number: usize| format!("k{number:02}");
@@ -66,7 +67,7 @@ async fn a_short_scan_merges_the_engine_with_recent_writes() {
     for _ in 0..2 {
         let version = head.put("k00", "old").await.version().expect("a version");
         cluster
-            .until(|replica| replica.applied_seq >= version.get())
+            .until_replicas(|replica| replica.applied_seq >= version.get())
             .await;
     }
     for (number, new) in [
@@ -103,7 +104,7 @@ async fn a_short_scan_merges_the_engine_with_recent_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_short_scan_waits_for_a_write_among_its_rows_and_for_no_other() {
-    let mut cluster = Cluster::start(EngineKind::Memory).await;
+    let mut cluster = Nodes::serving(EngineKind::Memory).await;
     let (mut short, mut long) = (cluster.pipe(1).await, cluster.pipe(1).await);
     let row = |key: &str, value: &str| (key.to_owned().into(), value.to_owned().into());
     // On a slow machine, the head's lease may end before the scans.
@@ -113,19 +114,21 @@ async fn a_short_scan_waits_for_a_write_among_its_rows_and_for_no_other() {
             writer.put(key, "old").await;
         }
         // After a restart of the tail, writes commit before the head has a lease again.
-        cluster.until(|replica| replica.serving_reads).await;
+        cluster
+            .until_replicas(|replica| replica.serving_reads)
+            .await;
         let last = cluster.replica(1).await.expect("a status").last_seq;
         // The first poll stops the tail's replica. The rest of a shutdown can outlast a lease.
-        let mut stopped = pin!(cluster.nodes[2].take().expect("the tail").shutdown());
+        let mut stopped = pin!(cluster.running[2].take().expect("the tail").shutdown());
         assert!(futures::poll!(&mut stopped).is_pending());
         let write = tokio::spawn(async move { writer.put("b", "new").await });
-        cluster.until_node(1, |head| head.last_seq > last).await;
+        cluster.until_replica(1, |head| head.last_seq > last).await;
         let before_the_commit = async {
             let scanned = rows(&mut short, scan_from("", 1)).await;
             let head = cluster.replica(1).await.expect("a status");
             assert_eq!(head.commit_seq, last, "the write is still pending");
             stopped.await;
-            cluster.start_node(3).await;
+            cluster.start(3).await;
             scanned
         };
         let scans = tokio::join!(rows(&mut long, scan_from("", 2)), before_the_commit);
@@ -142,7 +145,7 @@ async fn a_short_scan_waits_for_a_write_among_its_rows_and_for_no_other() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pipe_refuses_the_scans_that_are_not_short_or_too_many() {
-    let cluster = Cluster::start(EngineKind::Memory).await;
+    let cluster = Nodes::serving(EngineKind::Memory).await;
     let mut head = cluster.pipe(1).await;
     for key in ["a", "b", "c"] {
         head.put(key, &"x".repeat(50_000)).await;
@@ -171,10 +174,10 @@ async fn a_pipe_refuses_the_scans_that_are_not_short_or_too_many() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_short_scan_needs_a_lease_unless_it_is_stale() {
-    let mut cluster = Cluster::start(EngineKind::Memory).await;
+    let mut cluster = Nodes::serving(EngineKind::Memory).await;
     cluster.pipe(1).await.put("a", "1").await;
     let mut tail = cluster.pipe(3).await;
-    cluster.stop_node(1).await;
+    cluster.stop(1).await;
     eventually_some("the lease ends", async || {
         let scanned = rows(&mut tail, scan_from("", 1)).await;
         (scanned == Err(Reason::NotReady)).then_some(())

@@ -1,4 +1,10 @@
-//! In-process nodes, and builders for the configs that a master would push to them.
+//! In-process nodes on loopback, and builders for the configs that a master would push to them.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "these tests run real nodes: threads, files, sockets, time-outs"
+)]
+
+pub(crate) mod pipe;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -34,7 +40,10 @@ pub(crate) struct Nodes {
     dir: tempfile::TempDir,
     disks: Vec<DiskId>,
     addrs: Vec<(SocketAddr, SocketAddr)>,
-    running: Vec<Option<RunningNode>>,
+    pub(crate) running: Vec<Option<RunningNode>>,
+    engine: EngineKind,
+    /// True to put each node into a zone of its own.
+    with_zones: bool,
     /// The masters that nodes are started with.
     pub(crate) masters: Vec<SocketAddr>,
     pub(crate) with_store: bool,
@@ -60,12 +69,33 @@ impl Nodes {
             addrs: (0..count).map(|_| (any, any)).collect(),
             running: (0..count).map(|_| None).collect(),
             dir,
+            engine: EngineKind::Memory,
+            with_zones: true,
             masters: Vec::new(),
             with_store: false,
             certificates: None,
             signer: Security::default(),
             outsider: Security::default(),
         }
+    }
+
+    /// Starts three nodes without a master, and takes the chain 1, 2, 3 from `creating` to `serving`.
+    pub(crate) async fn serving(engine: EngineKind) -> Self {
+        let members = [1, 2, 3];
+        let mut nodes = Self {
+            engine,
+            with_zones: false,
+            with_store: true,
+            ..Self::new(3)
+        };
+        for n in members {
+            nodes.start(n).await;
+        }
+        nodes.publish(&nodes.state(1, &members, 1));
+        nodes.until_replicas(|replica| replica.in_sync).await;
+        nodes.publish(&nodes.state(2, &members, 2));
+        nodes.until_replicas(|replica| replica.serving_reads).await;
+        nodes
     }
 
     /// Starts nodes that require TLS, enforce authorization and have no master, and waits until
@@ -117,6 +147,14 @@ impl Nodes {
         certificates.map_or_else(Security::default, |ca| ca.security(me))
     }
 
+    fn zone(&self, n: u64) -> String {
+        if self.with_zones {
+            format!("zone-{n}")
+        } else {
+            String::new()
+        }
+    }
+
     pub(crate) fn dir(&self, n: u64) -> PathBuf {
         self.dir.path().join(format!("node-{n}"))
     }
@@ -142,10 +180,10 @@ impl Nodes {
             http,
             advertise: None,
             http_advertise: None,
-            zone: format!("zone-{n}"),
+            zone: self.zone(n),
             masters: self.masters.iter().map(ToString::to_string).collect(),
             snapshot_store: (self.with_store).then(|| format!("file://{}", self.store().display())),
-            engine: EngineKind::Memory,
+            engine: self.engine,
             speaks: catena_proto::level::ProtocolRange::of_this_build("test"),
         };
         // A shutdown returns after five seconds even if a slow disk still holds the directory.
@@ -166,7 +204,6 @@ impl Nodes {
         self.addrs[n as usize - 1].0
     }
 
-    #[cfg(feature = "testing")]
     pub(crate) fn http(&self, n: u64) -> SocketAddr {
         self.addrs[n as usize - 1].1
     }
@@ -182,7 +219,7 @@ impl Nodes {
             disk: self.disk(n),
             addr: addr.to_string(),
             http: http.to_string(),
-            zone: format!("zone-{n}"),
+            zone: self.zone(n),
         }
     }
 
@@ -257,6 +294,30 @@ impl Nodes {
     ) -> wire::NodeStatusResponse {
         let what = format!("node {n} reaches the expected state");
         eventually_some(&what, async || self.status(n).await.filter(&wanted)).await
+    }
+
+    /// Returns the status of a node's only replica, or `None` if the node does not respond.
+    pub(crate) async fn replica(&self, n: u64) -> Option<wire::ReplicaStatus> {
+        self.status(n).await?.replicas.pop()
+    }
+
+    /// Waits until the only replica of node `n` matches `wanted`.
+    pub(crate) async fn until_replica(
+        &self,
+        n: u64,
+        wanted: impl Fn(&wire::ReplicaStatus) -> bool,
+    ) {
+        self.until(n, |status| status.replicas.last().is_some_and(&wanted))
+            .await;
+    }
+
+    /// Waits until the replica of every running node matches `wanted`.
+    pub(crate) async fn until_replicas(&self, wanted: impl Fn(&wire::ReplicaStatus) -> bool) {
+        for (n, node) in (1..).zip(&self.running) {
+            if node.is_some() {
+                self.until_replica(n, &wanted).await;
+            }
+        }
     }
 }
 
