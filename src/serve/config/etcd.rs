@@ -7,7 +7,7 @@ use std::time::Duration;
 use catena_etcd::internal::{REVISION_KEYS_MAX, TXN_OPS_DEFAULT, Version, parse_namespace};
 use catena_input::{address, quantity};
 
-use super::common::{key, listen_key};
+use super::process::{key, listen_key};
 use crate::cli::exit::Failure;
 use crate::config::schema::NodeFile;
 

@@ -4,8 +4,8 @@
 //! not configured here is a cluster *setting*: the masters version it, and it needs no restart.
 
 pub(super) mod backup;
-pub(super) mod common;
 pub(super) mod etcd;
 pub(super) mod master;
 pub(super) mod node;
+pub(super) mod process;
 mod security;

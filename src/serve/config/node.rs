@@ -11,8 +11,8 @@ use catena_proto::limits::ZONE_BYTES_MAX;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
 use super::backup::{BackupConfig, BackupFlags};
-use super::common::{CommonConfig, CommonFlags, bad_config, key, listen_key, process_id};
 use super::etcd::{EtcdFlags, EtcdStartup};
+use super::process::{CommonConfig, CommonFlags, bad_config, key, listen_key, process_id};
 use crate::cli::exit::Failure;
 use crate::config::schema::NodeFile;
 

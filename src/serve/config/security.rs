@@ -9,7 +9,7 @@ use catena_security::{
 };
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
-use super::common::{bad_config, expand_path, key};
+use super::process::{bad_config, expand_path, key};
 use crate::cli::exit::Failure;
 use crate::config::schema::SecurityKeys;
 
