@@ -15,6 +15,7 @@ mod call_graph;
 mod cycles;
 mod dependencies;
 mod documents;
+mod layout;
 mod links;
 mod platform;
 mod pure_modules;
