@@ -140,7 +140,9 @@ impl CertDir {
 /// Returns a host as a certificate names it: an IP address without brackets, or a name in lower
 /// case. The syntax of a name is not checked.
 pub(crate) fn normalize_host(word: &str) -> Result<String, String> {
-    let bare = word.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+    let bare = word
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
     match bare
         .unwrap_or(word)
         .parse::<IpAddr>()
@@ -236,7 +238,7 @@ pub(crate) fn cluster_of(info: &CertificateInfo) -> Option<ClusterId> {
     let mut paths = info
         .uris
         .iter()
-        .filter_map(|it| it.strip_prefix("catena://"));
+        .filter_map(|uri| uri.strip_prefix("catena://"));
     paths.find_map(|path| path.split('/').next()?.parse().ok())
 }
 

@@ -185,7 +185,7 @@ impl ClientContext {
                         request_id
                     }
                 });
-            } else if (request_id.as_ref()).is_some_and(|it| !it.is_from(&chain.sessions)) {
+            } else if (request_id.as_ref()).is_some_and(|id| !id.is_from(&chain.sessions)) {
                 Box::pin(self.wait_for_new_shard(&op, chain)).await;
                 now = Instant::now();
             }

@@ -254,7 +254,8 @@ impl Scan {
     /// changes, and the lost stream has shown that there are no further rows before it.
     fn skip_to_restarted_shard(&mut self, shared: &ClientContext) {
         if let Some(shard) = self.unrouted_restart
-            && let Some(first) = (shared.topology).with_table(|it| it.first_key(shard).cloned())
+            && let Some(first) =
+                (shared.topology).with_table(|table| table.first_key(shard).cloned())
             && let Some(remaining) = &mut self.remaining
         {
             remaining.start = first.max(remaining.start.clone());

@@ -353,7 +353,7 @@ async fn learn_starts(
     };
     let unknown = shared.topology.with_table(|table| {
         let shards = after.iter().map(|at| at.shard);
-        Vec::from_iter(shards.filter(|it| table.first_key(*it).is_none()))
+        Vec::from_iter(shards.filter(|shard| table.first_key(*shard).is_none()))
     });
     let start = wanted.range.start.clone();
     (shared.refresher.fetch_with_starts(shared, start, &unknown)).await;

@@ -156,7 +156,10 @@ impl SizeProfile {
     #[must_use]
     pub fn bytes_before(&self, key: &[u8]) -> u64 {
         let position = |at: usize| self.samples.get(at).map(|sample| sample.bytes_before);
-        match self.samples.binary_search_by(|it| it.key[..].cmp(key)) {
+        match self
+            .samples
+            .binary_search_by(|sample| sample.key[..].cmp(key))
+        {
             Ok(at) => self.samples[at].bytes_before,
             Err(next) => {
                 let lower = next.checked_sub(1).and_then(position).unwrap_or(0);

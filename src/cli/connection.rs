@@ -353,7 +353,10 @@ mod tests {
     /// Builds a layer from `NAME=VALUE` words.
     fn layer(words: &str) -> Layer {
         let mut layer = Layer::default();
-        for (name, value) in words.split_whitespace().filter_map(|it| it.split_once('=')) {
+        for (name, value) in words
+            .split_whitespace()
+            .filter_map(|word| word.split_once('='))
+        {
             match Setting::ALL.into_iter().find(|key| key.flag() == name) {
                 Some(key) => drop(layer.settings.insert(key, value.into())),
                 None if name == PROFILE => layer.profile = Some(value.into()),

@@ -94,7 +94,7 @@ impl Profiles {
     pub(crate) fn load() -> Result<Self, Failure> {
         let variable = |name| {
             std::env::var_os(name)
-                .filter(|it| !it.is_empty())
+                .filter(|value| !value.is_empty())
                 .map(PathBuf::from)
         };
         let path = match variable(FILE_VARIABLE) {
@@ -172,7 +172,10 @@ impl Profiles {
         self.text = spliced(&self.text, name, &table.unwrap_or_default());
         // TOML has other ways to write a table, which the splice does not know.
         if parse_tables(&self.text).ok().as_ref() != Some(&self.profiles) {
-            let tables = self.profiles.iter().map(|(name, it)| render(name, it));
+            let tables = self
+                .profiles
+                .iter()
+                .map(|(name, profile)| render(name, profile));
             self.text = tables.collect::<Vec<_>>().join("\n");
         }
     }

@@ -42,7 +42,10 @@ fn write_pages(command: &Command, dir: &Path) -> Result<usize, Failure> {
     page.generate_to(dir)
         .map_err(|why| write_failed(&dir.join(page.get_filename()), &why))?;
     let mut pages = 1;
-    for subcommand in command.get_subcommands().filter(|it| !it.is_hide_set()) {
+    for subcommand in command
+        .get_subcommands()
+        .filter(|subcommand| !subcommand.is_hide_set())
+    {
         pages += write_pages(subcommand, dir)?;
     }
     Ok(pages)

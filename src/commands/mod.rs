@@ -161,8 +161,14 @@ mod tests {
         while let Some(command) = commands.pop() {
             let name = command.get_name();
             let text = command.get_after_help().map(ToString::to_string);
-            assert!(text.is_some_and(|it| it.contains("Examples:")), "{name}");
-            for argument in command.get_arguments().filter(|it| !it.is_hide_set()) {
+            assert!(
+                text.is_some_and(|text| text.contains("Examples:")),
+                "{name}"
+            );
+            for argument in command
+                .get_arguments()
+                .filter(|argument| !argument.is_hide_set())
+            {
                 assert!(
                     argument.get_help().is_some(),
                     "{name} {}",
@@ -172,7 +178,7 @@ mod tests {
             commands.extend(
                 command
                     .get_subcommands()
-                    .filter(|it| !it.is_hide_set())
+                    .filter(|subcommand| !subcommand.is_hide_set())
                     .cloned(),
             );
         }

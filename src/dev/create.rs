@@ -216,7 +216,7 @@ fn creation_flags(args: &Args) -> Result<serde_json::Value, Failure> {
     let settings = args
         .settings
         .as_deref()
-        .map(|it| settings_file::read(Some(it)));
+        .map(|path| settings_file::read(Some(path)));
     Ok(serde_json::json!({
         "--shards": args.shards,
         "--split-keys": args.split_keys,

@@ -40,7 +40,9 @@ pub(super) fn admin() -> Identity {
 
 /// Returns the keys with which snapshots are signed and verified; none in a plaintext cluster.
 pub(super) fn signer(credentials: Option<&Credentials>) -> Security {
-    credentials.map(|it| it.signer.clone()).unwrap_or_default()
+    credentials
+        .map(|credentials| credentials.signer.clone())
+        .unwrap_or_default()
 }
 
 /// Creates the certificates that are missing, and renews those that expire soon. Returns `None` for
@@ -57,8 +59,11 @@ pub(super) fn prepare(
     let ca = authority(&dir, cluster.cluster_id)?;
     let trusted = cert_dir::read_certificates(&dir.ca().cert)?;
     let first_master = Identity::Master(MasterId::new(1));
-    let masters = cluster.masters.iter().map(|it| MasterId::new(it.id));
-    let nodes = cluster.nodes.iter().map(|it| NodeId::new(it.id));
+    let masters = cluster
+        .masters
+        .iter()
+        .map(|master| MasterId::new(master.id));
+    let nodes = cluster.nodes.iter().map(|node| NodeId::new(node.id));
     let identities = masters
         .map(Identity::Master)
         .chain(nodes.map(Identity::Node));

@@ -212,7 +212,9 @@ async fn start(
 /// Waits until every chain serves, and the users of a secured cluster exist.
 async fn until_ready(layout: &Layout, local: &LocalCluster) -> Result<(), Failure> {
     let (cluster, credentials) = (&local.cluster, local.credentials.as_ref());
-    let connector = credentials.map(|it| it.admin.clone()).unwrap_or_default();
+    let connector = credentials
+        .map(|credentials| credentials.admin.clone())
+        .unwrap_or_default();
     let signer = credentials::signer(credentials);
     match local.config.clone() {
         Some(config) => bring_up::until_serving(layout, config, &connector, &signer).await?,

@@ -105,15 +105,15 @@ impl Ready {
                 .iter()
                 .map(|node| node.addr.to_string())
                 .collect(),
-            resp_endpoints: cluster.nodes.iter().filter_map(|it| it.resp).collect(),
+            resp_endpoints: cluster.nodes.iter().filter_map(|node| node.resp).collect(),
             etcd_endpoints: cluster.nodes.iter().filter_map(|node| node.etcd).collect(),
             console: cluster.nodes.first().map(console).unwrap_or_default(),
             snapshot_store: super::store::url(layout),
             masters: masters
-                .map(|(it, process)| entry(it, process, layout.master_dir(it.id)))
+                .map(|(master, process)| entry(master, process, layout.master_dir(master.id)))
                 .collect(),
             nodes: nodes
-                .map(|(it, process)| entry(it, process, layout.node_dir(it.id)))
+                .map(|(node, process)| entry(node, process, layout.node_dir(node.id)))
                 .collect(),
             security: cluster.secure.then(|| ClientFiles::new(layout)),
         }

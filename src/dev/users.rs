@@ -111,7 +111,7 @@ async fn add(
     user: &User,
 ) -> Result<(), String> {
     let failed = |why: catena_client::Error| why.to_string();
-    let addresses = cluster.masters.iter().map(|it| it.addr.to_string());
+    let addresses = cluster.masters.iter().map(|master| master.addr.to_string());
     let masters = Masters::new_with(admin.clone(), addresses.collect(), cluster.cluster_id);
     let table = masters.access(REQUEST_TIMEOUT).await.map_err(failed)?;
     let lacks_role = name.as_str() == APP && !table.roles.contains_key(name);

@@ -95,7 +95,11 @@ struct Located {
 fn locate(file: &str, text: &str) -> Vec<Located> {
     let aliases = Source::read(text, &[]).expect("the text is Rust").aliases;
     let resolve = |mut function: Function| {
-        for call in function.calls.iter_mut().filter(|it| it.receiver.is_none()) {
+        for call in function
+            .calls
+            .iter_mut()
+            .filter(|call| call.receiver.is_none())
+        {
             if let Some(full) = aliases.get(&call.path[0]) {
                 call.path.splice(0..1, full.iter().cloned());
             }
@@ -114,7 +118,7 @@ fn read_crate(directory: &str) -> Vec<Located> {
 }
 
 fn has(words: &str, word: &str) -> bool {
-    words.split_whitespace().any(|it| it == word)
+    words.split_whitespace().any(|listed| listed == word)
 }
 
 fn blocks_itself(call: &Call) -> bool {
@@ -176,7 +180,7 @@ fn blocking_calls(all: &[Located]) -> Vec<(&Located, String)> {
         }
     }
     let mut found = Vec::new();
-    for from in all.iter().filter(|it| it.function.is_async) {
+    for from in all.iter().filter(|item| item.function.is_async) {
         for call in &from.function.calls {
             if let Some(chain) = chain(all, &known, from, call) {
                 let (file, name) = (&from.file, &from.function.name);
@@ -228,14 +232,14 @@ fn daemons_do_not_print() {
         CHECKED
             .iter()
             .chain(&["chainnode/src/engine", "crates/wal/src", "src/serve"]);
-    let all: Vec<_> = directories.flat_map(|it| read_crate(it)).collect();
+    let all: Vec<_> = directories.flat_map(|dir| read_crate(dir)).collect();
     let violations = calls_of(&all, &printing, &["crates/daemon/src/stderr.rs"]);
     assert_none("This can block or panic; use `tracing`:", &violations);
 }
 
 #[test]
 fn long_lived_tasks_are_supervised() {
-    let all: Vec<_> = CHECKED.iter().flat_map(|it| read_crate(it)).collect();
+    let all: Vec<_> = CHECKED.iter().flat_map(|dir| read_crate(dir)).collect();
     let violations = calls_of(&all, &["tokio::spawn", "tokio::task::spawn"], MAY_SPAWN);
     assert_none(
         "A panic here goes unnoticed; use `essential::spawn`:",

@@ -52,14 +52,17 @@ fn walk(stream: TokenStream, current: &mut Function, found: &mut Vec<Function>) 
             Some("fn") if word(rest.get(1)).is_some() => {
                 let parameters = rest
                     .iter()
-                    .find(|it| is_group(Some(it), Delimiter::Parenthesis));
+                    .find(|token| is_group(Some(token), Delimiter::Parenthesis));
                 let parameters = parameters.map(ToString::to_string).unwrap_or_default();
                 let mut function = Function {
                     name: rest[1].to_string(),
                     owner: current.owner.clone(),
-                    has_self: parameters.split(',').take(1).any(|it| it.contains("self")),
+                    has_self: parameters
+                        .split(',')
+                        .take(1)
+                        .any(|parameter| parameter.contains("self")),
                     // `poll` methods run on a worker too.
-                    is_async: word(before.last()).is_some_and(|it| it == "async")
+                    is_async: word(before.last()).is_some_and(|word| word == "async")
                         || parameters.contains("Context <"),
                     calls: Vec::new(),
                 };
@@ -67,7 +70,7 @@ fn walk(stream: TokenStream, current: &mut Function, found: &mut Vec<Function>) 
                 found.push(function);
                 length
             }
-            Some("async") if word(rest.get(1)).is_none_or(|it| it == "move") => {
+            Some("async") if word(rest.get(1)).is_none_or(|word| word == "move") => {
                 let mut block = Function {
                     name: current.name.clone(),
                     owner: current.owner.clone(),
@@ -79,7 +82,7 @@ fn walk(stream: TokenStream, current: &mut Function, found: &mut Vec<Function>) 
                 length
             }
             Some("move") if is_handed_off(before, rest) => {
-                let is_end = |it| is_punct(Some(it), ';') || is_punct(Some(it), ',');
+                let is_end = |token| is_punct(Some(token), ';') || is_punct(Some(token), ',');
                 rest.iter().position(is_end).unwrap_or(rest.len())
             }
             Some(_) => read_call(before, rest, current),
@@ -108,7 +111,7 @@ fn walk_body(tokens: &[TokenTree], function: &mut Function, found: &mut Vec<Func
 }
 
 fn item_length(tokens: &[TokenTree]) -> usize {
-    let is_end = |it| is_punct(Some(it), ';') || is_group(Some(it), Delimiter::Brace);
+    let is_end = |token| is_punct(Some(token), ';') || is_group(Some(token), Delimiter::Brace);
     let end = tokens.iter().position(is_end);
     end.map_or(tokens.len(), |end| end + 1)
 }
@@ -149,7 +152,7 @@ fn read_call(before: &[TokenTree], rest: &[TokenTree], function: &mut Function) 
             path,
             receiver: is_punct(before.last(), '.').then(receiver),
             has_arguments: !arguments.stream().is_empty(),
-            is_awaited: word(rest.get(length + 2)).is_some_and(|it| it == "await"),
+            is_awaited: word(rest.get(length + 2)).is_some_and(|word| word == "await"),
             line: rest[0].span().start().line,
         });
     }

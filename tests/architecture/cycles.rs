@@ -86,7 +86,10 @@ fn reaches(graph: &Graph, from: &str, to: &str) -> bool {
     let mut pending = vec![from];
     while let Some(module) = pending.pop() {
         let next = graph.get(module).into_iter().flat_map(BTreeMap::keys);
-        pending.extend(next.map(String::as_str).filter(|it| seen.insert(it)));
+        pending.extend(
+            next.map(String::as_str)
+                .filter(|module| seen.insert(module)),
+        );
     }
     seen.contains(to)
 }

@@ -90,7 +90,7 @@ fn rule_table_defects(page: &str) -> Vec<String> {
     for cells in page.lines().filter_map(cells) {
         if let Some(rule) = RULES
             .iter()
-            .find(|rule| cells.first().is_some_and(|it| it == **rule))
+            .find(|rule| cells.first().is_some_and(|cell| cell == **rule))
         {
             rows.entry(rule).or_default().push(cells);
         }

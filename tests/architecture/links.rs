@@ -58,7 +58,7 @@ fn broken_links(path: &str, page: &str) -> Vec<String> {
                 ("", _) => page.to_owned(),
                 _ => repository::text(&linked.to_string_lossy()).unwrap_or_default(),
             };
-            !anchors(&text).iter().any(|it| it == anchor)
+            !anchors(&text).iter().any(|known| known == anchor)
         })
         .map(|target| format!("{path}: {target}"))
         .collect()
@@ -72,7 +72,7 @@ fn missing_files<'a>(text: &'a str, roots: &[String]) -> Vec<&'a str> {
         .filter(|word| !word.contains(['*', '{', '}']))
         .filter(|word| {
             word.split_once('/')
-                .is_some_and(|(top, _)| roots.iter().any(|it| it == top))
+                .is_some_and(|(top, _)| roots.iter().any(|root| root == top))
         })
         .filter(|word| !repository::root().join(word).exists())
         .collect()
@@ -146,8 +146,13 @@ fn links_and_paths_in_the_manual_resolve() {
             missing_files(&page, &roots)
                 .iter()
                 // The README of an example names files relative to itself.
-                .filter(|it| !repository::root().join(&path).with_file_name(it).exists())
-                .map(|it| format!("{path}: {it}")),
+                .filter(|named| {
+                    !repository::root()
+                        .join(&path)
+                        .with_file_name(named)
+                        .exists()
+                })
+                .map(|named| format!("{path}: {named}")),
         );
     }
     assert_none("These links lead nowhere:", &broken);
@@ -159,7 +164,7 @@ fn pages_named_in_the_code_exist() {
     for dir in source_directories() {
         for path in ["rs", "proto"]
             .iter()
-            .flat_map(|it| repository::files(&dir, it))
+            .flat_map(|extension| repository::files(&dir, extension))
         {
             let text = repository::text(&path).expect("the file exists");
             let pages = missing_files(&text, &["docs".to_owned()]);

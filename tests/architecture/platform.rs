@@ -22,17 +22,24 @@ fn is_portable(path: &str) -> bool {
         return !SYSTEM_PATHS.iter().any(|start| path.starts_with(start));
     };
     let item: Vec<&str> = item.split("::").take(2).collect();
-    PORTABLE.split_whitespace().any(|it| it == item.join("::"))
+    PORTABLE
+        .split_whitespace()
+        .any(|portable| portable == item.join("::"))
 }
 
 fn linux_only(file: &str, text: &str) -> Vec<String> {
     let source = Source::read(text, &[]).expect("the text is Rust");
-    let paths = source.paths.iter().map(|it| (it.path.join("::"), it.line));
+    let paths = source
+        .paths
+        .iter()
+        .map(|named| (named.path.join("::"), named.line));
     let paths = paths.filter(|(path, _)| !is_portable(path));
     let idents = source.idents.into_iter();
-    let idents = idents.filter(|(name, _)| IDENTIFIERS.split_whitespace().any(|it| it == name));
+    let idents =
+        idents.filter(|(name, _)| IDENTIFIERS.split_whitespace().any(|known| known == name));
     let literals = source.literals.into_iter();
-    let literals = literals.filter(|(text, _)| KERNEL_FILES.iter().any(|it| text.starts_with(it)));
+    let literals =
+        literals.filter(|(text, _)| KERNEL_FILES.iter().any(|start| text.starts_with(start)));
     let found = paths.chain(idents).chain(literals);
     found
         .map(|(what, line)| format!("{file}:{line}: {what}"))
@@ -44,7 +51,9 @@ fn linux_only_calls_are_in_the_platform_crate() {
     let manifest = repository::manifest("Cargo.toml");
     let members = manifest["workspace"]["members"].as_array().expect("a list");
     let members = members.iter().filter_map(toml::Value::as_str);
-    let dirs = members.map(|it| format!("{it}/src")).chain(["src".into()]);
+    let dirs = members
+        .map(|member| format!("{member}/src"))
+        .chain(["src".into()]);
     let mut violations = Vec::new();
     for file in dirs.flat_map(|dir| repository::files(&dir, "rs")) {
         let is_test = file.ends_with("tests.rs") || file.contains("/tests/");

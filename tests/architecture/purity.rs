@@ -95,7 +95,7 @@ fn is_pure(path: &str) -> bool {
     PURE.iter().any(|prefix| path.starts_with(prefix))
         && !EXEMPTIONS
             .iter()
-            .any(|it| it.may_use == ["*"] && path.starts_with(it.prefix))
+            .any(|exemption| exemption.may_use == ["*"] && path.starts_with(exemption.prefix))
 }
 
 /// Returns true if the violation is in the module at `path` or below it.
@@ -137,8 +137,8 @@ fn violations_in(
     let krate = crate_of(file);
     let may_use: Vec<&str> = EXEMPTIONS
         .iter()
-        .filter(|it| file.starts_with(it.prefix))
-        .flat_map(|it| it.may_use.iter().copied())
+        .filter(|exemption| file.starts_with(exemption.prefix))
+        .flat_map(|exemption| exemption.may_use.iter().copied())
         .collect();
     let mut violations = BTreeSet::new();
     let mut add = |line: usize, what: &str, instead: &str| {

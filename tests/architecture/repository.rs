@@ -35,7 +35,7 @@ fn collect(dir: &Path, extension: &str, found: &mut Vec<String>) {
         let path = entry.expect("a directory entry can be read").path();
         if path.is_dir() {
             collect(&path, extension, found);
-        } else if path.extension().is_some_and(|it| it == extension) {
+        } else if path.extension().is_some_and(|found| found == extension) {
             let path = path
                 .strip_prefix(root())
                 .expect("the walk began at the root");

@@ -23,13 +23,19 @@ fn the_sdk_has_no_server_dependency() {
     let errors = String::from_utf8_lossy(&tree.stderr);
     assert!(tree.status.success(), "cargo {args}: {errors}");
     let tree = String::from_utf8_lossy(&tree.stdout);
-    let crates: BTreeSet<&str> = tree.lines().filter_map(|it| it.split(' ').next()).collect();
+    let crates: BTreeSet<&str> = tree
+        .lines()
+        .filter_map(|line| line.split(' ').next())
+        .collect();
 
-    let ours = crates.iter().copied().filter(|it| it.starts_with("catena"));
+    let ours = crates
+        .iter()
+        .copied()
+        .filter(|name| name.starts_with("catena"));
     assert_eq!(Vec::from_iter(ours), PACKAGES);
     let unwanted = NOT_IN_THE_SDK.split_whitespace();
-    let found = unwanted.filter(|it| crates.contains(it));
-    let found = found.map(|it| format!("cargo tree --package catena-client -e normal -i {it}"));
+    let found = unwanted.filter(|name| crates.contains(name));
+    let found = found.map(|name| format!("cargo tree --package catena-client -e normal -i {name}"));
     assert_none("The SDK has a server dependency:", &Vec::from_iter(found));
 }
 

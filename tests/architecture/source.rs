@@ -275,7 +275,11 @@ fn every_way_to_name_a_path_is_read() {
         mod inner { use super::below; use super::super::outside; }
     "#;
     let source = Source::read(text, &["parent", "file"]).expect("the text is Rust");
-    let paths: BTreeSet<String> = source.paths.iter().map(|it| it.path.join("::")).collect();
+    let paths: BTreeSet<String> = source
+        .paths
+        .iter()
+        .map(|named| named.path.join("::"))
+        .collect();
     for expected in [
         "std::fs",
         "std::fs::File",
@@ -308,7 +312,11 @@ fn comments_strings_and_test_code_are_ignored() {
         fn after() { std::process::exit(1) }
     "#;
     let source = Source::read(text, &[]).expect("the text is Rust");
-    let paths: Vec<String> = source.paths.iter().map(|it| it.path.join("::")).collect();
+    let paths: Vec<String> = source
+        .paths
+        .iter()
+        .map(|named| named.path.join("::"))
+        .collect();
     assert_eq!(paths, ["std::process::exit"]);
     assert!(source.test_modules.contains("cases"));
 }

@@ -31,8 +31,10 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn gauge(&self, id: u64, name: &str) -> f64 {
         let (metrics, prefix) = (self.http_get(id, "/metrics").body, format!("{name} "));
-        let mut values = metrics.lines().filter_map(|it| it.strip_prefix(&prefix));
-        let value = values.next().and_then(|it| it.parse().ok());
+        let mut values = metrics
+            .lines()
+            .filter_map(|line| line.strip_prefix(&prefix));
+        let value = values.next().and_then(|value| value.parse().ok());
         value.unwrap_or_else(|| panic!("node {id} does not export {name}"))
     }
 
@@ -47,7 +49,7 @@ impl Cluster {
         let printed = self.dev_output();
         let lines = printed
             .lines()
-            .map(|it| if as_user { it.trim() } else { it });
+            .map(|line| if as_user { line.trim() } else { line });
         let variables = lines.filter_map(|line| line.strip_prefix("export ")?.split_once('='));
         let mut command = super::catena();
         command.envs(variables);

@@ -75,7 +75,7 @@ fn stalled_clients_hold_bounded_memory_and_lose_it_to_others() {
     // Each asks for 10 GiB and reads nothing.
     let mut deaf = [(); 24].map(|()| open());
     deaf.iter_mut()
-        .for_each(|it| it.send_raw("GET k\n".repeat(10_000).as_bytes()));
+        .for_each(|client| client.send_raw("GET k\n".repeat(10_000).as_bytes()));
     wait_until("the budget fills", || cluster.gauge(1, BUFFERED) > 200e6);
     assert_eq!(connection.run("INCR small"), Value::Integer(1));
     // One is closed about every 3 s, when another has waited for its memory.

@@ -81,7 +81,7 @@ fn hot_keys_count_each_command_once_from_every_node() {
             let clients = Vec::from_iter((0..30).map(client));
             clients
                 .into_iter()
-                .flat_map(|it| it.join().expect("no error"))
+                .flat_map(|client| client.join().expect("no error"))
                 .collect()
         });
         assert!(counts.into_iter().eq(1..=600), "{command:?}");

@@ -63,7 +63,8 @@ fn wait_in_turns(cluster: &Cluster, nodes: &[u64], clients: &[Client]) {
     wait_until("conflicts are rare", || {
         let [commits, conflicts] = batches();
         let live = clients.iter().filter(|client| nodes.contains(&client.node));
-        let counts = Vec::from_iter(live.map(|it| (it, it.replies.load(Ordering::Relaxed))));
+        let counts =
+            Vec::from_iter(live.map(|client| (client, client.replies.load(Ordering::Relaxed))));
         wait_until("every client makes progress", || {
             let mut counts = counts.iter();
             counts.all(|(client, count)| client.replies.load(Ordering::Relaxed) > count + 20)

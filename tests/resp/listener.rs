@@ -69,7 +69,11 @@ fn a_full_port_refuses_new_clients_and_keeps_everything_else_working() {
         (connection.run("PING"), connection)
     };
     let mut served: Vec<_> = (0..FILES / 8).map(|_| open()).collect();
-    assert!(served.iter().all(|it| it.0 == Value::simple("PONG")));
+    assert!(
+        served
+            .iter()
+            .all(|client| client.0 == Value::simple("PONG"))
+    );
 
     // More than may wait for their refusal, and none of them closes its end.
     let refused: Vec<_> = (0..FILES / 32).map(|_| open()).collect();

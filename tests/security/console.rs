@@ -30,7 +30,7 @@ fn a_monitor_logs_in_with_a_password_or_a_certificate_and_sees_the_leaders_event
         });
         let events = state["events"].as_array().expect("events");
         assert!(
-            events.iter().any(|it| it["actor"] == "admin/root"),
+            events.iter().any(|event| event["actor"] == "admin/root"),
             "{state}"
         );
         assert_eq!(credentials.http("GET", &addr, "/").0, 200);

@@ -404,7 +404,8 @@ fn the_other_modes_refuse_no_command() {
     let modes = [("require", "off"), ("dial", "audit"), ("accept", "off")];
     for (tls, auth) in modes {
         cluster.restart_in(tls, auth);
-        let denials = |cluster: &SecureCluster| NODES.map(|it| cluster.denials(it)).iter().sum();
+        let denials =
+            |cluster: &SecureCluster| NODES.map(|node| cluster.denials(node)).iter().sum();
         let mut plaintext = cluster.plaintext_redis(node);
         if tls == "require" {
             plaintext
@@ -416,7 +417,8 @@ fn the_other_modes_refuse_no_command() {
             assert_eq!(plaintext.run("SET b 1"), Value::ok(), "{tls}");
         }
         let anonymous = cluster.redis(node, &cluster.anonymous());
-        let [alice, stranger] = [&token, "hunter2"].map(|it| cluster.logged_in(node, it));
+        let [alice, stranger] =
+            [&token, "hunter2"].map(|password| cluster.logged_in(node, password));
         for mut connection in [anonymous, alice, stranger] {
             let before: i64 = denials(&cluster);
             assert_eq!(connection.run("SET b 2"), Value::ok(), "{tls} {auth}");

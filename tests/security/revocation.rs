@@ -116,7 +116,10 @@ async fn a_token_rotation_fails_no_write_with_a_session() {
         tokio::spawn(async move {
             for count in 1.. {
                 let is_last = *stopped.borrow();
-                assert_eq!(client.increment(key, 1).await.map(|it| it.value), Ok(count));
+                assert_eq!(
+                    client.increment(key, 1).await.map(|counter| counter.value),
+                    Ok(count)
+                );
                 if is_last {
                     break;
                 }

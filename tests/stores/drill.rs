@@ -67,7 +67,7 @@ fn drill(store: &Location) {
     for key in ["a", "z"] {
         let version = new.json(&["put", key, "new"])["version"].as_u64();
         let highest = newest.max(expected.values().map(|row| row.1).max());
-        assert!(version > highest.map(|it| it + 1_000_000_000_000));
+        assert!(version > highest.map(|highest| highest + 1_000_000_000_000));
     }
     let refused = backup(Some(&new), store, "restore", &[]).ended(1);
     assert_eq!(refused.error()["code"], "not_empty");
@@ -208,7 +208,7 @@ fn without_masters_a_failing_store_raises_the_alarm_and_a_dead_tail_is_covered()
         let alarms = cluster.node_status(tail).unwrap_or_default().alarms;
         alarms
             .iter()
-            .any(|it| it.name == "BACKUP_STALE" && it.detail.contains("unavailable"))
+            .any(|alarm| alarm.name == "BACKUP_STALE" && alarm.detail.contains("unavailable"))
     };
     wait_until("the alarm is raised", || is_stale(&cluster));
     assert!(cluster.gauge(tail, "catena_node_backup_age_seconds") > 1.0);
@@ -282,7 +282,7 @@ fn users_come_back_without_the_tokens_that_were_revoked_later() {
     let newest = configs
         .expect("a directory")
         .flatten()
-        .map(|it| it.path())
+        .map(|entry| entry.path())
         .max();
     std::fs::remove_file(newest.expect("an object")).expect("the object");
     let args = ["--dry-run", "--partial", "--from-cluster", &old_id];

@@ -221,9 +221,15 @@ pub fn take_newer_chain(config: &mut ClusterConfig, chain: &ChainConfig) {
         }
         None => {
             // Every shard that starts between a parent and its child is younger than the child.
-            let older = config.chains.values().filter(|it| it.shard < chain.shard);
-            let below = older.filter(|it| it.range.start < chain.range.start);
-            let Some(parent) = below.max_by_key(|it| &it.range.start).map(|it| it.shard) else {
+            let older = config
+                .chains
+                .values()
+                .filter(|other| other.shard < chain.shard);
+            let below = older.filter(|other| other.range.start < chain.range.start);
+            let Some(parent) = below
+                .max_by_key(|older| &older.range.start)
+                .map(|older| older.shard)
+            else {
                 return;
             };
             config.parents.insert(chain.shard, parent);
@@ -319,7 +325,7 @@ mod tests {
         };
         let mut config = ClusterConfig::empty(ClusterId::new(7));
         let held = [chain(1, ""), chain(2, "f"), chain(3, "t")];
-        config.chains = held.into_iter().map(|it| (it.shard, it)).collect();
+        config.chains = held.into_iter().map(|chain| (chain.shard, chain)).collect();
         // Shard 5 is split off later than shard 4, so it is not its parent.
         for child in [chain(5, "h"), chain(4, "m")] {
             take_newer_chain(&mut config, &child);

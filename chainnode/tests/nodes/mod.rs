@@ -115,7 +115,9 @@ impl Nodes {
         nodes.publish_signed(&nodes.state(1, members, 1)).await;
         for n in members {
             nodes
-                .until(*n, |status| status.replicas.iter().any(|it| it.in_sync))
+                .until(*n, |status| {
+                    status.replicas.iter().any(|replica| replica.in_sync)
+                })
                 .await;
         }
         nodes

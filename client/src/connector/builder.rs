@@ -125,7 +125,7 @@ impl ConnectorBuilder {
         let server_name: Option<ServerName<'static>> = server_name.transpose()?;
         let token = self
             .token
-            .map(|source| Reloading::load(vec![source], |it| bearer(&it[0])));
+            .map(|source| Reloading::load(vec![source], |inputs| bearer(&inputs[0])));
         Ok(Secure {
             tls: Tls::load(self.cas, self.system_roots, self.identity)?,
             server_name,

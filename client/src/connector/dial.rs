@@ -109,7 +109,7 @@ impl Dialer {
         self.endpoint
             .uri()
             .authority()
-            .map_or("?", |it| it.as_str())
+            .map_or("?", |authority| authority.as_str())
     }
 
     /// Returns true if a new connection may wait for a TLS handshake.

@@ -108,7 +108,11 @@ impl Connector {
         if let Some(transport) = &self.transport {
             transport.authenticate(headers);
         }
-        if let Some(token) = self.secure.as_ref().and_then(|it| it.token.as_ref()) {
+        if let Some(token) = self
+            .secure
+            .as_ref()
+            .and_then(|secure| secure.token.as_ref())
+        {
             headers.insert(AUTHORIZATION_HEADER, token.current(RELOAD_INTERVAL).await);
         }
     }
@@ -127,7 +131,10 @@ impl fmt::Debug for Connector {
         let secure = self.secure.as_deref();
         f.debug_struct("Connector")
             .field("tls", &secure.is_some())
-            .field("token", &secure.is_some_and(|it| it.token.is_some()))
+            .field(
+                "token",
+                &secure.is_some_and(|secure| secure.token.is_some()),
+            )
             .finish_non_exhaustive()
     }
 }

@@ -89,7 +89,12 @@ impl Input {
     /// Returns the current text. A pipe can be read only once, so it keeps its first text.
     fn reread(&self) -> Result<Self, String> {
         match &self.source.origin {
-            Origin::File(path) if path.metadata().ok().is_none_or(|it| it.is_file()) => {
+            Origin::File(path)
+                if path
+                    .metadata()
+                    .ok()
+                    .is_none_or(|metadata| metadata.is_file()) =>
+            {
                 self.source.to_input()
             }
             _ => Ok(self.clone()),
@@ -135,7 +140,7 @@ impl<T: Clone + Send + 'static> Reloading<T> {
         };
         let has_files = sources
             .iter()
-            .any(|it| matches!(it.origin, Origin::File(_)));
+            .any(|source| matches!(source.origin, Origin::File(_)));
         let reloader = Reloader {
             inputs,
             parser: Box::new(parser),

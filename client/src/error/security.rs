@@ -159,7 +159,7 @@ impl Cause {
     pub(crate) fn of_all_failed(mut messages: Vec<String>) -> Self {
         match messages
             .iter()
-            .position(|it| SecurityFailure::of_message(it).is_some())
+            .position(|message| SecurityFailure::of_message(message).is_some())
         {
             Some(at) => Self::Refused(messages.swap_remove(at)),
             None => Self::Unreachable(messages.join("; ")),

@@ -223,7 +223,9 @@ mod tests {
     }
 
     async fn flush(node: &mut PipeSocket<DuplexStream>) {
-        poll_fn(|it| node.poll_flush(it)).await.expect("sent");
+        poll_fn(|context| node.poll_flush(context))
+            .await
+            .expect("sent");
     }
 
     #[tokio::test(start_paused = true)]
@@ -240,7 +242,7 @@ mod tests {
     async fn a_request_behind_a_refused_opening_counts_as_not_sent() {
         let refused = against(true, async |node| {
             while !matches!(
-                poll_fn(|it| node.poll_message(it)).await,
+                poll_fn(|context| node.poll_message(context)).await,
                 Ok(PipeMessage::Ping)
             ) {}
             node.send_error(&Refusal::new(Reason::Overloaded, "full"));
@@ -258,7 +260,7 @@ mod tests {
             node.send_open(&HeaderMap::new());
             for _ in 0..20 {
                 flush(node).await;
-                let mut next = async || poll_fn(|it| node.poll_message(it)).await;
+                let mut next = async || poll_fn(|context| node.poll_message(context)).await;
                 while next().await.expect("the pipe is open") != PipeMessage::Ping {}
                 node.send_pong();
             }

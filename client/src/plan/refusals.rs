@@ -72,7 +72,10 @@ impl Refusals {
         let Some((since, why)) = &self.first else {
             return Reaction::Usual;
         };
-        let refused = members.iter().filter(|it| self.contains(**it)).count();
+        let refused = members
+            .iter()
+            .filter(|member| self.contains(**member))
+            .count();
         // A member that responds, even with an error, has accepted the connection and the caller.
         let waited = match failure {
             AttemptError::Refused(_) | AttemptError::Full(_) => Duration::ZERO,

@@ -111,7 +111,12 @@ impl Refresher {
         start: Bytes,
         shards: &[ShardId],
     ) -> Option<RoutesPage> {
-        let shard_ids = Vec::from_iter(shards.iter().take(SHARD_STARTS_MAX).map(|it| it.get()));
+        let shard_ids = Vec::from_iter(
+            shards
+                .iter()
+                .take(SHARD_STARTS_MAX)
+                .map(|shard| shard.get()),
+        );
         let mut sources = self.sources(&shared.topology).into_iter();
         let (count, mut refusals) = (sources.len(), Vec::new());
         let mut requests = FuturesUnordered::new();

@@ -331,7 +331,7 @@ impl ShardWatcher {
         // The node names the parent if the position may be from before the shard was split off.
         let parent = refusal.chain.as_ref().map(|parent| parent.shard);
         let (Some(shard), Some(at)) = (
-            parent.filter(|it| *it < self.cursor.shard()),
+            parent.filter(|parent| *parent < self.cursor.shard()),
             self.cursor.position(),
         ) else {
             return Err(error);
@@ -412,11 +412,11 @@ impl ShardWatcher {
         };
         let from = shared.topology.env().options.read_from;
         let preferred = self.member.take();
-        let preferred = preferred.filter(|it| chain.member_ids().any(|member| member == *it));
+        let preferred = preferred.filter(|node| chain.member_ids().any(|member| member == *node));
         let is_candidate = |member| {
             self.cursor.is_candidate(member)
                 && op.may_use(member)
-                && preferred.is_none_or(|it| it == member)
+                && preferred.is_none_or(|node| node == member)
         };
         let node = chain.reader_of(
             from,

@@ -30,14 +30,16 @@ pub(crate) struct LogRun {
 impl LogRun {
     /// Returns the seals that the merge records follow.
     pub(crate) fn seals(&self) -> impl Iterator<Item = Seal> {
-        self.segments.iter().filter_map(|it| it.name.merged)
+        self.segments
+            .iter()
+            .filter_map(|segment| segment.name.merged)
     }
 }
 
 impl Catalog {
     /// Drops all that comes after `last`.
     pub(crate) fn truncate(&mut self, last: Position) {
-        let kept = (self.segments).partition_point(|it| it.name.position() <= last);
+        let kept = (self.segments).partition_point(|segment| segment.name.position() <= last);
         self.segments.truncate(kept);
         (self.copies).retain(|copy| (copy.id.recovered, copy.ceiling) <= last);
         self.checkpoints.retain(|entry| position_of(entry) <= last);
@@ -46,9 +48,9 @@ impl Catalog {
     /// Returns the positions at which each object or checkpoint entry starts and ends.
     pub(crate) fn extents(&self) -> impl Iterator<Item = (Position, Position)> {
         let copies = self.copies.iter();
-        let copies = copies.map(|it| (it.id.recovered, it.id.floor, it.ceiling));
-        let segments = self.segments.iter().map(|it| it.name);
-        let objects = copies.chain(segments.map(|it| (it.recovered, it.after, it.last)));
+        let copies = copies.map(|copy| (copy.id.recovered, copy.id.floor, copy.ceiling));
+        let segments = self.segments.iter().map(|segment| segment.name);
+        let objects = copies.chain(segments.map(|name| (name.recovered, name.after, name.last)));
         let objects = objects.map(|(epoch, first, last)| ((epoch, first), (epoch, last)));
         objects.chain(self.checkpoints.iter().map(position_of).map(|at| (at, at)))
     }
@@ -56,7 +58,9 @@ impl Catalog {
     /// Follows the log from a copy on, up to a gap or to a merge whose right shard is not intact.
     pub(crate) fn run_of(&self, copy: CopyName, is_intact: impl Fn(Seal) -> bool) -> LogRun {
         let mut run = self.run_from(copy.id.recovered, copy.id.floor);
-        let is_broken = |it: &Listed<SegmentName>| it.name.merged.is_some_and(|it| !is_intact(it));
+        let is_broken = |segment: &Listed<SegmentName>| {
+            segment.name.merged.is_some_and(|seal| !is_intact(seal))
+        };
         if let Some(at) = run.segments.iter().position(is_broken) {
             run.end = run.segments[at].name.after;
             run.segments.truncate(at);
@@ -66,10 +70,11 @@ impl Catalog {
 
     /// Follows the log from `start` as far as it has no gap.
     pub(crate) fn run_from(&self, recovered: Epoch, start: Seq) -> LogRun {
-        let is_later =
-            |it: &&Listed<SegmentName>| it.name.recovered == recovered && it.name.last > start;
+        let is_later = |segment: &&Listed<SegmentName>| {
+            segment.name.recovered == recovered && segment.name.last > start
+        };
         let mut later: Vec<_> = self.segments.iter().filter(is_later).collect();
-        later.sort_by_key(|it| it.name.after);
+        later.sort_by_key(|segment| segment.name.after);
         let mut run = LogRun {
             segments: Vec::new(),
             end: start,
@@ -92,9 +97,9 @@ impl Catalog {
     /// is at or before `position`.
     pub(crate) fn confirmed_ms(&self, recovered: Epoch, position: Seq) -> u64 {
         let entries = self.checkpoints.iter();
-        let covered =
-            entries.filter(|it| it.recovered == recovered.get() && it.position <= position.get());
-        covered.map(|it| it.complete_ms).max().unwrap_or(0)
+        let covered = entries
+            .filter(|entry| entry.recovered == recovered.get() && entry.position <= position.get());
+        covered.map(|entry| entry.complete_ms).max().unwrap_or(0)
     }
 
     /// Returns the log time at the Unix time `to_ms`, or else the latest, of a shard that has been
@@ -119,9 +124,10 @@ impl Catalog {
         let segment = self
             .segments
             .last()
-            .map(|it| (it.name.recovered, it.name.last));
+            .map(|segment| (segment.name.recovered, segment.name.last));
         let checkpoint = self.newest_checkpoint();
-        let checkpoint = checkpoint.map(|it| (Epoch::new(it.recovered), Seq::new(it.position)));
+        let checkpoint =
+            checkpoint.map(|entry| (Epoch::new(entry.recovered), Seq::new(entry.position)));
         segment.max(checkpoint) > Some((recovered, position))
     }
 
@@ -134,17 +140,20 @@ impl Catalog {
     ) -> impl Iterator<Item = CopyName> {
         let to_ms = to_ms.unwrap_or(u64::MAX);
         // A copy that is newer than one of these is too new, whatever its writer's clock showed.
-        let segments = self.segments.iter().map(|it| it.name);
-        let oldest = self.copies.first().map(|it| (it.id.recovered, it.id.floor));
-        let needed = segments.filter(|it| Some(it.position()) > oldest);
-        let mut passed = Vec::from_iter(needed.filter(|it| it.complete_ms > to_ms));
-        passed.dedup_by_key(|it| (it.recovered, owners.of_segment(*it)));
+        let segments = self.segments.iter().map(|segment| segment.name);
+        let oldest = self
+            .copies
+            .first()
+            .map(|copy| (copy.id.recovered, copy.id.floor));
+        let needed = segments.filter(|name| Some(name.position()) > oldest);
+        let mut passed = Vec::from_iter(needed.filter(|name| name.complete_ms > to_ms));
+        passed.dedup_by_key(|name| (name.recovered, owners.of_segment(*name)));
         let is_early_enough = move |copy: &CopyName| {
             // A parent's log goes on while its child is recovered, so that orders nothing.
-            let is_later = |it: &SegmentName| {
-                (copy.id.recovered, copy.ceiling) > it.position()
-                    && (copy.id.recovered == it.recovered
-                        || owners.of_copy(*copy) == owners.of_segment(*it))
+            let is_later = |segment: &SegmentName| {
+                (copy.id.recovered, copy.ceiling) > segment.position()
+                    && (copy.id.recovered == segment.recovered
+                        || owners.of_copy(*copy) == owners.of_segment(*segment))
             };
             copy.finished_ms <= to_ms && !passed.iter().any(is_later)
         };
@@ -156,7 +165,7 @@ impl Catalog {
     pub(crate) fn windows(&self, is_intact: impl Fn(Seal) -> bool) -> Vec<(u64, u64)> {
         let span = |copy: &CopyName| {
             let run = self.run_of(*copy, &is_intact);
-            let logged = run.segments.last().map_or(0, |it| it.name.complete_ms);
+            let logged = run.segments.last().map_or(0, |last| last.name.complete_ms);
             let to = logged.max(self.confirmed_ms(copy.id.recovered, run.end));
             (run.end >= copy.ceiling && copy.finished_ms <= to).then_some((copy.finished_ms, to))
         };
@@ -165,15 +174,19 @@ impl Catalog {
 
     /// Returns the checkpoint entry with the most progress. The others may name expired objects.
     pub(crate) fn newest_checkpoint(&self) -> Option<&ShardCheckpoint> {
-        let progress = |it: &&ShardCheckpoint| (it.recovered, it.position, it.complete_ms);
+        let progress =
+            |entry: &&ShardCheckpoint| (entry.recovered, entry.position, entry.complete_ms);
         self.checkpoints.iter().max_by_key(progress)
     }
 
     /// Returns the highest position that the backup has heard of.
     pub(crate) fn position_max(&self) -> Seq {
         let copies = self.copies.iter().map(|copy| copy.ceiling);
-        let segments = self.segments.iter().map(|it| it.name.last);
-        let checkpoints = self.checkpoints.iter().map(|it| Seq::new(it.position));
+        let segments = self.segments.iter().map(|segment| segment.name.last);
+        let checkpoints = self
+            .checkpoints
+            .iter()
+            .map(|entry| Seq::new(entry.position));
         copies
             .chain(segments)
             .chain(checkpoints)
@@ -242,7 +255,7 @@ impl<'a> Retained<'a> {
     /// Keeps the newest copy that was finished by the cutoff, and all later ones. Returns `None` if
     /// there is no copy, in which case nothing may be deleted.
     pub(crate) fn new(copies: &'a [CopyName], expiry: Expiry) -> Option<Self> {
-        let copies = &copies[expiry.count(copies.iter().map(|it| it.finished_ms))..];
+        let copies = &copies[expiry.count(copies.iter().map(|copy| copy.finished_ms))..];
         (!copies.is_empty()).then_some(Self { copies })
     }
 
@@ -250,7 +263,7 @@ impl<'a> Retained<'a> {
     /// `copies` too; `None` if that is everything.
     pub(crate) fn extended_for(&self, split: SegmentName, copies: &'a [CopyName]) -> Option<Self> {
         let is_before =
-            |it: &CopyName| (it.id.recovered, it.ceiling) < (split.recovered, split.last);
+            |other: &CopyName| (other.id.recovered, other.ceiling) < (split.recovered, split.last);
         let expired = copies.len() - self.copies.len();
         // Without a copy from before the split, the child needs this log to reach an older shard's.
         let first = copies[..=expired].iter().rposition(is_before)?;
@@ -356,7 +369,8 @@ mod tests {
             cutoff_ms,
             now_ms: 50,
         };
-        let kept = |cutoff| Retained::new(&copies, at(cutoff)).map(|it| it.copies.len());
+        let kept =
+            |cutoff| Retained::new(&copies, at(cutoff)).map(|retained| retained.copies.len());
         assert_eq!(
             [0, 19, 20, 29, u64::MAX].map(kept),
             [3, 3, 2, 2, 1].map(Some)

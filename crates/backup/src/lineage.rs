@@ -27,12 +27,18 @@ impl Owners {
 
     /// Returns the ancestors, oldest first, and then the shard.
     pub(crate) fn all(&self) -> impl Iterator<Item = ShardId> {
-        self.ancestors.iter().map(|it| it.0).chain([self.shard])
+        self.ancestors
+            .iter()
+            .map(|ancestor| ancestor.0)
+            .chain([self.shard])
     }
 
     pub(crate) fn of_record(&self, position: Position) -> ShardId {
-        let ancestor = self.ancestors.iter().find(|it| position <= it.1);
-        ancestor.map_or(self.shard, |it| it.0)
+        let ancestor = self
+            .ancestors
+            .iter()
+            .find(|ancestor| position <= ancestor.1);
+        ancestor.map_or(self.shard, |ancestor| ancestor.0)
     }
 
     pub(crate) fn of_segment(&self, segment: SegmentName) -> ShardId {
@@ -42,8 +48,8 @@ impl Owners {
     /// A parent's copy that reaches the split record may lack the child's keys, or have later ones.
     pub(crate) fn of_copy(&self, copy: CopyName) -> ShardId {
         let position = (copy.id.recovered, copy.ceiling);
-        let ancestor = self.ancestors.iter().find(|it| position < it.1);
-        ancestor.map_or(self.shard, |it| it.0)
+        let ancestor = self.ancestors.iter().find(|ancestor| position < ancestor.1);
+        ancestor.map_or(self.shard, |ancestor| ancestor.0)
     }
 }
 
@@ -88,10 +94,13 @@ impl History {
         };
         // Only the split record leads from one log to the other.
         let is_inherited = |at: Position| at < last || Some(at) == split;
-        let kept = (catalog.segments).partition_point(|it| is_inherited(it.name.position()));
+        let kept =
+            (catalog.segments).partition_point(|segment| is_inherited(segment.name.position()));
         catalog.segments.truncate(kept);
         // A parent that is idle at the split record is no evidence that its child is.
-        catalog.checkpoints.retain(|it| position_of(it) < last);
+        catalog
+            .checkpoints
+            .retain(|entry| position_of(entry) < last);
         for entry in &mut catalog.checkpoints {
             // The objects that they name are checked with the parent.
             (entry.segment, entry.copy) = Default::default();
@@ -101,6 +110,8 @@ impl History {
         catalog.checkpoints.extend(own.checkpoints);
         self.catalog = catalog;
         let ancestors = owners.ancestors.into_iter().chain([(owners.shard, END)]);
-        self.owners.ancestors = ancestors.map(|(it, end)| (it, end.min(last))).collect();
+        self.owners.ancestors = ancestors
+            .map(|(owner, end)| (owner, end.min(last)))
+            .collect();
     }
 }

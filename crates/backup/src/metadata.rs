@@ -76,7 +76,9 @@ impl Metadata {
         let (ours, theirs) = (&self.config, &other.config);
         let shards = |config: &ClusterConfig| -> Vec<_> {
             let chains = config.chains.values();
-            chains.map(|it| (it.shard, it.range.clone())).collect()
+            chains
+                .map(|chain| (chain.shard, chain.range.clone()))
+                .collect()
         };
         self.access.version == other.access.version
             && ours.settings == theirs.settings

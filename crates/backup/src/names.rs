@@ -125,7 +125,9 @@ impl ShardObject for SegmentName {
         let split = |[numbers @ .., child]: [u64; 5]| build(numbers, Some(ShardId::new(child)));
         let parsed = parse(name, |numbers| build(numbers, None)).or_else(|| parse(name, split));
         let parsed = parsed.or_else(|| parse(name, merge));
-        parsed.filter(|it| it.after < it.last && it.merged.is_none_or(|seal| seal.seq < it.last))
+        parsed.filter(|name| {
+            name.after < name.last && name.merged.is_none_or(|seal| seal.seq < name.last)
+        })
     }
 }
 
@@ -267,9 +269,9 @@ mod tests {
         let path = parsed.path(ShardId::new(7));
         assert_eq!(path, format!("shard-7/log/{segment}"));
         let split = SegmentName::parse("0000000000002-0000000000000091-90-1700000000123-8");
-        assert_eq!(split.and_then(|it| it.child), Some(ShardId::new(8)));
+        assert_eq!(split.and_then(|name| name.child), Some(ShardId::new(8)));
         let merge = SegmentName::parse("0000000000002-0000000000000093-92-1700000000123-8-3-92");
-        let seal = merge.and_then(|it| it.merged).expect("a merge record");
+        let seal = merge.and_then(|name| name.merged).expect("a merge record");
         assert_eq!((seal.shard.get(), seal.recovered.get()), (8, 3));
         let copy = CopyName::parse("0000000000002-0000000000000041-5-50-6-700").expect("a copy");
         assert_eq!((copy.ceiling.get(), copy.finished_ms), (50, 6));

@@ -52,7 +52,7 @@ pub(crate) fn build(
     document["nodes"] = status
         .nodes
         .iter()
-        .map(|it| node(it, view, traffic))
+        .map(|summary| node(summary, view, traffic))
         .collect();
     document["chains"] = status.chains.iter().map(chain).collect();
     document["alarms"] = alarms.collect();
@@ -75,18 +75,20 @@ fn master(master: &MasterSummary) -> Value {
 
 fn node(node: &NodeSummary, view: &ClusterView, traffic: &Traffic) -> Value {
     let status = view.nodes.get(&node.id);
-    let status = status.and_then(|it| it.status.as_ref().ok());
-    let usage = status.and_then(|it| it.usage.as_ref());
+    let status = status.and_then(|seen| seen.status.as_ref().ok());
+    let usage = status.and_then(|status| status.usage.as_ref());
     let activity = traffic.nodes.get(&node.id).filter(|_| status.is_some());
-    let disk = usage.filter(|it| it.disk_total_bytes > 0).map(|usage| {
-        json!({
-            "total_bytes": usage.disk_total_bytes,
-            "free_bytes": usage.disk_free_bytes,
-            "state_bytes": usage.state_bytes,
-            "log_bytes": usage.log_bytes,
-            "alarm": node.disk.map(DiskState::as_str),
-        })
-    });
+    let disk = usage
+        .filter(|usage| usage.disk_total_bytes > 0)
+        .map(|usage| {
+            json!({
+                "total_bytes": usage.disk_total_bytes,
+                "free_bytes": usage.disk_free_bytes,
+                "state_bytes": usage.state_bytes,
+                "log_bytes": usage.log_bytes,
+                "alarm": node.disk.map(DiskState::as_str),
+            })
+        });
     json!({
         "id": node.id.to_string(),
         "addr": node.addr,
@@ -99,9 +101,9 @@ fn node(node: &NodeSummary, view: &ClusterView, traffic: &Traffic) -> Value {
         "effective": node.effective_version,
         "settings": node.settings_version,
         "disk": disk,
-        "rates": activity.map(|it| rates(&it.rates)),
-        "cpu_cores": activity.and_then(|it| it.cpu_cores),
-        "memory_bytes": usage.map(|it| it.resident_memory_bytes).filter(|bytes| *bytes > 0),
+        "rates": activity.map(|activity| rates(&activity.rates)),
+        "cpu_cores": activity.and_then(|activity| activity.cpu_cores),
+        "memory_bytes": usage.map(|usage| usage.resident_memory_bytes).filter(|bytes| *bytes > 0),
         "why": node.reason,
     })
 }
@@ -109,15 +111,18 @@ fn node(node: &NodeSummary, view: &ClusterView, traffic: &Traffic) -> Value {
 fn chain(chain: &ChainSummary) -> Value {
     // The first member that responds is the furthest ahead. Its own two positions give the chain's
     // lag, because the positions of different members are read at different moments.
-    let first = chain.members.iter().find_map(|it| it.replica.as_ref());
+    let first = chain
+        .members
+        .iter()
+        .find_map(|member| member.replica.as_ref());
     let members = chain.members.iter().map(|member| {
         let replica = member.replica.as_ref();
         json!({
             "node": member.node.to_string(),
             "role": member.role.as_str(),
             "in_sync": member.is_in_sync(),
-            "last_seq": replica.map(|it| it.last_seq),
-            "transfer": replica.and_then(|it| it.catching_up).map(transfer),
+            "last_seq": replica.map(|replica| replica.last_seq),
+            "transfer": replica.and_then(|replica| replica.catching_up).map(transfer),
         })
     });
     let learners = chain.learners.iter().map(|learner| {
@@ -129,7 +134,9 @@ fn chain(chain: &ChainSummary) -> Value {
     });
     let usage = chain
         .usage()
-        .map(|it| json!({ "bytes": it.bytes, "writes": it.writes_per_s, "reads": it.reads_per_s }));
+        .map(|usage| {
+        json!({ "bytes": usage.bytes, "writes": usage.writes_per_s, "reads": usage.reads_per_s })
+    });
     json!({
         "shard": chain.shard,
         "start": key(&chain.start),
@@ -137,7 +144,7 @@ fn chain(chain: &ChainSummary) -> Value {
         "usage": usage,
         "epoch": chain.epoch,
         "state": chain.state.as_str(),
-        "lag": first.map(|it| it.last_seq.saturating_sub(it.commit_seq)),
+        "lag": first.map(|replica| replica.last_seq.saturating_sub(replica.commit_seq)),
         "members": members.collect::<Value>(),
         "learners": learners.collect::<Value>(),
         "why": chain.reason,

@@ -48,7 +48,7 @@ impl LeaderDetails {
         status: &ClusterStatus,
     ) {
         let leader = view.leader();
-        let leader = leader.and_then(|it| Some((it, view.masters.get(&it.master_id)?)));
+        let leader = leader.and_then(|id| Some((id, view.masters.get(&id.master_id)?)));
         self.failure = match (leader, self.backoff.skip()) {
             (None, _) => Some("no leading master responds".to_owned()),
             (Some(_), Some(reason)) => Some(reason),
@@ -80,7 +80,12 @@ impl LeaderDetails {
         if has_changed {
             self.events = events(&mut admin, cluster_id.clone()).await?;
         }
-        if has_changed || self.rollout.as_ref().is_some_and(|it| it.ended_at_ms == 0) {
+        if has_changed
+            || self
+                .rollout
+                .as_ref()
+                .is_some_and(|rollout| rollout.ended_at_ms == 0)
+        {
             let cluster_id = cluster_id.clone();
             let response = admin.rollout_status(wire::RolloutStatusRequest { cluster_id });
             self.rollout = response.await?.into_inner().rollout;
@@ -89,8 +94,9 @@ impl LeaderDetails {
 
         self.round += 1;
         let mut subjects = problems(status);
-        self.explanations.retain(|it, _| subjects.contains(it));
-        subjects.sort_by_key(|it| self.explanations.get(it).map(|(round, _)| *round));
+        self.explanations
+            .retain(|subject, _| subjects.contains(subject));
+        subjects.sort_by_key(|subject| self.explanations.get(subject).map(|(round, _)| *round));
         for subject in subjects.into_iter().take(EXPLAINED_PER_ROUND_MAX) {
             let (cluster_id, thing) = (cluster_id.clone(), subject.clone());
             let why = match admin.why(wire::WhyRequest { cluster_id, thing }).await {
@@ -126,7 +132,10 @@ fn problems(status: &ClusterStatus) -> Vec<String> {
     let nodes = status.nodes.iter().filter(|node| node.state != "up");
     let nodes = nodes.map(|node| format!("node/{}", node.id));
     let chains = |state| {
-        let chains = status.chains.iter().filter(move |it| it.state == state);
+        let chains = status
+            .chains
+            .iter()
+            .filter(move |chain| chain.state == state);
         chains.map(|chain| format!("chain/{}", chain.shard))
     };
     let chains = chains(ChainState::Blocked).chain(chains(ChainState::Degraded));

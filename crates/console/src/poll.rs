@@ -212,7 +212,11 @@ impl Round {
     fn adopt(&mut self, addr: &str, config: &wire::ClusterConfig) -> bool {
         let position = config.position.unwrap_or_default();
         let position = (position.generation, position.version);
-        if self.newest.as_ref().is_some_and(|it| it.0 >= position) {
+        if self
+            .newest
+            .as_ref()
+            .is_some_and(|newest| newest.0 >= position)
+        {
             return false;
         }
         if let Some((_, older)) = self.newest.replace((position, addr.to_owned()))
@@ -223,7 +227,10 @@ impl Round {
         for master in config.masters.iter().take(MASTERS_MAX + 1) {
             self.add_master(&master.addr);
         }
-        if self.sampling.is_none_or(|it| it.interval(config).is_some()) {
+        if self
+            .sampling
+            .is_none_or(|sampling| sampling.interval(config).is_some())
+        {
             let mut peers = BTreeMap::new();
             for node in &config.nodes {
                 // A replaced node may have left its address to another.
@@ -249,9 +256,12 @@ fn trim(status: &mut ProcessStatus) {
     };
     let Some(config) = config else { return };
     (config.nodes, config.learners) = (Vec::new(), Vec::new());
-    config
-        .chains
-        .retain(|chain| chain.members.iter().any(|it| Some(it.node_id) == node));
+    config.chains.retain(|chain| {
+        chain
+            .members
+            .iter()
+            .any(|member| Some(member.node_id) == node)
+    });
     match status {
         ProcessStatus::Node(node) => detach(&mut **node),
         ProcessStatus::Master(master) => detach(&mut **master),

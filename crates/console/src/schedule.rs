@@ -129,7 +129,9 @@ mod tests {
                     interval_min: SAMPLE_INTERVAL_MIN,
                     was_opened,
                 };
-                sampling.interval(&config).map(|it| it.as_secs())
+                sampling
+                    .interval(&config)
+                    .map(|interval| interval.as_secs())
             })
         };
         assert_eq!(seconds(0, 0), [Some(10), Some(10)]);

@@ -67,12 +67,16 @@ async fn only_a_watched_console_calls_masters_and_requests_do_not_shorten_its_pa
     glanced_at.read();
     let mut times = Vec::new();
     while times.len() < 3 {
-        times.extend((0..100).filter_map(|_| watched.read()).map(|it| it.at));
+        times.extend(
+            (0..100)
+                .filter_map(|_| watched.read())
+                .map(|reading| reading.at),
+        );
         times.dedup();
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert!(times[2].since(times[0]) >= 2 * INTERVAL_MIN);
-    let counts = [calls, unwatched_calls, glanced_calls].map(|it| it.load(Ordering::SeqCst));
+    let counts = [calls, unwatched_calls, glanced_calls].map(|calls| calls.load(Ordering::SeqCst));
     assert_eq!(counts, [2, 0, 1], "the third collection skips the master");
     let latest = watched.read().expect("a document").json;
     let latest: Value = serde_json::from_slice(&latest).expect("JSON");
@@ -83,12 +87,15 @@ async fn only_a_watched_console_calls_masters_and_requests_do_not_shorten_its_pa
 #[ignore = "slow"]
 async fn hung_processes_time_out_and_only_so_many_are_called_at_once() {
     let hung = futures::future::join_all((0..=IN_FLIGHT_MAX).map(|_| listener())).await;
-    let mut poller = Poller::new(config(hung.iter().map(|it| it.1.clone()).collect()));
+    let mut poller = Poller::new(config(hung.iter().map(|server| server.1.clone()).collect()));
     let began = clock::now();
     let responses = poller.poll().await;
     assert!(clock::now().since(began) >= 2 * CALL_TIMEOUT);
     assert_eq!(
-        responses.values().filter(|it| it.is_err()).count(),
+        responses
+            .values()
+            .filter(|response| response.is_err())
+            .count(),
         hung.len()
     );
 }
@@ -167,16 +174,20 @@ fn a_round_keeps_one_whole_config_and_it_is_the_newest() {
             node(1, versions[0], 0, 0),
             node(2, versions[1], 0, 0),
         ]));
-        let configs = view.nodes.values().flat_map(|it| &it.status);
+        let configs = view.nodes.values().flat_map(|node| &node.status);
         let held: Vec<_> = configs
-            .flat_map(|it| &it.config)
-            .map(|it| it.chains.len())
+            .flat_map(|status| &status.config)
+            .map(|config| config.chains.len())
             .collect();
         assert_eq!(held, chains);
         let status = view.status();
         assert_eq!(status.config_version, versions[0].max(versions[1]));
         assert_eq!(view.config.nodes.len(), 2);
-        let effective: Vec<_> = status.nodes.iter().map(|it| it.effective_version).collect();
+        let effective: Vec<_> = status
+            .nodes
+            .iter()
+            .map(|node| node.effective_version)
+            .collect();
         assert_eq!(effective, versions.map(Some));
     }
 }

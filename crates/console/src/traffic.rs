@@ -106,12 +106,15 @@ impl Traffic {
         self.samples.retain(|sample| sample.at_ms < at_ms);
         let since_ms = std::mem::replace(&mut self.previous_at_ms, at_ms).min(at_ms);
         let statuses = view.nodes.values().flat_map(|node| &node.status);
-        let counters = statuses.filter_map(|it| Some((it.node_id, Counters::of(it)?)));
+        let counters = statuses.filter_map(|status| Some((status.node_id, Counters::of(status)?)));
         let previous = std::mem::replace(&mut self.previous, counters.collect());
         let (mut sum, mut all) = (Rates::default(), RequestStats::default());
         self.nodes.clear();
         for (node, counters) in &self.previous {
-            if let Some((activity, stats)) = previous.get(node).and_then(|it| counters.since(it)) {
+            if let Some((activity, stats)) = previous
+                .get(node)
+                .and_then(|earlier| counters.since(earlier))
+            {
                 self.nodes.insert(*node, activity);
                 sum.reads += activity.rates.reads;
                 sum.writes += activity.rates.writes;

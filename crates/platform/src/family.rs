@@ -68,7 +68,9 @@ pub fn reap() -> Reaped {
             let status = status.exit_status().or(signaled);
             Reaped::Child {
                 pid: pid.as_raw_pid().unsigned_abs(),
-                status: status.and_then(|it| it.try_into().ok()).unwrap_or(u8::MAX),
+                status: status
+                    .and_then(|status| status.try_into().ok())
+                    .unwrap_or(u8::MAX),
             }
         }
         Ok(None) => Reaped::Running,

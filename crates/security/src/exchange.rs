@@ -127,7 +127,7 @@ async fn send(
     loop {
         let known = *theirs.borrow_and_update();
         let mut table = stored.borrow_and_update().clone();
-        let version = |table: &Option<Arc<AccessTable>>| table.as_ref().map(|it| it.version);
+        let version = |table: &Option<Arc<AccessTable>>| table.as_ref().map(|table| table.version);
         let is_wanted = known.is_some_and(|known| version(&table) > known.max(sent));
         if is_wanted {
             store.wait_to_send().await;

@@ -74,7 +74,7 @@ mod tests {
         let (release, released) = tokio::sync::watch::channel(false);
         for _ in 0..20 {
             let mut released = released.clone();
-            let hung = async move { drop(released.wait_for(|it| *it).await) };
+            let hung = async move { drop(released.wait_for(|is_released| *is_released).await) };
             assert!(threads.run(hung).now_or_never().is_none());
         }
         drop(released);

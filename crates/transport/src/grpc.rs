@@ -202,7 +202,7 @@ impl Gate {
                 revocation,
             }),
         };
-        response.map(|it| Ok(it?.map(revocable))).boxed()
+        response.map(|result| Ok(result?.map(revocable))).boxed()
     }
 }
 

@@ -260,7 +260,8 @@ mod tests {
             context: &mut Context<'_>,
         ) -> Poll<Option<Result<Frame, Refusal>>> {
             match self.is_reading {
-                true => requests(context).map(|frame| frame.map(|it| Ok(Frame::of(&it.to_vec())))),
+                true => requests(context)
+                    .map(|frame| frame.map(|request| Ok(Frame::of(&request.to_vec())))),
                 false => Poll::Pending,
             }
         }

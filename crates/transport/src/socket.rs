@@ -252,7 +252,7 @@ impl Socket {
             stream,
             slot,
             lifetime,
-            deadline: timeout.map(|it| Box::pin(tokio::time::sleep(it))),
+            deadline: timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout))),
             probation,
         }
     }

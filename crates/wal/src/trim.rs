@@ -191,7 +191,7 @@ impl<D: Disk> Log<D> {
     ) -> Result<Vec<Copied>, ShardId> {
         let mut copies = Vec::new();
         let mut copied_bytes = 0;
-        for (shard, index) in (self.index.iter()).filter(|(it, _)| !self.obsolete.contains(it)) {
+        for (shard, index) in (self.index.iter()).filter(|(key, _)| !self.obsolete.contains(key)) {
             let here = index.extents.partition_point(|e| e.segment <= segment);
             let floor = floor(*shard);
             let held = here.checked_sub(1).and_then(|i| index.extents.get(i));

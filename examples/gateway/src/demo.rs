@@ -35,7 +35,9 @@ impl Cluster {
 /// Starts an upstream that greets the tenant, and returns its URL.
 pub(crate) async fn start_upstream() -> Result<Url, String> {
     let greet = async |method: Method, uri: Uri, headers: HeaderMap| {
-        let tenant = headers.get(TENANT_HEADER).and_then(|it| it.to_str().ok());
+        let tenant = headers
+            .get(TENANT_HEADER)
+            .and_then(|value| value.to_str().ok());
         format!("hello {}: {method} {uri}\n", tenant.unwrap_or("stranger"))
     };
     let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
@@ -108,7 +110,8 @@ Try these in another terminal:
 
 /// Quotes a word for the shell, if it needs that.
 fn quoted(word: &str) -> String {
-    let is_plain = |it: char| it.is_ascii_alphanumeric() || "/._-:,".contains(it);
+    let is_plain =
+        |character: char| character.is_ascii_alphanumeric() || "/._-:,".contains(character);
     if word.chars().all(is_plain) {
         return word.to_owned();
     }

@@ -434,7 +434,7 @@ impl History {
             event_count: self.event_count,
             pipelined: self.pipelined.clone(),
             lock_operations: locks
-                .filter(|it| it.key.starts_with(prefix))
+                .filter(|operation| operation.key.starts_with(prefix))
                 .cloned()
                 .collect(),
             ..Self::default()
@@ -542,7 +542,11 @@ mod tests {
             .expect("a completion");
         assert_eq!(history.operations().len(), 1);
         history.invoke(p, key(), Op::Get, second(4)).expect("call");
-        let ops: Vec<&Op> = history.operations().iter().map(|it| &it.op).collect();
+        let ops: Vec<&Op> = history
+            .operations()
+            .iter()
+            .map(|operation| &operation.op)
+            .collect();
         assert_eq!(ops[1..], [&Op::Expire { value }, &Op::Get]);
     }
 

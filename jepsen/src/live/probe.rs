@@ -70,8 +70,10 @@ pub(super) async fn leader(testbed: &Testbed) -> Option<Box<MasterStatusResponse
         .map(|m| (m, testbed.address(m).grpc.to_string()))
         .collect();
     let statuses = poll(&masters, &testbed.connector()).await.masters;
-    let leaders = statuses.into_values().filter(|it| it.role == "leader");
-    leaders.max_by_key(|it| it.term)
+    let leaders = statuses
+        .into_values()
+        .filter(|status| status.role == "leader");
+    leaders.max_by_key(|status| status.term)
 }
 
 impl ClusterStatus {
@@ -148,7 +150,12 @@ impl ClusterStatus {
             config.position.map(|p| (p.generation, p.version))
         };
         let newest = self.nodes.values().max_by_key(|node| position(node))?;
-        if let Some(plan) = newest.config.iter().flat_map(|it| &it.merges).next() {
+        if let Some(plan) = newest
+            .config
+            .iter()
+            .flat_map(|config| &config.merges)
+            .next()
+        {
             let shard = plan.right_shard_id;
             return Some(format!("the merge of shard {shard} is still pending"));
         }

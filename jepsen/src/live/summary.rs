@@ -71,7 +71,11 @@ impl Summary {
     /// passed.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
-        let of = |verdict| self.standings.values().any(|it| it.verdict == verdict);
+        let of = |verdict| {
+            self.standings
+                .values()
+                .any(|standing| standing.verdict == verdict)
+        };
         if of(Verdict::NotLinearizable) || self.endings.iter().any(|check| !check.is_kept) {
             Verdict::NotLinearizable
         } else if of(Verdict::Undecided) || self.standings.is_empty() {

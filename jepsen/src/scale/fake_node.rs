@@ -66,7 +66,7 @@ impl FakeNode {
         self.model
             .chains
             .values()
-            .any(|it| self.has_lost_member(it))
+            .any(|chain| self.has_lost_member(chain))
     }
 
     fn has_lost_member(&self, chain: &ChainConfig) -> bool {

@@ -109,10 +109,10 @@ impl<'a> LeaderSearch<'a> {
             .lost
             .borrow()
             .as_ref()
-            .map(|it| it.since.elapsed());
+            .map(|outage| outage.since.elapsed());
         let progress = self.shared.progress_of(self.node);
         silent.is_some_and(|silent| silent > self.link_silence && silent < URGENT_FOR)
-            && progress.is_some_and(|it| !it.is_repaired.load(Ordering::Relaxed))
+            && progress.is_some_and(|progress| !progress.is_repaired.load(Ordering::Relaxed))
     }
 
     async fn find_leader(&self, except: Option<&str>) -> String {

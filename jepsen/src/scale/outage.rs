@@ -53,14 +53,16 @@ impl<'a> ZoneOutage<'a> {
     #[must_use]
     pub fn repaired_chains(&self) -> u64 {
         let survivors = self.survivors();
-        survivors.map(|it| it.heads.load(Ordering::Relaxed)).sum()
+        survivors
+            .map(|progress| progress.heads.load(Ordering::Relaxed))
+            .sum()
     }
 
     /// Returns true if no running node has a config with a lost member.
     #[must_use]
     pub fn is_known_to_all(&self) -> bool {
         let mut survivors = self.survivors();
-        survivors.all(|it| it.is_repaired.load(Ordering::Acquire))
+        survivors.all(|progress| progress.is_repaired.load(Ordering::Acquire))
     }
 
     fn survivors(&self) -> impl Iterator<Item = &NodeProgress> {

@@ -68,7 +68,10 @@ impl Cluster {
             ["masters", count, replicas, ref zones @ ..] => {
                 if let (Ok(count), Ok(replicas)) = (count.parse(), replicas.parse()) {
                     let mut masters = Masters::new(count, replicas, &self.world, self.any_mutant);
-                    masters.zones = zones.first().and_then(|it| it.parse().ok()).unwrap_or(0);
+                    masters.zones = zones
+                        .first()
+                        .and_then(|word| word.parse().ok())
+                        .unwrap_or(0);
                     self.masters.get_or_insert(masters);
                 }
             }

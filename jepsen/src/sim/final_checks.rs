@@ -128,7 +128,7 @@ fn heal(cluster: &mut Cluster) -> Checked {
 
 fn heal_by_script(cluster: &mut Cluster, spares_splits: bool) -> Checked {
     for shard in shards(cluster) {
-        for command in cluster.at(shard, |it| config_source::heal(it, spares_splits)) {
+        for command in cluster.at(shard, |cluster| config_source::heal(cluster, spares_splits)) {
             play(cluster, &command)?;
         }
     }
@@ -407,7 +407,9 @@ fn watch_to_the_end(cluster: &mut Cluster, shard: ShardId) -> Checked {
             let command = cluster.at(shard, |world| world.for_current_shard(&command));
             play(cluster, &command)?;
             play(cluster, "run 100")?;
-            is_there = cluster.at(shard, |it| it.clients.watchers.is_at_end(it, watcher));
+            is_there = cluster.at(shard, |cluster| {
+                cluster.clients.watchers.is_at_end(cluster, watcher)
+            });
             if is_there {
                 break;
             }

@@ -44,7 +44,9 @@ fn end(cluster: &mut Cluster, left: ShardId, right: ShardId) -> Checked {
         });
         let is_last = !command.starts_with("config");
         let is_allowed = |world: &Cluster| {
-            let mut stay = world.chain().map_or_else(Vec::new, |it| it.members.clone());
+            let mut stay = world
+                .chain()
+                .map_or_else(Vec::new, |chain| chain.members.clone());
             stay.retain(|member| world.has_all_committed(member));
             !stay.is_empty() && world.merge_allows(&stay)
         };
@@ -69,7 +71,7 @@ fn is_stuck(world: &Cluster, left: ShardId) -> bool {
         world.replicas(*n).get(&left).is_some_and(|replica| {
             let is_wide = replica
                 .chain()
-                .is_some_and(|it| it.range.end == world.range().end);
+                .is_some_and(|chain| chain.range.end == world.range().end);
             is_wide && replica.status(world.clock(*n)).serving_reads
         })
     };

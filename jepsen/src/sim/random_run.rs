@@ -300,7 +300,9 @@ impl Sim {
     /// Occasionally splits a shard.
     fn split(&mut self) -> Result<(), RuleViolation> {
         let splitter = self.splitter.as_mut();
-        let Some(split) = splitter.and_then(|it| it.split(&mut self.world, &self.faults)) else {
+        let Some(split) =
+            splitter.and_then(|splitter| splitter.split(&mut self.world, &self.faults))
+        else {
             return Ok(());
         };
         if self.config_source == ConfigSource::Alone {
@@ -312,7 +314,8 @@ impl Sim {
     /// Occasionally takes a step of a merge.
     fn merge(&mut self) -> Result<(), RuleViolation> {
         let merger = self.merger.as_mut();
-        let Some((kind, command)) = merger.and_then(|it| it.command(&mut self.world, &self.faults))
+        let Some((kind, command)) =
+            merger.and_then(|merger| merger.command(&mut self.world, &self.faults))
         else {
             return Ok(());
         };
@@ -407,7 +410,7 @@ impl Sim {
             Choice::Apply => {
                 let lazy = if self.rng.one_in(3) { "" } else { " lazy" };
                 let splitter = self.splitter.as_mut();
-                let partial = splitter.and_then(|it| it.partial_flush(&self.world, n));
+                let partial = splitter.and_then(|splitter| splitter.partial_flush(&self.world, n));
                 self.play(partial.unwrap_or_else(|| format!("apply {n}{lazy}")))
             }
             Choice::Tick => {

@@ -28,7 +28,11 @@ const FAULTS: [&str; 12] = [
 
 /// Checks one in `stride` of the pairs of a step and a fault.
 fn assert_survives_faults(stride: usize) {
-    let steps = Vec::from_iter([ROUND; ROUNDS].into_iter().flat_map(|it| it.split("; ")));
+    let steps = Vec::from_iter(
+        [ROUND; ROUNDS]
+            .into_iter()
+            .flat_map(|round| round.split("; ")),
+    );
     let cases = (0..=steps.len()).flat_map(|done| FAULTS.map(|fault| (done, fault)));
     for (done, fault) in cases.step_by(stride) {
         let commands = [

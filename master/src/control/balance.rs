@@ -130,7 +130,10 @@ impl Balance {
             work += HEAD_WORK * weight.writes_per_s;
             bytes += weight.bytes * replicas as f64;
         }
-        let staying = config.nodes.keys().filter(|it| !desired.is_draining(**it));
+        let staying = config
+            .nodes
+            .keys()
+            .filter(|node| !desired.is_draining(**node));
         let nodes = staying.count().max(1) as f64;
         // A total below the margin allows no step, and its noise must not hold up those by count.
         let reciprocal = |total: f64, floor: f64| match total < floor * MARGIN / 2.0 {

@@ -53,7 +53,7 @@ pub(super) fn unready_member(
         let seen = observed.node(member.node);
         let seen = seen.filter(|seen| seen.is_reporting(now) && seen.disk == member.disk);
         let replica = seen.and_then(|seen| seen.replica(chain.shard));
-        let replica = replica.filter(|it| it.epoch == chain.epoch && it.in_sync);
+        let replica = replica.filter(|replica| replica.epoch == chain.epoch && replica.in_sync);
         let obstacle = match (seen, replica) {
             (None, _) => "does not report",
             (Some(seen), _) if seen.is_leaving() => "is shutting down",
@@ -72,7 +72,9 @@ pub(super) fn unready_member(
 
 /// Returns the pending split whose child is `shard`.
 pub(super) fn creating(desired: &MasterState, shard: ShardId) -> Option<PendingSplit> {
-    desired.pending_split(shard).filter(|it| it.child == shard)
+    desired
+        .pending_split(shard)
+        .filter(|split| split.child == shard)
 }
 
 /// Returns true if `shard` is the child of a pending split, and a running node that is in sync in
@@ -85,7 +87,8 @@ pub(super) fn expects_fork(
     now: Mono,
 ) -> bool {
     let recovered = |shard| Some(desired.config()?.chains.get(&shard)?.recovered);
-    let split = creating(desired, shard).filter(|it| recovered(it.parent) <= recovered(shard));
+    let split =
+        creating(desired, shard).filter(|split| recovered(split.parent) <= recovered(shard));
     split.is_some_and(|split| {
         let parent = desired.shard(split.parent);
         desired.awaited_forks(split).any(|node| {
@@ -107,7 +110,7 @@ pub(super) fn is_before_fork(
     let Some(split) = creating(desired, shard) else {
         return false;
     };
-    if !desired.awaited_forks(split).any(|it| it == node) {
+    if !desired.awaited_forks(split).any(|awaited| awaited == node) {
         return false;
     }
     // A node that has forked has committed the record in both logs, which bounds its position.
@@ -115,9 +118,11 @@ pub(super) fn is_before_fork(
         let child = seen.replica(shard).filter(|replica| replica.synced)?;
         // Without a replica of the parent, the node got the child's data long after the record.
         let parent = seen.replica(split.parent);
-        Some(parent.map_or(Seq::ZERO, |it| it.commit.min(child.commit)))
+        Some(parent.map_or(Seq::ZERO, |parent| parent.commit.min(child.commit)))
     });
-    let parent = observed.node(node).and_then(|it| it.replica(split.parent));
+    let parent = observed
+        .node(node)
+        .and_then(|seen| seen.replica(split.parent));
     let positions = parent.zip(bounds.min());
     positions.is_none_or(|(parent, bound)| parent.commit < bound)
 }

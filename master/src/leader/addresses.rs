@@ -77,7 +77,9 @@ impl Addresses {
             return None;
         }
         let is_same = |addr: &str| addr.eq_ignore_ascii_case(&open.addr);
-        let own = state.config().and_then(|it| it.nodes.get(&open.node));
+        let own = state
+            .config()
+            .and_then(|config| config.nodes.get(&open.node));
         // An earlier release may have registered two nodes at one address.
         if own.is_some_and(|own| is_same(&own.addr)) {
             return None;

@@ -397,7 +397,9 @@ impl Leader {
                 _ => "the masters were started with --bootstrap",
             };
             let create = input.create.cloned().into_iter();
-            return create.map(|it| by_system(cause.to_owned(), it)).collect();
+            return create
+                .map(|change| by_system(cause.to_owned(), change))
+                .collect();
         };
         let opens = self.subscribers.iter().map(|subscriber| &subscriber.open);
         let mut commands = control::registrations(config, opens, wall);

@@ -163,7 +163,7 @@ pub fn is_large_config(config: &ClusterConfig) -> bool {
 pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
     let chains = config.chains.values().cloned().map(DeltaItem::Chain);
     let retired = config.retired.iter();
-    let retired = retired.map(|(shard, it)| DeltaItem::Retired(*shard, Some(it.clone())));
+    let retired = retired.map(|(shard, entry)| DeltaItem::Retired(*shard, Some(entry.clone())));
     let merges = config.merges.iter();
     let merges = merges.map(|(right, plan)| DeltaItem::Merge(*right, Some(plan.clone())));
     let nodes = config.nodes.values().cloned().map(DeltaItem::Node);
@@ -207,7 +207,10 @@ pub(super) fn repeated_delta(
     base: ConfigPosition,
 ) -> Delta {
     let mut delta = full_delta(config, base);
-    let missed = state.delta_since(base).into_iter().flat_map(|it| it.items);
+    let missed = state
+        .delta_since(base)
+        .into_iter()
+        .flat_map(|delta| delta.items);
     let is_removal = |item: &DeltaItem| {
         matches!(
             item,

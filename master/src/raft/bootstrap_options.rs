@@ -92,7 +92,11 @@ pub(crate) fn disagreement(all: &BTreeMap<MasterId, &BootstrapOptions>) -> Optio
         for (name, value) in &ours.0 {
             // Another number of shards implies other split keys.
             let is_implied = name == "`split_keys`" && !has_same_shards;
-            if let Some(their_value) = theirs.0.get(name).filter(|it| *it != value && !is_implied) {
+            if let Some(their_value) = theirs
+                .0
+                .get(name)
+                .filter(|theirs| *theirs != value && !is_implied)
+            {
                 differences.push(format!(
                     "{name} is {value} on master {first} but {their_value} on master {other}"
                 ));

@@ -406,11 +406,11 @@ impl RaftHandle {
     /// their first contact since the start. Never returns if Raft stops first.
     pub async fn caught_up(&self) {
         let mut commit = self.local.leader_commit.subscribe();
-        let commit = commit.wait_for(Option::is_some).await.map(|it| *it);
+        let commit = commit.wait_for(Option::is_some).await.map(|commit| *commit);
         let mut metrics = self.raft.metrics();
         let has_caught_up = match commit {
             Ok(commit) => metrics
-                .wait_for(|it| it.last_applied >= commit)
+                .wait_for(|metrics| metrics.last_applied >= commit)
                 .await
                 .is_ok(),
             Err(_) => false,
@@ -463,7 +463,8 @@ impl RaftHandle {
     pub(crate) fn bootstrap_obstacle(&self) -> Option<String> {
         let metrics = self.raft.metrics();
         let is_new = metrics.borrow().membership_config.nodes().next().is_none();
-        Some(self.bootstrap_obstacle.borrow().clone()).filter(|it| is_new && !it.is_empty())
+        Some(self.bootstrap_obstacle.borrow().clone())
+            .filter(|obstacle| is_new && !obstacle.is_empty())
     }
 
     /// Returns the masters that do not respond to this leader, each with the length of its silence.

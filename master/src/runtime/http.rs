@@ -124,9 +124,13 @@ fn register_health(view: &LeaderView, state: &MasterState, registry: &mut Regist
 
 /// Registers the state of automatic splitting. No metric carries a key.
 fn register_scaling(status: &wire::ScalingStatus, registry: &mut Registry) {
-    let is_on = status.policy.is_some_and(|it| it.enabled) && !status.paused;
+    let is_on = status.policy.is_some_and(|policy| policy.enabled) && !status.paused;
     let count = |is_counted: fn(&wire::ScalingFinding) -> bool| {
-        status.findings.iter().filter(|it| is_counted(it)).count() as u64
+        status
+            .findings
+            .iter()
+            .filter(|finding| is_counted(finding))
+            .count() as u64
     };
     for (name, help, value) in [
         (
@@ -142,17 +146,17 @@ fn register_scaling(status: &wire::ScalingStatus, registry: &mut Registry) {
         (
             "shards_too_large",
             "Number of shards above the largest size, up to 16",
-            count(|it| it.kind == "too-large"),
+            count(|finding| finding.kind == "too-large"),
         ),
         (
             "shards_hot",
             "Number of hot shards, up to 16",
-            count(|it| it.kind == "hot"),
+            count(|finding| finding.kind == "hot"),
         ),
         (
             "shards_unsplittable",
             "Number of the too large or hot shards that no split would help",
-            count(|it| !it.obstacle.is_empty()),
+            count(|finding| !finding.obstacle.is_empty()),
         ),
     ] {
         let help = format!("{help}; only on the leader");

@@ -59,14 +59,14 @@ impl MasterState {
                 || config
                     .merges
                     .keys()
-                    .all(|it| self.wanted_merge(*it).is_some()),
+                    .all(|shard| self.wanted_merge(*shard).is_some()),
             "J1: every plan has a request"
         );
         assert!(
             config
                 .retired
                 .keys()
-                .all(|it| !config.chains.contains_key(it)),
+                .all(|shard| !config.chains.contains_key(shard)),
             "J8: a retired shard has no chain"
         );
         for (child, parent) in &config.parents {

@@ -233,7 +233,8 @@ impl MasterState {
         ));
         let new_shards: Vec<_> = chains.iter().map(|chain| chain.shard).collect();
         // A split proves that the cluster has reached level 3 since the backup.
-        let level = Some(Level::RELEASE_0_3).filter(|it| *it > held.level && !splits.is_empty());
+        let level =
+            Some(Level::RELEASE_0_3).filter(|level| *level > held.level && !splits.is_empty());
         let mut items: Vec<DeltaItem> = nodes
             .into_iter()
             .map(DeltaItem::Node)
@@ -363,7 +364,11 @@ impl MasterState {
         let forced = chains.iter().map(|chain| chain.epoch).min();
         let forced = forced.filter(|_| is_forced && held.level >= Level::RELEASE_0_4);
         let items = (chains.into_iter().map(DeltaItem::Chain))
-            .chain(held.merges.keys().map(|it| DeltaItem::Merge(*it, None)))
+            .chain(
+                held.merges
+                    .keys()
+                    .map(|shard| DeltaItem::Merge(*shard, None)),
+            )
             .chain([DeltaItem::Settings(settings)])
             .chain(forced.map(DeltaItem::ForcedThaw))
             .collect();

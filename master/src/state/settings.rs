@@ -103,7 +103,9 @@ impl MasterState {
             None => return Ok(Applied::Kept),
         };
         let next = self.settings.write(command, &next);
-        let newest = self.rollout().map_or(&held, |(_, it)| &it.settings);
+        let newest = self
+            .rollout()
+            .map_or(&held, |(_, candidate)| &candidate.settings);
         let annotated =
             command.with_cause(&format!("{} ({})", command.cause, changes(newest, &next)));
         let subject = super::rollout::subject(next.version);

@@ -90,7 +90,9 @@ fn only_a_cluster_that_this_release_creates_with_scaling_gets_merges_unasked() {
         let level = Level::RELEASE_0_5;
         command.change = Change::RaiseLevel { level };
         state.apply(&command);
-        let published = state.config().and_then(|it| it.split_policy.as_ref());
+        let published = state
+            .config()
+            .and_then(|config| config.split_policy.as_ref());
         assert_eq!(published.map(|policy| policy.merges), Some(is_on));
     }
 }

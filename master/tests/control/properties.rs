@@ -246,9 +246,9 @@ proptest! {
         let in_sync = |shard| world.state.shard(shard).expect("a record").in_sync().len();
         for shard in config.chains.keys().copied() {
             // M3: a chain, or the child that it waits for, has lost every in-sync member.
-            let child = world.state.pending_split(shard).map_or(shard, |it| it.child);
+            let child = world.state.pending_split(shard).map_or(shard, |split| split.child);
             let lost_disks = rounds.iter().flat_map(|(_, faults)| faults);
-            let lost_disks = lost_disks.filter(|it| matches!(it, Fault::Start(_, true)));
+            let lost_disks = lost_disks.filter(|fault| matches!(fault, Fault::Start(_, true)));
             if lost_disks.count() > 0 && in_sync(shard).min(in_sync(child)) == 0 {
                 continue;
             }
@@ -286,8 +286,9 @@ proptest! {
         world.run(45_000);
         let faults = || before_seal.iter().chain(&later);
         // M3: a chain may have lost every in-sync member.
-        let has_lost_disks = faults().filter(|it| matches!(it, Fault::Start(_, true))).count() > 1;
-        let is_healed = world.state.shards().all(|(_, it)| it.in_sync().len() >= 3);
+        let new_disks = faults().filter(|fault| matches!(fault, Fault::Start(_, true)));
+        let has_lost_disks = new_disks.count() > 1;
+        let is_healed = world.state.shards().all(|(_, record)| record.in_sync().len() >= 3);
         let has_ended = world.state.wanted_merge(left).is_none();
         let is_ok = has_lost_disks || (is_healed && has_ended);
         assert!(is_ok, "{}{}", world.transcript, world.status());

@@ -43,7 +43,7 @@ fn thaw(restored: &mut Restored, held: [&ClusterConfig; 3]) -> (Vec<String>, Vec
     restored.state.check_invariants();
     let config = restored.state.config().expect("created");
     assert!(config.merges.is_empty());
-    let retired = config.retired.keys().map(|it| it.get()).collect();
+    let retired = config.retired.keys().map(|shard| shard.get()).collect();
     (layout(&restored.state), retired)
 }
 

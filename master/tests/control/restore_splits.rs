@@ -54,7 +54,10 @@ pub(crate) fn layout(state: &MasterState) -> Vec<String> {
     let shards = config.chains.values().map(|chain| {
         let (shard, range) = (chain.shard, &chain.range);
         let end = printable(&range.end.clone().unwrap_or_default());
-        let parent = config.parents.get(&shard).map(|it| format!(" from {it}"));
+        let parent = config
+            .parents
+            .get(&shard)
+            .map(|parent| format!(" from {parent}"));
         let pending = state.pending_split(shard).map_or("", |_| " …");
         let (start, parent) = (printable(&range.start), parent.unwrap_or_default());
         format!("{shard} {start}..{end}{parent}{pending}")

@@ -30,7 +30,10 @@ impl Rules {
     ) {
         let mut copies = state.config().map_or(0, |c| c.learners.len());
         let mut reconfigured = BTreeSet::new();
-        for command in commands.iter().filter(|it| it.by != Controller::System) {
+        for command in commands
+            .iter()
+            .filter(|command| command.by != Controller::System)
+        {
             let takes_over = matches!(
                 command.change,
                 Change::ConfirmInSync { .. }
@@ -174,7 +177,7 @@ fn is_down(observed: &Observed, now: Mono, sender: NodeId, receiver: NodeId) -> 
     reports.any(|(n, report)| {
         let mut forwarded = report.forwarded.iter();
         (n == receiver && report.links.iter().any(|l| l.fellow == sender && !l.alive))
-            || forwarded.any(|it| it.peer == receiver && it.lost.contains(&sender))
+            || forwarded.any(|links| links.peer == receiver && links.lost.contains(&sender))
     })
 }
 

@@ -114,7 +114,7 @@ async fn check(case: Case) {
         assert_ne!(masters.raft(old).metrics().role, "leader", "{case:?}");
         let state = masters.raft(masters.leader().await).states();
         let notes = subjects(&state.borrow());
-        let has_missed = notes.iter().any(|it| it == "missed");
+        let has_missed = notes.iter().any(|note| note == "missed");
         assert_eq!(has_missed, case.behind.is_some(), "{case:?}");
     } else {
         let what = format!("no master leads: {case:?}");

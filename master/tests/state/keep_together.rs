@@ -10,7 +10,9 @@ use crate::state::script::Script;
 
 fn script_with(patterns: impl IntoIterator<Item = String>) -> Script {
     let mut script = Script::new();
-    let keep = patterns.into_iter().map(|it| format!("keep {it}"));
+    let keep = patterns
+        .into_iter()
+        .map(|pattern| format!("keep {pattern}"));
     for line in ["create 1".into(), "level 3".into()]
         .into_iter()
         .chain(keep)
@@ -55,7 +57,7 @@ fn a_cut_divides_the_widest_group_whose_prefix_it_extends() {
         ("resp/0/key", Some("resp/0/")),
         ("resp/1", None),
     ] {
-        let expected = prefix.map(|it| KeyRange::prefix(it.into()));
+        let expected = prefix.map(|text| KeyRange::prefix(text.into()));
         assert_eq!(groups.group_of(key.as_bytes()), expected, "{key}");
     }
 }
@@ -71,7 +73,7 @@ fn a_safe_cut_is_an_edge_of_the_group_inside_the_range() {
 #[test]
 fn the_median_cut_is_the_most_even_safe_one() {
     let cut = |samples: &[&'static str]| {
-        let samples: Vec<Bytes> = samples.iter().map(|it| Bytes::from(*it)).collect();
+        let samples: Vec<Bytes> = samples.iter().map(|sample| Bytes::from(*sample)).collect();
         groups(&["t/*/"]).median_cut(&samples, &KeyRange::all())
     };
     assert_eq!(cut(&["a", "b", "c"]), Some("b".into()));

@@ -20,7 +20,11 @@ use crate::state::script::Script;
 pub(crate) fn change(state: &MasterState, verb: &str, words: &[&str]) -> Result<Change, String> {
     let number = |at: usize| words.get(at).and_then(|word| word.parse::<u64>().ok());
     let shard = |at| number(at).map(ShardId::new).ok_or("a shard is missing");
-    let epoch = |shard| chain(state, shard).map(|it| it.epoch).unwrap_or_default();
+    let epoch = |shard| {
+        chain(state, shard)
+            .map(|chain| chain.epoch)
+            .unwrap_or_default()
+    };
     let first = shard(0)?;
     Ok(match verb {
         "merge" => Change::MergeShards {
@@ -57,12 +61,13 @@ pub(crate) fn assert_merge_rules(before: &MasterState, after: &MasterState, comm
     };
     let in_sync =
         |state: &MasterState, shard| state.shard(shard).expect("a record").in_sync().clone();
-    let nodes = |chain: &ChainConfig| Vec::from_iter(chain.members.iter().map(|it| it.node));
+    let nodes =
+        |chain: &ChainConfig| Vec::from_iter(chain.members.iter().map(|member| member.node));
     assert!(after.next_shard_id() >= before.next_shard_id(), "J8");
     for (right, plan) in is
         .merges
         .iter()
-        .filter(|(it, _)| !was.merges.contains_key(it))
+        .filter(|(shard, _)| !was.merges.contains_key(shard))
     {
         assert_eq!(was.chains, is.chains, "J1: a plan changes no epoch");
         for shard in [plan.left(), *right] {
@@ -102,7 +107,7 @@ pub(crate) fn assert_merge_rules(before: &MasterState, after: &MasterState, comm
             continue;
         }
         assert_eq!(is.chains[&left], was.chains[&left], "J1");
-        let keeps_one = in_both.iter().any(|it| next.position(*it).is_some());
+        let keeps_one = in_both.iter().any(|node| next.position(*node).is_some());
         assert!(keeps_one || next.members == held.members, "J1");
         if is.merges.contains_key(right) {
             assert!(plan.merged_under(next).is_some(), "J1: the epochs suffice");
@@ -115,7 +120,7 @@ pub(crate) fn assert_merge_rules(before: &MasterState, after: &MasterState, comm
         let is_next = was
             .chains
             .get(shard)
-            .is_none_or(|it| next.epoch <= it.epoch.next());
+            .is_none_or(|chain| next.epoch <= chain.epoch.next());
         let is_adopted = matches!(command.change, Change::AdoptSplits { .. });
         assert!(is_next || is_adopted || skipped.contains(shard), "C1");
     }
@@ -193,7 +198,7 @@ fn command(state: &MasterState, (kind, a, b, c): Draw) -> String {
         .end
         .as_ref()
         .and_then(|end| config.chain_of(end));
-    let sides = (shard, next.map_or(shard, |it| it.shard));
+    let sides = (shard, next.map_or(shard, |chain| chain.shard));
     let (left, right) = state.wanted_merge(shard).unwrap_or(sides);
     match kind {
         0..=5 if state.wanted_merge(shard).is_none() => format!("merge {left} {right}"),

@@ -23,7 +23,9 @@ pub(crate) fn change(state: &MasterState, verb: &str, words: &[&str]) -> Result<
         "unkeep" => Change::RemoveKeepTogether { pattern: bytes(0) },
         _ => {
             let shard = ShardId::new(number(0).ok_or("split SHARD KEY")?);
-            let held = chain(state, shard).map(|it| it.epoch).unwrap_or_default();
+            let held = chain(state, shard)
+                .map(|chain| chain.epoch)
+                .unwrap_or_default();
             let (epoch, key) = (number(2).map_or(held, Epoch::new), bytes(1));
             Change::SplitShard { shard, epoch, key }
         }
@@ -32,11 +34,14 @@ pub(crate) fn change(state: &MasterState, verb: &str, words: &[&str]) -> Result<
 
 /// Lists the range of each shard, and its pending split.
 pub(crate) fn ranges(state: &MasterState) -> Vec<String> {
-    let chains = state.config().into_iter().flat_map(|it| it.chains.values());
+    let chains = state
+        .config()
+        .into_iter()
+        .flat_map(|config| config.chains.values());
     let lines = chains.map(|chain| {
         let end = chain.range.end.as_deref().map_or("end".into(), printable);
         let split = state.pending_split(chain.shard);
-        let split = split.map(|it| format!(", splitting {} from {}", it.child, it.parent));
+        let split = split.map(|split| format!(", splitting {} from {}", split.child, split.parent));
         let (start, split) = (printable(&chain.range.start), split.unwrap_or_default());
         format!("shard {}: [{start}, {end}){split}", chain.shard)
     });
@@ -54,7 +59,10 @@ pub(crate) fn assert_split_rules(before: &MasterState, after: &MasterState) {
             continue;
         };
         if !was.chains.contains_key(child) {
-            assert!(was.chains.keys().all(|it| it < child), "the ID is new");
+            assert!(
+                was.chains.keys().all(|shard| shard < child),
+                "the ID is new"
+            );
             assert_eq!(before.pending_split(*parent), None, "one split at a time");
             assert_eq!(was.learners_of(*parent), [], "the parent had no learner");
             assert_eq!(upper.range.end, was.chains[parent].range.end);
@@ -67,20 +75,25 @@ pub(crate) fn assert_split_rules(before: &MasterState, after: &MasterState) {
             assert!(in_sync(*child).is_empty(), "the child has no data yet");
         } else if before
             .pending_split(*child)
-            .is_none_or(|it| it.child != *child)
+            .is_none_or(|split| split.child != *child)
         {
             continue;
         }
-        let shared = upper.members.iter().map(|it| it.node);
-        let shared: BTreeSet<NodeId> = shared.filter(|it| lower.position(*it).is_some()).collect();
+        let shared = upper.members.iter().map(|member| member.node);
+        let shared: BTreeSet<NodeId> = shared
+            .filter(|node| lower.position(*node).is_some())
+            .collect();
         let is_done = !in_sync(*child).is_empty() && shared.is_subset(in_sync(*child));
         assert_eq!(after.pending_split(*child).is_none(), is_done);
         for half in [lower, upper]
             .into_iter()
-            .filter(|it| it.recovered != it.epoch)
+            .filter(|half| half.recovered != half.epoch)
         {
             let held = was.chains.get(&half.shard).unwrap_or(lower);
-            let stay = half.members.iter().all(|it| held.members.contains(it));
+            let stay = half
+                .members
+                .iter()
+                .all(|member| held.members.contains(member));
             assert!(stay, "no member joins during a split");
         }
     }

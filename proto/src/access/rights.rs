@@ -135,7 +135,9 @@ impl Rights {
     #[must_use]
     pub fn readable(&self, range: &KeyRange) -> Vec<KeyRange> {
         let granted = self.read.ranges.iter();
-        granted.filter_map(|it| it.overlap(range)).collect()
+        granted
+            .filter_map(|granted| granted.overlap(range))
+            .collect()
     }
 
     pub(crate) fn may_write_within(&self, range: &KeyRange) -> bool {

@@ -159,9 +159,10 @@ impl ClusterConfig {
             .keys()
             .chain(self.retired.keys())
             .filter(is_gone);
-        let new = (later.retired.iter()).filter(|(shard, it)| self.retired.get(shard) != Some(it));
+        let new =
+            (later.retired.iter()).filter(|(shard, entry)| self.retired.get(shard) != Some(entry));
         gone.map(|shard| DeltaItem::Retired(*shard, None))
-            .chain(new.map(|(shard, it)| DeltaItem::Retired(*shard, Some(it.clone()))))
+            .chain(new.map(|(shard, entry)| DeltaItem::Retired(*shard, Some(entry.clone()))))
             .collect()
     }
 
@@ -219,7 +220,7 @@ impl ClusterConfig {
         let ended = self
             .merges
             .keys()
-            .filter(|it| !later.merges.contains_key(it));
+            .filter(|shard| !later.merges.contains_key(shard));
         items.extend(ended.map(|right| DeltaItem::Merge(*right, None)));
         for shard in later.chains.keys().chain(self.chains.keys()) {
             let (before, after) = (self.learners_of(*shard), later.learners_of(*shard));

@@ -403,7 +403,7 @@ impl TryFrom<wire::ClusterConfig> for ClusterConfig {
             level: Level::new(from.level),
             parents: counted("parents", from.parents, limits::SHARDS_MAX + RETIRED_MAX)?
                 .iter()
-                .map(|it| (it.child_shard_id, it.parent_shard_id))
+                .map(|pair| (pair.child_shard_id, pair.parent_shard_id))
                 .map(|(child, parent)| (ShardId::new(child), ShardId::new(parent)))
                 .collect(),
             split_policy: from.split_policy.map(Into::into),

@@ -423,7 +423,10 @@ fn held_config(mut from: wire::ClusterConfig) -> Result<ClusterConfig, ParseErro
     let chains = std::mem::take(&mut from.chains);
     let chains: Vec<ChainConfig> = each(counted("chains", chains, limits::SHARDS_MAX)?)?;
     Ok(ClusterConfig {
-        chains: chains.into_iter().map(|it| (it.shard, it)).collect(),
+        chains: chains
+            .into_iter()
+            .map(|chain| (chain.shard, chain))
+            .collect(),
         ..from.try_into()?
     })
 }

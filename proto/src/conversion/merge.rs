@@ -33,10 +33,12 @@ pub(super) fn parse_merge(
 pub(super) fn encode_retired(shard: ShardId, retired: Option<&RetiredShard>) -> wire::RetiredShard {
     wire::RetiredShard {
         shard_id: shard.get(),
-        start_key: retired.map(|it| it.start.clone()).unwrap_or_default(),
-        into_shard_id: retired.map(|it| it.into.get()),
-        recovered_epoch: retired.map_or(0, |it| it.recovered.get()),
-        config_version: retired.map_or(0, |it| it.version.get()),
+        start_key: retired
+            .map(|retired| retired.start.clone())
+            .unwrap_or_default(),
+        into_shard_id: retired.map(|retired| retired.into.get()),
+        recovered_epoch: retired.map_or(0, |retired| retired.recovered.get()),
+        config_version: retired.map_or(0, |retired| retired.version.get()),
     }
 }
 

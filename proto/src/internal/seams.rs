@@ -103,7 +103,7 @@ impl Seams {
         if self.is_first(&stream.range) {
             stream.at.shard = shard;
         }
-        ended.retain(|it| *it != stream.at.shard);
+        ended.retain(|shard| *shard != stream.at.shard);
         self.begin(&stream.range, stream.at.seq);
         Some(Joined { stream, ended })
     }

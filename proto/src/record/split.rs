@@ -43,7 +43,9 @@ impl Group {
     #[inline]
     #[must_use]
     pub fn split(&self) -> Option<ChainConfig> {
-        let trailer = self.range_change().filter(|it| !merge::is_of_merge(it))?;
+        let trailer = self
+            .range_change()
+            .filter(|trailer| !merge::is_of_merge(trailer))?;
         decode_child(trailer).ok()
     }
 

@@ -260,7 +260,12 @@ fn issued_by(dir: &CertDir, cas: &[(CertificateInfo, String)]) -> Vec<String> {
         .flatten()
         .flatten();
     let mut names: Vec<String> = entries
-        .filter(|entry| entry.path().extension().is_some_and(|it| it == "pem"))
+        .filter(|entry| {
+            entry
+                .path()
+                .extension()
+                .is_some_and(|extension| extension == "pem")
+        })
         .filter(|entry| !is_old_certificate(&entry.path()))
         .filter(|entry| first_certificate(&entry.path()).is_some_and(depends))
         .map(|entry| entry.file_name().to_string_lossy().into_owned())

@@ -105,18 +105,23 @@ async fn current_holder(
         return Ok(Some("this command".to_owned()));
     }
     let connector = global.connector()?;
-    let masters = view.masters.iter().filter(|(_, it)| it.status.is_ok());
-    let masters = masters.map(|(id, it)| (format!("master {id}"), it.addr.clone()));
-    let nodes = view.nodes.iter().filter(|(_, it)| it.status.is_ok());
-    let nodes = nodes.map(|(id, it)| (format!("node {id}"), it.info.addr.clone()));
+    let masters = view
+        .masters
+        .iter()
+        .filter(|(_, master)| master.status.is_ok());
+    let masters = masters.map(|(id, master)| (format!("master {id}"), master.addr.clone()));
+    let nodes = view.nodes.iter().filter(|(_, node)| node.status.is_ok());
+    let nodes = nodes.map(|(id, node)| (format!("node {id}"), node.info.addr.clone()));
     let ask = async |(process, addr): (String, String)| {
         let status = connector.security_status_at(&addr, global.timeout).await;
         let status = status.ok()?;
         let loaded = status
             .certificates
             .iter()
-            .filter(|it| it.source == "tls_cert");
-        let mut keys = loaded.map(|it| &it.key).chain(&status.replaced_keys);
+            .filter(|certificate| certificate.source == "tls_cert");
+        let mut keys = loaded
+            .map(|certificate| &certificate.key)
+            .chain(&status.replaced_keys);
         let uses = keys.any(|used| used[..] == key.to_bytes()[..]);
         uses.then_some(process)
     };
@@ -127,6 +132,8 @@ async fn current_holder(
 
 /// Returns true if `key` belongs to a CA in this client's CA file.
 fn is_trusted_ca(key: Digest, global: &Global) -> bool {
-    let cas = global.ca_file().and_then(|it| read_certificates(&it).ok());
+    let cas = global
+        .ca_file()
+        .and_then(|path| read_certificates(&path).ok());
     cas.iter().flatten().any(|ca| ca.is_ca && ca.key == key)
 }

@@ -40,7 +40,10 @@ impl CertificateLine {
         };
         Self {
             file: file.display().to_string(),
-            identity: info.identities().next().map(|(_, it)| it.to_string()),
+            identity: info
+                .identities()
+                .next()
+                .map(|(_, identity)| identity.to_string()),
             cluster_id: cluster_of(info).map(|id| id.to_string()),
             is_ca: info.is_ca,
             subject: info.subject.clone(),

@@ -85,8 +85,15 @@ impl Server {
 
     /// Returns the number of keys in the databases to copy, if `info` has it.
     fn keys(&self, info: &Info) -> Option<u64> {
-        let is_wanted = |database| self.address.database.is_none_or(|it| it == database);
-        let sizes = info.databases()?.into_iter().filter(|it| is_wanted(it.0));
+        let is_wanted = |database| {
+            self.address
+                .database
+                .is_none_or(|wanted| wanted == database)
+        };
+        let sizes = info
+            .databases()?
+            .into_iter()
+            .filter(|size| is_wanted(size.0));
         Some(sizes.fold(0, |sum: u64, (_, keys)| sum.saturating_add(keys)))
     }
 
@@ -189,7 +196,9 @@ impl Servers {
     /// Returns the number of keys to copy, if every server has reported it.
     pub(super) fn keys(&self) -> Option<u64> {
         let keys = |server: &Server| server.keys(server.before.as_ref()?);
-        (self.all.iter()).try_fold(0, |sum: u64, it| Some(sum.saturating_add(keys(it)?)))
+        (self.all.iter()).try_fold(0, |sum: u64, database| {
+            Some(sum.saturating_add(keys(database)?))
+        })
     }
 
     /// Returns the reasons why the finished copy may lack keys, and fails if it probably does.

@@ -16,7 +16,10 @@ pub(super) fn write(dir: &Path, files: &[File]) -> Result<(), Failure> {
     let _lock = CertDir::create(dir)?;
     let entries = dir.read_dir().map_err(|why| write_failed(dir, &why))?;
     // The root of a fresh file system has this entry.
-    if entries.flatten().any(|it| it.file_name() != "lost+found") {
+    if entries
+        .flatten()
+        .any(|entry| entry.file_name() != "lost+found")
+    {
         return Err(Failure::new(
             Exit::Failed,
             "exists",

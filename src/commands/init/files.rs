@@ -231,7 +231,11 @@ fn scrape_config(plan: &Plan) -> String {
             "    static_configs:\n      - labels: {{ cluster: '{}' }}\n        targets:\n",
             plan.cluster
         );
-        text.extend(targets.iter().map(|it| format!("          - \"{it}\"\n")));
+        text.extend(
+            targets
+                .iter()
+                .map(|target| format!("          - \"{target}\"\n")),
+        );
     }
     text
 }

@@ -158,7 +158,10 @@ pub(crate) fn run(args: &Args, output: &mut Output) -> Result<(), Failure> {
         replicas: plan.replicas,
         shards: plan.shards,
         endpoints: plan.endpoints(),
-        resp_endpoints: plan.resp_port.map(|it| plan.nodes(it)).unwrap_or_default(),
+        resp_endpoints: plan
+            .resp_port
+            .map(|port| plan.nodes(port))
+            .unwrap_or_default(),
         etcd_endpoints: plan
             .etcd_port
             .map(|port| plan.nodes(port))

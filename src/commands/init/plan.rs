@@ -74,7 +74,10 @@ impl Plan {
     /// Validates the arguments. Reads the settings file, and writes nothing.
     pub(super) fn new(args: &Args) -> Result<Self, Failure> {
         let machines = machines(args)?;
-        let nodes = machines.iter().filter(|it| it.node.is_some()).count();
+        let nodes = machines
+            .iter()
+            .filter(|machine| machine.node.is_some())
+            .count();
         let nodes = u32::try_from(nodes).unwrap_or(u32::MAX);
         let replicas = args.replicas.unwrap_or(REPLICAS_DEFAULT.min(nodes));
         if replicas > nodes {
@@ -106,15 +109,18 @@ impl Plan {
 
     /// Returns `HOST:port` for each master, in order of ID.
     pub(super) fn masters(&self, port: u16) -> Vec<String> {
-        let address = |it: &Machine| Some((it.master?, it.host.address(port)));
+        let address = |machine: &Machine| Some((machine.master?, machine.host.address(port)));
         let by_id: BTreeMap<u64, String> = self.machines.iter().filter_map(address).collect();
         by_id.into_values().collect()
     }
 
     /// Returns `HOST:port` for each node, in order of ID.
     pub(super) fn nodes(&self, port: u16) -> Vec<String> {
-        let nodes = self.machines.iter().filter(|it| it.node.is_some());
-        nodes.map(|it| it.host.address(port)).collect()
+        let nodes = self
+            .machines
+            .iter()
+            .filter(|machine| machine.node.is_some());
+        nodes.map(|machine| machine.host.address(port)).collect()
     }
 
     pub(super) fn endpoints(&self) -> Vec<String> {
@@ -179,7 +185,7 @@ pub(super) fn layout(
     ipv6: bool,
 ) -> Result<Vec<Machine>, Failure> {
     let mut all = hosts.to_vec();
-    all.extend(masters.iter().filter(|it| !hosts.contains(it)).cloned());
+    all.extend(masters.iter().filter(|host| !hosts.contains(host)).cloned());
     let local = all.iter().find(|host| host.loopback().is_some());
     if let Some(local) = local.filter(|_| all.iter().any(|host| host.loopback().is_none())) {
         return Err(Failure::usage(
@@ -188,7 +194,12 @@ pub(super) fn layout(
             "give the name or address that they use for this machine",
         ));
     }
-    let id_in = |list: &[Host], host: &Host| (1..).zip(list).find(|it| it.1 == host).map(|it| it.0);
+    let id_in = |list: &[Host], host: &Host| {
+        (1..)
+            .zip(list)
+            .find(|numbered| numbered.1 == host)
+            .map(|numbered| numbered.0)
+    };
     let machines = all.iter().enumerate().map(|(at, host)| Machine {
         master: id_in(masters, host),
         node: id_in(hosts, host),
@@ -368,7 +379,10 @@ mod tests {
             ("localhost 127.0.0.2 ::1", "127.0.0.1 127.0.0.2 ::1"),
         ] {
             let machines = plan(line).machines;
-            let listen: Vec<String> = machines.iter().map(|it| it.listen.to_string()).collect();
+            let listen: Vec<String> = machines
+                .iter()
+                .map(|machine| machine.listen.to_string())
+                .collect();
             assert_eq!(listen.join(" "), expected);
         }
     }

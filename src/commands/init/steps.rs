@@ -43,7 +43,9 @@ impl Step {
 /// is below that.
 pub(super) fn path(dir: &Path, name: &str) -> String {
     let (path, here) = (dir.join(name), std::env::current_dir().unwrap_or_default());
-    let short = path.strip_prefix(&here).map(|it| Path::new(".").join(it));
+    let short = path
+        .strip_prefix(&here)
+        .map(|relative| Path::new(".").join(relative));
     shell_word(&short.unwrap_or(path.clone()).to_string_lossy())
 }
 
@@ -177,7 +179,9 @@ pub(super) fn store_step(
             ),
         };
     }
-    let hosts = machines.iter().map(|it| it.host.as_str().to_owned());
+    let hosts = machines
+        .iter()
+        .map(|machine| machine.host.as_str().to_owned());
     (!text.is_empty()).then(|| Step {
         name: "stores",
         text: format!("On each host:{text}"),
@@ -195,8 +199,11 @@ pub(super) fn start_steps(machines: &[Machine]) -> Vec<Step> {
         ((false, true), "catena-node"),
     ] {
         let machines = machines.iter();
-        let machines = machines.filter(|it| (it.master.is_some(), it.node.is_some()) == roles);
-        let hosts: Vec<String> = machines.map(|it| it.host.as_str().to_owned()).collect();
+        let machines =
+            machines.filter(|machine| (machine.master.is_some(), machine.node.is_some()) == roles);
+        let hosts: Vec<String> = machines
+            .map(|machine| machine.host.as_str().to_owned())
+            .collect();
         let named = match hosts.len() {
             0 => continue,
             1..=HOSTS_NAMED_MAX => hosts.join(", "),
@@ -255,7 +262,11 @@ pub(super) fn list(machines: &[Machine], steps: &[Step]) -> String {
     let mut text = format!("{}\n", hosts.trim_end());
     for (number, step) in (1..).zip(steps) {
         text += &format!("\n{number}. {}\n", step.text.replace('\n', "\n   "));
-        text.extend(step.commands.iter().map(|it| format!("     {it}\n")));
+        text.extend(
+            step.commands
+                .iter()
+                .map(|command| format!("     {command}\n")),
+        );
     }
     text
 }

@@ -39,7 +39,9 @@ struct Group<'a> {
 /// `hosts` and `masters` are its parsed arguments.
 pub(super) fn check(hosts: &[String], masters: Option<&str>) -> Result<Vec<String>, Failure> {
     let words = std::env::args_os().skip(1);
-    let words: Vec<String> = words.map(|it| it.to_string_lossy().into_owned()).collect();
+    let words: Vec<String> = words
+        .map(|word| word.to_string_lossy().into_owned())
+        .collect();
     let is_file = |name: &str| Path::new(name).is_file();
     check_hosts(hosts, &is_file)?;
     check_hosts(&Vec::from_iter(masters.map(String::from)), &is_file)?;
@@ -47,13 +49,18 @@ pub(super) fn check(hosts: &[String], masters: Option<&str>) -> Result<Vec<Strin
 }
 
 fn has_list_extension(word: &str) -> bool {
-    let extension = word.rsplit_once('.').map(|it| it.1.to_ascii_lowercase());
-    extension.is_some_and(|it| EXTENSIONS.contains(&it.as_str()))
+    let extension = word
+        .rsplit_once('.')
+        .map(|parts| parts.1.to_ascii_lowercase());
+    extension.is_some_and(|extension| EXTENSIONS.contains(&extension.as_str()))
 }
 
 /// Refuses a list of hosts that is a file, or the contents of one with more than hosts in it.
 fn check_hosts(arguments: &[String], is_file: &dyn Fn(&str) -> bool) -> Result<(), Failure> {
-    let words: Vec<&str> = arguments.iter().flat_map(|it| split_list(it)).collect();
+    let words: Vec<&str> = arguments
+        .iter()
+        .flat_map(|argument| split_list(argument))
+        .collect();
     let Some(&first) = words.first() else {
         return Ok(());
     };
@@ -63,8 +70,8 @@ fn check_hosts(arguments: &[String], is_file: &dyn Fn(&str) -> bool) -> Result<(
     };
     // A single file among hosts may be one that is named after a host.
     let is_count = first.parse::<usize>().is_ok();
-    let file = words.iter().copied().find(|it| has_list_extension(it));
-    let file = file.or((!is_count && words.iter().all(|it| is_file(it))).then_some(first));
+    let file = words.iter().copied().find(|word| has_list_extension(word));
+    let file = file.or((!is_count && words.iter().all(|word| is_file(word))).then_some(first));
     if let Some(file) = file {
         let fix = format!("pass the hosts in it: \"$(cat {})\"", shell_word(file));
         return refuse(file, "it is the name of a file", &fix);
@@ -74,7 +81,7 @@ fn check_hosts(arguments: &[String], is_file: &dyn Fn(&str) -> bool) -> Result<(
         let why = "it looks like a heading or a subcommand";
         return refuse(first, why, "give only hosts, or see --help");
     }
-    let has_comma = arguments.iter().any(|it| it.contains(','));
+    let has_comma = arguments.iter().any(|argument| argument.contains(','));
     if !has_comma && has_aliases(&words) {
         return Err(Failure::usage(
             "hosts",
@@ -96,7 +103,8 @@ fn has_aliases(words: &[&str]) -> bool {
     // A single line shows by a name with and without its domain.
     let names = || words.iter().filter(|word| !is_ip(word));
     let is_listed = |short: &str| names().any(|name| *name == short);
-    let has_short_name = names().any(|name| name.split_once('.').is_some_and(|it| is_listed(it.0)));
+    let has_short_name =
+        names().any(|name| name.split_once('.').is_some_and(|parts| is_listed(parts.0)));
     is_table && (addresses > 1 || has_short_name)
 }
 
@@ -122,7 +130,8 @@ fn groups(words: &[String]) -> (Vec<&str>, Vec<Group<'_>>) {
             }));
         } else if std::mem::replace(&mut has_command, true) {
             let last = groups.last_mut();
-            last.map_or(&mut leading, |it| &mut it.hosts).push(word);
+            last.map_or(&mut leading, |group| &mut group.hosts)
+                .push(word);
         }
     }
     (leading, groups)
@@ -131,7 +140,10 @@ fn groups(words: &[String]) -> (Vec<&str>, Vec<Group<'_>>) {
 /// Refuses words that may belong to the flag before them, but that the parser takes for hosts.
 fn check_order(words: &[String], is_file: &dyn Fn(&str) -> bool) -> Result<Vec<String>, Failure> {
     let (leading, groups) = groups(words);
-    let runs = groups.iter().filter(|it| !it.hosts.is_empty()).count();
+    let runs = groups
+        .iter()
+        .filter(|group| !group.hosts.is_empty())
+        .count();
     let is_scattered = runs + usize::from(!leading.is_empty()) > 1;
     let mut warnings = Vec::new();
     for group in &groups {
@@ -157,7 +169,7 @@ fn check_order(words: &[String], is_file: &dyn Fn(&str) -> bool) -> Result<Vec<S
             // Without other hosts, the end of the list is unknown.
             let rest = group.hosts.iter().take(if is_scattered { 6 } else { 1 });
             let items = std::iter::once(&value).chain(rest);
-            let items: Vec<&str> = items.map(|it| it.trim_matches(',')).collect();
+            let items: Vec<&str> = items.map(|item| item.trim_matches(',')).collect();
             return Err(Failure::usage(
                 format!("{flag} {value} {next}"),
                 format!("{next:?} could be part of {flag} or a host"),
@@ -194,7 +206,8 @@ impl Group<'_> {
         }
         // `--masters m1 db1 db2` and `--masters db1 db1 db2` mean one master.
         let stem = |host: &str| host.replace(|c: char| c.is_ascii_digit(), "");
-        let is_host = (self.hosts.iter().flat_map(|it| split_list(it))).any(|it| it == value);
+        let is_host =
+            (self.hosts.iter().flat_map(|list| split_list(list))).any(|host| host == value);
         match self.flag {
             "--split-keys" => true,
             "--masters" => !is_host && stem(value) == stem(next),
@@ -296,8 +309,8 @@ mod tests {
         let command = super::super::Args::augment_args(clap::Command::new("init"));
         let command = crate::cli::Global::augment_args(command);
         let switches = command.get_arguments();
-        let switches = switches.filter(|it| !it.get_action().takes_values());
-        let switches = switches.filter_map(|it| Some(format!("--{}", it.get_long()?)));
+        let switches = switches.filter(|argument| !argument.get_action().takes_values());
+        let switches = switches.filter_map(|argument| Some(format!("--{}", argument.get_long()?)));
         assert_eq!(switches.collect::<Vec<_>>(), SWITCHES);
     }
 }

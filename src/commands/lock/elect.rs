@@ -57,9 +57,9 @@ impl<'a> LeaderLine<'a> {
         Self {
             r#type: leader.map_or("none", |_| "leader"),
             name,
-            value: leader.map(|it| JsonBytes::from(&it.value[..])),
-            token: leader.map(|it| it.token),
-            owner: leader.map(|it| it.owner.as_str()),
+            value: leader.map(|leader| JsonBytes::from(&leader.value[..])),
+            token: leader.map(|leader| leader.token),
+            owner: leader.map(|leader| leader.owner.as_str()),
         }
     }
 }

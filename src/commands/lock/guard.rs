@@ -52,7 +52,9 @@ struct Args {
 /// Returns the command line of a guard.
 pub(super) fn command(pipes: [RawFd; 2], grace: Duration, command: &[OsString]) -> Command {
     let mut guard = subcommand();
-    guard.arg("--pipes").args(pipes.map(|it| it.to_string()));
+    guard
+        .arg("--pipes")
+        .args(pipes.map(|pipe| pipe.to_string()));
     guard.arg(format!("--grace-ns={}", nanos(grace)));
     guard.arg("--").args(command);
     guard

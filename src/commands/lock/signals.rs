@@ -36,7 +36,8 @@ impl Signals {
     pub(super) async fn next(&mut self) -> Signal {
         std::future::poll_fn(|context| {
             let mut streams = self.0.iter_mut();
-            let ready = streams.find_map(|it| it.1.poll_recv(context).is_ready().then_some(it.0));
+            let ready =
+                streams.find_map(|entry| entry.1.poll_recv(context).is_ready().then_some(entry.0));
             ready.map_or(Poll::Pending, Poll::Ready)
         })
         .await

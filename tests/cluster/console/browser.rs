@@ -48,8 +48,8 @@ impl Browser {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let names = ["chromium", "chromium-browser", "google-chrome"];
         let mut candidates =
-            std::env::split_paths(&path).flat_map(|dir| names.map(|it| dir.join(it)));
-        let Some(program) = candidates.find(|it| it.is_file()) else {
+            std::env::split_paths(&path).flat_map(|dir| names.map(|name| dir.join(name)));
+        let Some(program) = candidates.find(|path| path.is_file()) else {
             require::skip("chromium", "install the package chromium");
             return None;
         };
@@ -167,7 +167,9 @@ impl Browser {
     /// Waits until an element that matches contains `text`.
     #[track_caller]
     pub(super) fn wait_for_text(&mut self, selector: &str, text: &str) {
-        self.wait_for(selector, |texts| texts.iter().any(|it| it.contains(text)));
+        self.wait_for(selector, |texts| {
+            texts.iter().any(|shown| shown.contains(text))
+        });
     }
 
     /// Presses Tab or Enter.

@@ -20,7 +20,7 @@ fn printed_url(cluster: &Cluster) -> String {
     let output = cluster.dev_output();
     let url = output
         .lines()
-        .find_map(|it| it.strip_prefix("web console: "));
+        .find_map(|line| line.strip_prefix("web console: "));
     assert_eq!(url, Some(cluster.ready().console.as_str()), "{output}");
     cluster.ready().console.clone()
 }
@@ -34,7 +34,8 @@ fn drawn_chain(browser: &mut Browser, members: usize) -> (Vec<u64>, u64) {
         let number = |text: &String| text.trim_start_matches("node ").parse().ok();
         texts.iter().map(number).collect()
     };
-    let is_complete = |texts: &[String]| numbers(texts).is_some_and(|it| it.len() == 1 + members);
+    let is_complete =
+        |texts: &[String]| numbers(texts).is_some_and(|numbers| numbers.len() == 1 + members);
     let numbers = numbers(&browser.wait_for(parts, is_complete)).expect("numbers");
     (numbers[1..].to_vec(), numbers[0])
 }
@@ -63,7 +64,7 @@ fn the_console_shows_a_failover_and_goes_on_without_masters() {
     browser.wait_for_text("[data-shard='2'] .size", "2.0 KiB");
     for (column, unit) in [("#nodes .cpu", "%"), ("#nodes .memory", "iB")] {
         browser.wait_for(column, |cells| {
-            cells.len() == 3 && cells.iter().all(|it| it.ends_with(unit))
+            cells.len() == 3 && cells.iter().all(|cell| cell.ends_with(unit))
         });
     }
     browser.screenshot("healthy");
@@ -74,8 +75,8 @@ fn the_console_shows_a_failover_and_goes_on_without_masters() {
     let (after, next_epoch) = drawn_chain(&mut browser, 2);
     assert_eq!(after, before[..2]);
     assert!(next_epoch > epoch);
-    browser.wait_for(CAUSES, |it| it == [format!("node {tail} is down")]);
-    browser.wait_for(EFFECTS, |it| it == ["2 chains are degraded"]);
+    browser.wait_for(CAUSES, |texts| texts == [format!("node {tail} is down")]);
+    browser.wait_for(EFFECTS, |texts| texts == ["2 chains are degraded"]);
     browser.wait_for_text("#alarms", "catena why chain/1");
     for column in [".cpu", ".memory"] {
         let of_dead_node = format!("#nodes tbody tr:first-child {column}");
@@ -109,10 +110,10 @@ fn the_console_shows_a_failover_and_goes_on_without_masters() {
         cluster.run(&["put", "1", "without masters"]).ended(0);
         peaks
             .iter()
-            .any(|it| it.parse().is_ok_and(|it: f64| it > 0.0))
+            .any(|peak| peak.parse().is_ok_and(|value: f64| value > 0.0))
     });
-    browser.wait_for("#plots .write_p99 .peak", |it| {
-        it.first().is_some_and(|it| it.ends_with('s'))
+    browser.wait_for("#plots .write_p99 .peak", |texts| {
+        texts.first().is_some_and(|text| text.ends_with('s'))
     });
     browser.screenshot("no-masters");
 
@@ -170,7 +171,9 @@ fn after_logging_in_a_thousand_shards_are_usable_by_keyboard_in_both_themes() {
     };
     let cluster = Cluster::start(&["--secure", "--nodes", "1"]);
     let output = cluster.dev_output();
-    let file = output.lines().find_map(|it| it.split_once("the token in "));
+    let file = output
+        .lines()
+        .find_map(|line| line.split_once("the token in "));
     let token = std::fs::read_to_string(file.expect(&output).1).expect("a token");
     // The browser sends these credentials only in response to a challenge.
     let login = format!("https://viewer:{}@", token.trim());
@@ -208,7 +211,7 @@ fn after_logging_in_a_thousand_shards_are_usable_by_keyboard_in_both_themes() {
         "2 × DISK_FULL",
         "chain 777 is blocked",
     ];
-    browser.wait_for(CAUSES, |it| it == causes);
+    browser.wait_for(CAUSES, |texts| texts == causes);
     let effects = ["48 chains are degraded", "5 chains are degraded"];
     assert_eq!(browser.texts(EFFECTS), effects);
     browser.screenshot("problems");

@@ -83,7 +83,9 @@ fn a_member_without_its_chain_and_a_leader_without_a_quorum_are_live_but_not_rea
     let tail = cluster.with_role(1, "tail");
     let left = [cluster.master(leader).clone(), cluster.node(tail).clone()];
     let mut probers = [Prober::new(&left[0]), Prober::new(&left[1])];
-    probers.iter_mut().for_each(|it| it.watch_until(Serving));
+    probers
+        .iter_mut()
+        .for_each(|prober| prober.watch_until(Serving));
 
     cluster.kill_master(3 - leader);
     cluster.kill(3 - tail);
@@ -97,7 +99,9 @@ fn a_member_without_its_chain_and_a_leader_without_a_quorum_are_live_but_not_rea
 
     cluster.restart(3 - tail);
     cluster.restart_master(3 - leader);
-    probers.iter_mut().for_each(|it| it.watch_until(Serving));
+    probers
+        .iter_mut()
+        .for_each(|prober| prober.watch_until(Serving));
 
     let follower = 3 - cluster.leader();
     wait_http_status(cluster.master(follower), "/readyz", 200);

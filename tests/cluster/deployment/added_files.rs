@@ -18,7 +18,7 @@ fn add(dir: &Path, line: &str) -> Value {
 fn ids(added: &Value) -> Value {
     let hosts = added["hosts"].as_array().expect("a list").iter();
     hosts
-        .map(|it| json!([it["master_id"], it["node_id"]]))
+        .map(|host| json!([host["master_id"], host["node_id"]]))
         .collect()
 }
 

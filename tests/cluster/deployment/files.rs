@@ -47,8 +47,11 @@ fn a_host_gets_only_its_own_keys_and_cert_can_renew_them() {
         assert_eq!(names.join(" "), expected);
     }
     let ca_key = &files["certs/ca.key"];
-    assert_eq!(files.values().filter(|it| it.contains(ca_key)).count(), 1);
-    for (name, _) in files.iter().filter(|it| it.1.contains("PRIVATE KEY")) {
+    assert_eq!(
+        files.values().filter(|text| text.contains(ca_key)).count(),
+        1
+    );
+    for (name, _) in files.iter().filter(|file| file.1.contains("PRIVATE KEY")) {
         let mode = dir.join(name).metadata().expect("a file").permissions();
         assert_eq!(mode.mode() & 0o777, 0o600, "{name}");
     }

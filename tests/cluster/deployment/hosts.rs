@@ -44,11 +44,11 @@ pub(super) fn start(hosts: &[Machine], systemctl: &str) -> Vec<Daemon> {
     for host in hosts {
         for role in systemctl
             .split(' ')
-            .filter_map(|it| it.strip_prefix("catena-"))
+            .filter_map(|word| word.strip_prefix("catena-"))
         {
             let line = UNIT
                 .lines()
-                .find_map(|it| it.strip_prefix("ExecStart=/usr/bin/"));
+                .find_map(|line| line.strip_prefix("ExecStart=/usr/bin/"));
             let line = line.expect("the unit's command").replace("@ROLE@", role);
             daemons.push(host.start(role, host.command(USER_ID, "/").args(line.split(' '))));
         }

@@ -76,7 +76,8 @@ impl Network {
         }
         let setup =
             "link add name br0 type bridge\nlink set br0 up\naddr add fd77::ff/64 dev br0\n";
-        let Some(bridge) = Namespace::new().filter(|it| it.ip(setup).status == 0) else {
+        let Some(bridge) = Namespace::new().filter(|namespace| namespace.ip(setup).status == 0)
+        else {
             require::skip("namespaces", "cannot create a bridge with IPv6");
             return None;
         };
@@ -118,7 +119,7 @@ impl Network {
         }
         let names = (1..).zip(&self.hosts);
         let hosts: String = names
-            .map(|(n, it)| format!("10.77.0.{n} {}\n", it.0))
+            .map(|(n, host)| format!("10.77.0.{n} {}\n", host.0))
             .collect();
         for (file, text) in [
             ("etc/hosts", hosts),
@@ -129,7 +130,11 @@ impl Network {
         ] {
             harness::write(&root, file, &text);
         }
-        let namespace = self.hosts.iter().find(|it| it.0 == host).expect("a host");
+        let namespace = self
+            .hosts
+            .iter()
+            .find(|entry| entry.0 == host)
+            .expect("a host");
         Machine {
             holder: namespace.1.0.id(),
             mounts: vec![(

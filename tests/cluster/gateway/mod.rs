@@ -41,7 +41,7 @@ fn kill_cluster(mut cluster: Cluster) {
     cluster.stop(Signal::KILL);
     let ready = cluster.ready();
     let mut all = ready.nodes.iter().chain(&ready.masters);
-    assert!(all.all(|it| poll_until(|| !is_alive(it.pid))));
+    assert!(all.all(|process| poll_until(|| !is_alive(process.pid))));
 }
 
 fn mentions(value: &Value, text: &str) -> bool {
@@ -69,7 +69,7 @@ fn changes_take_effect_and_the_gateway_outlives_the_cluster_and_its_own_restart(
     add_tenant(&cluster, "bob", 1_000_000);
     add_tenant(&cluster, "carol", 1_000_000);
     let gateway = Gateway::start(scratch, &endpoints);
-    gateway.wait_status(|it| it["following"] == true);
+    gateway.wait_status(|status| status["following"] == true);
     assert_eq!(gateway.get("bob-secret").body, "hello bob: GET /hello\n");
     assert_eq!(gateway.get("wrong").status, 401);
     assert_eq!(gateway.send("GET /", "", "").status, 401);
@@ -77,7 +77,7 @@ fn changes_take_effect_and_the_gateway_outlives_the_cluster_and_its_own_restart(
     let refused = gateway.get("alice-secret").head;
     let mut retry = refused
         .lines()
-        .filter_map(|it| it.strip_prefix("retry-after: "));
+        .filter_map(|line| line.strip_prefix("retry-after: "));
     let retry: u64 = retry.next().expect("a header").parse().expect("seconds");
     assert!((40_000..=43_200).contains(&retry), "{refused}");
 
@@ -92,7 +92,7 @@ fn changes_take_effect_and_the_gateway_outlives_the_cluster_and_its_own_restart(
     // Malformed rows are reported and ignored, and an API key in plaintext is not repeated.
     cluster.json(&["put", "gateway/limits/carol", "lots"]);
     cluster.json(&["put", "gateway/keys/dave-secret", "carol"]);
-    let status = gateway.wait_status(|it| it["malformed"][1].is_string());
+    let status = gateway.wait_status(|status| status["malformed"][1].is_string());
     assert!(mentions(&status["malformed"], "gateway/limits/carol"));
     assert_eq!(gateway.get("carol-secret").status, 200);
     assert_eq!(gateway.get("dave-secret").status, 401);
@@ -104,7 +104,8 @@ fn changes_take_effect_and_the_gateway_outlives_the_cluster_and_its_own_restart(
     assert_eq!(mode & 0o777, 0o600);
 
     kill_cluster(cluster);
-    let status = gateway.wait_status(|it| it["following"] == false && it["stale_seconds"] != 0);
+    let status =
+        gateway.wait_status(|status| status["following"] == false && status["stale_seconds"] != 0);
     assert!(status["catena_error"].is_string(), "{status}");
     assert_eq!(gateway.get("carol-secret").status, 200);
 
@@ -150,7 +151,7 @@ fn changes_take_effect_and_the_gateway_outlives_the_cluster_and_its_own_restart(
     signal(gateway.process.pid(), Signal::CONT);
     for gateway in others.iter().chain([&gateway]) {
         gateway.wait_for("erin-secret", 200);
-        gateway.wait_status(|it| it["following"] == true && it["stale_seconds"] == 0);
+        gateway.wait_status(|status| status["following"] == true && status["stale_seconds"] == 0);
     }
     // Only the gateway that knew carol's limit before the typo has one.
     assert_eq!(gateway.get("carol-secret").status, 200);
@@ -175,7 +176,7 @@ fn the_gateway_resumes_its_watch_and_reads_everything_after_a_compaction_or_a_re
     // Runs `change` while the gateway is disconnected.
     let unseen = |cluster: &mut Cluster, change: &dyn Fn(&Cluster)| {
         cluster.kill(1);
-        gateway.wait_status(|it| it["following"] == false);
+        gateway.wait_status(|status| status["following"] == false);
         signal(gateway.process.pid(), Signal::STOP);
         cluster.restart(1);
         cluster.wait_healthy();
@@ -206,7 +207,7 @@ fn the_gateway_resumes_its_watch_and_reads_everything_after_a_compaction_or_a_re
     // Another cluster takes over only once it has a key.
     drop(cluster);
     replacement.restart(1);
-    gateway.wait_status(|it| mentions(&it["catena_error"], "has no API keys"));
+    gateway.wait_status(|status| mentions(&status["catena_error"], "has no API keys"));
     assert_eq!(gateway.get("carol-secret").status, 200);
     add_tenant(&replacement, "dave", 5);
     gateway.wait_for("dave-secret", 200);
@@ -237,13 +238,13 @@ fn no_key_that_is_added_while_the_gateway_starts_is_missed() {
             written.load(Ordering::Relaxed) > 200
         });
         let gateway = Gateway::start(scratch.path(), &cluster.endpoints());
-        gateway.wait_status(|it| it["following"] == true);
+        gateway.wait_status(|status| status["following"] == true);
         stop.store(true, Ordering::Relaxed);
         gateway
     });
     // The limit follows all keys in the shard's log.
     set_limit(&cluster, "alice", 1);
-    let status = gateway.wait_status(|it| it["limits"] == 1);
+    let status = gateway.wait_status(|status| status["limits"] == 1);
     assert_eq!(status["keys"], written.into_inner());
 }
 
@@ -259,7 +260,7 @@ fn the_upstream_gets_the_request_with_the_tenant_and_without_the_key() {
         scratch.path(),
         &mut process::command(scratch.path(), &flags),
     );
-    gateway.wait_status(|it| it["following"] == true);
+    gateway.wait_status(|status| status["following"] == true);
     let received = std::thread::spawn(move || {
         let mut stream = BufReader::new(upstream.accept().expect("a connection").0);
         let (mut head, mut body) = (String::new(), [0; 4]);
@@ -305,11 +306,11 @@ fn one_command_starts_a_cluster_and_prints_commands_that_work() {
     let bin = Path::new(env!("CARGO_BIN_EXE_catena")).parent();
     let mut command = process::command(scratch, &[]);
     let gateway = Gateway::spawn(scratch, command.env("PATH", bin.expect("a directory")));
-    gateway.wait_status(|it| it["following"] == true);
+    gateway.wait_status(|status| status["following"] == true);
     let printed = gateway.process.log();
     let lines = |word| {
-        let lines = printed.lines().filter(|it| it.starts_with("  "));
-        let found: Vec<_> = lines.filter(|it| it.contains(word)).collect();
+        let lines = printed.lines().filter(|line| line.starts_with("  "));
+        let found: Vec<_> = lines.filter(|line| line.contains(word)).collect();
         assert!(!found.is_empty(), "no {word}: {printed}");
         found.join("\n")
     };

@@ -56,8 +56,8 @@ impl Gateway {
         let (process, mut addr) = (Daemon::start(command, log), None);
         wait_until("the gateway listens", || {
             let log = process.log();
-            let rest = log.split_once("listening on http://").map(|it| it.1);
-            addr = rest.and_then(|it| Some(it.split_once('\n')?.0.to_owned()));
+            let rest = log.split_once("listening on http://").map(|parts| parts.1);
+            addr = rest.and_then(|rest| Some(rest.split_once('\n')?.0.to_owned()));
             addr.is_some()
         });
         let addr = addr.expect("an address");

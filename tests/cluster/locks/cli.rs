@@ -36,7 +36,7 @@ impl Background {
             stdout
                 .lines()
                 .map_while(Result::ok)
-                .try_for_each(|it| to.send(it))
+                .try_for_each(|line| to.send(line))
         });
         Self { child, lines }
     }
@@ -46,7 +46,7 @@ impl Background {
         let args = [&["lock", name], &flags[..], &["--", "sh", "-c", STUBBORN]].concat();
         let holder = Self::start(cluster, &args);
         let line = holder.line();
-        let numbers: Vec<u32> = line.split(' ').map(|it| it.parse().unwrap()).collect();
+        let numbers: Vec<u32> = line.split(' ').map(|word| word.parse().unwrap()).collect();
         (holder, [numbers[0], numbers[1]], numbers[2])
     }
 
@@ -122,7 +122,7 @@ fn the_command_gets_the_token_and_stdin_and_sets_the_status(cluster: &Cluster) {
     let events = run
         .stderr
         .lines()
-        .map(|it| serde_json::from_str(it).unwrap());
+        .map(|line| serde_json::from_str(line).unwrap());
     let events: Vec<Value> = events.collect();
     assert_eq!(run.text(), format!("hello run {}\n", events[0]["token"]));
     assert!(events[0]["type"] == "acquired" && events[1]["type"] == "released");

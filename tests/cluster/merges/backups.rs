@@ -16,7 +16,7 @@ fn start(flags: &str) -> Cluster {
     let cluster = Cluster::start(&words(flags));
     cluster.wait_healthy();
     wait_until("the cluster is at the newest level", || {
-        (cluster.status()).is_some_and(|it| it["level"] == json!(Level::NEWEST))
+        (cluster.status()).is_some_and(|status| status["level"] == json!(Level::NEWEST))
     });
     cluster
 }
@@ -24,7 +24,14 @@ fn start(flags: &str) -> Cluster {
 /// Returns the key, value and version of each row, and whether it has a TTL.
 fn rows(lines: &[Value]) -> Vec<Value> {
     let rows = lines.iter().filter(|line| line["key"].is_string());
-    let row = |it: &Value| json!([it["key"], it["value"], it["version"], it["ttl_ms"].is_u64()]);
+    let row = |line: &Value| {
+        json!([
+            line["key"],
+            line["value"],
+            line["version"],
+            line["ttl_ms"].is_u64()
+        ])
+    };
     rows.map(row).collect()
 }
 
@@ -84,7 +91,7 @@ fn every_time_before_between_and_after_merges_is_restored() {
     assert_eq!(windows_until(wall_ms()), 1, "{}", cluster.diagnostics());
     backup("verify").ended(0);
     wait_until("the backup is current", || {
-        (cluster.status()).is_some_and(|it| it["backup"]["state"] == "current")
+        (cluster.status()).is_some_and(|status| status["backup"]["state"] == "current")
     });
 
     for (at_ms, expected) in &states {

@@ -13,7 +13,9 @@ pub(super) fn words(line: &str) -> Vec<&str> {
 /// Returns the ID and the first key of each shard.
 pub(super) fn shards(cluster: &Cluster) -> Value {
     let chains = cluster.run(&words("chain list --output json")).lines();
-    let shards = chains.iter().map(|it| json!([it["shard"], it["start"]]));
+    let shards = chains
+        .iter()
+        .map(|chain| json!([chain["shard"], chain["start"]]));
     shards.collect()
 }
 
@@ -65,7 +67,7 @@ fn shards_are_aligned_and_merged_and_stay_so_after_a_restore_of_the_masters() {
     }
 
     // With another order, a chain must move, which a paused controller does not do.
-    let [head, middle, tail] = ["head", "middle", "tail"].map(|it| cluster.with_role(2, it));
+    let [head, middle, tail] = ["head", "middle", "tail"].map(|role| cluster.with_role(2, role));
     retry(&cluster, &format!("chain reorder 2 {middle} {tail} {head}"));
     cluster.run(&words("controller pause placement")).ended(0);
     assert_fails(

@@ -35,11 +35,11 @@ async fn write_pair(client: Client, no: i64) {
                 tx.put(key, value.clone());
             }
             Ok::<_, Error>(Vec::from_iter(
-                rows.into_iter().flatten().map(|it| it.value),
+                rows.into_iter().flatten().map(|row| row.value),
             ))
         });
         let before = (no - 1).to_string();
-        assert!(both.await.unwrap().iter().all(|it| *it == before));
+        assert!(both.await.unwrap().iter().all(|value| *value == before));
     }
     let range = || ScanRange::prefix("pair/");
     let mut scans: Vec<Vec<_>> = Vec::new();
@@ -135,8 +135,8 @@ fn a_node_that_missed_the_merge_serves_its_clients_without_masters() {
     let merging = ["chain", "merge", "1", "--yes", "--no-wait"];
     cluster.run(&merging).ended(0);
     wait_until("the head has the plan", || {
-        let config = cluster.node_status(head).and_then(|it| it.config);
-        config.is_some_and(|it| !it.merges.is_empty() || it.chains.len() == 1)
+        let config = cluster.node_status(head).and_then(|status| status.config);
+        config.is_some_and(|config| !config.merges.is_empty() || config.chains.len() == 1)
     });
     cluster.kill_master(1);
     empty_store(&cluster);

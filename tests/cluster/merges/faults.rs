@@ -18,7 +18,7 @@ fn start(nodes: &str) -> Cluster {
     let cluster = Cluster::start(&["--masters", "1", "--nodes", nodes, "--replicas", "3"]);
     cluster.wait_healthy();
     wait_until("the cluster is at the newest level", || {
-        (cluster.status()).is_some_and(|it| it["level"] == json!(Level::NEWEST))
+        (cluster.status()).is_some_and(|status| status["level"] == json!(Level::NEWEST))
     });
     cluster
 }
@@ -50,8 +50,8 @@ fn a_merge_under_load_moves_a_member_and_survives_the_loss_of_the_head_or_the_ma
     let head = cluster.with_role(1, "head");
     cluster.run(&words("chain merge 1 --no-wait")).ended(0);
     wait_until("the head has the plan", || {
-        let config = cluster.node_status(head).and_then(|it| it.config);
-        config.is_some_and(|it| !it.merges.is_empty() || it.chains.len() == 1)
+        let config = cluster.node_status(head).and_then(|status| status.config);
+        config.is_some_and(|config| !config.merges.is_empty() || config.chains.len() == 1)
     });
     cluster.kill_master(1);
     wait_until("the nodes have merged", || {
@@ -71,7 +71,7 @@ fn a_recovery_on_a_node_that_missed_the_merge_brings_both_shards_back() {
     let mut cluster = start("3");
     retry(&cluster, "chain split 1 --at m");
     let contents = ["a/", "n/"].map(|prefix| Contents::write(&cluster, prefix, 10));
-    let [head, middle, absent] = ["head", "middle", "tail"].map(|it| cluster.with_role(1, it));
+    let [head, middle, absent] = ["head", "middle", "tail"].map(|role| cluster.with_role(1, role));
     cluster.stop_node(absent);
     merge(&cluster, 1);
     cluster.kill(head);

@@ -77,7 +77,7 @@ fn watches_and_tokens_continue_across_merges_and_do_not_grow() {
 
     let points = runtime.block_on(async {
         let points = follow(upper, new(), end.only("w/n")).await;
-        assert!(points.iter().all(|(it, _)| shards_of(it).len() == 1));
+        assert!(points.iter().all(|(token, _)| shards_of(token).len() == 1));
         let points = follow(whole, new(), end.clone()).await;
         assert_eq!(shards_of(&points.last().unwrap().0), [1]);
         resume_everywhere(&unaware, &points, &end).await;
@@ -86,7 +86,7 @@ fn watches_and_tokens_continue_across_merges_and_do_not_grow() {
             let messages = kv.watch(request(Vec::new(), Some(first.get()))).await;
             let points = follow_plainly(messages.unwrap().into_inner(), new(), end.clone()).await;
             assert_eq!(live(&points.last().unwrap().0), [1]);
-            for (after, seen) in sample(&points, |it| live(it).len()) {
+            for (after, seen) in sample(&points, |token| live(token).len()) {
                 let messages = kv.watch(request(after.clone(), None)).await.unwrap();
                 follow_plainly(messages.into_inner(), seen.clone(), end.clone()).await;
             }

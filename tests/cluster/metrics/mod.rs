@@ -20,7 +20,7 @@ impl Samples {
     fn of(process: &Process) -> Self {
         let response = http::get(&process.http, "/metrics");
         assert_eq!(response.status, 200, "{response:?}");
-        let samples = response.body.lines().filter(|it| !it.starts_with('#'));
+        let samples = response.body.lines().filter(|line| !line.starts_with('#'));
         let parse = |line: &str| {
             let (series, value) = line.rsplit_once(' ').expect("a sample");
             (series.to_owned(), value.parse().expect("a number"))

@@ -42,7 +42,9 @@ impl Prometheus {
         let ready = cluster.ready();
         for (port, processes) in [(7402, &ready.nodes), (7502, &ready.masters)] {
             let examples = format!("host-1:{port}, host-2:{port}, host-3:{port}");
-            let targets = processes.iter().map(|it: &Process| it.http.as_str());
+            let targets = processes
+                .iter()
+                .map(|process: &Process| process.http.as_str());
             config = config.replace(&examples, &targets.collect::<Vec<_>>().join(", "));
         }
         assert!(!config.contains("host-"), "a target remains: {config}");
@@ -64,7 +66,9 @@ impl Prometheus {
             let log = read_log();
             let address = log.split_once("\"Listening on\" address=");
             let address = address.and_then(|(_, rest)| rest.split_once('\n'));
-            address.map(|it| server.http = it.0.to_owned()).is_some()
+            address
+                .map(|parts| server.http = parts.0.to_owned())
+                .is_some()
         });
         assert!(listens, "{}", read_log());
         server
@@ -74,7 +78,7 @@ impl Prometheus {
     #[track_caller]
     fn has_data(&self, query: &str) -> bool {
         let counted = format!("count(({query}) > -Inf)");
-        let encoded: String = counted.bytes().map(|it| format!("%{it:02x}")).collect();
+        let encoded: String = counted.bytes().map(|byte| format!("%{byte:02x}")).collect();
         let response = http::get(&self.http, &format!("/api/v1/query?query={encoded}")).body;
         assert!(!response.contains("\"errorType\""), "{query}: {response}");
         response.contains("\"result\":[{")
@@ -115,7 +119,11 @@ fn dashboard_queries() -> Vec<String> {
             continue;
         }
         assert_eq!(panel["datasource"]["uid"], "${datasource}", "{panel}");
-        queries.extend(list(&panel["targets"]).iter().map(|it| text(&it["expr"])));
+        queries.extend(
+            list(&panel["targets"])
+                .iter()
+                .map(|target| text(&target["expr"])),
+        );
     }
     let fill = |query: &String| {
         let query = query.replace("$__rate_interval", "5m");

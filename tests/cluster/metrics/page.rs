@@ -52,7 +52,7 @@ fn both_formats_have_the_released_names_and_promtool_accepts_the_default() {
             let is_sample = |line: &str| {
                 line.split([' ', '{'])
                     .next()
-                    .and_then(|it| it.strip_prefix(prefix))
+                    .and_then(|name| name.strip_prefix(prefix))
                     == Some(name)
             };
             assert!(text.lines().any(is_sample), "{name} is not in {text}");
@@ -66,7 +66,11 @@ fn both_formats_have_the_released_names_and_promtool_accepts_the_default() {
 
     // With 1,000 shards, each further series per shard would add a tenth to the page.
     let samples = Samples::of(node);
-    let per_shard = samples.0.keys().filter(|it| it.contains("shard=")).count();
+    let per_shard = samples
+        .0
+        .keys()
+        .filter(|name| name.contains("shard="))
+        .count();
     assert_eq!(per_shard, 11 * 20);
     assert!(samples.0.len() - per_shard < 500, "{samples:#?}");
     assert_eq!(samples.get("catena_replicas"), 20.0);

@@ -71,7 +71,9 @@ fn unix_seconds() -> f64 {
 fn cpu_seconds(pid: u32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("a process");
     let times = stat.split(' ').skip(13).take(2);
-    let ticks: f64 = times.map(|it| it.parse::<f64>().expect("ticks")).sum();
+    let ticks: f64 = times
+        .map(|ticks| ticks.parse::<f64>().expect("ticks"))
+        .sum();
     ticks / 100.0
 }
 

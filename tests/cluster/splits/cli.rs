@@ -13,7 +13,9 @@ fn words(line: &str) -> Vec<&str> {
 /// Returns the ID and the first key of each shard.
 fn shards(cluster: &Cluster) -> Value {
     let chains = cluster.run(&words("chain list --output json")).lines();
-    let shards = chains.iter().map(|it| json!([it["shard"], it["start"]]));
+    let shards = chains
+        .iter()
+        .map(|chain| json!([chain["shard"], chain["start"]]));
     shards.collect()
 }
 
@@ -126,7 +128,7 @@ fn shards_are_split_around_kept_prefixes_and_survive_a_restore_of_the_masters() 
     let table = cluster.run(&words("chain list")).text();
     let ids: Vec<&str> = table
         .lines()
-        .filter_map(|it| it.split(' ').next())
+        .filter_map(|line| line.split(' ').next())
         .collect();
     assert_eq!(ids, ["SHARD", "1", "1005", "2", "3", "1004"], "by key");
     cluster.wait_healthy();

@@ -31,8 +31,13 @@ async fn chains_known(cluster: &Cluster, node: u64) -> usize {
 fn both_halves_serve_without_masters_through_a_node_that_missed_the_split() {
     let (mut cluster, runtime) = start(4);
     let (outside, head) = (spare(&cluster), cluster.with_role(1, "head"));
-    let members = cluster.node_ids().into_iter().filter(|it| *it != outside);
-    let endpoints: Vec<_> = members.map(|it| cluster.node(it).addr.clone()).collect();
+    let members = cluster
+        .node_ids()
+        .into_iter()
+        .filter(|node| *node != outside);
+    let endpoints: Vec<_> = members
+        .map(|node| cluster.node(node).addr.clone())
+        .collect();
     let load = Load::start_with_long_timeout(&endpoints);
     load.wait_progress(PROGRESS_WRITES);
     cluster.kill(outside);

@@ -39,7 +39,7 @@ pub(super) fn start(nodes: u64) -> (Cluster, Runtime) {
     let cluster = Cluster::start(&["--masters", "1", "--nodes", &nodes, "--replicas", &replicas]);
     cluster.wait_healthy();
     wait_until("the cluster is at the newest level", || {
-        (cluster.status()).is_some_and(|it| it["level"] == serde_json::json!(Level::NEWEST))
+        (cluster.status()).is_some_and(|status| status["level"] == serde_json::json!(Level::NEWEST))
     });
     // Otherwise a spare node would take over a half.
     cluster.run(&["controller", "pause", "placement"]).ended(0);

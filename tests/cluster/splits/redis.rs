@@ -34,7 +34,7 @@ fn redis_commands_follow_splits() {
     let (cluster, runtime) = start(3);
     // Each node has its own routes. The second and third miss the splits.
     let [busy, mut watching, mut idle] =
-        [1, 2, 3].map(|it| runtime.block_on(connect(&cluster, it)));
+        [1, 2, 3].map(|node| runtime.block_on(connect(&cluster, node)));
     let cursor = runtime.block_on(async {
         let () = idle.mset(&[("b", 1), ("c", 1), ("y", 1)]).await.unwrap();
         let () = cmd("WATCH")

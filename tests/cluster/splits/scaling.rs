@@ -18,7 +18,9 @@ fn chains(cluster: &Cluster) -> Vec<BTreeSet<u64>> {
     let status = cluster.status().unwrap_or(Value::Null);
     let members = |chain: &Value| {
         let members = chain["members"].as_array().into_iter().flatten();
-        members.filter_map(|it| it["node"].as_u64()).collect()
+        members
+            .filter_map(|member| member["node"].as_u64())
+            .collect()
     };
     let chains = status["chains"].as_array().into_iter().flatten();
     chains.map(members).collect()

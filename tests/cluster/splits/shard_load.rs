@@ -36,7 +36,7 @@ fn listed(cluster: &Cluster) -> Vec<ShardUsage> {
 fn reported(cluster: &Cluster) -> Vec<ShardUsage> {
     let status = catena_client::status_at(&cluster.master(1).addr, WAIT_TIMEOUT);
     match with_client(cluster, async |_| status.await) {
-        Ok(ProcessStatus::Master(it)) => it.chains.iter().filter_map(|it| it.usage).collect(),
+        Ok(ProcessStatus::Master(it)) => it.chains.iter().filter_map(|chain| chain.usage).collect(),
         other => panic!("not a master's status: {other:?}"),
     }
 }
@@ -94,8 +94,9 @@ fn sizes_and_rates_reach_the_leader_and_the_command_line_and_follow_deletes() {
 fn neither_half_of_a_split_ever_shows_the_size_of_its_parent() {
     let cluster = Cluster::start(&["--masters", "1"]);
     fill(&cluster, 300);
-    let sizes =
-        |all: Vec<ShardUsage>| -> Vec<_> { all.iter().map(|it| it.bytes / ROW_BYTES).collect() };
+    let sizes = |all: Vec<ShardUsage>| -> Vec<_> {
+        all.iter().map(|usage| usage.bytes / ROW_BYTES).collect()
+    };
     wait_until("the shard is measured", || {
         sizes(reported(&cluster)) == [300]
     });

@@ -45,7 +45,9 @@ async fn close_after_the_write(listener: TcpListener) {
         tokio::spawn(async move {
             let mut bytes = Vec::new();
             while socket.read_buf(&mut bytes).await.is_ok_and(|read| read > 0)
-                && !bytes.windows(KEY.len()).any(|it| it == KEY.as_bytes())
+                && !bytes
+                    .windows(KEY.len())
+                    .any(|window| window == KEY.as_bytes())
             {}
         });
     }

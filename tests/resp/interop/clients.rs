@@ -89,7 +89,10 @@ fn redis_cli_and_redis_benchmark_work_unchanged() {
     for flags in ["-n 1000", "-n 1600 -P 16 -c 10"] {
         let args = format!("-t set,get,incr,mset --csv {flags}");
         let report = program("redis-benchmark", 2, &args, "");
-        let tests: Vec<_> = report.lines().flat_map(|it| it.split('"').nth(1)).collect();
+        let tests: Vec<_> = report
+            .lines()
+            .flat_map(|line| line.split('"').nth(1))
+            .collect();
         assert_eq!(tests, ["test", "SET", "GET", "INCR", "MSET (10 keys)"]);
         assert_eq!(report.lines().count(), tests.len(), "{report}");
     }

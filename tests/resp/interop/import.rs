@@ -157,7 +157,9 @@ fn a_nearly_full_redis_evicts_nothing_or_the_copy_fails() {
     let import = || cluster.run(&["import-redis", &addr.to_string(), "--output", "json"]);
     let leave_free = |redis: &mut Connection, bytes: u64| {
         let info = redis.run("INFO memory").text();
-        let used = info.lines().find_map(|it| it.strip_prefix("used_memory:"));
+        let used = info
+            .lines()
+            .find_map(|line| line.strip_prefix("used_memory:"));
         let used: u64 = used.expect("a field").parse().expect("a number");
         redis.run(&format!("CONFIG SET maxmemory {}", used + bytes));
     };

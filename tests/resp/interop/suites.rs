@@ -40,7 +40,11 @@ fn the_suite_of_redis_has_the_expected_results() {
         tclsh.arg(path("scripts/redis_suite.tcl"));
         tclsh.args([port, unit]).args(omitted());
         let skipped = expected::read(unit).into_iter();
-        tclsh.args(skipped.filter(|it| it.result == "skip").map(|it| it.name));
+        tclsh.args(
+            skipped
+                .filter(|test| test.result == "skip")
+                .map(|test| test.name),
+        );
         tclsh
     });
 }

@@ -37,7 +37,8 @@ pub(crate) fn is_reserved(name: &[u8]) -> bool {
 /// Returns true if `key` lies in the queue of a lock.
 #[must_use]
 pub fn is_waiter_key(key: &[u8]) -> bool {
-    key.windows(INFIX.len()).any(|it| it == INFIX.as_bytes())
+    key.windows(INFIX.len())
+        .any(|window| window == INFIX.as_bytes())
 }
 
 #[cfg(test)]

@@ -117,7 +117,7 @@ impl Cut {
     fn lower_merges(&mut self, ends: &Ends<'_>) -> Option<ShardId> {
         let mut merges = self.ledger.merges.iter().zip(&self.named_by_merges);
         let (merge, shard) =
-            merges.find_map(|(it, named)| Some((it, ends.first_excluded(named)?)))?;
+            merges.find_map(|(merge, named)| Some((merge, ends.first_excluded(named)?)))?;
         if merge.at <= self.plan.copy.ceiling {
             return Some(shard);
         }
@@ -173,7 +173,8 @@ impl Planner<'_> {
                 ..cut.plan.clone()
             };
             let ledger = unless_unavailable(backup.replay(&plan).await)?.ok();
-            let Some(ledger) = ledger.filter(|it| cut.end(it) == cut.end(&cut.ledger)) else {
+            let Some(ledger) = ledger.filter(|ledger| cut.end(ledger) == cut.end(&cut.ledger))
+            else {
                 continue;
             };
             let mut older = Cut {

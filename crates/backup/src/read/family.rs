@@ -116,7 +116,10 @@ impl Backup {
         family.add_mentions();
         let (mut listed, mut room) = (BTreeSet::new(), cached_max);
         loop {
-            let rest = family.members.keys().filter(|it| !listed.contains(*it));
+            let rest = family
+                .members
+                .keys()
+                .filter(|shard| !listed.contains(*shard));
             let rest: Vec<ShardId> = rest.copied().collect();
             if rest.is_empty() {
                 family.find_ended();
@@ -145,7 +148,11 @@ impl Family {
     fn add_mentions(&mut self) {
         let config = Arc::clone(&self.config);
         let checkpoints = Arc::clone(&self.backup.checkpoints);
-        for entry in checkpoints.values().flatten().flat_map(|it| &it.shards) {
+        for entry in checkpoints
+            .values()
+            .flatten()
+            .flat_map(|checkpoint| &checkpoint.shards)
+        {
             let (shard, start) = (ShardId::new(entry.shard), Bytes::from(entry.start.clone()));
             if self.epochs.contains(&Epoch::new(entry.recovered)) {
                 let claim = (Epoch::new(entry.epoch), entry.end.clone().map(Bytes::from));
@@ -166,19 +173,19 @@ impl Family {
 
     /// Adds a shard's own objects, and the shards that its split and merge records name.
     async fn add_listing(&mut self, shard: ShardId, own: &Catalog) -> Result<(), BackupError> {
-        let names = || own.segments.iter().map(|it| it.name);
-        let times = names().map(|it| it.complete_ms);
-        let times = times.chain(own.copies.iter().map(|it| it.finished_ms));
+        let names = || own.segments.iter().map(|segment| segment.name);
+        let times = names().map(|name| name.complete_ms);
+        let times = times.chain(own.copies.iter().map(|copy| copy.finished_ms));
         let oldest_ms = times.clone().filter(|ms| *ms > 0).min();
-        let times = times.chain(own.checkpoints.iter().map(|it| it.complete_ms));
+        let times = times.chain(own.checkpoints.iter().map(|entry| entry.complete_ms));
         let member = self.entry(shard);
         member.copies.clone_from(&own.copies);
         member.extent = own.extents().reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
         member.position_max = own.position_max();
         (member.oldest_ms, member.newest_ms) = (oldest_ms, times.max().unwrap_or(0));
-        member.merges = names().filter(|it| it.merged.is_some()).collect();
+        member.merges = names().filter(|name| name.merged.is_some()).collect();
         let mut unread = Vec::new();
-        for name in names().filter(|it| it.recovered < self.epochs.end) {
+        for name in names().filter(|name| name.recovered < self.epochs.end) {
             let child = name.child.filter(|child| *child > shard);
             if let Some(child) = child {
                 let child = self.members.entry(child).or_default();
@@ -197,23 +204,25 @@ impl Family {
         let records: Vec<_> = reads.try_collect().await?;
         // If a record is unreadable, no restore gets past it.
         for (name, segment) in records {
-            let group = segment.as_ref().and_then(|it| it.groups.last());
+            let group = segment.as_ref().and_then(|segment| segment.groups.last());
             if let Some(child) = group.and_then(Group::split) {
                 let claim = (child.epoch, child.range.end);
                 self.entry(child.shard).mention(child.range.start, claim);
             } else if let Some(seal) = name.merged {
-                let range = group.and_then(Group::merge).map(|it| it.range);
-                let is_unstamped = |it: &Group| it.views().all(|view| view.wall_ms().is_none());
+                let range = group.and_then(Group::merge).map(|merge| merge.range);
+                let is_unstamped =
+                    |group: &Group| group.views().all(|view| view.wall_ms().is_none());
                 let unstamped = segment.as_ref().filter(|_| group.is_some_and(is_unstamped));
-                let read_ms = unstamped.map_or(0, |it| it.read_ms);
+                let read_ms = unstamped.map_or(0, |segment| segment.read_ms);
                 let right = self.entry(seal.shard);
-                right.start = (right.start.take()).or(range.as_ref().map(|it| it.start.clone()));
+                right.start =
+                    (right.start.take()).or(range.as_ref().map(|range| range.start.clone()));
                 right.endings.push(Ending {
                     left: shard,
                     segment: name,
                     until_ms: name.complete_ms.max(read_ms),
                     seal,
-                    sealed: segment.and_then(|it| it.seal),
+                    sealed: segment.and_then(|segment| segment.seal),
                     range,
                 });
             }
@@ -233,7 +242,9 @@ impl Family {
             let (epoch, end) = &self.members[shard].claim;
             let later = starts.range((start.clone(), ShardId::new(0))..);
             let inside = later.take_while(|(key, _)| end.as_ref().is_none_or(|end| key < end));
-            let others = inside.take_while(|_| *epoch > Epoch::ZERO).map(|it| it.1);
+            let others = inside
+                .take_while(|_| *epoch > Epoch::ZERO)
+                .map(|position| position.1);
             superseded.extend(others.filter(|other| self.members[other].claim.0 < *epoch));
         }
         let has_ended = has_ended(&self.config);
@@ -241,7 +252,7 @@ impl Family {
             member.is_configured &= !has_ended(*shard) && !superseded.contains(shard);
             // The seal is uploaded before the merge record, but may be listed before that.
             let last = member.last();
-            if (member.endings.iter()).any(|it| last < Some(it.seal.position())) {
+            if (member.endings.iter()).any(|ending| last < Some(ending.seal.position())) {
                 member.catalog = None;
             }
         }
@@ -257,7 +268,7 @@ impl Family {
     /// Returns the merge records that apply to the config and end `member`.
     pub(super) fn endings<'a>(&self, member: &'a Member) -> impl Iterator<Item = &'a Ending> {
         let (endings, epochs) = (member.endings.iter(), self.epochs.clone());
-        endings.filter(move |it| epochs.contains(&it.segment.recovered))
+        endings.filter(move |ending| epochs.contains(&ending.segment.recovered))
     }
 
     /// Returns the shards that have not ended, in key order, with keys that cover the key space.
@@ -267,10 +278,11 @@ impl Family {
         for (shard, member) in &self.members {
             let recovered = match to_ms {
                 None => member.last().map(|(recovered, _)| recovered),
-                Some(to_ms) => (member.copies.iter().rfind(|it| it.finished_ms <= to_ms))
+                Some(to_ms) => (member.copies.iter().rfind(|copy| copy.finished_ms <= to_ms))
                     .map(|copy| copy.id.recovered),
             };
-            let is_merged = (self.endings(member)).any(|it| Some(it.seal.recovered) >= recovered);
+            let is_merged =
+                (self.endings(member)).any(|ending| Some(ending.seal.recovered) >= recovered);
             if let Some(start) = &member.start
                 && member.is_configured
                 && !is_merged
@@ -292,8 +304,9 @@ impl Family {
     /// `tried`.
     fn starting_at<'a>(&'a self, start: &Bytes, tried: &[ShardId]) -> Vec<(ShardId, &'a Member)> {
         let members = self.members.iter().map(|(shard, member)| (*shard, member));
-        let found = members
-            .filter(|(it, member)| member.start.as_ref() == Some(start) && !tried.contains(it));
+        let found = members.filter(|(shard, member)| {
+            member.start.as_ref() == Some(start) && !tried.contains(shard)
+        });
         found.collect()
     }
 
@@ -308,14 +321,17 @@ impl Family {
     ) -> Option<ShardId> {
         let has_lasted = |member: &Member| {
             // Its own clock may be ahead of its neighbor's.
-            let is_passed =
-                |it: &Ending| it.segment.recovered == recovered && it.segment.last <= seq;
-            let merged = member.endings.iter().map(|it| it.until_ms);
+            let is_passed = |ending: &Ending| {
+                ending.segment.recovered == recovered && ending.segment.last <= seq
+            };
+            let merged = member.endings.iter().map(|ending| ending.until_ms);
             merged.fold(member.newest_ms, u64::max) >= to_ms
                 && !member.endings.iter().any(is_passed)
         };
         let mut candidates = self.starting_at(start, tried).into_iter();
-        candidates.find(|(_, it)| has_lasted(it)).map(|it| it.0)
+        candidates
+            .find(|(_, member)| has_lasted(member))
+            .map(|candidate| candidate.0)
     }
 
     /// Like [`Self::neighbor_at`] without a time: the positions of a key only rise across splits
@@ -327,12 +343,18 @@ impl Family {
         tried: &[ShardId],
     ) -> Option<(ShardId, Option<&Ending>)> {
         let mut candidates = self.starting_at(start, tried);
-        candidates.retain(|(_, it)| self.creation(it).is_none_or(|(_, it)| it.last <= position));
+        candidates.retain(|(_, member)| {
+            self.creation(member)
+                .is_none_or(|(_, split)| split.last <= position)
+        });
         let (shard, member) = candidates.pop()?;
-        let later = self.endings(member).filter(|it| it.segment.last > position);
-        let ending = later.min_by_key(|it| it.segment.last);
+        let later = self
+            .endings(member)
+            .filter(|ending| ending.segment.last > position);
+        let ending = later.min_by_key(|ending| ending.segment.last);
         let recovered = member.last().map(|(recovered, _)| recovered);
-        let is_merged = (member.endings.iter()).any(|it| Some(it.seal.recovered) >= recovered);
+        let is_merged =
+            (member.endings.iter()).any(|ending| Some(ending.seal.recovered) >= recovered);
         (ending.is_some() || !is_merged).then_some((shard, ending))
     }
 }

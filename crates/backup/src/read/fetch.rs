@@ -97,11 +97,17 @@ impl Backup {
         if end != name.last {
             return Err(self.store.corrupt(&path, format!("it ends at seq {end}")));
         }
-        if groups.iter().find_map(Group::split).map(|it| it.shard) != name.child {
+        if groups
+            .iter()
+            .find_map(Group::split)
+            .map(|split| split.shard)
+            != name.child
+        {
             return Err(self.store.corrupt(&path, "its split differs from its name"));
         }
         let merged = groups.iter().find_map(Group::merge);
-        if merged.map(|it| (it.seal.shard, it.seal.seq)) != name.merged.map(|it| (it.shard, it.seq))
+        if merged.map(|merge| (merge.seal.shard, merge.seal.seq))
+            != name.merged.map(|seal| (seal.shard, seal.seq))
         {
             return Err(self.store.corrupt(&path, "its merge differs from its name"));
         }
@@ -142,14 +148,14 @@ impl Backup {
         owners: &'a Owners,
         listed: &'a [Listed<SegmentName>],
     ) -> BoxStream<'a, Result<LogSegment, BackupError>> {
-        let is_small = |it: &Listed<_>| it.bytes <= SMALL_OBJECT_BYTES_MAX;
+        let is_small = |segment: &Listed<_>| segment.bytes <= SMALL_OBJECT_BYTES_MAX;
         let mut streams = Vec::new();
         for alike in listed.chunk_by(|a, b| is_small(a) == is_small(b)) {
             let at_once = match alike.iter().all(is_small) {
                 true => SMALL_OBJECTS_AT_ONCE,
                 false => LARGE_OBJECTS_AT_ONCE,
             };
-            let names: Vec<_> = alike.iter().map(|it| it.name).collect();
+            let names: Vec<_> = alike.iter().map(|segment| segment.name).collect();
             let reads =
                 stream::iter(names).map(move |name| self.segment(owners.of_segment(name), name));
             streams.push(reads.buffered(at_once).boxed());
@@ -260,11 +266,11 @@ impl Backup {
             return Vec::new();
         };
         // Anything before the newest listed object may have expired.
-        let copy = CopyName::parse(&newest.copy).filter(|it| Some(it) > catalog.copies.last());
-        let listed = catalog.segments.last().map(|it| it.name);
-        let segment = SegmentName::parse(&newest.segment).filter(|it| Some(*it) > listed);
-        let paths = copy.map(|it| it.path(shard)).into_iter();
-        let paths = paths.chain(segment.map(|it| it.path(shard)));
+        let copy = CopyName::parse(&newest.copy).filter(|name| Some(name) > catalog.copies.last());
+        let listed = catalog.segments.last().map(|segment| segment.name);
+        let segment = SegmentName::parse(&newest.segment).filter(|name| Some(*name) > listed);
+        let paths = copy.map(|name| name.path(shard)).into_iter();
+        let paths = paths.chain(segment.map(|name| name.path(shard)));
         paths.map(|path| self.store.missing(&path)).collect()
     }
 }

@@ -35,7 +35,7 @@ impl Family {
             let split = split.map(SegmentName::position);
             descendants.push((oldest, split));
             last = split
-                .or(member.extent.map(|it| it.0))
+                .or(member.extent.map(|extent| extent.0))
                 .unwrap_or(END)
                 .min(last);
             oldest = parent;
@@ -55,21 +55,24 @@ impl Family {
     /// Returns a shard's own objects. A merge record counts as a checkpoint at the shard's seal.
     pub(super) async fn own(&self, shard: ShardId) -> Result<Catalog, BackupError> {
         let member = self.members.get(&shard);
-        let mut own = match member.and_then(|it| it.catalog.clone()) {
+        let mut own = match member.and_then(|member| member.catalog.clone()) {
             Some(own) => own,
             None => self.backup.catalog(shard).await?,
         };
-        for ending in member.iter().flat_map(|it| &it.endings) {
+        for ending in member.iter().flat_map(|member| &member.endings) {
             let (recovered, seq) = ending.seal.position();
             let entries = own.checkpoints.iter();
-            let entries = entries.filter(|it| position_of(it).0 == recovered);
-            let copy = entries.map(|it| it.copy.clone()).max();
+            let entries = entries.filter(|entry| position_of(entry).0 == recovered);
+            let copy = entries.map(|entry| entry.copy.clone()).max();
             own.checkpoints.push(ShardCheckpoint {
                 shard: shard.get(),
                 recovered: recovered.get(),
                 position: seq.get(),
                 complete_ms: ending.until_ms,
-                segment: ending.sealed.map(|it| it.to_string()).unwrap_or_default(),
+                segment: ending
+                    .sealed
+                    .map(|name| name.to_string())
+                    .unwrap_or_default(),
                 copy: copy.unwrap_or_default(),
                 ..ShardCheckpoint::default()
             });
@@ -116,27 +119,34 @@ impl Family {
         parent: &mut History,
     ) -> Result<(), BackupError> {
         let member = self.members.get(&child);
-        let Some(start) = member.and_then(|it| it.start.as_ref()) else {
+        let Some(start) = member.and_then(|member| member.start.as_ref()) else {
             parent.catalog.copies.clear();
             return Ok(());
         };
-        let first = member.and_then(|it| it.extent).map_or(END, |it| it.0);
+        let first = member
+            .and_then(|member| member.extent)
+            .map_or(END, |extent| extent.0);
         // Positions alone do not show this: once the child is recovered, all of the parent's are
         // lower than its own.
-        let existed_ms = member.and_then(|it| it.oldest_ms).unwrap_or(u64::MAX);
+        let existed_ms = member
+            .and_then(|member| member.oldest_ms)
+            .unwrap_or(u64::MAX);
         let catalog = &mut parent.catalog;
-        (catalog.copies).retain(|it| it.finished_ms < existed_ms);
-        (catalog.segments).retain(|it| it.name.complete_ms < existed_ms);
-        (catalog.checkpoints).retain(|it| it.complete_ms < existed_ms);
+        (catalog.copies).retain(|copy| copy.finished_ms < existed_ms);
+        (catalog.segments).retain(|segment| segment.name.complete_ms < existed_ms);
+        (catalog.checkpoints).retain(|entry| entry.complete_ms < existed_ms);
         // The parent's keys may have been fewer before it took over the child's.
-        let endings = self.members.values().flat_map(|it| &it.endings);
-        let merges = endings.filter(|it| {
-            it.range.as_ref().is_some_and(|keys| keys.contains(start))
-                && it.segment.position() < first
-                && it.segment.last <= first.1
-                && parent.owners.of_segment(it.segment) == it.left
+        let endings = self.members.values().flat_map(|member| &member.endings);
+        let merges = endings.filter(|ending| {
+            ending
+                .range
+                .as_ref()
+                .is_some_and(|keys| keys.contains(start))
+                && ending.segment.position() < first
+                && ending.segment.last <= first.1
+                && parent.owners.of_segment(ending.segment) == ending.left
         });
-        let merged: Option<Position> = merges.map(|it| it.segment.position()).max();
+        let merged: Option<Position> = merges.map(|ending| ending.segment.position()).max();
         let mut kept = Vec::new();
         for copy in parent.catalog.copies.iter().copied() {
             if (copy.id.recovered, copy.ceiling) >= first {
@@ -144,7 +154,7 @@ impl Family {
             }
             let covers = Some((copy.id.recovered, copy.id.floor)) < merged || {
                 let manifest = self.backup.manifest(parent.owners.of_copy(copy), copy);
-                unless_unavailable(manifest.await)?.is_ok_and(|it| it.covers(start))
+                unless_unavailable(manifest.await)?.is_ok_and(|manifest| manifest.covers(start))
             };
             kept.extend(covers.then_some(copy));
         }

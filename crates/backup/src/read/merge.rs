@@ -208,8 +208,8 @@ impl Merge {
             // Keys after a part's last row belong to the next part.
             while rows.peek().is_some() || (part.is_last && changes.next.is_some()) {
                 let keys = [
-                    rows.peek().map(|it| &it.key),
-                    changes.next.as_ref().map(|it| &it.key),
+                    rows.peek().map(|row| &row.key),
+                    changes.next.as_ref().map(|change| &change.key),
                 ];
                 let key = keys
                     .into_iter()
@@ -229,7 +229,9 @@ impl Merge {
                     }
                 }
                 if let Some(mut row) = row {
-                    row.expires = row.expires.map(|it| source.deadline(&key, at, it));
+                    row.expires = row
+                        .expires
+                        .map(|expires| source.deadline(&key, at, expires));
                     self.emit(row, now)?;
                 }
             }
@@ -289,9 +291,9 @@ impl Merge {
                 }
                 if position < record.seq {
                     position = record.seq;
-                    let mut effects = record
-                        .effects()
-                        .filter(|effect| keys.as_ref().is_some_and(|it| it.contains(&effect.key)));
+                    let mut effects = record.effects().filter(|effect| {
+                        keys.as_ref().is_some_and(|keys| keys.contains(&effect.key))
+                    });
                     if !effects.all(|effect| accept(change(position, effect))) {
                         return Ok(false);
                     }

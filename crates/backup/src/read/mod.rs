@@ -150,12 +150,12 @@ impl Backup {
             .checkpoints
             .values()
             .flatten()
-            .flat_map(|it| &it.shards);
+            .flat_map(|checkpoint| &checkpoint.shards);
         Ok(Catalog {
-            copies: copies.into_iter().map(|it| it.name).collect(),
+            copies: copies.into_iter().map(|copy| copy.name).collect(),
             segments: self.store.list_shard(shard, None).await?,
             checkpoints: entries
-                .filter(|it| it.shard == shard.get())
+                .filter(|entry| entry.shard == shard.get())
                 .cloned()
                 .collect(),
         })
@@ -198,7 +198,9 @@ impl Backup {
 
     fn missing_newest_config(&self) -> Option<BackupError> {
         let named = self.checkpoints.values().flatten();
-        let newest = named.filter_map(|it| ConfigName::parse(&it.config)).max()?;
+        let newest = named
+            .filter_map(|checkpoint| ConfigName::parse(&checkpoint.config))
+            .max()?;
         (Some(&newest) > self.configs.last()).then(|| self.store.missing(&newest.path()))
     }
 

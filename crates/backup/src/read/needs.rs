@@ -43,7 +43,7 @@ impl Family {
             let is_root = if live.contains(shard) {
                 true
             } else if !member.endings.is_empty() || member.start.is_none() {
-                let merged = member.endings.iter().map(|it| it.until_ms);
+                let merged = member.endings.iter().map(|ending| ending.until_ms);
                 merged.fold(member.newest_ms, u64::max) >= cutoff_ms
             } else {
                 let replaced_ms = self.replaced_ms(member, &leaves).await?;
@@ -62,8 +62,9 @@ impl Family {
             });
             let floor = base.map(|copy| (copy.id.recovered, copy.id.floor));
             let merges = member.merges.iter();
-            let merges = merges.filter(|it| Some(it.position()) > floor && it.position() <= last);
-            let seals = merges.filter_map(|it| it.merged);
+            let merges =
+                merges.filter(|merge| Some(merge.position()) > floor && merge.position() <= last);
+            let seals = merges.filter_map(|merge| merge.merged);
             wanted.extend(seals.map(|seal| (seal.shard, seal.position())));
             // Without the split record, no log leads from the parent to the shard.
             let creation = self.creation(member).filter(|_| base.is_none());
@@ -82,21 +83,25 @@ impl Family {
         let mut spans = Vec::new();
         for ending in &member.endings {
             // A recovery or a forced thaw may have undone the merge.
-            let is_later = |it: &SegmentName| it.position() > ending.segment.position();
-            let splits = member.splits.iter().map(|it| it.1).filter(is_later);
+            let is_later = |name: &SegmentName| name.position() > ending.segment.position();
+            let splits = member.splits.iter().map(|split| split.1).filter(is_later);
             let copies = &self.members[&ending.left].copies;
             let copies = copies
                 .iter()
-                .filter(|it| it.id.recovered > ending.segment.recovered);
-            let times = copies.map(|it| it.finished_ms.saturating_sub(1));
-            let undone_ms = times.chain(splits.map(|it| it.complete_ms)).min();
+                .filter(|copy| copy.id.recovered > ending.segment.recovered);
+            let times = copies.map(|copy| copy.finished_ms.saturating_sub(1));
+            let undone_ms = times.chain(splits.map(|split| split.complete_ms)).min();
             let listed = self.config.chains.get(&shard).map(|chain| chain.recovered);
-            let is_back = listed.max(member.last().map(|it| it.0)) > Some(ending.seal.recovered);
+            let is_back =
+                listed.max(member.last().map(|position| position.0)) > Some(ending.seal.recovered);
             let until_ms = undone_ms.filter(|_| is_back).unwrap_or(u64::MAX);
             spans.push((ending.segment.complete_ms.saturating_add(1), until_ms));
         }
         if leaves.iter().all(|(leaf, _)| *leaf != shard) {
-            spans.extend(self.creation(member).map(|(_, it)| (0, it.complete_ms)));
+            spans.extend(
+                self.creation(member)
+                    .map(|(_, split)| (0, split.complete_ms)),
+            );
             if member.start.is_none() && member.endings.is_empty() {
                 spans.push((0, u64::MAX));
             } else if !spans.iter().any(|(_, until_ms)| *until_ms == u64::MAX) {
@@ -122,7 +127,7 @@ impl Family {
         let Some((heir, keys)) = leaves.iter().rfind(|(_, keys)| keys.start <= start) else {
             return Ok(None);
         };
-        let ancestors = std::iter::successors(Some(*heir), |it| Some(self.parent(*it)?.0));
+        let ancestors = std::iter::successors(Some(*heir), |shard| Some(self.parent(*shard)?.0));
         let ancestors = BTreeSet::from_iter(ancestors);
         let split = self.creation(member).map(|(_, split)| split.position());
         let last = member.last().max(split).unwrap_or_default();
@@ -140,7 +145,7 @@ impl Family {
         copies.sort_unstable();
         for (finished_ms, shard, copy) in copies {
             let manifest = unless_unavailable(self.backup.manifest(shard, copy).await)?;
-            if manifest.is_ok_and(|it| it.covers(start)) {
+            if manifest.is_ok_and(|manifest| manifest.covers(start)) {
                 return Ok(Some(finished_ms));
             }
         }

@@ -87,7 +87,8 @@ impl<'a> Planner<'a> {
     ) -> Result<(), BackupError> {
         while !pieces.is_empty() {
             if let Some(deferred) = &mut found.deferred {
-                deferred.extend(pieces.extract_if(.., |it| self.rows_for(&it.keys).is_none()));
+                deferred
+                    .extend(pieces.extract_if(.., |piece| self.rows_for(&piece.keys).is_none()));
             }
             let jobs = Vec::from_iter(pieces.drain(..).map(|piece| self.plan_piece(piece)));
             let results: Vec<_> = stream::iter(jobs)
@@ -167,7 +168,7 @@ impl<'a> Planner<'a> {
         };
         // A shard that has moved back before a merge needs no more than its neighbor's whole log.
         let merged_ms = ending.filter(|_| cut.is_lowered);
-        let merged_ms = merged_ms.map_or(u64::MAX, |it| it.until_ms);
+        let merged_ms = merged_ms.map_or(u64::MAX, |ending| ending.until_ms);
         Some(Piece {
             shard,
             keys,

@@ -136,7 +136,10 @@ impl Backup {
         to_ms: u64,
         problems: &mut Vec<BackupError>,
     ) -> Result<Metadata, BackupError> {
-        let current = self.configs.iter().rposition(|it| it.written_ms <= to_ms);
+        let current = self
+            .configs
+            .iter()
+            .rposition(|config| config.written_ms <= to_ms);
         let (earlier, later) = self.configs.split_at(current.map_or(0, |at| at + 1));
         if let Some(next) = later.first() {
             match self.config(*next).await? {

@@ -79,13 +79,13 @@ impl Sorter {
                 .runs
                 .iter()
                 .rev()
-                .take_while(|it| it.0 == run.0)
+                .take_while(|other| other.0 == run.0)
                 .count();
             if peers + 1 < RUNS_PER_MERGE {
                 self.runs.push(run);
                 return Ok(());
             }
-            let files = self.runs.drain(self.runs.len() - peers..).map(|it| it.1);
+            let files = self.runs.drain(self.runs.len() - peers..).map(|run| run.1);
             let sources = files.chain([run.1]).map(read_run).collect();
             run = (run.0 + 1, write_run(merge(sources)?)?);
         }
@@ -93,7 +93,7 @@ impl Sorter {
 
     pub(super) fn finish(mut self) -> io::Result<Sorted> {
         let buffered = self.take_buffer();
-        let runs = self.runs.into_iter().map(|it| read_run(it.1));
+        let runs = self.runs.into_iter().map(|run| read_run(run.1));
         merge(runs.chain([buffered]).collect())
     }
 
@@ -196,13 +196,18 @@ fn read_run(file: File) -> Sorted {
 fn merge(mut sources: Vec<Sorted>) -> io::Result<Sorted> {
     let mut heads = BinaryHeap::new();
     for (at, source) in sources.iter_mut().enumerate() {
-        heads.extend(source.next().transpose()?.map(|it| Reverse((it, at))));
+        heads.extend(
+            source
+                .next()
+                .transpose()?
+                .map(|change| Reverse((change, at))),
+        );
     }
     Ok(Box::new(std::iter::from_fn(move || {
         let Reverse((change, at)) = heads.pop()?;
         let refill = sources[at].next().transpose();
         Some(refill.map(|next| {
-            heads.extend(next.map(|it| Reverse((it, at))));
+            heads.extend(next.map(|change| Reverse((change, at))));
             change
         }))
     })))

@@ -59,7 +59,7 @@ impl ShardPlan {
                 };
                 let via = via.unwrap_or(merge.at);
                 let right = self.merged.get(&merge.seal).ok_or(via)?;
-                let later = source.shifts.iter().filter(|it| it.at >= merge.at);
+                let later = source.shifts.iter().filter(|shift| shift.at >= merge.at);
                 rest.push((&**right, keys, later.copied().collect(), Some(via)));
             }
             sources.push(source);

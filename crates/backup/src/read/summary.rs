@@ -67,7 +67,7 @@ impl Backup {
     pub async fn summarize(&self) -> Result<Summary, BackupError> {
         let mut problems = Vec::new();
         let metadata = self.newest_metadata(&mut problems).await?;
-        let configured_from = self.configs.first().map_or(0, |it| it.written_ms);
+        let configured_from = self.configs.first().map_or(0, |config| config.written_ms);
         let mut summary = Summary {
             windows: vec![(configured_from, u64::MAX)],
             shards: Vec::new(),
@@ -77,8 +77,9 @@ impl Backup {
         let family = self.family(&metadata.config, NO_LATER_THAW, CACHED_SEGMENTS_MAX);
         let family = family.await?;
         let jobs = family.members.iter();
-        let jobs =
-            Vec::from_iter(jobs.map(|(shard, it)| self.incomplete_copies(*shard, &it.copies)));
+        let jobs = Vec::from_iter(
+            jobs.map(|(shard, member)| self.incomplete_copies(*shard, &member.copies)),
+        );
         let incomplete = stream::iter(jobs).buffered(REQUESTS_AT_ONCE).try_concat();
         let mut usable = Usable {
             family: &family,
@@ -102,11 +103,13 @@ impl Backup {
                 windows: usable.windows(*shard, 0, &leaves).await?,
                 copies: copies.collect(),
                 log_segments: own.segments.len(),
-                log_bytes: own.segments.iter().map(|it| it.bytes).sum(),
+                log_bytes: own.segments.iter().map(|segment| segment.bytes).sum(),
             });
         }
         for (shard, member) in ended {
-            let created_ms = family.creation(member).map_or(0, |(_, it)| it.complete_ms);
+            let created_ms = family
+                .creation(member)
+                .map_or(0, |(_, split)| split.complete_ms);
             let windows = usable.windows(*shard, created_ms, &leaves).await?;
             let start = member.start.clone().unwrap_or_default();
             let heir = leaves.iter().rposition(|(_, keys)| keys.start <= start);
@@ -114,14 +117,18 @@ impl Backup {
                 let own = family.own(*shard).await?;
                 heir.windows = intersect(&heir.windows, &windows);
                 heir.log_segments += own.segments.len();
-                heir.log_bytes += own.segments.iter().map(|it| it.bytes).sum::<u64>();
-                heir.log_bytes += own.copies.iter().map(|it| it.bytes).sum::<u64>();
+                heir.log_bytes += own
+                    .segments
+                    .iter()
+                    .map(|segment| segment.bytes)
+                    .sum::<u64>();
+                heir.log_bytes += own.copies.iter().map(|copy| copy.bytes).sum::<u64>();
             }
         }
         for shard in &summary.shards {
             summary.windows = intersect(&summary.windows, &shard.windows);
         }
-        summary.shards.sort_by_key(|it| it.shard);
+        summary.shards.sort_by_key(|shard| shard.shard);
         Ok(summary)
     }
 
@@ -155,17 +162,21 @@ impl Usable<'_> {
             mut catalog,
             ..
         } = self.family.history(shard, to_ms).await?;
-        (catalog.copies).retain(|it| !self.incomplete.contains(&(owners.of_copy(*it), *it)));
+        (catalog.copies).retain(|copy| !self.incomplete.contains(&(owners.of_copy(*copy), *copy)));
         Ok(catalog)
     }
 
     async fn find_intact_seals(&mut self) -> Result<(), BackupError> {
-        let endings = self.family.members.values().flat_map(|it| &it.endings);
+        let endings = self
+            .family
+            .members
+            .values()
+            .flat_map(|member| &member.endings);
         // In this order, a seal follows those that its own history needs.
-        for seal in BTreeSet::from_iter(endings.map(|it| it.seal)) {
+        for seal in BTreeSet::from_iter(endings.map(|ending| ending.seal)) {
             let catalog = self.catalog(seal.shard, None).await?;
             let reaches = |copy: &CopyName| {
-                let run = catalog.run_of(*copy, |it| self.intact.contains(&it));
+                let run = catalog.run_of(*copy, |seal| self.intact.contains(&seal));
                 copy.id.recovered == seal.recovered && run.end == seal.seq
             };
             if catalog.copies.iter().rev().any(reaches) {

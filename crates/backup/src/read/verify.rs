@@ -28,7 +28,11 @@ impl Backup {
         problems.extend(checkpoints.filter_map(|read| read.as_ref().err().cloned()));
         let family = self.family(&metadata.config, NO_LATER_THAW, CACHED_SEGMENTS_MAX);
         let family = family.await?;
-        let cutoffs = self.checkpoints.values().flatten().map(|it| it.cutoff_ms);
+        let cutoffs = self
+            .checkpoints
+            .values()
+            .flatten()
+            .map(|checkpoint| checkpoint.cutoff_ms);
         let mut ended = family.needed(cutoffs.max().unwrap_or(0)).await?;
         let mut jobs = Vec::new();
         for (shard, _) in family.leaves(None) {
@@ -53,7 +57,8 @@ impl Backup {
         // With many copies of its own, a shard's history does without its parent.
         let inherits = history.catalog.copies.len() > catalog.copies.len()
             || (!catalog.copies.is_empty()
-                && (family.members.get(&shard)).is_some_and(|it| family.creation(it).is_some()));
+                && (family.members.get(&shard))
+                    .is_some_and(|member| family.creation(member).is_some()));
         let mut found = self.verify_shard(shard, catalog, inherits).await?;
         if !found.is_empty() {
             // Objects that expired meanwhile are not missing.
@@ -95,7 +100,7 @@ impl Backup {
     async fn has_expired(&self, time_ms: u64) -> Result<bool, BackupError> {
         let allows = |backup: &Self| {
             let mut checkpoints = backup.checkpoints.values().flatten();
-            checkpoints.any(|it| it.cutoff_ms >= time_ms)
+            checkpoints.any(|checkpoint| checkpoint.cutoff_ms >= time_ms)
         };
         Ok(allows(self) || allows(&Self::read(self.store.clone()).await?))
     }
@@ -107,7 +112,7 @@ impl Backup {
         catalog: &Catalog,
         named: Option<CopyName>,
     ) -> Result<Option<BackupError>, BackupError> {
-        let absent = named.filter(|it| !catalog.copies.contains(it));
+        let absent = named.filter(|name| !catalog.copies.contains(name));
         let Some((absent, oldest)) = absent.zip(catalog.copies.first()) else {
             return Ok(None);
         };
@@ -151,10 +156,15 @@ impl Backup {
                 CopyCheck::Corrupt(found) => problems.extend(found),
             }
         }
-        let is_needed = |it: SegmentName| Some((it.recovered, it.last)) > needed_after;
-        let needed =
-            &catalog.segments[catalog.segments.partition_point(|it| !is_needed(it.name))..];
-        let is_absent = |name| needed.binary_search_by_key(&name, |it| it.name).is_err();
+        let is_needed = |name: SegmentName| Some((name.recovered, name.last)) > needed_after;
+        let needed = &catalog.segments[catalog
+            .segments
+            .partition_point(|segment| !is_needed(segment.name))..];
+        let is_absent = |name| {
+            needed
+                .binary_search_by_key(&name, |segment| segment.name)
+                .is_err()
+        };
         let owners = Owners::new(shard);
         let mut segments = self.segments(&owners, needed);
         while let Some(segment) = segments.next().await {
@@ -163,8 +173,8 @@ impl Backup {
                     writers.insert(segment.writer);
                     let absent = segment
                         .previous
-                        .filter(|it| is_needed(*it) && is_absent(*it));
-                    problems.extend(absent.map(|it| self.store.missing(&it.path(shard))));
+                        .filter(|name| is_needed(*name) && is_absent(*name));
+                    problems.extend(absent.map(|name| self.store.missing(&name.path(shard))));
                 }
                 Err(why) => problems.push(why),
             }
@@ -172,7 +182,7 @@ impl Backup {
         problems.extend(
             writers
                 .into_iter()
-                .filter_map(|it| self.checkpoint_problem(it)),
+                .filter_map(|writer| self.checkpoint_problem(writer)),
         );
         Ok(problems)
     }

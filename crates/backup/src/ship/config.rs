@@ -49,14 +49,14 @@ impl Shipper {
         }
         let metadata = stored
             .as_ref()
-            .map_or(ours.clone(), |(_, it)| it.newest(&ours));
+            .map_or(ours.clone(), |(_, theirs)| theirs.newest(&ours));
         // An object that follows a lost one must sort after it, and names it as its predecessor.
         let newest = names.last().copied().max(named);
         let name = match stored {
             Some((name, theirs)) if Some(name) == newest && theirs.is_equivalent(&metadata) => name,
             _ => {
                 let name = ConfigName {
-                    number: newest.map_or(1, |it| it.number.saturating_add(1)),
+                    number: newest.map_or(1, |newest| newest.number.saturating_add(1)),
                     written_ms,
                     node: self.node,
                 };
@@ -79,7 +79,7 @@ impl Shipper {
     }
 
     async fn prune_configs(&self, names: &[ConfigName]) -> Result<(), BackupError> {
-        let times = || names.iter().map(|it| it.written_ms);
+        let times = || names.iter().map(|name| name.written_ms);
         if self.expiry().count(times()) == 0 {
             return Ok(());
         }

@@ -57,7 +57,10 @@ impl Shipper {
     /// Takes a copy if one is due, and then deletes what has expired.
     pub(super) async fn maintain(&self, shard: ShardId) -> Result<(), BackupError> {
         let now_ms = self.source.wall_ms();
-        if self.progress(shard, |it| it.is_copy_due(now_ms, &self.options)) == Some(true) {
+        if self.progress(shard, |progress| {
+            progress.is_copy_due(now_ms, &self.options)
+        }) == Some(true)
+        {
             let own = [
                 SegmentName::directory,
                 PartName::directory,
@@ -70,7 +73,10 @@ impl Shipper {
             self.copy(shard).await?;
         }
         let expiry = self.expiry();
-        if self.progress(shard, |it| it.has_expired(expiry, &self.options)) == Some(true) {
+        if self.progress(shard, |progress| {
+            progress.has_expired(expiry, &self.options)
+        }) == Some(true)
+        {
             // A store that refuses deletes may still accept the other shards' copies.
             let failed = |why| BackupError::Local(format!("cannot delete expired objects: {why}"));
             self.prune(shard).await.map_err(failed)?;
@@ -80,7 +86,7 @@ impl Shipper {
 
     /// Ends early, without an error, if the node stops backing up the shard or its log gets a gap.
     async fn copy(&self, shard: ShardId) -> Result<(), BackupError> {
-        let Some(range) = self.source.replica(shard).map(|it| it.range) else {
+        let Some(range) = self.source.replica(shard).map(|replica| replica.range) else {
             return Ok(());
         };
         let resets = self.state.lock().resets;
@@ -88,13 +94,14 @@ impl Shipper {
             return Ok(());
         };
         while let Some(start) = copy.next.clone() {
-            let is_wanted = self.progress(shard, |it| it.continues(copy.id)) == Some(true);
+            let is_wanted =
+                self.progress(shard, |progress| progress.continues(copy.id)) == Some(true);
             let epoch = self.epoch(shard);
             // A member that is cut off may never reach what another one has uploaded.
             let replica = self
                 .source
                 .replica(shard)
-                .filter(|it| it.commit >= copy.id.floor);
+                .filter(|replica| replica.commit >= copy.id.floor);
             let Some(replica) = replica.filter(|_| is_wanted) else {
                 return Ok(());
             };
@@ -121,25 +128,29 @@ impl Shipper {
             finished_ms: self.source.wall_ms(),
             bytes: copy.parts.iter().map(|part| part.bytes).sum(),
         };
-        let parts = copy.parts.iter().map(|it| it.name.to_string()).collect();
+        let parts = copy
+            .parts
+            .iter()
+            .map(|part| part.name.to_string())
+            .collect();
         let records = open.records.into_iter().map(|record| OpenTransaction {
             seq: record.seq.get(),
             record: record.bytes,
         });
-        self.progress(shard, |it| {
+        self.progress(shard, |progress| {
             let manifest = Manifest {
                 parts,
                 open: records.collect(),
                 dependencies: open.dependencies.into_iter().map(Into::into).collect(),
                 end: copy.end,
                 node: self.node.get(),
-                previous: it
+                previous: progress
                     .copies
                     .last()
                     .map(ToString::to_string)
                     .unwrap_or_default(),
             };
-            it.pending = it.continues(name.id).then_some((name, manifest));
+            progress.pending = progress.continues(name.id).then_some((name, manifest));
         });
         self.finish_copy(shard).await
     }
@@ -181,18 +192,19 @@ impl Shipper {
         shard: ShardId,
         start: Bytes,
     ) -> Result<Option<FullCopy>, BackupError> {
-        let Some(progress) = self.progress(shard, |it| it.clone()) else {
+        let Some(progress) = self.progress(shard, |progress| progress.clone()) else {
             return Ok(None);
         };
         let finished = progress.copies.last().map(|copy| copy.id);
         let offset = finished.map(|id| list_offset(id.recovered, id.floor));
         let mut parts = self.store.list_shard::<PartName>(shard, offset).await?;
         let newest = parts.last().map(|part| part.name);
-        parts.retain(|part| Some(part.name.copy) == newest.map(|it| it.copy));
+        parts.retain(|part| Some(part.name.copy) == newest.map(|newest| newest.copy));
         // Two parts with one number come from two writers, and may not fit together.
         let is_chain = (0..).zip(&parts).all(|(no, part)| part.name.number == no);
-        let usable =
-            newest.filter(|it| is_chain && Some(it.copy) > finished && progress.continues(it.copy));
+        let usable = newest.filter(|newest| {
+            is_chain && Some(newest.copy) > finished && progress.continues(newest.copy)
+        });
         if let Some(newest) = usable {
             match self.store.get::<Part>(&newest.path(shard)).await {
                 Ok(part) => {
@@ -273,10 +285,10 @@ impl Shipper {
 
     /// Writes the manifest of the pending copy once the log has reached its ceiling.
     pub(super) async fn finish_copy(&self, shard: ShardId) -> Result<(), BackupError> {
-        let ready = self.progress(shard, |it| {
-            let pending = it.pending.as_ref();
+        let ready = self.progress(shard, |progress| {
+            let pending = progress.pending.as_ref();
             pending
-                .filter(|(name, _)| name.ceiling <= it.position)
+                .filter(|(name, _)| name.ceiling <= progress.position)
                 .cloned()
         });
         let Some((name, manifest)) = ready.flatten() else {
@@ -289,7 +301,7 @@ impl Shipper {
             bytes = name.bytes,
             "finished a full copy"
         );
-        self.progress(shard, |it| it.on_manifest(name));
+        self.progress(shard, |progress| progress.on_manifest(name));
         Ok(())
     }
 
@@ -297,12 +309,12 @@ impl Shipper {
     async fn prune(&self, shard: ShardId) -> Result<(), BackupError> {
         let expiry = self.confirmed_expiry().await?;
         let copies = self.store.list_shard::<CopyName>(shard, None).await?;
-        let copies: Vec<_> = copies.into_iter().map(|it| it.name).collect();
+        let copies: Vec<_> = copies.into_iter().map(|copy| copy.name).collect();
         // Until its first copy expires, a child needs all of its log.
-        let has_expired = |it: &Retained<'_>| !it.keeps_copy(copies[0]);
+        let has_expired = |retained: &Retained<'_>| !retained.keeps_copy(copies[0]);
         let Some(retained) = Retained::new(&copies, expiry).filter(has_expired) else {
-            self.progress(shard, |it| {
-                it.copies.retain(|copy| Some(copy) >= copies.first())
+            self.progress(shard, |progress| {
+                progress.copies.retain(|copy| Some(copy) >= copies.first())
             });
             return Ok(());
         };
@@ -310,14 +322,14 @@ impl Shipper {
         let Some(retained) = retained.await? else {
             return Ok(());
         };
-        self.delete_unless(shard, |it: CopyName| retained.keeps_copy(it))
+        self.delete_unless(shard, |name: CopyName| retained.keeps_copy(name))
             .await?;
-        self.delete_unless(shard, |it: PartName| retained.keeps_part(it))
+        self.delete_unless(shard, |name: PartName| retained.keeps_part(name))
             .await?;
-        self.delete_unless(shard, |it: SegmentName| retained.keeps_segment(it))
+        self.delete_unless(shard, |name: SegmentName| retained.keeps_segment(name))
             .await?;
-        self.progress(shard, |it| {
-            it.copies.retain(|copy| retained.keeps_copy(*copy))
+        self.progress(shard, |progress| {
+            progress.copies.retain(|copy| retained.keeps_copy(*copy))
         });
         Ok(())
     }
@@ -328,8 +340,8 @@ impl Shipper {
         keeps: impl Fn(N) -> bool,
     ) -> Result<(), BackupError> {
         let listed = self.store.list_shard::<N>(shard, None).await?;
-        let expired = listed.into_iter().filter(|it| !keeps(it.name));
-        let paths = expired.map(|it| it.name.path(shard)).collect();
+        let expired = listed.into_iter().filter(|object| !keeps(object.name));
+        let paths = expired.map(|object| object.name.path(shard)).collect();
         self.store.delete(paths).await
     }
 }

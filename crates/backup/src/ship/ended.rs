@@ -18,8 +18,8 @@ pub(super) const ENDED_MAX: usize = 256;
 /// Drops the entries of ended shards that have expired, and the oldest beyond [`ENDED_MAX`].
 pub(super) fn trim(checkpoint: &mut Checkpoint, config: &ClusterConfig) {
     let has_ended = has_ended(config);
-    let ended = (checkpoint.shards.iter()).filter(|it| has_ended(ShardId::new(it.shard)));
-    let mut times = Vec::from_iter(ended.map(|it| it.complete_ms));
+    let ended = (checkpoint.shards.iter()).filter(|entry| has_ended(ShardId::new(entry.shard)));
+    let mut times = Vec::from_iter(ended.map(|entry| entry.complete_ms));
     times.sort_unstable();
     let excess_ms = times
         .iter()
@@ -28,7 +28,7 @@ pub(super) fn trim(checkpoint: &mut Checkpoint, config: &ClusterConfig) {
         .map(|at_ms| at_ms.saturating_add(1));
     let from_ms = checkpoint.cutoff_ms.max(excess_ms.unwrap_or(0));
     (checkpoint.shards)
-        .retain(|it| it.complete_ms >= from_ms || !has_ended(ShardId::new(it.shard)));
+        .retain(|entry| entry.complete_ms >= from_ms || !has_ended(ShardId::new(entry.shard)));
 }
 
 impl Shipper {
@@ -39,9 +39,14 @@ impl Shipper {
         let now_ms = self.source.wall_ms();
         {
             let mut state = self.state.lock();
-            let mut all = state.duties.values().filter_map(|it| it.progress.as_ref());
+            let mut all = state
+                .duties
+                .values()
+                .filter_map(|duty| duty.progress.as_ref());
             let is_recent = |at_ms| now_ms.abs_diff(at_ms) < millis(self.options.full_interval);
-            if state.swept_ms.is_some_and(is_recent) || !all.any(|it| it.start.is_empty()) {
+            if state.swept_ms.is_some_and(is_recent)
+                || !all.any(|progress| progress.start.is_empty())
+            {
                 return Ok(());
             }
             state.swept_ms = Some(now_ms);
@@ -110,6 +115,12 @@ mod tests {
         assert_eq!(checkpoint.shards.len(), ENDED_MAX + 1);
         checkpoint.cutoff_ms = 1000;
         trim(&mut checkpoint, &config);
-        assert!(checkpoint.shards.iter().map(|it| it.shard).eq([1000, 1001]));
+        assert!(
+            checkpoint
+                .shards
+                .iter()
+                .map(|entry| entry.shard)
+                .eq([1000, 1001])
+        );
     }
 }

@@ -36,7 +36,10 @@ impl Shipper {
             let state = &mut *self.state.lock();
             let others = state.newest.iter();
             let others = others.filter(|(shard, _)| {
-                let has_ended = state.standby.get(shard).is_some_and(|it| it.has_ended);
+                let has_ended = state
+                    .standby
+                    .get(shard)
+                    .is_some_and(|standby| standby.has_ended);
                 !state.duties.contains_key(shard) && !has_ended
             });
             let others = others.map(|(_, (_, entry))| entry.restorable_until_ms());

@@ -44,7 +44,7 @@ impl Shipper {
         let Some(replica) = self.log_source(shard) else {
             return Ok(false);
         };
-        if self.progress(shard, |it| it.recovered) != Some(replica.recovered) {
+        if self.progress(shard, |progress| progress.recovered) != Some(replica.recovered) {
             self.resume(shard, &replica).await?;
         } else {
             self.check_gap(shard).await?;
@@ -64,8 +64,8 @@ impl Shipper {
                 {
                     self.append(shard, Vec::new(), read_ms, complete_ms).await?;
                 }
-                self.progress(shard, |it| {
-                    it.complete_ms = complete_ms.unwrap_or(it.complete_ms)
+                self.progress(shard, |progress| {
+                    progress.complete_ms = complete_ms.unwrap_or(progress.complete_ms)
                 });
                 is_behind = false;
                 break;
@@ -82,7 +82,9 @@ impl Shipper {
                     continue;
                 }
             };
-            let reaches_commit = groups.last().is_some_and(|it| it.last == replica.commit);
+            let reaches_commit = groups
+                .last()
+                .is_some_and(|group| group.last == replica.commit);
             // A node of catena 0.3 would not continue after records that are in no segment.
             if self.source.metadata().config.level >= Level::RELEASE_0_4 {
                 self.progress(shard, |progress| {
@@ -111,12 +113,12 @@ impl Shipper {
         // Before the listings, which then have the objects that it names.
         let entry = self.newest_entry(shard);
         let copies = self.store.list_shard::<CopyName>(shard, None).await?;
-        let copies: Vec<_> = copies.into_iter().map(|it| it.name).collect();
+        let copies: Vec<_> = copies.into_iter().map(|copy| copy.name).collect();
         let base = copies
             .last()
             .copied()
             .filter(|copy| copy.id.recovered == recovered);
-        let offset = list_offset(recovered, base.map_or(Seq::ZERO, |it| it.id.floor));
+        let offset = list_offset(recovered, base.map_or(Seq::ZERO, |base| base.id.floor));
         let parts = self
             .store
             .list_shard::<PartName>(shard, Some(offset.clone()));
@@ -144,7 +146,10 @@ impl Shipper {
         progress.lost = loss.as_ref().map(|(copy, _)| copy.id);
         let (position, has_gap) = (progress.position.get(), progress.gap.is_some());
         tracing::info!(shard = shard.get(), position, "backing up the shard");
-        let listed_ms = catalog.windows(|_| false).last().map_or(0, |it| it.1);
+        let listed_ms = catalog
+            .windows(|_| false)
+            .last()
+            .map_or(0, |window| window.1);
         let is_empty = catalog.copies.is_empty() && !self.is_child(shard);
         self.duty(shard, |duty| {
             duty.progress = Some(progress);
@@ -253,8 +258,9 @@ impl Shipper {
                 },
                 ..gap
             });
-            let merges = filled.segments.iter().map(|it| it.name);
-            (progress.unchecked).extend(merges.filter(|it| it.merged.is_some() && it.last <= end));
+            let merges = filled.segments.iter().map(|segment| segment.name);
+            (progress.unchecked)
+                .extend(merges.filter(|name| name.merged.is_some() && name.last <= end));
             if after >= end && progress.log_start == end {
                 progress.log_start = gap.log_start;
             }

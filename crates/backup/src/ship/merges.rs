@@ -47,8 +47,10 @@ impl Shipper {
         let listed = listed.await?;
         let found = listed
             .iter()
-            .find(|it| it.name.position() == seal.position());
-        Ok(found.map(|it| it.name.to_string()).unwrap_or_default())
+            .find(|segment| segment.name.position() == seal.position());
+        Ok(found
+            .map(|segment| segment.name.to_string())
+            .unwrap_or_default())
     }
 
     /// If `groups` are a merge record, uploads the rest of the right shard's log from this node's
@@ -74,11 +76,13 @@ impl Shipper {
 
     /// Checks the merge records that the shard's log has gained.
     pub(super) async fn check_merges(&self, shard: ShardId) -> Result<(), BackupError> {
-        while let Some(Some(merge)) = self.progress(shard, |it| it.unchecked.last().copied()) {
+        while let Some(Some(merge)) =
+            self.progress(shard, |progress| progress.unchecked.last().copied())
+        {
             let bytes = self.check_merge(shard, merge).await?;
-            self.progress(shard, |it| {
-                it.unchecked.retain(|other| other.last != merge.last);
-                it.log_bytes += bytes;
+            self.progress(shard, |progress| {
+                progress.unchecked.retain(|other| other.last != merge.last);
+                progress.log_bytes += bytes;
             });
         }
         Ok(())
@@ -90,11 +94,15 @@ impl Shipper {
         shard: ShardId,
         run: &LogRun,
     ) -> Result<(), BackupError> {
-        let turn = self.progress(shard, |it| {
-            it.audits += 1;
-            it.audits
+        let turn = self.progress(shard, |progress| {
+            progress.audits += 1;
+            progress.audits
         });
-        let merges = Vec::from_iter(run.segments.iter().filter(|it| it.name.merged.is_some()));
+        let merges = Vec::from_iter(
+            run.segments
+                .iter()
+                .filter(|segment| segment.name.merged.is_some()),
+        );
         if let Some(at) = turn.and_then(|turn| turn.checked_rem(merges.len())) {
             self.check_merge(shard, merges[at].name).await?;
         }
@@ -105,10 +113,12 @@ impl Shipper {
     /// reads for it.
     async fn check_merge(&self, shard: ShardId, merge: SegmentName) -> Result<u64, BackupError> {
         let is_needed = || {
-            let base = self.progress(shard, |it| (it.recovered, it.copies.last().copied()));
+            let base = self.progress(shard, |progress| {
+                (progress.recovered, progress.copies.last().copied())
+            });
             base.is_some_and(|(recovered, copy)| {
                 recovered == merge.recovered
-                    && copy.is_none_or(|it| (it.id.recovered, it.id.floor) < merge.position())
+                    && copy.is_none_or(|copy| (copy.id.recovered, copy.id.floor) < merge.position())
             })
         };
         let Some(seal) = merge.merged.filter(|_| is_needed()) else {
@@ -124,11 +134,11 @@ impl Shipper {
             merged = seal.shard.get(),
             "the backup of a merged shard is incomplete; taking a full copy"
         );
-        let had_copy = self.progress(shard, |it| it.base().is_some()) == Some(true);
+        let had_copy = self.progress(shard, |progress| progress.base().is_some()) == Some(true);
         let right_ms = self
             .newest_entry(seal.shard)
-            .map(|it| it.restorable_until_ms());
-        self.progress(shard, |it| it.on_broken_merge(merge.last));
+            .map(|entry| entry.restorable_until_ms());
+        self.progress(shard, |progress| progress.on_broken_merge(merge.last));
         self.duty(shard, |duty| {
             let until_ms = right_ms.unwrap_or(u64::MAX).min(merge.complete_ms);
             duty.restorable_ms = duty.restorable_ms.min(until_ms);
@@ -147,10 +157,11 @@ impl Shipper {
                 shard, recovered, ..
             } = seal;
             let copies = self.store.list_shard::<CopyName>(shard, None).await?;
-            let mut copies = copies.iter().map(|it| it.name);
-            let base = copies.rfind(|it| it.id.recovered == recovered && it.ceiling < seal.seq);
+            let mut copies = copies.iter().map(|copy| copy.name);
+            let base =
+                copies.rfind(|copy| copy.id.recovered == recovered && copy.ceiling < seal.seq);
             let Some(after) = base
-                .map(|it| it.id.floor)
+                .map(|copy| copy.id.floor)
                 .or_else(|| self.inherited_at(seal))
             else {
                 return Ok(Merged::Broken(None));
@@ -174,8 +185,12 @@ impl Shipper {
                 );
                 return Ok(Merged::Broken(Some(why)));
             }
-            bytes += MERGE_OVERHEAD_BYTES + base.map_or(0, |it| it.bytes);
-            bytes += run.segments.iter().map(|it| it.bytes).sum::<u64>();
+            bytes += MERGE_OVERHEAD_BYTES + base.map_or(0, |base| base.bytes);
+            bytes += run
+                .segments
+                .iter()
+                .map(|segment| segment.bytes)
+                .sum::<u64>();
             seals.extend(run.seals());
         }
         Ok(Merged::Intact(bytes))

@@ -75,13 +75,13 @@ impl Progress {
         let (recovered, is_new_child) = (replica.recovered, is_child && catalog.copies.is_empty());
         let ids = catalog.copies.last().map(|copy| copy.id).into_iter();
         let ids = ids.chain(unfinished).filter(|id| id.recovered == recovered);
-        let segments = catalog.segments.iter().map(|it| it.name);
-        let segments = segments.filter(|it| it.recovered == recovered);
-        let first = segments.clone().map(|it| it.after).min();
+        let segments = catalog.segments.iter().map(|segment| segment.name);
+        let segments = segments.filter(|name| name.recovered == recovered);
+        let first = segments.clone().map(|name| name.after).min();
         let first = first.filter(|_| is_new_child).into_iter();
         let floors: Vec<Seq> = first.chain(ids.map(|id| id.floor)).collect();
         let segment = segments.max();
-        let ends = floors.iter().copied().chain(segment.map(|it| it.last));
+        let ends = floors.iter().copied().chain(segment.map(|name| name.last));
         let position = ends.max().unwrap_or(match is_new_child {
             true => replica.log_start,
             false => replica.applied,
@@ -103,20 +103,20 @@ impl Progress {
             .filter_map(|entry| entry.idle)
             .max_by_key(|idle| idle.last);
         let logged = run.iter().flat_map(|(_, run)| &run.segments);
-        let merges = catalog.segments.iter().map(|it| it.name);
-        let merges = merges.filter(|it| it.recovered == recovered && it.merged.is_some());
+        let merges = catalog.segments.iter().map(|segment| segment.name);
+        let merges = merges.filter(|name| name.recovered == recovered && name.merged.is_some());
         Self {
             start: replica.range.start.clone(),
             recovered,
             log_start: run.as_ref().map_or(position, |(floor, _)| *floor),
             position,
-            segment: segment.filter(|it| it.last == position),
-            complete_ms: segment.map_or(0, |it| it.complete_ms),
+            segment: segment.filter(|name| name.last == position),
+            complete_ms: segment.map_or(0, |name| name.complete_ms),
             idle: idle.filter(|idle| idle.last > position.get()),
             gap: gap.filter(|gap| gap.after < position),
             lost: None,
             copies: catalog.copies.clone(),
-            log_bytes: logged.map(|it| it.bytes).sum(),
+            log_bytes: logged.map(|segment| segment.bytes).sum(),
             unchecked: merges.collect(),
             audits: 0,
             pending: None,
@@ -141,7 +141,7 @@ impl Progress {
         self.copies
             .last()
             .copied()
-            .filter(|it| self.continues(it.id))
+            .filter(|copy| self.continues(copy.id))
     }
 
     pub(super) fn is_copy_due(&self, now_ms: u64, options: &Options) -> bool {
@@ -154,7 +154,7 @@ impl Progress {
         let is_superseded = self
             .copies
             .last()
-            .is_some_and(|it| it.id.recovered > self.recovered);
+            .is_some_and(|copy| copy.id.recovered > self.recovered);
         let patience_ms = millis(options.interval.saturating_mul(GAP_INTERVALS_MAX));
         let may_close = |gap: Gap| now_ms.abs_diff(gap.since_ms) < patience_ms;
         self.pending.is_none()
@@ -169,7 +169,7 @@ impl Progress {
         let is_recent = |at_ms| u128::from(expiry.now_ms.abs_diff(at_ms)) < pause_ms;
         let retained = Retained::new(&self.copies, expiry);
         !self.kept_for_child_ms.is_some_and(is_recent)
-            && retained.is_some_and(|it| !it.keeps_copy(self.copies[0]))
+            && retained.is_some_and(|retained| !retained.keeps_copy(self.copies[0]))
     }
 
     pub(super) fn on_segment(&mut self, segment: SegmentName, bytes: u64) {
@@ -211,8 +211,11 @@ impl Progress {
             recovered: self.recovered.get(),
             position: self.position.get(),
             complete_ms: self.complete_ms,
-            segment: self.segment.map(|it| it.to_string()).unwrap_or_default(),
-            copy: self.base().map(|it| it.to_string()).unwrap_or_default(),
+            segment: self
+                .segment
+                .map(|name| name.to_string())
+                .unwrap_or_default(),
+            copy: self.base().map(|name| name.to_string()).unwrap_or_default(),
             idle: self.idle,
             log_start: Some(self.log_start.get()),
             restorable_ms: None,

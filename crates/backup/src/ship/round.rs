@@ -133,7 +133,7 @@ impl Shipper {
         // Merged shards go first, or else their logs would be uploaded again for the merge records.
         let (last, others): (Vec<_>, Vec<_>) = shards.into_iter().partition(is_last);
         let [last, others] =
-            [last, others].map(|it| stream::iter(it).map(upload).buffer_unordered(at_once));
+            [last, others].map(|shards| stream::iter(shards).map(upload).buffer_unordered(at_once));
         let mut uploads = last.chain(others);
         let (mut outcome, mut entries) = (Ok(false), Vec::new());
         while let Some((shard, shipped)) = uploads.next().await {
@@ -233,7 +233,7 @@ fn later(old_ms: u64, new_ms: u64, now_ms: u64) -> u64 {
 /// Replaces the entry of the same shard and recovery. The other entries stay, also those of shards
 /// that the node has handed over: they may be the only evidence that a shard was idle.
 fn update(checkpoint: &mut Checkpoint, mut entry: ShardCheckpoint, now_ms: u64) {
-    let key = |it: &ShardCheckpoint| (it.shard, it.recovered);
+    let key = |entry: &ShardCheckpoint| (entry.shard, entry.recovered);
     match checkpoint.shards.binary_search_by_key(&key(&entry), key) {
         Ok(at) => {
             let old = &mut checkpoint.shards[at];

@@ -24,13 +24,15 @@ impl State {
     /// Returns true if a log of the shard that starts at a position follows an ancestor's copy.
     pub(super) fn inherits(&self, shard: ShardId, (recovered, start): Position) -> bool {
         let split_at = |child: u64, position: u64| {
-            self.splits.get(&child).filter(|it| {
-                (it.recovered, it.position) == (recovered.get(), position) && it.parent < child
+            self.splits.get(&child).filter(|split| {
+                (split.recovered, split.position) == (recovered.get(), position)
+                    && split.parent < child
             })
         };
         let first = split_at(shard.get(), start.get());
-        let mut splits = std::iter::successors(first, |it| split_at(it.parent, it.log_start));
-        splits.any(|it| it.has_copy)
+        let mut splits =
+            std::iter::successors(first, |split| split_at(split.parent, split.log_start));
+        splits.any(|split| split.has_copy)
     }
 
     /// Forgets the splits whose children are not `wanted`, unless a wanted one depends on them.
@@ -66,20 +68,25 @@ impl Shipper {
 
     pub(super) fn is_restorable(&self, shard: ShardId) -> bool {
         let state = self.state.lock();
-        let progress = state.duties.get(&shard).and_then(|it| it.progress.as_ref());
-        progress.is_some_and(|it| state.is_restorable(shard, it))
+        let progress = state
+            .duties
+            .get(&shard)
+            .and_then(|duty| duty.progress.as_ref());
+        progress.is_some_and(|progress| state.is_restorable(shard, progress))
     }
 
     /// Remembers an uploaded segment if it is a split record.
     pub(super) fn note_split(&self, parent: ShardId, segment: SegmentName) {
         let split = segment.child.and_then(|child| {
-            self.progress(parent, |it| Split {
+            self.progress(parent, |progress| Split {
                 child: child.get(),
                 parent: parent.get(),
                 recovered: segment.recovered.get(),
                 position: segment.last.get(),
-                log_start: it.log_start.get(),
-                has_copy: it.base().is_some_and(|copy| copy.ceiling < segment.last),
+                log_start: progress.log_start.get(),
+                has_copy: progress
+                    .base()
+                    .is_some_and(|copy| copy.ceiling < segment.last),
             })
         });
         self.state.lock().add_splits(split.as_slice());
@@ -94,13 +101,17 @@ impl Shipper {
         for shard in shards {
             if !self.is_restorable(shard)
                 && self.is_child(shard)
-                && let Some(start) = self.progress(shard, |it| it.start.clone())
+                && let Some(start) = self.progress(shard, |progress| progress.start.clone())
             {
                 let parent = config.parents.get(&shard);
                 let chains = config.chains.values();
-                let chains =
-                    chains.filter(|it| it.range.contains(&start) || Some(&it.shard) == parent);
-                peers.extend(chains.flat_map(|it| &it.members).map(|it| it.node));
+                let chains = chains
+                    .filter(|chain| chain.range.contains(&start) || Some(&chain.shard) == parent);
+                peers.extend(
+                    chains
+                        .flat_map(|chain| &chain.members)
+                        .map(|member| member.node),
+                );
             }
         }
         peers.remove(&self.node);
@@ -134,14 +145,16 @@ impl Shipper {
             let extended = retained.extended_for(split, copies);
             let oldest = extended.as_ref().map(Retained::oldest);
             if oldest != Some(retained.oldest()) && self.needs_parent(child, expiry).await? {
-                self.progress(shard, |it| it.kept_for_child_ms = Some(expiry.now_ms));
+                self.progress(shard, |progress| {
+                    progress.kept_for_child_ms = Some(expiry.now_ms)
+                });
                 match extended {
                     Some(extended) => retained = extended,
                     None => return Ok(None),
                 }
             }
         }
-        Ok(Some(retained).filter(|it| !it.keeps_copy(copies[0])))
+        Ok(Some(retained).filter(|retained| !retained.keeps_copy(copies[0])))
     }
 
     /// Returns true unless every key that `child` took is in a copy from before the cutoff, or in a
@@ -150,8 +163,8 @@ impl Shipper {
         let mut descendants = vec![child];
         while let Some(shard) = descendants.pop() {
             let copies = self.store.list_shard::<CopyName>(shard, None).await?;
-            let mut copies = copies.into_iter().map(|it| it.name);
-            let Some(copy) = copies.find(|it| it.finished_ms <= expiry.cutoff_ms) else {
+            let mut copies = copies.into_iter().map(|copy| copy.name);
+            let Some(copy) = copies.find(|copy| copy.finished_ms <= expiry.cutoff_ms) else {
                 let has_ended = has_ended(&self.source.metadata().config)(shard);
                 if has_ended && self.has_no_objects(shard).await? {
                     continue;
@@ -176,7 +189,7 @@ impl Shipper {
         let segments = self.store.list_shard::<SegmentName>(shard, None).await?;
         let splits = segments
             .iter()
-            .filter_map(|it| Some((it.name, it.name.child?)));
+            .filter_map(|segment| Some((segment.name, segment.name.child?)));
         let config = self.source.metadata().config;
         let splits = splits.filter(|(split, child)| {
             *child > shard

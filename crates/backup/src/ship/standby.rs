@@ -284,9 +284,16 @@ impl Shipper {
     ) -> Result<bool, BackupError> {
         let pause_ms = millis(self.options.interval.saturating_mul(ENDED_INTERVALS));
         let now_ms = self.source.wall_ms();
-        let is_due = self.state.lock().standby.get(&shard).is_some_and(|it| {
-            it.has_ended && it.owed.is_some() && now_ms.abs_diff(it.tail_since_ms) >= pause_ms
-        });
+        let is_due = self
+            .state
+            .lock()
+            .standby
+            .get(&shard)
+            .is_some_and(|standby| {
+                standby.has_ended
+                    && standby.owed.is_some()
+                    && now_ms.abs_diff(standby.tail_since_ms) >= pause_ms
+            });
         if !is_due {
             return Ok(false);
         }
@@ -307,8 +314,10 @@ impl Shipper {
         is_open: bool,
     ) -> Result<bool, BackupError> {
         // The last tail's idle records may have been trimmed.
-        let idle = self.newest_entry(shard).filter(|it| it.idle.is_some());
-        let after = idle.map_or(replica.log_start, |it| Seq::new(it.position));
+        let idle = self
+            .newest_entry(shard)
+            .filter(|entry| entry.idle.is_some());
+        let after = idle.map_or(replica.log_start, |entry| Seq::new(entry.position));
         let records = after.min(replica.log_start)..replica.commit;
         Ok(self.fill(shard, replica, records, is_open).await? < replica.commit)
     }
@@ -356,11 +365,11 @@ impl Shipper {
                 self.open_round(&mut *self.checkpoint.lock().await).await?;
             }
             let to = run.beyond.map_or(end, |beyond| beyond.after.min(end));
-            let entry = self
-                .newest_entry(shard)
-                .filter(|it| it.recovered == recovered.get() && it.position <= after.get());
-            let idle = entry.and_then(|it| it.idle);
-            let read = match idle.filter(|it| it.last > after.get() && it.last <= to.get()) {
+            let entry = self.newest_entry(shard).filter(|entry| {
+                entry.recovered == recovered.get() && entry.position <= after.get()
+            });
+            let idle = entry.and_then(|entry| entry.idle);
+            let read = match idle.filter(|idle| idle.last > after.get() && idle.last <= to.get()) {
                 Some(run) => Ok(vec![idle::skip(run, after)]),
                 None => self.read_segment(shard, after, to, replica).await,
             };

@@ -418,7 +418,7 @@ impl ClusterStore {
 
     pub(crate) async fn list_configs(&self) -> Result<Vec<ConfigName>, BackupError> {
         let listed = self.list(CONFIGS, None, ConfigName::parse).await?;
-        Ok(listed.into_iter().map(|it| it.name).collect())
+        Ok(listed.into_iter().map(|object| object.name).collect())
     }
 
     /// Deletes objects. One that another writer has deleted already is no error.

@@ -133,7 +133,10 @@ impl Rig {
             let Ok(entries) = std::fs::read_dir(path) else {
                 return vec![path.to_owned()];
             };
-            entries.flatten().flat_map(|it| below(&it.path())).collect()
+            entries
+                .flatten()
+                .flat_map(|entry| below(&entry.path()))
+                .collect()
         }
         below(self.dir.path())
     }
@@ -177,7 +180,7 @@ async fn run_with_faults(rig: &Rig, loses_log: bool) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn every_listed_time_restores_the_state_of_that_time_under_faults() {
-    let seeds = std::env::var("CATENA_TEST_SEEDS").map_or(6, |it| it.parse().expect("a count"));
+    let seeds = std::env::var("CATENA_TEST_SEEDS").map_or(6, |text| text.parse().expect("a count"));
     for seed in 0..seeds {
         let (rig, loses_log) = (Rig::new(seed), seed % 2 == 1);
         run_with_faults(&rig, loses_log).await;
@@ -185,7 +188,11 @@ async fn every_listed_time_restores_the_state_of_that_time_under_faults() {
         assert_eq!(backup.verify().await, Ok(Vec::new()), "seed {seed}");
         let windows = backup.summarize().await.expect("a summary").windows;
         let now = rig.now_ms();
-        assert_eq!(windows.last().map(|it| it.1), Some(now), "seed {seed}");
+        assert_eq!(
+            windows.last().map(|window| window.1),
+            Some(now),
+            "seed {seed}"
+        );
         if !loses_log {
             assert!(
                 windows.len() == 1 && windows[0].0 <= now - RETENTION_MS,
@@ -232,7 +239,10 @@ async fn each_missing_or_corrupt_object_is_named_and_never_changes_a_restore_sil
     }
     let (now, objects) = (rig.now_ms(), rig.objects());
     assert!(objects.len() >= 10, "{objects:?}");
-    for (path, is_missing) in objects.iter().flat_map(|it| [(it, true), (it, false)]) {
+    for (path, is_missing) in objects
+        .iter()
+        .flat_map(|path| [(path, true), (path, false)])
+    {
         let name = path.strip_prefix(rig.dir.path()).expect("inside").to_str();
         let intact = std::fs::read(path).expect("an object");
         match is_missing {
@@ -241,7 +251,7 @@ async fn each_missing_or_corrupt_object_is_named_and_never_changes_a_restore_sil
         }
         .expect("a fault");
         let problems = rig.open().await.verify().await.expect("a store");
-        let named: Vec<_> = problems.iter().map(|it| it.object()).collect();
+        let named: Vec<_> = problems.iter().map(|problem| problem.object()).collect();
         assert_eq!(named, [name]);
         for to_ms in [None, Some(now), Some(now - 40)] {
             let (plan, rows) = rig.restore(to_ms).await;
@@ -272,7 +282,7 @@ async fn a_copy_is_continued_by_the_next_process_and_not_started_again() {
         while rig
             .objects()
             .iter()
-            .filter(|it| it.to_string_lossy().contains("/rows/"))
+            .filter(|path| path.to_string_lossy().contains("/rows/"))
             .count()
             < 2
         {

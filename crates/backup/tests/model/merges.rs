@@ -66,7 +66,7 @@ impl Rig {
 #[tokio::test]
 #[ignore = "slow"]
 async fn every_listed_time_restores_the_state_of_that_time_under_faults_splits_and_merges() {
-    let seeds = std::env::var("CATENA_TEST_SEEDS").map_or(2, |it| it.parse().expect("a count"));
+    let seeds = std::env::var("CATENA_TEST_SEEDS").map_or(2, |text| text.parse().expect("a count"));
     // In these two, gaps hide splits, and shards are recovered before they are merged.
     for seed in (1..=seeds).chain([19, 71]) {
         assert!(check_random_run(seed, true).await > 2);
@@ -421,7 +421,7 @@ async fn ended_shards_leave_the_store_once_no_retained_time_needs_them() {
     let cluster = rig.dir.path().join(CLUSTER.to_string());
     let directories = || {
         let names = std::fs::read_dir(&cluster).expect("a directory").flatten();
-        (names.filter(|it| it.file_name().to_string_lossy().starts_with("shard-"))).count()
+        (names.filter(|entry| entry.file_name().to_string_lossy().starts_with("shard-"))).count()
     };
     assert!(directories() <= 16, "{}", directories());
     for _ in 0..8 {

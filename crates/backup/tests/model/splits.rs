@@ -23,7 +23,7 @@ impl Rig {
         let (backup, now) = (self.open().await, self.now_ms());
         assert_eq!(backup.verify().await, Ok(Vec::new()));
         let windows = backup.summarize().await.expect("a summary").windows;
-        let is_complete = |it: &(u64, u64)| it.0 <= from_ms && it.1 == now;
+        let is_complete = |window: &(u64, u64)| window.0 <= from_ms && window.1 == now;
         assert!(
             windows.iter().any(is_complete),
             "{from_ms} {now} {windows:?}"
@@ -41,7 +41,10 @@ impl Rig {
     /// `before_ms`, to the present or to the latest state has a problem or the right rows.
     pub(super) async fn assert_each_loss_is_noticed(&self, before_ms: u64) {
         let (now, objects) = (self.now_ms(), self.objects());
-        for (path, is_missing) in objects.iter().flat_map(|it| [(it, true), (it, false)]) {
+        for (path, is_missing) in objects
+            .iter()
+            .flat_map(|path| [(path, true), (path, false)])
+        {
             let name = path.strip_prefix(self.dir.path()).expect("inside").to_str();
             let intact = std::fs::read(path).expect("an object");
             match is_missing {
@@ -51,13 +54,13 @@ impl Rig {
             .expect("a fault");
             let backup = self.open().await;
             let problems = backup.verify().await.unwrap_or_else(|why| vec![why]);
-            let is_named = problems.iter().any(|it| it.object() == name);
+            let is_named = problems.iter().any(|problem| problem.object() == name);
             assert!(is_named, "{name:?}: {problems:?}");
             for to_ms in [None, Some(now), Some(before_ms)] {
                 if backup
                     .plan(to_ms)
                     .await
-                    .is_ok_and(|it| it.problems.is_empty())
+                    .is_ok_and(|plan| plan.problems.is_empty())
                 {
                     let expected = self.world.lock().rows_at(to_ms.unwrap_or(now));
                     assert_eq!(self.restore(to_ms).await.1, expected, "{name:?} {to_ms:?}");
@@ -129,7 +132,7 @@ pub(super) async fn check_random_run(seed: u64, merges: bool) -> usize {
         true => now,
         false => began_ms.max(now - RETENTION_MS),
     };
-    let is_complete = |it: &(u64, u64)| it.0 <= from_max && it.1 == now;
+    let is_complete = |window: &(u64, u64)| window.0 <= from_max && window.1 == now;
     assert!(
         windows.iter().any(is_complete),
         "seed {seed} at {now}: {windows:?}"
@@ -155,7 +158,7 @@ pub(super) async fn check_random_run(seed: u64, merges: bool) -> usize {
 
 #[tokio::test]
 async fn every_listed_time_restores_the_state_of_that_time_under_faults_and_splits() {
-    let seeds = std::env::var("CATENA_TEST_SEEDS").map_or(2, |it| it.parse().expect("a count"));
+    let seeds = std::env::var("CATENA_TEST_SEEDS").map_or(2, |text| text.parse().expect("a count"));
     let mut shards_max = 0;
     for seed in 1..=seeds {
         shards_max = shards_max.max(check_random_run(seed, false).await);
@@ -179,7 +182,7 @@ async fn children_without_a_copy_or_a_config_are_restorable_and_raise_no_alarm()
     // Before the splits there is one shard, whose objects are read once.
     let backup = rig.open().await;
     let plan = backup.plan(Some(before_ms)).await.expect("a plan");
-    let shards: Vec<_> = plan.shards.iter().map(|it| it.shard).collect();
+    let shards: Vec<_> = plan.shards.iter().map(|shard| shard.shard).collect();
     assert_eq!(shards, [SHARD]);
     assert!(backup.downloaded().objects() < rig.objects().len() as u64);
 
@@ -258,7 +261,11 @@ async fn a_copy_that_a_split_interrupts_serves_only_the_parent() {
         rig.write(10);
         ship(&node).await;
         let summary = rig.open().await.summarize().await.expect("a summary");
-        let copies: Vec<_> = summary.shards.iter().map(|it| it.copies.len()).collect();
+        let copies: Vec<_> = summary
+            .shards
+            .iter()
+            .map(|shard| shard.copies.len())
+            .collect();
         assert_eq!(copies, [2, 0]);
         rig.assert_restores_from(since_ms, 23).await;
     }
@@ -293,7 +300,7 @@ async fn a_parent_keeps_what_its_descendants_need_and_no_longer() {
         rig.assert_restores_from(from_ms, 701).await;
     }
     let summary = rig.open().await.summarize().await.expect("a summary");
-    assert!(summary.shards.iter().all(|it| it.copies.len() <= 4));
+    assert!(summary.shards.iter().all(|shard| shard.copies.len() <= 4));
 }
 
 #[tokio::test]

@@ -321,8 +321,11 @@ impl World {
     /// Lets the masters decide to split some shard at some key, unless a split is pending.
     pub(crate) fn decide_split(&mut self) {
         let at = key(1 + self.rng.below(KEYS - 1));
-        let holds = |it: &Shard| it.start < at && it.range_at(it.log.len()).contains(&at);
-        let found = self.live().find(|(_, it)| holds(it) && !it.is_sealed);
+        let holds =
+            |shard: &Shard| shard.start < at && shard.range_at(shard.log.len()).contains(&at);
+        let found = self
+            .live()
+            .find(|(_, shard)| holds(shard) && !shard.is_sealed);
         let found = found.map(|(id, _)| (id, at));
         self.decided = self.decided.take().or(found);
     }
@@ -502,7 +505,7 @@ impl World {
     }
 
     pub(crate) fn rows_at(&self, at_ms: u64) -> Vec<RestoredRow> {
-        let found = self.timeline.iter().rfind(|it| it.0 <= at_ms);
+        let found = self.timeline.iter().rfind(|entry| entry.0 <= at_ms);
         found.expect("a state").1.clone()
     }
 

@@ -35,8 +35,11 @@ pub async fn respond(request: &HeaderMap, mut page: String) -> Response {
     let registry = tokio::task::spawn_blocking(process::sample).await;
     // Writing to a string cannot fail.
     let _ = encode(&mut page, &registry.unwrap_or_default());
-    let mut accepted = request.get_all(ACCEPT).iter().flat_map(|it| it.to_str());
-    let (kind, page) = match accepted.any(|it| it.contains("application/openmetrics-text")) {
+    let mut accepted = request
+        .get_all(ACCEPT)
+        .iter()
+        .flat_map(|value| value.to_str());
+    let (kind, page) = match accepted.any(|value| value.contains("application/openmetrics-text")) {
         true => (OPEN_METRICS, page),
         false => (PROMETHEUS_TEXT, prometheus_text(&page)),
     };
@@ -71,8 +74,8 @@ pub fn register_alarms<'a>(
     let alarms = Family::<_, Gauge>::default();
     for (name, count) in known
         .iter()
-        .map(|it| (*it, 0))
-        .chain(open.map(|it| (it, 1)))
+        .map(|name| (*name, 0))
+        .chain(open.map(|name| (name, 1)))
     {
         let labels = [("alarm", name.to_owned())];
         alarms.get_or_create(&labels).inc_by(count);

@@ -126,6 +126,6 @@ fn script_line(lua: &Lua) -> Option<usize> {
 fn strip_library_position(message: &[u8]) -> Option<&[u8]> {
     let rest = message.strip_prefix(library::NAME.as_bytes())?;
     let rest = rest.strip_prefix(b":")?;
-    let digits = rest.iter().take(5).take_while(|it| it.is_ascii_digit());
+    let digits = rest.iter().take(5).take_while(|byte| byte.is_ascii_digit());
     rest[digits.count()..].strip_prefix(b": ")
 }

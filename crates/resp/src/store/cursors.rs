@@ -108,7 +108,7 @@ mod tests {
         let cursors = LocalCursors::default();
         (0..=LOCAL_CURSORS_MAX as u64).for_each(|cursor| cursors.insert(cursor, b"last"));
         assert_eq!(
-            [0, 1].map(|it| cursors.get(it)),
+            [0, 1].map(|cursor| cursors.get(cursor)),
             [None, Some("last".into())]
         );
     }

@@ -80,7 +80,12 @@ impl Scripts {
     fn cached(&self, sha: &str) -> Option<Found> {
         let cache = self.cache.lock();
         let mut fresh = cache.iter().filter(|(at, _)| at.elapsed() < CACHE_TTL);
-        Some(fresh.find(|(_, it)| it.script.sha == sha)?.1.clone())
+        Some(
+            fresh
+                .find(|(_, cached)| cached.script.sha == sha)?
+                .1
+                .clone(),
+        )
     }
 
     fn keep_locally(&self, source: &[u8]) {
@@ -103,7 +108,9 @@ impl Scripts {
 
     fn remember(&self, began: Instant, found: &Found) {
         let mut cache = self.cache.lock();
-        cache.retain(|(at, it)| at.elapsed() < CACHE_TTL && it.script.sha != found.script.sha);
+        cache.retain(|(at, cached)| {
+            at.elapsed() < CACHE_TTL && cached.script.sha != found.script.sha
+        });
         if cache.len() < CACHED_SCRIPTS_MAX && found.script.source.len() <= CACHED_SOURCE_BYTES_MAX
         {
             cache.push((began, found.clone()));

@@ -91,7 +91,9 @@ pub(crate) fn run(
             (true, false) => Wrote::Deletes,
             (false, false) => Wrote::Nothing,
         });
-        let is_slow = scripting.as_mut().is_some_and(|it| it.clock.is_turn_over());
+        let is_slow = scripting
+            .as_mut()
+            .is_some_and(|scripting| scripting.clock.is_turn_over());
         if is_slow || bytes + buffer.work_bytes > GROUP_BYTES_MAX {
             break;
         }

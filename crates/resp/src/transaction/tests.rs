@@ -73,14 +73,13 @@ impl Shard {
 
     /// Applies a commit as the head does. Returns false if a condition fails.
     fn commit(&mut self, commit: &Commit) -> bool {
-        let holds = commit
-            .conditions
-            .iter()
-            .all(|it| match (&it.expect, self.rows.get(&it.key)) {
+        let holds = commit.conditions.iter().all(|condition| {
+            match (&condition.expect, self.rows.get(&condition.key)) {
                 (Expect::Version(expected), Some((_, version, _))) => expected.get() == *version,
                 (Expect::Value(expected), Some((value, ..))) => expected == value,
                 (expect, row) => *expect == row.map_or(Expect::Absent, |_| Expect::Present),
-            });
+            }
+        });
         self.position += 1;
         for Change { key, op } in commit.changes.iter().filter(|_| holds) {
             let (old, _, kept) = self.rows.remove(key).unwrap_or_default();

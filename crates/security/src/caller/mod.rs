@@ -182,7 +182,10 @@ impl Caller {
 
     /// Names this caller in the metadata of a request that a node forwards. The token stays here.
     pub fn forward(&self, metadata: &mut MetadataMap) {
-        if let Some(Ok(value)) = self.data_identity().map(|it| it.to_string().parse()) {
+        if let Some(Ok(value)) = self
+            .data_identity()
+            .map(|identity| identity.to_string().parse())
+        {
             metadata.insert(FORWARDED_FOR_HEADER, value);
         }
         if let Proof::Certificate(holder) = &self.0.proof

@@ -33,8 +33,8 @@ impl RespConnection {
     /// Returns true if the input starts with `prefix`; see [`Connection::poll_starts_with`].
     pub(super) async fn starts_with(&mut self, prefix: &[u8]) -> io::Result<bool> {
         poll_fn(|context| {
-            self.poll(context, |mut it, context| {
-                it.poll_starts_with(context, prefix)
+            self.poll(context, |mut stream, context| {
+                stream.poll_starts_with(context, prefix)
             })
         })
         .await
@@ -49,7 +49,9 @@ impl RespConnection {
         loop {
             let polled = poll(Pin::new(&mut self.connection), context);
             let changes = self.changes.as_mut().filter(|_| polled.is_pending());
-            if changes.is_none_or(|it| it.poll_next_unpin(context) != Poll::Ready(Some(()))) {
+            if changes
+                .is_none_or(|changes| changes.poll_next_unpin(context) != Poll::Ready(Some(())))
+            {
                 return polled;
             }
             self.connection.check_revocation();
@@ -71,7 +73,7 @@ impl AsyncRead for RespConnection {
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.poll(context, |it, context| it.poll_read(context, into))
+        self.poll(context, |stream, context| stream.poll_read(context, into))
     }
 }
 
@@ -82,15 +84,15 @@ impl AsyncWrite for RespConnection {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.poll(context, |it, context| it.poll_write(context, bytes))
+        self.poll(context, |stream, context| stream.poll_write(context, bytes))
     }
 
     #[inline(never)]
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll(context, |it, context| it.poll_flush(context))
+        self.poll(context, |stream, context| stream.poll_flush(context))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll(context, |it, context| it.poll_shutdown(context))
+        self.poll(context, |stream, context| stream.poll_shutdown(context))
     }
 }

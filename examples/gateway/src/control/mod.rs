@@ -133,7 +133,8 @@ impl ControlPlane {
             rows.keep_limits_of(&known.config);
         }
         self.rows = rows;
-        self.snapshots.send_modify(|it| it.health.full_reads += 1);
+        self.snapshots
+            .send_modify(|snapshot| snapshot.health.full_reads += 1);
         Ok(watch)
     }
 

@@ -88,7 +88,7 @@ impl Rows {
 ///
 /// Errors quote only valid names, because an API key may have been written in plaintext by mistake.
 fn update(config: &mut Config, key: &str, value: Option<&[u8]>) -> Result<(), String> {
-    if let Some(hash) = key.strip_prefix(KEYS).filter(|it| is_sha256(it)) {
+    if let Some(hash) = key.strip_prefix(KEYS).filter(|hash| is_sha256(hash)) {
         config.keys.remove(hash);
         if let Some(value) = value {
             let tenant = parse_tenant(value).map_err(|why| format!("{key}: {why}"))?;
@@ -115,7 +115,7 @@ fn is_sha256(text: &str) -> bool {
     text.len() == 64
         && text
             .bytes()
-            .all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'))
+            .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 fn parse_tenant(name: &[u8]) -> Result<String, String> {
@@ -129,8 +129,9 @@ fn parse_tenant(name: &[u8]) -> Result<String, String> {
 }
 
 fn parse_limit(value: &[u8]) -> Result<Limit, String> {
-    let is_in_range =
-        |it: &Limit| it.requests.get() <= REQUESTS_MAX && it.per_seconds.get() <= PER_SECONDS_MAX;
+    let is_in_range = |limit: &Limit| {
+        limit.requests.get() <= REQUESTS_MAX && limit.per_seconds.get() <= PER_SECONDS_MAX
+    };
     let limit = serde_json::from_slice(value).ok().filter(is_in_range);
     limit.ok_or_else(|| {
         format!(

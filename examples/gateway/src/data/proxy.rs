@@ -108,7 +108,7 @@ impl Proxy {
 
 fn remove_hop_headers(headers: &mut HeaderMap) {
     let listed = headers.get_all(header::CONNECTION).into_iter();
-    let listed = listed.filter_map(|it| it.to_str().ok());
+    let listed = listed.filter_map(|value| value.to_str().ok());
     let listed = listed.collect::<Vec<_>>().join(",");
     for name in listed.split(',').map(str::trim).chain(HOP_HEADERS) {
         headers.remove(name);

@@ -210,7 +210,7 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineError> {
     }
     let lock_op = LockOp::ALL
         .iter()
-        .find(|op| event.get("op").is_some_and(|it| it == op.name()));
+        .find(|op| event.get("op").is_some_and(|name| name == op.name()));
     if let ("invoke" | "ok" | "fail" | "info", Some(op)) = (kind, lock_op) {
         return json_lock::parse_event(history, process, kind, *op, &fields);
     }

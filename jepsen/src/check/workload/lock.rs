@@ -163,7 +163,7 @@ fn takeovers(tenures: &mut [Tenure]) -> u64 {
     };
     let fenced = tenures.iter().filter(|tenure| tenure.is_fenced);
     fenced
-        .filter_map(|it| it.pause)
+        .filter_map(|tenure| tenure.pause)
         .filter(is_taken_over)
         .count() as u64
 }
@@ -171,14 +171,17 @@ fn takeovers(tenures: &mut [Tenure]) -> u64 {
 /// Checks that no tenure lasted beyond the start of one with a token at least as high.
 fn check_order(tenures: &mut [Tenure], violations: &mut Vec<String>) {
     tenures.sort_by_key(|tenure| std::cmp::Reverse(tenure.token));
-    for pair in tenures.windows(2).filter(|it| it[0].token == it[1].token) {
+    for pair in tenures
+        .windows(2)
+        .filter(|pair| pair[0].token == pair[1].token)
+    {
         let (one, other, token) = (pair[0].process, pair[1].process, pair[0].token);
         violations.push(format!("{one} and {other} both acquired token {token}"));
     }
     // The first to begin among the tenures with higher tokens.
     let mut first: Option<&Tenure> = None;
     for tenure in tenures.iter() {
-        if let Some(higher) = first.filter(|it| it.begun_by < tenure.held_after) {
+        if let Some(higher) = first.filter(|other| other.begun_by < tenure.held_after) {
             let when = match tenure.begun_by < higher.begun_by.max(higher.held_after) {
                 true => "while",
                 false => "after",

@@ -99,7 +99,8 @@ fn find_violation(
             }
             None => {
                 let later = writes.known.range(..=position).next_back()?;
-                let deleted_after = writes.known.range(position..).any(|(_, it)| it.op == Op::Delete);
+                let mut later = writes.known.range(position..);
+                let deleted_after = later.any(|(_, write)| write.op == Op::Delete);
                 if later.1.op == Op::Delete || deleted_after || writes.maybe_deleted {
                     return None;
                 }

@@ -316,7 +316,7 @@ impl<'a> Copies<'a> {
         let healed_ms = now_ms();
         let spans = loop {
             let spans = self.list().await.map_err(NoCopy::into_text);
-            let has_healed = |it: &Span| (it.from_ms..=it.to_ms).contains(&healed_ms);
+            let has_healed = |span: &Span| (span.from_ms..=span.to_ms).contains(&healed_ms);
             match spans {
                 Ok(spans) if spans.iter().any(has_healed) => break spans,
                 _ if now_ms() < healed_ms + CATCH_UP_MS => sleep(POLL_INTERVAL).await,

@@ -84,15 +84,15 @@ impl Results {
     }
 
     pub(super) fn checks(&self, writes: u64) -> Vec<FinalCheck> {
-        let methods = self.attempts.iter().map(|(method, it)| {
+        let methods = self.attempts.iter().map(|(method, attempts)| {
             let mut detail = format!(
                 "{} succeeded, {} failed and said so",
-                it.succeeded, it.failed
+                attempts.succeeded, attempts.failed
             );
-            if it.untimed > 0 {
-                detail += &format!("; {} not checked for their time", it.untimed);
+            if attempts.untimed > 0 {
+                detail += &format!("; {} not checked for their time", attempts.untimed);
             }
-            it.violations.check(method.promise(), detail)
+            attempts.violations.check(method.promise(), detail)
         });
         let excused = format!(
             "{} allowed by wrong clocks or lost disks",

@@ -58,9 +58,10 @@ fn after_merges<'a>(
         let Some(first) = &plan.merged else { continue };
         let replicas = statuses.iter().flat_map(|status| &status.replicas);
         let held = replicas.filter_map(|replica| replica.chain.as_ref());
-        let merged = held.filter(|it| it.shard_id == first.shard_id && it.epoch >= first.epoch);
+        let merged =
+            held.filter(|chain| chain.shard_id == first.shard_id && chain.epoch >= first.epoch);
         if let Some(merged) = merged.max_by_key(|chain| chain.epoch) {
-            chains.retain(|it| ![first.shard_id, plan.right_shard_id].contains(&it.shard_id));
+            chains.retain(|chain| ![first.shard_id, plan.right_shard_id].contains(&chain.shard_id));
             chains.push(merged);
         }
     }
@@ -114,7 +115,11 @@ impl ChainHealth {
                 .into_iter()
                 .map(chain)
                 .collect(),
-            merging: newest.merges.iter().map(|it| it.right_shard_id).collect(),
+            merging: newest
+                .merges
+                .iter()
+                .map(|plan| plan.right_shard_id)
+                .collect(),
         }
     }
 

@@ -77,8 +77,8 @@ impl Goal<'_> {
             }
             // A blocked chain serves reads until its leases expire, so its links count too.
             Self::Around(pattern, shards) => shards.iter().all(|shard| {
-                let works = |it: &Chain| it.serves() && pattern.links(&it.members);
-                health.lacks(*shard) || chains().any(|it| it.shard == *shard && works(it))
+                let works = |chain: &Chain| chain.serves() && pattern.links(&chain.members);
+                health.lacks(*shard) || chains().any(|chain| chain.shard == *shard && works(chain))
             }),
         }
     }

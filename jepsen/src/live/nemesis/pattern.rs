@@ -135,7 +135,10 @@ impl Pattern {
         if leaders.contains(&leader) {
             leaders = vec![leader];
         }
-        !leaders.is_empty() && leaders.iter().all(|it| self.has_subchain(members, *it))
+        !leaders.is_empty()
+            && leaders
+                .iter()
+                .all(|leader| self.has_subchain(members, *leader))
     }
 
     fn dials(&self, host: u64, to: Member) -> bool {
@@ -220,7 +223,9 @@ mod tests {
     #[test]
     fn a_chain_survives_any_one_link_port_or_zone() {
         let topology = hosts(6);
-        for ((from, to), leader) in connections(&topology).flat_map(|it| CHAIN.map(|m| (it, m))) {
+        for ((from, to), leader) in
+            connections(&topology).flat_map(|connection| CHAIN.map(|m| (connection, m)))
+        {
             for pattern in [
                 Pattern::link(&topology, from, host_of(to), false),
                 Pattern::link(&topology, from, host_of(to), true),
@@ -264,7 +269,9 @@ mod tests {
         let drawn: Vec<Pattern> = (0..100).map(draw).collect();
         assert!(drawn.iter().all(|pattern| !pattern.failed.is_empty()));
         for shape in ["<->", "-> host", "of node", "of master", "zone-", "hosts"] {
-            let is_drawn = drawn.iter().any(|it| it.description.contains(shape));
+            let is_drawn = drawn
+                .iter()
+                .any(|pattern| pattern.description.contains(shape));
             assert!(is_drawn, "{shape}");
         }
     }

@@ -118,7 +118,12 @@ pub fn plan(seed: u64, kinds: &[Kind], topology: &Topology, length: Duration) ->
             bag.clone_from(&kinds);
         }
         let kind = bag.swap_remove(rng.index(bag.len()));
-        let splits = || planned.iter().filter(|it| it.fault.kind.is_split()).count();
+        let splits = || {
+            planned
+                .iter()
+                .filter(|step| step.fault.kind.is_split())
+                .count()
+        };
         if kind.is_split() && splits() == SPLITS_MAX {
             kinds.retain(|kind| !kind.is_split());
             bag.retain(|kind| !kind.is_split());

@@ -169,7 +169,11 @@ impl Run<'_> {
     /// Checks the replies to Redis clients, if the run had any.
     pub(super) fn check_replies(&self) -> Option<FinalCheck> {
         let judged = self.replies.lock().judge();
-        let has_clients = self.plan.workloads.iter().any(|it| it.is_resp());
+        let has_clients = self
+            .plan
+            .workloads
+            .iter()
+            .any(|workload| workload.is_resp());
         has_clients.then(|| FinalCheck {
             promise: "Redis clients got only expected replies",
             is_kept: judged.is_ok(),

@@ -93,8 +93,9 @@ impl Secured<'_> {
             eventually(|| self.check_all_stored(newest.version)).await?;
         }
         let members: Vec<Member> = self.testbed.members().collect();
-        let (nodes, masters): (Vec<Member>, Vec<Member>) =
-            members.iter().partition(|it| matches!(it, Member::Node(_)));
+        let (nodes, masters): (Vec<Member>, Vec<Member>) = members
+            .iter()
+            .partition(|member| matches!(member, Member::Node(_)));
         self.testbed.kill_all(&members).await;
         self.testbed.retire(&masters).await;
         // One at a time, so that the first has no peer to get the table from.
@@ -104,8 +105,10 @@ impl Secured<'_> {
                 .tokens
                 .values()
                 .take(1)
-                .map(|it| (it, Reception::Accepted));
-            let revoked = revoked.iter().map(|it| (&it.token, Reception::Refused));
+                .map(|token| (token, Reception::Accepted));
+            let revoked = revoked
+                .iter()
+                .map(|revoked| (&revoked.token, Reception::Refused));
             for (token, expected) in revoked.chain(valid) {
                 let decided = || async {
                     match self.try_token(node, token).await {

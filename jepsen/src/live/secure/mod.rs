@@ -157,8 +157,8 @@ impl<'a> Secured<'a> {
                 files.write_bundle(member, &ca.pem)?;
                 files.write_certificate(member, &ca.issue(member, testbed)?)?;
             }
-            let tokens = Workload::named().filter(|it| !it.is_resp());
-            let tokens = tokens.map(|it| Ok((it.name(), users::new_token()?)));
+            let tokens = Workload::named().filter(|workload| !workload.is_resp());
+            let tokens = tokens.map(|workload| Ok((workload.name(), users::new_token()?)));
             let secured = Self {
                 mode,
                 testbed,

@@ -87,8 +87,8 @@ impl Revocations {
                 let same = self
                     .newest
                     .iter_mut()
-                    .filter(|it| it.token == revoked.token);
-                same.for_each(|it| it.refused_by.extend([node]));
+                    .filter(|entry| entry.token == revoked.token);
+                same.for_each(|entry| entry.refused_by.extend([node]));
             }
             Reception::Undecided(_) => {}
         }
@@ -103,7 +103,7 @@ impl Secured<'_> {
             let revocations = self.revocations.lock();
             let newest = revocations.newest.back();
             self.nodes().try_for_each(|node| {
-                let has_refused = newest.is_some_and(|it| it.refused_by.contains(&node));
+                let has_refused = newest.is_some_and(|entry| entry.refused_by.contains(&node));
                 ensure(has_refused, || format!("{node} has not refused the token"))
             })
         };
@@ -198,7 +198,7 @@ impl Secured<'_> {
     async fn probe_node(&self, node: Member) {
         let pid = self.testbed.pid(node);
         let status = self.status(node).await.ok();
-        let in_effect = status.and_then(|it| it.access_version.map(AccessVersion::from));
+        let in_effect = status.and_then(|status| status.access_version.map(AccessVersion::from));
         let (stored, tokens) = {
             let revocations = self.revocations.lock();
             let stored = revocations.stored.get(&node).copied();
@@ -215,7 +215,8 @@ impl Secured<'_> {
     /// Sends a token to a node, with a read and with a request that needs no serving chain.
     pub(super) async fn try_token(&self, node: Member, token: &Token) -> Reception {
         let connector = pki::user(token, &self.bundle.lock());
-        let channel = connector.and_then(|it| it.channel(&self.addr(node)).map_err(super::text));
+        let channel = connector
+            .and_then(|connector| connector.channel(&self.addr(node)).map_err(super::text));
         let channel = match channel {
             Ok(channel) => channel,
             Err(why) => return Reception::Undecided(why),

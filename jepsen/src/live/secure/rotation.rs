@@ -135,8 +135,11 @@ impl Secured<'_> {
                 return Ok(());
             }
             let status = self.status(member).await?;
-            let loaded = status.certificates.iter().filter(|it| it.source == source);
-            let loaded = loaded.filter_map(|it| Digest::from_slice(&it.key).ok());
+            let loaded = status
+                .certificates
+                .iter()
+                .filter(|certificate| certificate.source == source);
+            let loaded = loaded.filter_map(|certificate| Digest::from_slice(&certificate.key).ok());
             ensure(loaded.collect::<BTreeSet<_>>() == keys, || {
                 let alarms = &status.alarms;
                 format!("{member} has not loaded the new `{source}`; its alarms: {alarms:?}")

@@ -78,7 +78,8 @@ impl Secured<'_> {
     pub(super) async fn stored(&self) -> Result<Vec<(Member, AccessVersion)>, String> {
         let versions = self.masters().access_versions(REQUEST_TIMEOUT).await;
         let nodes = versions.map_err(text)?.nodes.into_iter();
-        let stored = nodes.filter_map(|it| Some((Member::Node(it.node_id), it.version?.into())));
+        let stored =
+            nodes.filter_map(|status| Some((Member::Node(status.node_id), status.version?.into())));
         Ok(stored.collect())
     }
 
@@ -86,7 +87,9 @@ impl Secured<'_> {
     pub(super) async fn check_all_stored(&self, version: AccessVersion) -> Result<(), String> {
         let stored = self.stored().await?;
         self.nodes().try_for_each(|node| {
-            let has_it = stored.iter().any(|it| it.0 == node && it.1 >= version);
+            let has_it = stored
+                .iter()
+                .any(|entry| entry.0 == node && entry.1 >= version);
             ensure(has_it, || format!("{node} has not stored table {version}"))
         })
     }

@@ -51,7 +51,8 @@ fn follows_masters(state: &State) -> bool {
     let may_be_merged = masters.is_merged || state.phase == Phase::Recovered;
     state.is_pending()
         || state.phase == Phase::Frozen
-        || held(state, LEFT).all(|it| it.epoch <= masters.epoch && (may_be_merged || !it.is_merged))
+        || held(state, LEFT)
+            .all(|config| config.epoch <= masters.epoch && (may_be_merged || !config.is_merged))
 }
 
 /// Returns true if each member of a chain's newest config has that chain's committed writes, and
@@ -100,7 +101,11 @@ fn reads_newest(rules: Rules, state: &State) -> bool {
 fn completes(rules: Rules, state: &State) -> bool {
     let is_served = |shard: usize, key: usize| {
         let newest = held(state, shard).max_by_key(|config| config.epoch);
-        newest.is_some_and(|it| it.nodes().all(|id| serves(rules, state, id, shard, key)))
+        newest.is_some_and(|config| {
+            config
+                .nodes()
+                .all(|id| serves(rules, state, id, shard, key))
+        })
     };
     let left_head = &state.nodes[state.configs[LEFT].head()];
     let needs_operator = state.phase == Phase::Recovered && left_head.has_diverged;

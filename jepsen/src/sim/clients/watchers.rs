@@ -80,7 +80,7 @@ impl Watchers {
     /// Delivers the available changes to a watcher, and follows any splits and merges among them.
     fn poll(&mut self, world: &mut World, (shard, no): (ShardId, u64)) {
         while let Some(watcher) = self.all.get_mut(&(shard, no))
-            && let Some((n, next)) = world.within(shard, |it| watcher.poll(it, self.mutant))
+            && let Some((n, next)) = world.within(shard, |world| watcher.poll(world, self.mutant))
         {
             world.within(shard, |world| watcher.connect(world, n));
             let (id, has_ended) = ((next.cursor.shard(), no), watcher.range.is_empty());
@@ -126,7 +126,12 @@ impl Watchers {
             return true;
         };
         let mut rest = world.oracle.committed_after(delivered.unwrap_or_default());
-        rest.all(|(_, record)| !record.effects.iter().any(|it| range.contains(&it.key)))
+        rest.all(|(_, record)| {
+            !record
+                .effects
+                .iter()
+                .any(|effect| range.contains(&effect.key))
+        })
     }
 
     /// Returns a watcher's position, or `None` before its first batch.

@@ -205,7 +205,7 @@ impl Clients {
         };
         let route = sdk
             .route(key)
-            .and_then(|it| Some((it.shard, it.head()?.node.get())));
+            .and_then(|chain| Some((chain.shard, chain.head()?.node.get())));
         let Some((target, head)) = route else {
             let why = "no route for the key yet";
             return self.on_attempt_error(w, &AttemptError::NotSent(why.into()), world);

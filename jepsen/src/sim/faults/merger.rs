@@ -73,13 +73,13 @@ impl Merger {
     fn align(&mut self, world: &Cluster) -> Option<String> {
         let wanted = world.left_neighbor()?.members.iter();
         let (wanted, held) = (
-            Vec::from_iter(wanted.map(|it| it.node.get())),
+            Vec::from_iter(wanted.map(|member| member.node.get())),
             members(world),
         );
         let mut rest = held.iter();
         let kept = wanted
             .iter()
-            .take_while(|n| rest.any(|it| it == *n))
+            .take_while(|n| rest.any(|node| node == *n))
             .count();
         if held == wanted || !world.may_split() {
             return self.rng.one_in(4).then(|| "run 300".to_owned());
@@ -120,7 +120,7 @@ impl Merger {
         let held = world
             .replicas(n)
             .remove(&shard)
-            .and_then(|it| it.newest_config());
+            .and_then(|replica| replica.newest_config());
         let epoch = held
             .map(|chain| chain.epoch)
             .or(rng.pick(&world.epochs()))?;

@@ -39,8 +39,11 @@ impl Splitter {
     /// Removes the other shards from the setup of most runs, because splits will add some.
     pub(in crate::sim) fn simplify(&mut self, setup_commands: &mut Vec<String>) {
         if !self.rng.one_in(4) {
-            let is_of_others =
-                |it: &String| ["shards ", "s2 ", "s3 "].iter().any(|s| it.starts_with(s));
+            let is_of_others = |command: &String| {
+                ["shards ", "s2 ", "s3 "]
+                    .iter()
+                    .any(|s| command.starts_with(s))
+            };
             setup_commands.retain(|command| !is_of_others(command));
         }
     }

@@ -218,7 +218,8 @@ impl Agent {
             return false;
         }
         let decision = self.acceptor(n, world).full(offered);
-        let accepted = decision.and_then(|it| self.apply_decision(n, world, it, "snapshot"));
+        let accepted =
+            decision.and_then(|decision| self.apply_decision(n, world, decision, "snapshot"));
         accepted.is_ok()
     }
 
@@ -227,7 +228,7 @@ impl Agent {
             Mode::Nack => Err(AcceptError::Switch),
             _ => self.acceptor(n, world).push(delta, Vec::new()),
         };
-        let result = decision.and_then(|it| self.apply_decision(n, world, it, "push"));
+        let result = decision.and_then(|decision| self.apply_decision(n, world, decision, "push"));
         acceptor::respond(delta.to, delta.items.len(), result)
     }
 
@@ -364,7 +365,9 @@ impl Agent {
         let replicas = world.replicas(n).into_values();
         let mut reports: Vec<_> = replicas.filter_map(|r| r.report(now)).collect();
         // A change of the explanatory text alone must not trigger a report.
-        let explained = reports.iter_mut().filter(|it| it.why != RANGE_CEDED);
+        let explained = reports
+            .iter_mut()
+            .filter(|report| report.why != RANGE_CEDED);
         explained.for_each(|report| report.why.clear());
         reports
     }

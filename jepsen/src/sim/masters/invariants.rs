@@ -153,11 +153,11 @@ fn serves(world: &World, proposed: &Proposed<'_>, chain: &ChainConfig) -> bool {
         let seen = proposed.observed.node(member.node);
         let replica = seen.and_then(|seen| seen.replica(chain.shard));
         let agent = proposed.agents.get(&member.node.get());
-        replica.is_some_and(|it| it.epoch == chain.epoch && it.serving_reads)
+        replica.is_some_and(|replica| replica.epoch == chain.epoch && replica.serving_reads)
             && seen
                 .and_then(|seen| seen.last.as_ref()?.report.health)
-                .is_some_and(|it| it.disk_stall.is_zero())
-            && agent.is_some_and(|it| is_old(&it.started) && has_links(it))
+                .is_some_and(|health| health.disk_stall.is_zero())
+            && agent.is_some_and(|agent| is_old(&agent.started) && has_links(agent))
     })
 }
 
@@ -413,7 +413,9 @@ impl Invariants {
         };
         let others = self.out.iter().filter(|n| **n != node && away(n)).count();
         let registered = after.config().map_or(0, |c| c.nodes.len());
-        let copies = after.shard(shard).map_or(0, |it| it.in_sync().len());
+        let copies = after
+            .shard(shard)
+            .map_or(0, |record| record.in_sync().len());
         let is_limited = (was_serving || copies < 2) && removal.evidence != Evidence::Unsynced;
         // A member that leaves because of a broken link is still in service.
         let is_faulty = !is_for_link(command);

@@ -283,7 +283,10 @@ impl Masters {
         let Some(master) = self.leader.and_then(|m| self.masters.get(m)) else {
             return;
         };
-        let chain = master.state.config().and_then(|it| it.chains.get(&shard));
+        let chain = master
+            .state
+            .config()
+            .and_then(|config| config.chains.get(&shard));
         let Some((term, chain)) = master.term.as_ref().zip(chain) else {
             return;
         };

@@ -55,7 +55,9 @@ pub(in crate::sim) fn serves(cluster: &mut Cluster, bound_ms: u64) -> Result<(),
         for writer in &mut writers {
             writer.write(cluster)?;
             let bound = Duration::from_millis(bound_ms);
-            if let Some((rule, what)) = cluster.at(writer.shard, |it| writer.violation(it, bound)) {
+            if let Some((rule, what)) =
+                cluster.at(writer.shard, |cluster| writer.violation(cluster, bound))
+            {
                 let (shard, before) = (writer.shard, &writer.members);
                 report(
                     cluster,
@@ -94,7 +96,8 @@ impl Writer {
         }
         let is_dialable = |only: u64| {
             cluster.nodes.keys().any(|n| dials(cluster, *n, only))
-                || (cluster.masters.as_ref()).is_some_and(|it| it.can_probe(cluster, only))
+                || (cluster.masters.as_ref())
+                    .is_some_and(|masters| masters.can_probe(cluster, only))
         };
         match now[..] {
             [only] if self.members.len() > 1 && !is_dialable(only) => {

@@ -64,8 +64,8 @@ fn start(hosts: u64, replicas: u64, leader: u64) -> Vec<String> {
 
 /// Returns the commands that change the failed connections from `before` to `after`.
 fn change(before: &BTreeSet<Connection>, after: &BTreeSet<Connection>) -> Vec<String> {
-    let healed = before.difference(after).map(|it| ("unblock", it));
-    let failed = after.difference(before).map(|it| ("block", it));
+    let healed = before.difference(after).map(|link| ("unblock", link));
+    let failed = after.difference(before).map(|link| ("block", link));
     let commands = healed.chain(failed);
     commands
         .map(|(verb, (from, to, port))| format!("{verb} {from}->{to} {port}"))

@@ -63,7 +63,7 @@ fn wanted(round: &mut Round<'_>, budget: &mut TransferBudget) {
         .collect();
     for (shard, node) in wanted {
         let is_reordered =
-            (round.desired.shard(shard)).is_some_and(|it| it.order().contains(&node));
+            (round.desired.shard(shard)).is_some_and(|record| record.order().contains(&node));
         let by = match round.desired.wanted_merge(shard) {
             _ if is_reordered => "a reordering",
             Some(_) => "a merge or an operator",

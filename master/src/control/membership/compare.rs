@@ -180,9 +180,10 @@ impl Comparison<'_> {
             found.extend(self.replica(chain, member, seen, replica));
             // J3: a replica that the merged config has stopped has lost nothing. The report of that
             // config may come later.
-            let has_ended =
-                |it: &ReplicaReport| it.is_merging && it.standing == ReplicaRole::Outside;
-            if let Some(replica) = replica.filter(|it| !has_ended(it)) {
+            let has_ended = |replica: &ReplicaReport| {
+                replica.is_merging && replica.standing == ReplicaRole::Outside
+            };
+            if let Some(replica) = replica.filter(|replica| !has_ended(replica)) {
                 found.extend(self.sync(chain, record, member, (seen, replica)));
                 found.extend(self.beyond_repair(chain, record, member, (seen, replica)));
             }

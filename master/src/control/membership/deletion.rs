@@ -73,11 +73,11 @@ impl WeakDescendants {
         let Some(config) = desired.config() else {
             return Self(weak);
         };
-        for child in (config.parents.keys()).filter(|it| config.chains.contains_key(it)) {
+        for child in (config.parents.keys()).filter(|shard| config.chains.contains_key(shard)) {
             let in_sync = desired
                 .shard(*child)
                 .into_iter()
-                .flat_map(|it| it.in_sync());
+                .flat_map(|record| record.in_sync());
             let running = in_sync.filter(|node| observed.is_reporting(**node, now));
             if running.count() < desired.replicas_wanted() {
                 for ancestor in config.ancestors(*child) {
@@ -93,7 +93,8 @@ impl WeakDescendants {
     fn check(&self, observed: &Observed, node: NodeId, shard: ShardId) -> Result<(), KeepReason> {
         let has_data = |shard| {
             let replica = observed.node(node).and_then(|seen| seen.replica(shard));
-            replica.is_some_and(|it| it.last > Seq::ZERO && it.why != STATE_INCOMPLETE)
+            replica
+                .is_some_and(|replica| replica.last > Seq::ZERO && replica.why != STATE_INCOMPLETE)
         };
         let mut weak = self.0.get(&shard).into_iter().flatten();
         let missed = weak.find(|child| !has_data(**child));
@@ -127,7 +128,7 @@ fn check_chains(
     }
     let mut heirs = config.chains.values().filter(|chain| {
         chain.range.contains(&retired.start)
-            || rows.is_some_and(|it| it.contains(&chain.range.start))
+            || rows.is_some_and(|rows| rows.contains(&chain.range.start))
     });
     heirs.try_for_each(check)
 }

@@ -92,7 +92,7 @@ fn patience(round: &Round<'_>, shard: ShardId) -> Duration {
         .ledger
         .shards
         .get(&shard)
-        .map_or(0, |it| it.dropped_learners);
+        .map_or(0, |entry| entry.dropped_learners);
     let factor = 2_u32.saturating_pow(dropped) - 1;
     LEARNER_STUCK_AFTER
         .saturating_mul(factor)

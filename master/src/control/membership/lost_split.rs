@@ -48,7 +48,9 @@ pub fn recovery_changes(
         changes.push(recovery.adopt(&lost));
         expected_epoch = desired.recovery_epoch(chain);
     }
-    let children = lost.iter().map(|it| (it.shard, it.node.unwrap_or(node)));
+    let children = lost
+        .iter()
+        .map(|child| (child.shard, child.node.unwrap_or(node)));
     for (shard, node) in std::iter::once((chain.shard, node)).chain(children) {
         changes.push(Change::ReconfigureChain {
             shard,
@@ -84,7 +86,8 @@ impl Recovery<'_> {
 
     /// Returns true if a retired shard began at `key`.
     pub(crate) fn is_merged_at(&self, key: &Bytes) -> bool {
-        let mut retired = (self.desired.config().into_iter()).flat_map(|it| it.retired.values());
+        let mut retired =
+            (self.desired.config().into_iter()).flat_map(|config| config.retired.values());
         retired.any(|retired| retired.start == *key)
     }
 
@@ -92,7 +95,8 @@ impl Recovery<'_> {
     pub(crate) fn lost_shards(&self, node: NodeId) -> Vec<LostShard> {
         let mut orphans: Vec<(&KeyRange, Seq, NodeId, ShardId)> = Vec::new();
         // The right shard of a merge may be older than the left one.
-        let has_merges = (self.desired.config()).is_some_and(|it| it.level >= Level::RELEASE_0_5);
+        let has_merges =
+            (self.desired.config()).is_some_and(|config| config.level >= Level::RELEASE_0_5);
         for (node, _) in self.observed.nodes() {
             let unknown = self.replicas(node).filter(|replica| {
                 self.desired.shard(replica.shard).is_none()
@@ -147,7 +151,7 @@ impl Recovery<'_> {
             return Vec::new();
         };
         let (to, order) = (None, Vec::new());
-        let learners = config.learners_of(shard).iter().map(|it| it.node);
+        let learners = config.learners_of(shard).iter().map(|learner| learner.node);
         let moves = (record.moves().keys()).map(|&from| Change::MoveMember { shard, from, to });
         let order = (!record.order().is_empty()).then_some(Change::OrderChain { shard, order });
         let drops = learners.map(|node| Change::DropLearner { shard, node });
@@ -174,8 +178,13 @@ impl Recovery<'_> {
             // The shards between a parent and its child are younger than the child.
             let parent = starts[..no].iter().rfind(|(older, _)| *older < shard);
             // A retired shard has kept its parent, if it had one.
-            let is_new = (self.desired.config()).is_none_or(|it| !it.retired.contains_key(&shard));
-            parents.extend(parent.filter(|_| is_new).map(|(it, _)| (shard, *it)));
+            let is_new =
+                (self.desired.config()).is_none_or(|config| !config.retired.contains_key(&shard));
+            parents.extend(
+                parent
+                    .filter(|_| is_new)
+                    .map(|(parent, _)| (shard, *parent)),
+            );
         }
         Change::AdoptSplits { chains, parents }
     }

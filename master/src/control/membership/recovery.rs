@@ -141,7 +141,7 @@ impl Recovery<'_> {
         let head = self.reporting(chain.head()?.node);
         let serves = head
             .and_then(|seen| seen.replica(parent))
-            .is_some_and(|it| it.epoch == chain.epoch && it.serving_reads);
+            .is_some_and(|replica| replica.epoch == chain.epoch && replica.serving_reads);
         let may_fork = !serves && self.best_data().is_none();
         let is_empty = self.desired.shard(shard)?.in_sync().is_empty();
         (self.desired.parent_to_recover(shard).is_some() || (is_empty && may_fork))

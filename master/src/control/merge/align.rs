@@ -118,8 +118,11 @@ impl<'a> Pair<'a> {
         }
         // The history has a size also while a new epoch has no report yet.
         let history = self.observed.load_history();
-        let bytes =
-            |chain: &ChainConfig| history.shard(chain.shard).map(|it| it.weight.bytes as u64);
+        let bytes = |chain: &ChainConfig| {
+            history
+                .shard(chain.shard)
+                .map(|measured| measured.weight.bytes as u64)
+        };
         ways.sort_by_key(|(moving, target)| {
             let stays = !self.must_leave_weak_nodes(moving, target);
             (
@@ -149,7 +152,7 @@ impl<'a> Pair<'a> {
     }
 
     fn zones(&self, chain: &ChainConfig) -> usize {
-        let nodes = (chain.members.iter()).filter_map(|it| self.config.nodes.get(&it.node));
+        let nodes = (chain.members.iter()).filter_map(|member| self.config.nodes.get(&member.node));
         let zones: BTreeSet<&str> = nodes.map(|info| info.zone.as_str()).collect();
         zones.len()
     }
@@ -182,7 +185,7 @@ impl<'a> Pair<'a> {
         }
         let leaving = member_nodes(moving)
             .into_iter()
-            .find(|it| !order.contains(it));
+            .find(|node| !order.contains(node));
         let is_automatic = (self.desired.merge_request(shard))
             .is_some_and(|request| request.by != Controller::Operator);
         let step = match (leaving, joining.first().copied()) {
@@ -213,7 +216,7 @@ impl<'a> Pair<'a> {
         let seen = self
             .observed
             .node(node)
-            .filter(|it| it.is_reporting(self.now));
+            .filter(|seen| seen.is_reporting(self.now));
         let state = self.observed.states().get(node).state;
         Some(if self.desired.shard(shard)?.unwanted().contains(&node) {
             format!("an operator removed from it: run `catena chain add-member {shard} {node}`")

@@ -61,9 +61,9 @@ impl Next {
         let paused = Pair::paused_controller(desired);
         if let Some((shard, why)) = pair.obstacle() {
             let has_moves = (desired.shard(shard))
-                .is_some_and(|it| !(it.moves().is_empty() && it.order().is_empty()));
+                .is_some_and(|record| !(record.moves().is_empty() && record.order().is_empty()));
             let has_learner =
-                (desired.config()).is_some_and(|it| !it.learners_of(shard).is_empty());
+                (desired.config()).is_some_and(|config| !config.learners_of(shard).is_empty());
             return match paused.filter(|_| has_moves || has_learner) {
                 Some(paused) => Self::Wait(format!("{why}, but {paused}")),
                 None if has_moves || has_learner => Self::AwaitMembers(why),
@@ -105,7 +105,9 @@ impl Next {
 
     fn with_plan(pair: &Pair<'_>, request: &MergeRequest, plan: &MergePlan) -> Self {
         let (right, observed) = (pair.right, pair.observed);
-        let newest = plan.merged_under(right).map_or(Epoch::ZERO, |it| it.epoch);
+        let newest = plan
+            .merged_under(right)
+            .map_or(Epoch::ZERO, |merged| merged.epoch);
         let merged = observed.nodes().find_map(|(node, seen)| {
             let epoch = seen.replica(request.left)?.epoch;
             let is_merged = (plan.merged.epoch..=newest).contains(&epoch);
@@ -125,9 +127,9 @@ impl Next {
         let doubtful = right.members.iter().find_map(|member| {
             let seen = observed
                 .node(member.node)
-                .filter(|it| it.disk == member.disk);
+                .filter(|seen| seen.disk == member.disk);
             let replica = seen.and_then(|seen| seen.replica(right.shard));
-            let why = match replica.filter(|it| it.epoch == right.epoch) {
+            let why = match replica.filter(|replica| replica.epoch == right.epoch) {
                 Some(replica) if replica.is_merging => "has the seal".to_owned(),
                 Some(replica) if replica.in_sync => return None,
                 _ => format!("is not in sync in epoch {} yet", right.epoch),
@@ -182,7 +184,11 @@ pub(super) fn compare(
         });
     }
     if !merged.is_empty() {
-        found.retain(|it| it.shard().is_none_or(|shard| !merged.contains(&shard)));
+        found.retain(|discrepancy| {
+            discrepancy
+                .shard()
+                .is_none_or(|shard| !merged.contains(&shard))
+        });
     }
     found.extend(merging);
 }

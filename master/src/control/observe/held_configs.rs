@@ -48,7 +48,7 @@ impl HeldConfigs {
             .extend(parents.map(|(child, parent)| (*child, *parent)));
         let retired = config.retired.iter();
         self.retired
-            .extend(retired.map(|(shard, it)| (*shard, it.clone())));
+            .extend(retired.map(|(shard, entry)| (*shard, entry.clone())));
         self.planned.extend(config.merges.keys());
         self.level = self.level.max(config.level);
         let newer = config.position >= self.newest;
@@ -59,7 +59,10 @@ impl HeldConfigs {
         }
         self.newest = self.newest.max(config.position);
         self.forced_thaw = self.forced_thaw.max(config.forced_thaw);
-        let candidate = config.candidate.as_ref().map(|it| it.settings.version);
+        let candidate = config
+            .candidate
+            .as_ref()
+            .map(|candidate| candidate.settings.version);
         let newest = candidate.unwrap_or_default().max(config.settings.version);
         self.settings = self.settings.max(newest);
     }

@@ -270,8 +270,15 @@ impl LoadHistory {
             self.read(config, now, load_of);
             self.drop_samples(now);
         }
-        let weights = self.shards.iter().map(|(shard, it)| (*shard, it.weight));
-        self.weights = Arc::new(weights.filter(|(_, it)| *it != Weight::default()).collect());
+        let weights = self
+            .shards
+            .iter()
+            .map(|(shard, history)| (*shard, history.weight));
+        self.weights = Arc::new(
+            weights
+                .filter(|(_, weight)| *weight != Weight::default())
+                .collect(),
+        );
     }
 
     /// Takes a reading of each shard. One whose rates are ignored follows the trend of the others.
@@ -341,15 +348,17 @@ impl LoadHistory {
     fn drop_samples(&mut self, now: Mono) {
         let sampled = self.shards.values_mut();
         let mut sampled: Vec<&mut ShardHistory> = sampled
-            .filter(|it| !(it.size_samples.is_empty() && it.request_samples.by_age.is_empty()))
+            .filter(|history| {
+                !(history.size_samples.is_empty() && history.request_samples.by_age.is_empty())
+            })
             .collect();
-        sampled.sort_by_key(|it| Reverse(it.weight.requests_per_s() as u64));
+        sampled.sort_by_key(|history| Reverse(history.weight.requests_per_s() as u64));
         for (rank, history) in sampled.iter_mut().enumerate() {
             if rank >= BUSIEST_SAMPLED_MAX || now.since(history.sampled_at) > SAMPLES_KEPT_FOR {
                 history.request_samples = RequestSamples::default();
             }
         }
-        sampled.sort_by_key(|it| Reverse(it.weight.bytes as u64));
+        sampled.sort_by_key(|history| Reverse(history.weight.bytes as u64));
         for (rank, history) in sampled.iter_mut().enumerate() {
             if rank >= LARGEST_SAMPLED_MAX || now.since(history.sized_at) > SAMPLES_KEPT_FOR {
                 history.size_samples = Vec::new();

@@ -114,12 +114,14 @@ impl Reachability {
             let Some(Unheard::HeardBy(reporter)) = self.unheard(peer) else {
                 return None;
             };
-            let seen = observed.node(reporter).filter(|it| it.is_reporting(now))?;
+            let seen = observed
+                .node(reporter)
+                .filter(|seen| seen.is_reporting(now))?;
             let mut forwarded = seen.last.as_ref()?.report.forwarded.iter();
-            let lost = forwarded.find(|it| it.peer == peer);
+            let lost = forwarded.find(|links| links.peer == peer);
             let may_be_lost =
                 |lost: &[NodeId]| lost.contains(&node) || lost.len() >= LOST_PEERS_MAX;
-            (!lost.is_some_and(|it| may_be_lost(&it.lost)))
+            (!lost.is_some_and(|links| may_be_lost(&links.lost)))
                 .then_some((node, Unheard::HeardBy(peer)))
         };
         let heard = config.chains.values().flat_map(|chain| {

@@ -24,7 +24,10 @@ impl Observed {
     pub fn shard_load(&self, chain: &ChainConfig) -> Option<ShardLoad> {
         let (head, others) = chain.members.split_first()?;
         let mut total = self.member_load(chain, head)?.clone();
-        for load in others.iter().filter_map(|it| self.member_load(chain, it)) {
+        for load in others
+            .iter()
+            .filter_map(|member| self.member_load(chain, member))
+        {
             total.bytes = total.bytes.max(load.bytes);
             total.reads_per_s = total.reads_per_s.saturating_add(load.reads_per_s);
         }
@@ -33,8 +36,9 @@ impl Observed {
 
     /// Like [`Self::shard_load`], but only if every member has just reported its part.
     pub(crate) fn current_shard_load(&self, chain: &ChainConfig, now: Mono) -> Option<ShardLoad> {
-        let is_current =
-            |it: &Member| self.is_reporting(it.node, now) && self.member_load(chain, it).is_some();
+        let is_current = |member: &Member| {
+            self.is_reporting(member.node, now) && self.member_load(chain, member).is_some()
+        };
         let is_complete = chain.members.iter().all(is_current);
         self.shard_load(chain).filter(|_| is_complete)
     }

@@ -69,7 +69,7 @@ impl<'a> Search<'a> {
             let weight = self.balance.weight(chain.shard);
             Some((chain, self.relocation(chain, weight, MARGIN)?))
         });
-        let (chain, best) = best_by(found, |(_, it)| it.gain.beyond(MARGIN))?;
+        let (chain, best) = best_by(found, |(_, best)| best.gain.beyond(MARGIN))?;
         let shard = chain.shard;
         let moves = best.moves.iter();
         let moves = moves.map(|&(from, to)| RebalanceStep::Move { shard, from, to });
@@ -159,10 +159,12 @@ impl<'a> Search<'a> {
         });
         let several = (2..=members.len())
             .filter_map(|count| self.replace(&members, &busiest[..count], &targets, weight));
-        let best = best_by(single.chain(several), |it| it.gain.beyond(margin))?;
+        let best = best_by(single.chain(several), |candidate| {
+            candidate.gain.beyond(margin)
+        })?;
         let needed = WHOLE_CHAIN_GAIN_MIN * best.gain.beyond(margin);
         let whole = self.replace(&members, &members, &targets, weight);
-        let whole = whole.filter(|it| it.gain.beyond(margin) >= needed);
+        let whole = whole.filter(|candidate| candidate.gain.beyond(margin) >= needed);
         Some(whole.unwrap_or(best))
     }
 

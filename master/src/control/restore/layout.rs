@@ -44,13 +44,22 @@ impl Layout {
         let retired = remove_merged(&mut newest, config, held);
         let is_new = |chain: &ChainConfig| !config.chains.contains_key(&chain.shard);
         let mut by_key: Vec<&ChainConfig> = newest.into_values().collect();
-        by_key.sort_by_key(|it| (it.range.start.clone(), is_new(it), Reverse(it.epoch)));
+        by_key.sort_by_key(|chain| {
+            (
+                chain.range.start.clone(),
+                is_new(chain),
+                Reverse(chain.epoch),
+            )
+        });
 
         let mut is_inferred = false;
         let mut disjoint: Vec<ChainConfig> = Vec::new();
         for chain in by_key {
             let start = &chain.range.start;
-            if let Some(left) = disjoint.last_mut().filter(|it| it.range.contains(start)) {
+            if let Some(left) = disjoint
+                .last_mut()
+                .filter(|chain| chain.range.contains(start))
+            {
                 // A child is newer than every config that still has its keys. Otherwise its split
                 // was lost in an earlier restore, and never took effect.
                 if left.range.start == *start || (is_new(chain) && chain.epoch <= left.epoch) {
@@ -68,7 +77,7 @@ impl Layout {
         let mut unused = highest.saturating_add(SHARD_IDS_SKIPPED);
         let mut disjoint = disjoint.into_iter().peekable();
         while let Some(chain) = disjoint.next() {
-            let next: Option<Bytes> = disjoint.peek().map(|it| it.range.start.clone());
+            let next: Option<Bytes> = disjoint.peek().map(|chain| chain.range.start.clone());
             if let Some(start) = chain.range.end.clone().filter(|_| chain.range.end != next) {
                 // An absent node may know this child under the next ID, with another config.
                 unused = unused.saturating_add(1);
@@ -128,7 +137,7 @@ fn remove_merged(
         return BTreeMap::new();
     }
     let mut by_key: Vec<&ChainConfig> = newest.values().copied().collect();
-    by_key.sort_by_key(|it| (&it.range.start, Reverse(it.epoch)));
+    by_key.sort_by_key(|chain| (&chain.range.start, Reverse(chain.epoch)));
     let (mut ended, mut covering) = (held.retired.clone(), Vec::<&ChainConfig>::new());
     for chain in by_key {
         let shard = chain.shard;
@@ -157,7 +166,7 @@ fn remove_merged(
     ended.retain(|shard, _| !newest.contains_key(shard) && !config.retired.contains_key(shard));
     let is_listed = |shard: &ShardId| config.chains.contains_key(shard);
     let mut ended = Vec::from_iter(ended);
-    ended.sort_by_key(|(shard, it)| Reverse((is_listed(shard), it.version)));
+    ended.sort_by_key(|(shard, retired)| Reverse((is_listed(shard), retired.version)));
     let listed = ended.iter().filter(|(shard, _)| is_listed(shard)).count();
     ended.truncate(listed.max(RETIRED_MAX.saturating_sub(config.retired.len())));
     ended.into_iter().collect()

@@ -145,9 +145,11 @@ fn adopt(round: &mut Round<'_>, layout: Option<&Layout>) -> bool {
     let (config, before) = (round.config, round.action_count());
     let cause = || "nodes hold configs that are newer than the backup".to_owned();
     // The retired shards go first, and make room for the chains that have their keys.
-    if let Some(layout) = layout.filter(|it| !it.retired.is_empty()) {
+    if let Some(layout) = layout.filter(|layout| !layout.retired.is_empty()) {
         let retired = layout.retired.iter().take(ADOPTED_PER_COMMAND_MAX);
-        let retired = retired.map(|(shard, it)| (*shard, it.clone())).collect();
+        let retired = retired
+            .map(|(shard, entry)| (*shard, entry.clone()))
+            .collect();
         round.propose(cause(), Change::AdoptMerges(retired));
         return true;
     }
@@ -160,13 +162,13 @@ fn adopt(round: &mut Round<'_>, layout: Option<&Layout>) -> bool {
         held.is_none_or(|held| held.epoch < chain.epoch) || parent_of(chain).is_some()
     };
     // In the order of their IDs, a parent is narrowed before its children appear.
-    let chains = layout.into_iter().flat_map(|it| it.chains.values());
+    let chains = layout.into_iter().flat_map(|layout| layout.chains.values());
     let chains = chains.filter(newer).take(ADOPTED_PER_COMMAND_MAX);
     let mut chains: Vec<ChainConfig> = chains.cloned().collect();
     let mut parents: Vec<_> = chains.iter().filter_map(parent_of).collect();
     // The parent of a retired shard may be any chain, so it waits for the last command.
     if chains.len() < ADOPTED_PER_COMMAND_MAX {
-        let all = layout.into_iter().flat_map(|it| it.parents.clone());
+        let all = layout.into_iter().flat_map(|layout| layout.parents.clone());
         parents.extend(all.filter(|(child, _)| config.retired.contains_key(child)));
     }
     if !parents.is_empty() {

@@ -169,7 +169,7 @@ fn sorted(requests: &RequestSamples) -> Option<&[Bytes]> {
 
 /// Returns the positions of the samples that equal `key`.
 fn run_of(sorted: &[Bytes], key: &Bytes) -> Range<usize> {
-    sorted.partition_point(|it| it < key)..sorted.partition_point(|it| it <= key)
+    sorted.partition_point(|sample| sample < key)..sorted.partition_point(|sample| sample <= key)
 }
 
 /// Returns true if each side of `cut` got a similar number of the older and of the newer requests.

@@ -77,7 +77,9 @@ pub(super) fn too_large(desired: &MasterState, observed: &Observed) -> Vec<Findi
     let weights = loads.weights().iter();
     let large = weights.filter(|(_, weight)| weight.bytes as u64 > bytes_max);
     let found = large.filter_map(|(shard, weight)| {
-        let history = loads.shard(*shard).filter(|it| it.is_measured())?;
+        let history = loads
+            .shard(*shard)
+            .filter(|history| history.is_measured())?;
         let (range, bytes) = (&config.chains.get(shard)?.range, weight.bytes as u64);
         let (requests, groups) = (&history.request_samples, desired.keep_together());
         let (sizes, share) = (
@@ -120,11 +122,12 @@ fn busiest<'a>(
 ) -> Vec<(&'a ChainConfig, &'a ShardHistory)> {
     let floor = desired.scaling().hot_requests_per_s as f64;
     let settled = model.settled().iter();
-    let all = settled.filter_map(|it| Some((*it, observed.load_history().shard(it.shard)?)));
+    let all = settled
+        .filter_map(|settled| Some((*settled, observed.load_history().shard(settled.shard)?)));
     let mut busy: Vec<_> = all
-        .filter(|(_, it)| it.is_measured() && it.weight.requests_per_s() >= floor)
+        .filter(|(_, history)| history.is_measured() && history.weight.requests_per_s() >= floor)
         .collect();
-    busy.sort_by_key(|(_, it)| std::cmp::Reverse(it.weight.requests_per_s() as u64));
+    busy.sort_by_key(|(_, history)| std::cmp::Reverse(history.weight.requests_per_s() as u64));
     busy.truncate(FINDINGS_MAX);
     busy
 }
@@ -142,7 +145,10 @@ pub(super) fn hot(
         return Vec::new();
     }
     let nodes = model.available();
-    let total: f64 = (nodes.iter().map(|it| model.balance().work_as_member(*it))).sum();
+    let total: f64 = (nodes
+        .iter()
+        .map(|node| model.balance().work_as_member(*node)))
+    .sum();
     let mut planner = Planner {
         desired,
         observed,

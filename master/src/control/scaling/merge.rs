@@ -17,7 +17,7 @@ use crate::state::{Change, Controller, MasterState, ScalingStep, WallMs};
 /// Counts the automatic merges that began within `window` before `wall`.
 pub(crate) fn automatic_merges(desired: &MasterState, window: Duration, wall: WallMs) -> usize {
     let events = desired.events().rev();
-    let recent = events.take_while(|it| is_within(Some(it.at), window, wall));
+    let recent = events.take_while(|event| is_within(Some(event.at), window, wall));
     recent
         .filter(|event| event.by == Controller::Scaling && event.is_merge_request())
         .count()
@@ -26,7 +26,12 @@ pub(crate) fn automatic_merges(desired: &MasterState, window: Duration, wall: Wa
 /// Rejects the splits that have failed their trial, and starts the merges that are due.
 pub(super) fn run(round: &mut Round<'_>) {
     let tracker = round.observed.scaling();
-    for trial in tracker.trials.open.iter().filter(|it| it.has_failed()) {
+    for trial in tracker
+        .trials
+        .open
+        .iter()
+        .filter(|trial| trial.has_failed())
+    {
         if let Some(how) = (trial.regression.as_ref()).filter(|_| trial.is_open(round.desired)) {
             let cause = format!("the split that made shard {} is undone: {how}", trial.shard);
             let range = trial.range.clone();
@@ -35,7 +40,7 @@ pub(super) fn run(round: &mut Round<'_>) {
     }
     let candidates = tracker.quiet.candidates.iter();
     let mut due = candidates
-        .take_while(|it| it.remaining().is_zero())
+        .take_while(|candidate| candidate.remaining().is_zero())
         .peekable();
     if due.peek().is_none() || hold(round).is_some() {
         return;

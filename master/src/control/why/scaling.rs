@@ -96,7 +96,12 @@ pub(super) fn add_merges(
     explanation: &mut Explanation,
 ) {
     let tracker = round.observed.scaling();
-    for trial in tracker.trials.open.iter().filter(|it| is_about(it.shard)) {
+    for trial in tracker
+        .trials
+        .open
+        .iter()
+        .filter(|trial| is_about(trial.shard))
+    {
         let subject = format!("the split that made shard {}", trial.shard);
         explanation.waits_for.push(match &trial.regression {
             Some(how) => format!("{subject} is undone if this lasts: {how}"),
@@ -104,7 +109,8 @@ pub(super) fn add_merges(
         });
     }
     let candidates = tracker.quiet.upcoming(round.desired);
-    let candidates = candidates.filter(|it| is_about(it.left) || is_about(it.right));
+    let candidates =
+        candidates.filter(|candidate| is_about(candidate.left) || is_about(candidate.right));
     for candidate in candidates.take(MERGES_MAX) {
         let delay = || merge::delay(round, candidate, round.desired.merge_requests().count());
         let why = candidate
@@ -124,7 +130,7 @@ fn add_merge_policy(round: &Round<'_>, explanation: &mut Explanation) {
     let policy = round.desired.scaling();
     let records = round.desired.shards();
     let automatic = records
-        .filter(|(_, it)| it.has_automatic_boundary())
+        .filter(|(_, record)| record.has_automatic_boundary())
         .count();
     if !policy.merges {
         if automatic > 0 {
@@ -177,7 +183,7 @@ fn add_placement(round: &Round<'_>, explanation: &mut Explanation) {
         explanation.waits_for.push(line);
     }
     let steps = round.found.iter();
-    for step in steps.filter(|it| matches!(it, Discrepancy::Imbalanced { .. })) {
+    for step in steps.filter(|found| matches!(found, Discrepancy::Imbalanced { .. })) {
         let line = format!("placement: {}", with_age(round, step));
         explanation.waits_for.push(line);
     }

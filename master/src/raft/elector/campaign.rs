@@ -50,7 +50,10 @@ impl Elector {
         if let Phase::PreVoting { verdicts } = &mut self.phase
             && round == self.round
         {
-            verdicts.insert(from, response.map_or(Verdict::Refused, |it| it.verdict));
+            verdicts.insert(
+                from,
+                response.map_or(Verdict::Refused, |response| response.verdict),
+            );
         }
     }
 
@@ -127,7 +130,8 @@ impl Elector {
         if let Some(response) = response {
             self.record_vote(response.vote);
         }
-        let has_voted = response.is_some_and(|it| it.vote_granted && it.vote == requested);
+        let has_voted =
+            response.is_some_and(|response| response.vote_granted && response.vote == requested);
         if let Phase::Voting { vote, is_granted } = &mut self.phase
             && *vote == requested
         {
@@ -157,7 +161,7 @@ impl Elector {
                 }
             }
             Phase::Electing { since, .. } => {
-                let written_at = local.last_write.as_ref().map_or(*since, |it| it.end);
+                let written_at = local.last_write.as_ref().map_or(*since, |write| write.end);
                 let idle = local.now.since(written_at.max(*since));
                 if !local.is_writing() && idle > self.timing.election_timeout() {
                     self.follow(local);

@@ -78,13 +78,19 @@ impl Contacts {
 
     /// Returns true if `voter` makes progress for this master, or one of the two waits for a disk.
     pub(super) fn supports(&self, local: &Local, voter: MasterId) -> bool {
-        let at = self.voters.get(&voter).and_then(|it| it.supported_at);
+        let at = self
+            .voters
+            .get(&voter)
+            .and_then(|contact| contact.supported_at);
         is_within(local, at, self.timing.silence_max())
     }
 
     /// Returns true if `voter` responds to anything.
     pub(super) fn responds(&self, local: &Local, voter: MasterId) -> bool {
-        let at = self.voters.get(&voter).and_then(|it| it.pinged_at);
+        let at = self
+            .voters
+            .get(&voter)
+            .and_then(|contact| contact.pinged_at);
         is_within(local, at, self.timing.silence_max()) || self.supports(local, voter)
     }
 

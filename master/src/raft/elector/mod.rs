@@ -315,7 +315,7 @@ impl Elector {
             received_at: local.now,
             disk_wait,
         };
-        let is_continued = self.backing.is_some_and(|it| it.vote == vote);
+        let is_continued = self.backing.is_some_and(|backing| backing.vote == vote);
         if !is_continued && backing.disk(local, self.timing) == BackedDisk::Stalled {
             return;
         }

@@ -43,7 +43,7 @@ impl Master {
         elector.observe(&local);
         match me {
             1 => (2..=voters)
-                .for_each(|it| elector.on_replicated(&local, id(it), leader(), local.now)),
+                .for_each(|voter| elector.on_replicated(&local, id(voter), leader(), local.now)),
             _ => elector.on_leader_message(&local, leader()),
         }
         Self { elector, local }

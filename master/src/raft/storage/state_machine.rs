@@ -177,7 +177,8 @@ impl RaftStateMachine<MasterRaft> for StateMachine {
         let (wanted, snapshots) = (meta.clone(), Arc::clone(&self.snapshots));
         let installed = blocking(move || snapshots.install(&wanted, snapshot.into_inner())).await;
         let durable = &self.snapshots.durable;
-        let state = installed.inspect_err(|_| durable.send_modify(|it| it.failed = true))?;
+        let state =
+            installed.inspect_err(|_| durable.send_modify(|durable| durable.failed = true))?;
         self.current = AppliedState {
             applied: meta.last_log_id,
             membership: meta.last_membership.clone(),

@@ -396,7 +396,10 @@ impl RaftNetwork<MasterRaft> for Peer {
             .await;
         let response: Result<InstallSnapshotResponse<MasterId>, InstallSnapshotError> =
             called.map_err(|failure| self.failed(failure, 0))?;
-        if response.as_ref().is_ok_and(|it| it.vote <= rpc.vote) {
+        if response
+            .as_ref()
+            .is_ok_and(|response| response.vote <= rpc.vote)
+        {
             self.book.peers.record_replicated(self.target, rpc.vote);
         }
         response.map_err(|error| RemoteError::new(self.target, RaftError::APIError(error)).into())

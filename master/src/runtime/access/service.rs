@@ -65,7 +65,11 @@ impl wire::access_server::Access for AccessService {
         let version = context.state().access().version;
         // The caller's next request to this master must see the change.
         let mut installed = context.access.table.subscribe();
-        let installed = installed.wait_for(|it| it.as_ref().is_none_or(|it| it.version >= version));
+        let installed = installed.wait_for(|installed| {
+            installed
+                .as_ref()
+                .is_none_or(|table| table.version >= version)
+        });
         let _ = tokio::time::timeout(READY_TIMEOUT, installed).await;
         let version = Some(version.into());
         Ok(Response::new(wire::ChangeAccessResponse { version }))
@@ -117,7 +121,7 @@ async fn wait_until_changeable(
         ));
     }
     let mut is_settled = context.access.is_settled.subscribe();
-    let is_settled = timeout_at(deadline, is_settled.wait_for(|it| *it))
+    let is_settled = timeout_at(deadline, is_settled.wait_for(|is_settled| *is_settled))
         .await
         .is_ok();
     context.check_leading()?;

@@ -137,7 +137,8 @@ impl NodeStream {
         // A node sends its table once it learns that the leader's is older. After a restore that
         // would be every node at once, so each learns it only if its predecessor did not deliver.
         let mut ours = self.stored();
-        let is_known = |ours: &Option<Arc<AccessTable>>| ours.as_ref().map(|it| it.version) >= held;
+        let is_known =
+            |ours: &Option<Arc<AccessTable>>| ours.as_ref().map(|table| table.version) >= held;
         let is_newer = !is_known(&ours.borrow());
         let turn = match is_newer {
             true => Some(self.shared.delivering.lock().await),
@@ -241,7 +242,7 @@ impl TableStore for NodeStream {
                     .access
                     .is_settled
                     .subscribe()
-                    .wait_for(|it| *it)
+                    .wait_for(|is_settled| *is_settled)
                     .await;
             }
             let budget = self.shared.budget.lock().await;

@@ -134,7 +134,7 @@ impl wire::admin_server::Admin for AdminService {
             Target::Chain(shard)
                 if state
                     .config()
-                    .is_some_and(|it| it.retired.contains_key(&shard)) =>
+                    .is_some_and(|config| config.retired.contains_key(&shard)) =>
             {
                 redirect::no_such(state.no_shard(shard).to_string())
             }

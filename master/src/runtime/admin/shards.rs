@@ -64,7 +64,11 @@ impl wire::shards_server::Shards for AdminService {
         let (state, pattern) = (context.state(), request.pattern.clone());
         let change = match request.remove {
             false => Change::AddKeepTogether { pattern },
-            true if state.keep_together().patterns().any(|it| *it == pattern) => {
+            true if state
+                .keep_together()
+                .patterns()
+                .any(|known| *known == pattern) =>
+            {
                 Change::RemoveKeepTogether { pattern }
             }
             true => {
@@ -90,8 +94,12 @@ impl wire::shards_server::Shards for AdminService {
 /// Describes the groups of `pattern` that an existing shard boundary divides.
 fn divided_groups(state: &MasterState, pattern: Bytes) -> Vec<String> {
     let groups = KeepTogether::only(pattern);
-    let chains = state.config().into_iter().flat_map(|it| it.chains.values());
-    let mut divided = chains.filter_map(|it| Some((it, groups.group_of(&it.range.start)?)));
+    let chains = state
+        .config()
+        .into_iter()
+        .flat_map(|config| config.chains.values());
+    let mut divided =
+        chains.filter_map(|chain| Some((chain, groups.group_of(&chain.range.start)?)));
     let listed = divided.by_ref().take(WARNINGS_MAX).map(|(chain, group)| {
         format!(
             "the keys with the prefix `{}` are already divided at `{}`, the start of shard {}: a \

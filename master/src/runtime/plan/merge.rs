@@ -118,7 +118,8 @@ fn forecast(state: &MasterState, pair: &Pair<'_>, response: &mut wire::MergeShar
             response.moving_shard_id = moving.shard.get();
             response.node_ids = node_ids(alignment.target);
             if copies > 0 {
-                response.copied_bytes = pair.bytes(moving).map(|it| it.saturating_mul(copies));
+                response.copied_bytes =
+                    pair.bytes(moving).map(|bytes| bytes.saturating_mul(copies));
             }
             if alignment.leaves_one_copy() {
                 response.warnings.push(format!(
@@ -128,9 +129,9 @@ fn forecast(state: &MasterState, pair: &Pair<'_>, response: &mut wire::MergeShar
                 ));
             }
             let paused = Pair::paused_controller(state);
-            response
-                .warnings
-                .extend(paused.map(|it| format!("the merge must wait, because {it}")));
+            response.warnings.extend(
+                paused.map(|controller| format!("the merge must wait, because {controller}")),
+            );
         }
         Err(why) => {
             response.copied_bytes = None;
@@ -142,7 +143,7 @@ fn forecast(state: &MasterState, pair: &Pair<'_>, response: &mut wire::MergeShar
     let bytes_max = state.scaling().shard_bytes_max;
     if let Some(bytes) = response
         .bytes
-        .filter(|it| *it > bytes_max && state.scaling().enabled)
+        .filter(|bytes| *bytes > bytes_max && state.scaling().enabled)
     {
         response.warnings.push(format!(
             "the merged shard has {}, so the scaling controller will split it again: its limit \
@@ -154,5 +155,9 @@ fn forecast(state: &MasterState, pair: &Pair<'_>, response: &mut wire::MergeShar
 }
 
 fn node_ids(chain: &ChainConfig) -> Vec<u64> {
-    chain.members.iter().map(|it| it.node.get()).collect()
+    chain
+        .members
+        .iter()
+        .map(|member| member.node.get())
+        .collect()
 }

@@ -17,16 +17,18 @@ const MERGES_MAX: usize = 16;
 pub(super) fn view(state: &MasterState, observed: &Observed, now: Mono) -> wire::ScalingStatus {
     let findings = control::scaling_findings(state, observed, now);
     let candidates = observed.scaling().quiet.upcoming(state);
-    let merges = candidates.take(MERGES_MAX).map(|it| wire::UpcomingMerge {
-        left_shard_id: it.left.get(),
-        right_shard_id: it.right.get(),
-        kind: it.reason.kind().to_owned(),
-        detail: it.to_string(),
-    });
+    let merges = candidates
+        .take(MERGES_MAX)
+        .map(|candidate| wire::UpcomingMerge {
+            left_shard_id: candidate.left.get(),
+            right_shard_id: candidate.right.get(),
+            kind: candidate.reason.kind().to_owned(),
+            detail: candidate.to_string(),
+        });
     wire::ScalingStatus {
         policy: Some(policy(state.scaling())),
         paused: state.is_paused(SCALING),
-        findings: findings.iter().map(|it| finding(state, it)).collect(),
+        findings: findings.iter().map(|found| finding(state, found)).collect(),
         splits_last_hour: control::automatic_splits(state, HOUR, clock::wall()) as u64,
         merges_last_hour: control::automatic_merges(state, HOUR, clock::wall()) as u64,
         upcoming_merges: merges.collect(),

@@ -22,7 +22,7 @@ pub(in crate::state) fn was_created_with_merges<'a>(
 pub(in crate::state) fn automatic_splits<'a>(
     events: impl Iterator<Item = &'a Event>,
 ) -> Vec<(ShardId, Origin)> {
-    let splits = events.filter(|it| it.action == "split" && it.by == Controller::Scaling);
+    let splits = events.filter(|event| event.action == "split" && event.by == Controller::Scaling);
     // A cause has the form `shard 1 is hot (…) (shard 2 takes the keys from …)`.
     let parsed = splits.filter_map(|event| {
         let (reason, rest) = event.cause.split_once(" (shard ")?;

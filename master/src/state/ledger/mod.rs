@@ -190,8 +190,8 @@ impl Ledger {
         };
         let departures = &mut entry(&mut self.shards, left).departures;
         for departure in ended.departures {
-            departures.retain(|it| it.node != departure.node || it.at > departure.at);
-            if departures.iter().all(|it| it.node != departure.node) {
+            departures.retain(|known| known.node != departure.node || known.at > departure.at);
+            if departures.iter().all(|known| known.node != departure.node) {
                 departures.push(departure);
             }
         }

@@ -116,8 +116,15 @@ impl ScalingMemory {
 
     /// Returns the time for which no shard may be split for load at `key`, if there is any left.
     pub(crate) fn barred_for(&self, key: &[u8], wall: WallMs) -> Option<Duration> {
-        let entries = self.barred.values().filter(|it| it.range.contains(key));
-        let left = entries.map(|it| it.backoff().saturating_sub(wall_distance(wall, it.at)));
+        let entries = self
+            .barred
+            .values()
+            .filter(|barred| barred.range.contains(key));
+        let left = entries.map(|barred| {
+            barred
+                .backoff()
+                .saturating_sub(wall_distance(wall, barred.at))
+        });
         left.max().filter(|left| !left.is_zero())
     }
 
@@ -144,8 +151,8 @@ impl ScalingMemory {
     fn take_backoff(&mut self, key: &[u8], at: WallMs) -> Duration {
         let entries = self.merged.iter().rev();
         let mut pauses = entries
-            .filter(|(_, it)| it.range.contains(key))
-            .map(|(no, it)| (*no, wall_distance(at, it.since)));
+            .filter(|(_, merged)| merged.range.contains(key))
+            .map(|(no, merged)| (*no, wall_distance(at, merged.since)));
         let Some((no, pause)) = pauses.find(|(_, pause)| *pause < BACKOFF_MAX) else {
             return Duration::ZERO;
         };
@@ -156,10 +163,10 @@ impl ScalingMemory {
 
     /// Returns the time for which the keys are now barred.
     fn record_regression(&mut self, range: KeyRange, at: WallMs) -> Duration {
-        let related = self.barred.values().filter(|it| {
-            it.range.overlap(&range).is_some() && wall_distance(at, it.at) < 2 * BACKOFF_MAX
+        let related = self.barred.values().filter(|barred| {
+            barred.range.overlap(&range).is_some() && wall_distance(at, barred.at) < 2 * BACKOFF_MAX
         });
-        let earlier = related.map(|it| it.count).max().unwrap_or(0);
+        let earlier = related.map(|barred| barred.count).max().unwrap_or(0);
         let count = earlier.saturating_add(1);
         let entry = BarredRange { range, count, at };
         let backoff = entry.backoff();
@@ -280,7 +287,7 @@ impl MasterState {
             let (start, boundary) = (&chain.range.start, self.automatic_boundary(chain.shard));
             *start > range.start
                 && range.contains(start)
-                && boundary.is_some_and(|it| it.origin == Origin::Load)
+                && boundary.is_some_and(|boundary| boundary.origin == Origin::Load)
         });
         let shards: Vec<ShardId> = inside.map(|chain| chain.shard).collect();
         if shards.is_empty() {

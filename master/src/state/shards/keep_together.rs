@@ -128,7 +128,7 @@ pub fn shorten_cut(cut: Bytes, samples: &[Bytes], groups: &KeepTogether) -> Byte
     let common = lower.iter().zip(upper).take_while(|(a, b)| a == b).count();
     let length = upper.len().min(common + 1);
     // Text stays valid UTF-8.
-    let length = std::str::from_utf8(upper).map_or(length, |it| it.ceil_char_boundary(length));
+    let length = std::str::from_utf8(upper).map_or(length, |text| text.ceil_char_boundary(length));
     let short = upper.slice(..length);
     match groups.group_of(&short) {
         None => short,
@@ -145,7 +145,7 @@ fn check_pattern(pattern: &[u8]) -> Result<(), String> {
         ));
     }
     let mut segments = pattern.split_inclusive(|byte| *byte == SEPARATOR);
-    if segments.any(|it| it.contains(&WILDCARD) && it != [WILDCARD, SEPARATOR]) {
+    if segments.any(|segment| segment.contains(&WILDCARD) && segment != [WILDCARD, SEPARATOR]) {
         return Err(format!(
             "invalid pattern `{}`: `*` must be a whole path segment followed by `/`; use \
              `tenant/*/` for one group per tenant, or `tenant/` for a single group",

@@ -38,7 +38,8 @@ impl MasterState {
     /// until the merge is complete or given up.
     #[must_use]
     pub fn wanted_merge(&self, shard: ShardId) -> Option<(ShardId, ShardId)> {
-        self.merge_request(shard).map(|it| (it.left, it.right))
+        self.merge_request(shard)
+            .map(|request| (request.left, request.right))
     }
 
     pub(crate) fn merge_request(&self, shard: ShardId) -> Option<&MergeRequest> {
@@ -48,7 +49,12 @@ impl MasterState {
     /// Returns all requests, each once.
     pub(crate) fn merge_requests(&self) -> impl Iterator<Item = &MergeRequest> {
         let records = self.shards.iter();
-        records.filter_map(|(shard, record)| record.merge.as_ref().filter(|it| it.right == *shard))
+        records.filter_map(|(shard, record)| {
+            record
+                .merge
+                .as_ref()
+                .filter(|request| request.right == *shard)
+        })
     }
 
     /// Returns the right shard and the plan of the pending merge that `shard` is part of.
@@ -144,7 +150,7 @@ impl MasterState {
             Some(ChainStep::Remove(removals)) if shard == right => {
                 let (of_left, of_right) = (self.record(left)?, self.record(right)?);
                 let mut in_both = of_left.in_sync.intersection(&of_right.in_sync);
-                if in_both.any(|node| removals.iter().all(|it| it.node != *node)) {
+                if in_both.any(|node| removals.iter().all(|removal| removal.node != *node)) {
                     return Ok(());
                 }
                 "a member that is in sync in both must stay".to_owned()
@@ -173,7 +179,8 @@ impl MasterState {
         let (chain, record) = (self.chain(shard).ok()?, self.shards.get(&shard)?);
         let mut members = chain.members.iter().map(|member| member.node);
         self.unsettled(chain, record).or_else(|| {
-            let node = members.find(|it| self.is_draining(*it) || record.unwanted.contains(it));
+            let node =
+                members.find(|node| self.is_draining(*node) || record.unwanted.contains(node));
             let leaving = node.map(|node| format!("has yet to replace node {node}"));
             let joining = || Some(format!("has yet to add node {}", record.wanted.first()?));
             leaving.or_else(joining)
@@ -209,7 +216,9 @@ impl MasterState {
         command: &Command,
         shard: ShardId,
     ) -> Applied {
-        let request = self.merge_request(shard).filter(|it| !it.is_withdrawn);
+        let request = self
+            .merge_request(shard)
+            .filter(|request| !request.is_withdrawn);
         if let Some(mut request) = request.cloned() {
             self.log_merge(command, "withdraw-merge", (request.left, request.right));
             request.is_withdrawn = true;
@@ -241,7 +250,12 @@ impl MasterState {
                 return Err(rule("J1", format!("shard {shard} {obstacle}")));
             }
         }
-        let [ours, theirs] = chains.map(|it| it.members.iter().map(|it| (it.node, it.disk)));
+        let [ours, theirs] = chains.map(|chain| {
+            chain
+                .members
+                .iter()
+                .map(|member| (member.node, member.disk))
+        });
         if !ours.eq(theirs) {
             let why = format!("shards {left} and {right} differ in their members or their order");
             return Err(rule("J1", why));

@@ -40,13 +40,17 @@ impl MasterState {
     ) -> Delta {
         let listed = &self.created_config().retired;
         let excess = (listed.len() + shards.len()).saturating_sub(RETIRED_MAX);
-        let mut by_age = Vec::from_iter(listed.iter().map(|(shard, it)| (it.version, *shard)));
+        let mut by_age = Vec::from_iter(
+            listed
+                .iter()
+                .map(|(shard, retired)| (retired.version, *shard)),
+        );
         // The highest ID goes last: by it, a backup tells a forgotten shard from a new one.
         let highest = by_age.pop();
         by_age.sort_unstable();
         by_age.extend(highest);
         let forgotten = by_age.into_iter().take(excess);
-        let mut items = Vec::from_iter(forgotten.map(|(_, it)| DeltaItem::Retired(it, None)));
+        let mut items = Vec::from_iter(forgotten.map(|(_, shard)| DeltaItem::Retired(shard, None)));
         for (shard, retired) in shards {
             self.drop_merge_request(*shard);
             self.drop_split(*shard);

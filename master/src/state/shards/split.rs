@@ -46,10 +46,12 @@ impl MasterState {
     pub fn awaited_forks(&self, split: PendingSplit) -> impl Iterator<Item = NodeId> {
         let chain = |shard| self.config.as_ref()?.chains.get(&shard);
         let (parent, record) = (chain(split.parent), self.shards.get(&split.child));
-        let members = chain(split.child).into_iter().flat_map(|it| &it.members);
+        let members = chain(split.child)
+            .into_iter()
+            .flat_map(|chain| &chain.members);
         members.map(|member| member.node).filter(move |node| {
-            parent.is_some_and(|it| it.position(*node).is_some())
-                && record.is_some_and(|it| !it.in_sync.contains(node))
+            parent.is_some_and(|chain| chain.position(*node).is_some())
+                && record.is_some_and(|record| !record.in_sync.contains(node))
         })
     }
 
@@ -61,8 +63,8 @@ impl MasterState {
         let record = self.shards.get(&shard);
         let record = record.filter(|record| record.ceded.contains(&node));
         let split = record
-            .and_then(|it| it.split)
-            .filter(|it| it.parent == shard);
+            .and_then(|record| record.split)
+            .filter(|split| split.parent == shard);
         let child = split.and_then(|split| self.shards.get(&split.child));
         child.is_some_and(|record| record.in_sync.is_empty())
     }
@@ -71,7 +73,10 @@ impl MasterState {
     #[must_use]
     pub fn next_shard_id(&self) -> ShardId {
         let highest = self.shards.last().map(|(shard, _)| *shard);
-        let retired = self.config.as_ref().and_then(|it| it.retired.last());
+        let retired = self
+            .config
+            .as_ref()
+            .and_then(|config| config.retired.last());
         let highest = highest.max(retired.map(|(shard, _)| *shard));
         let highest = highest.max(self.shard_ids_skipped_to);
         ShardId::new(highest.map_or(0, ShardId::get).saturating_add(1))
@@ -231,7 +236,9 @@ impl MasterState {
     /// Ends the splits that were pending in a backup, and that the adopted chains have outgrown.
     pub(in crate::state) fn drop_outgrown_splits(&mut self) {
         let splits = self.shards.values().filter_map(|record| record.split);
-        let outgrown: Vec<_> = splits.filter(|it| !self.may_be_unforked(*it)).collect();
+        let outgrown: Vec<_> = splits
+            .filter(|split| !self.may_be_unforked(*split))
+            .collect();
         for split in outgrown {
             self.set_split(split, None);
         }
@@ -243,7 +250,10 @@ impl MasterState {
         let (Ok(parent), Ok(child)) = (self.chain(split.parent), self.chain(split.child)) else {
             return false;
         };
-        parent.members.iter().all(|it| child.members.contains(it))
+        parent
+            .members
+            .iter()
+            .all(|member| child.members.contains(member))
     }
 
     /// Ends the pending split of a shard that a restored state finds to be retired.
@@ -280,7 +290,9 @@ impl MasterState {
     /// has no in-sync member. The child's data may still be in the parent's replicas.
     #[must_use]
     pub fn parent_to_recover(&self, shard: ShardId) -> Option<ShardId> {
-        let split = self.pending_split(shard).filter(|it| it.child == shard)?;
+        let split = self
+            .pending_split(shard)
+            .filter(|split| split.child == shard)?;
         let (parent, child) = (self.chain(split.parent).ok()?, self.chain(shard).ok()?);
         let is_empty = self.shards.get(&shard)?.in_sync.is_empty();
         let may_fork = self.awaited_forks(split).next().is_some();

@@ -34,11 +34,12 @@ impl World {
             return;
         }
         let learners = replicas.iter_mut();
-        for replica in learners.filter(|it| it.standing == ReplicaRole::Learner) {
+        for replica in learners.filter(|replica| replica.standing == ReplicaRole::Learner) {
             let subject = format!("shard {} node {node}", replica.shard);
             let mut events = self.state.events().rev();
-            let added = events.find(|it| it.action == "add-learner" && it.subject == subject);
-            replica.copying |= added.is_some_and(|it| self.wall().0 < it.at.0 + CATCH_UP_MS);
+            let added =
+                events.find(|event| event.action == "add-learner" && event.subject == subject);
+            replica.copying |= added.is_some_and(|event| self.wall().0 < event.at.0 + CATCH_UP_MS);
         }
     }
 
@@ -51,7 +52,9 @@ impl World {
     /// Counts the events with one of these actions.
     pub(crate) fn count(&self, actions: &[&str]) -> usize {
         let events = self.state.events();
-        events.filter(|it| actions.contains(&&*it.action)).count()
+        events
+            .filter(|event| actions.contains(&&*event.action))
+            .count()
     }
 
     /// Appends each shard's first key, members and size, and the throughput, to the transcript.

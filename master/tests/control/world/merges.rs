@@ -33,7 +33,7 @@ impl World {
         let (nodes, merges) = (&self.nodes, &mut self.merges);
         merges.seals.retain(|(id, right), plan| {
             let chain = nodes[id].model.chains.get(right);
-            is_synced(&nodes[id], *right) && chain.is_some_and(|it| !plan.is_void_in(it))
+            is_synced(&nodes[id], *right) && chain.is_some_and(|chain| !plan.is_void_in(chain))
         });
         let config = self.state.config().expect("created").clone();
         for (right, plan) in &config.merges {
@@ -46,14 +46,14 @@ impl World {
             let published = config.chains.get(&merged.shard);
             assert!(
                 config.merges.contains_key(&right)
-                    || published.is_none_or(|it| it.epoch > merged.epoch || *it == merged),
+                    || published.is_none_or(|chain| chain.epoch > merged.epoch || *chain == merged),
                 "J7, J8: the masters have dropped the committed merge of shard {right}:\n{}",
                 self.transcript
             );
             // The right replica stops at once, and the left one reports the config a step later.
             let (is_durable, node) = (at < self.now, self.node(id));
             let held = node.model.chains.get(&merged.shard);
-            if is_durable && held.is_some_and(|it| it.epoch < merged.epoch) {
+            if is_durable && held.is_some_and(|chain| chain.epoch < merged.epoch) {
                 node.model.chains.remove(&right);
                 node.stored.remove(&right);
                 node.model.chains.insert(merged.shard, merged);
@@ -61,13 +61,13 @@ impl World {
         }
         for (id, node) in self.nodes.iter().filter(|_| config.level.get() >= 5) {
             let chains = node.model.chains.iter();
-            (self.merges.held).extend(chains.map(|(shard, it)| ((*id, *shard), it.clone())));
+            (self.merges.held).extend(chains.map(|(shard, chain)| ((*id, *shard), chain.clone())));
             let own = node
                 .model
                 .chains
                 .values()
-                .filter(|it| it.position(*id).is_some());
-            (self.merges.rows).extend(own.map(|it| ((*id, it.shard), it.range.clone())));
+                .filter(|chain| chain.position(*id).is_some());
+            (self.merges.rows).extend(own.map(|chain| ((*id, chain.shard), chain.range.clone())));
         }
     }
 
@@ -77,7 +77,7 @@ impl World {
             && !head.stopped
             && head.lag == 0
             && head.model.effective == self.state.position()
-            && head.model.chains.get(&right).map(|it| it.epoch) == Some(plan.right_epoch)
+            && head.model.chains.get(&right).map(|chain| chain.epoch) == Some(plan.right_epoch)
             && is_synced(head, right)
             && is_synced(head, plan.left());
         if is_ready {
@@ -127,13 +127,14 @@ impl World {
             }
             let mut derived = merges.derived.iter().filter(|((node, _), _)| *node == id);
             replica.is_merging = merges.seals.contains_key(&(id, replica.shard))
-                || derived
-                    .any(|(_, (it, at))| it.shard == replica.shard && self.now < at + FLUSH_MS);
+                || derived.any(|(_, (chain, at))| {
+                    chain.shard == replica.shard && self.now < at + FLUSH_MS
+                });
         }
         let orphans = node
             .stored
             .iter()
-            .filter(|it| !node.model.chains.contains_key(it));
+            .filter(|shard| !node.model.chains.contains_key(shard));
         let orphans = orphans.filter_map(|shard| merges.held.get(&(id, *shard)));
         replicas.extend(orphans.map(|chain| ReplicaReport {
             joined_epoch: Epoch::ZERO,

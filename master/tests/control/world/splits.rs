@@ -25,7 +25,7 @@ pub(super) struct Forks {
 pub(super) fn is_synced(node: &Node, shard: ShardId) -> bool {
     let chain = node.model.chains.get(&shard);
     let member = chain.and_then(|chain| chain.member(node.model.id, node.model.disk));
-    member.is_some_and(|it| node.synced.contains(&(shard, it.joined_epoch)))
+    member.is_some_and(|member| node.synced.contains(&(shard, member.joined_epoch)))
 }
 
 impl World {
@@ -43,7 +43,9 @@ impl World {
         let (epoch, key) = (self.epoch(shard), key.to_owned().into());
         self.propose(Change::SplitShard { shard, epoch, key });
         let split = self.state.pending_split(shard);
-        self.forks.splits.extend(split.map(|it| (it, epoch.next())));
+        self.forks
+            .splits
+            .extend(split.map(|split| (split, epoch.next())));
     }
 
     pub(crate) fn recover(&mut self, shard: ShardId, node: NodeId) {
@@ -79,7 +81,7 @@ impl World {
         };
         let is_cut = |a, b| self.cuts.contains(&(a, b)) || self.cuts.contains(&(b, a));
         let mut links = chain.members.windows(2);
-        chain.members.iter().all(|it| is_ready(it.node))
+        chain.members.iter().all(|member| is_ready(member.node))
             && !links.any(|pair| is_cut(pair[0].node, pair[1].node))
     }
 
@@ -101,14 +103,15 @@ impl World {
             let node = self.node(id);
             let recovered = node.model.chains[&half].recovered_member();
             let period = recovered
-                .filter(|it| it.node == id)
-                .map(|it| it.joined_epoch);
+                .filter(|member| member.node == id)
+                .map(|member| member.joined_epoch);
             node.synced.extend(period.map(|epoch| (half, epoch)));
         }
         let node = &self.nodes[&id];
         let chain = &node.model.chains[&child];
         let member = chain.member(id, node.model.disk);
-        let Some(member) = member.filter(|it| it.joined_epoch < first && !is_synced(node, child))
+        let Some(member) =
+            member.filter(|member| member.joined_epoch < first && !is_synced(node, child))
         else {
             return;
         };
@@ -121,7 +124,7 @@ impl World {
         let forks = !has_ceded && node.lag == 0 && !node.copying && self.can_commit(source);
         let before = chain.predecessor(id);
         let is_repaired =
-            has_ceded && before.is_some_and(|it| is_synced(&self.nodes[&it.node], child));
+            has_ceded && before.is_some_and(|member| is_synced(&self.nodes[&member.node], child));
         let node = self.node(id);
         node.placeholders.insert(child);
         if forks {

@@ -175,7 +175,8 @@ async fn every_master_follows_the_table_and_distrusts_it_after_a_restart_without
     let backup = admin.backup(by("alice", wire::BackupRequest::default()));
     drop(backup.await.expect("allowed"));
     let events = events(&leader).await;
-    let expected = ["add-user", "remove-user", "backup"].map(|it| format!("{it} user/alice"));
+    let expected =
+        ["add-user", "remove-user", "backup"].map(|action| format!("{action} user/alice"));
     assert!(events.ends_with(&expected), "{events:?}");
 
     drop(node);

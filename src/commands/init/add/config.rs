@@ -72,7 +72,11 @@ pub(super) fn files(
             warnings.push(text.to_owned());
         }
         // During a rotation, a new host must trust the old CA too.
-        let bundle: String = certs.bundle()?.into_iter().map(|it| it.1).collect();
+        let bundle: String = certs
+            .bundle()?
+            .into_iter()
+            .map(|certificate| certificate.1)
+            .collect();
         host_certificates(
             &addition.machines,
             (&authority, &bundle),
@@ -86,7 +90,7 @@ pub(super) fn files(
 /// Returns the path of the file that keeps the steps, whose name has the highest new IDs.
 pub(super) fn record(addition: &Addition<'_>) -> PathBuf {
     let part = |role: Role| {
-        let id = addition.of(role).map(|it| it.id).max()?;
+        let id = addition.of(role).map(|process| process.id).max()?;
         Some(format!("{}-{id}.", role.name()))
     };
     let name: String = Role::ALL.into_iter().filter_map(part).collect();
@@ -100,7 +104,7 @@ fn authority(existing: &Existing) -> Result<(CertDir, Authority), Failure> {
     let certs = CertDir::open(&dir).map_err(|failure| failed(failure.why))?;
     let authority = Authority::load(&certs.ca(), Some(existing.cluster));
     let authority = authority.map_err(|why| failed(why.to_string()))?;
-    match cluster_of(authority.info()).filter(|it| *it != existing.cluster) {
+    match cluster_of(authority.info()).filter(|cluster| *cluster != existing.cluster) {
         Some(other) => Err(failed(format!("it belongs to cluster {other}"))),
         None => Ok((certs, authority)),
     }
@@ -144,7 +148,7 @@ fn config(
         };
         let ip = host.parse::<IpAddr>().ok();
         let is_local = ip.map_or(host == "localhost", |ip| ip.is_loopback());
-        let address = if machine.listen.is_loopback() || ip.is_some_and(|it| it.is_unspecified()) {
+        let address = if machine.listen.is_loopback() || ip.is_some_and(|ip| ip.is_unspecified()) {
             SocketAddr::new(machine.listen, port).to_string()
         } else if is_local {
             continue;

@@ -159,7 +159,10 @@ impl Existing {
         let dir = lock.path().to_owned();
         let processes = processes_in(&dir.join("hosts"))?;
         let first = processes.first().ok_or_else(not_a_cluster)?;
-        if let Some(other) = processes.iter().find(|it| it.cluster != first.cluster) {
+        if let Some(other) = processes
+            .iter()
+            .find(|process| process.cluster != first.cluster)
+        {
             return Err(Failure::local(
                 format!("reading {}", other.path.display()),
                 format!(
@@ -170,7 +173,7 @@ impl Existing {
             ));
         }
         let paths = [entries(&dir.join(CERTS))?, entries(&dir.join(ADDED))?].concat();
-        let names = paths.iter().filter_map(|it| it.file_name()?.to_str());
+        let names = paths.iter().filter_map(|path| path.file_name()?.to_str());
         Ok(Self {
             cluster: first.cluster,
             former: processes_in(&dir.join(REPLACED))?,
@@ -182,15 +185,19 @@ impl Existing {
     }
 
     pub(super) fn of(&self, role: Role) -> impl Iterator<Item = &Process> {
-        self.processes.iter().filter(move |it| it.role == role)
+        self.processes
+            .iter()
+            .filter(move |process| process.role == role)
     }
 
     /// Returns the highest ID of `role` of which the directory has a trace. An operator may have
     /// deleted the directory of a host that is gone, or issued a certificate by hand.
     pub(super) fn id_max(&self, role: Role) -> u64 {
         let files = || self.processes.iter().chain(&self.former);
-        let own = files().filter(|it| it.role == role).map(|it| it.id);
-        let counted = files().filter_map(|it| it.count_of(role));
+        let own = files()
+            .filter(|process| process.role == role)
+            .map(|process| process.id);
+        let counted = files().filter_map(|process| process.count_of(role));
         let named = self.names.iter().flat_map(|name| name.split('.'));
         let named = named.filter_map(|part| {
             let mut words = part.split('-');
@@ -204,7 +211,7 @@ impl Existing {
 /// Returns the paths in a directory, or none if there is no such directory.
 fn entries(dir: &Path) -> Result<Vec<PathBuf>, Failure> {
     let listed = dir.read_dir();
-    let listed = listed.and_then(|it| it.map(|entry| Ok(entry?.path())).collect());
+    let listed = listed.and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
     match listed {
         Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         listed => listed.map_err(|why| {
@@ -222,6 +229,6 @@ fn processes_in(dir: &Path) -> Result<Vec<Process>, Failure> {
             processes.extend(Process::read(host, role)?);
         }
     }
-    processes.sort_by_key(|it| it.id);
+    processes.sort_by_key(|process| process.id);
     Ok(processes)
 }

@@ -51,12 +51,12 @@ impl<'a> Addition<'a> {
         };
         let lost = lost_hosts(args.replace.as_deref(), hosts.len(), existing)?;
         let predecessor = |host: &Host, role: Role| {
-            let (_, old) = hosts.iter().zip(&lost).find(|it| it.0 == host)?;
-            existing.of(role).find(|it| it.host == *old)
+            let (_, old) = hosts.iter().zip(&lost).find(|pair| pair.0 == host)?;
+            existing.of(role).find(|process| process.host == *old)
         };
         let mut machines = machines(args, &hosts, existing, &predecessor)?;
         let (replaced, kept): (Vec<_>, Vec<_>) =
-            (existing.processes.iter()).partition(|it| lost.contains(&it.host));
+            (existing.processes.iter()).partition(|process| lost.contains(&process.host));
         for machine in &machines {
             check_is_new(&machine.host, &kept)?;
         }
@@ -82,10 +82,12 @@ impl<'a> Addition<'a> {
                 });
             }
         }
-        processes.sort_by_key(|it| it.id);
-        let old_masters = kept.iter().filter(|it| it.role == Role::Master);
+        processes.sort_by_key(|process| process.id);
+        let old_masters = kept.iter().filter(|process| process.role == Role::Master);
         let mut addition = Self {
-            masters: old_masters.map(|it| it.host.address(it.port)).collect(),
+            masters: old_masters
+                .map(|process| process.host.address(process.port))
+                .collect(),
             machines,
             processes,
             replaced,
@@ -93,7 +95,10 @@ impl<'a> Addition<'a> {
         check_majority(addition.masters.len(), existing)?;
         let new_masters: Vec<String> = addition.of(Role::Master).map(NewProcess::address).collect();
         addition.masters.extend(new_masters);
-        let nodes = kept.iter().filter(|it| it.role == Role::Node).count();
+        let nodes = kept
+            .iter()
+            .filter(|process| process.role == Role::Node)
+            .count();
         check_count(
             Role::Node,
             nodes + addition.of(Role::Node).count(),
@@ -106,11 +111,13 @@ impl<'a> Addition<'a> {
     pub(super) fn of(&self, role: Role) -> impl Iterator<Item = &NewProcess<'a>> {
         self.processes
             .iter()
-            .filter(move |it| it.model.role == role)
+            .filter(move |process| process.model.role == role)
     }
 
     pub(super) fn is_secure(&self) -> bool {
-        self.processes.iter().any(|it| it.model.is_secure())
+        self.processes
+            .iter()
+            .any(|process| process.model.is_secure())
     }
 
     /// Describes the risks of an addition that is valid, but may not be what the operator wants.
@@ -145,7 +152,12 @@ fn lost_hosts(list: Option<&str>, count: usize, existing: &Existing) -> Result<V
             "name one lost host for each new one, in order, as in: db4 db5 --replace db1,db2";
         return Err(Failure::usage("--replace", why, help));
     }
-    let is_known = |host: &&Host| existing.processes.iter().any(|it| it.host == **host);
+    let is_known = |host: &&Host| {
+        existing
+            .processes
+            .iter()
+            .any(|process| process.host == **host)
+    };
     match lost.iter().find(|host| !is_known(host)) {
         Some(host) => Err(Failure::usage(
             format!("--replace {}", host.as_str()),
@@ -168,7 +180,9 @@ fn machines<'a>(
 ) -> Result<Vec<Machine>, Failure> {
     let zones = plan::zones(&args.zones, hosts.len())?;
     let inheriting = |role| {
-        let heirs = hosts.iter().filter(|it| predecessor(it, role).is_some());
+        let heirs = hosts
+            .iter()
+            .filter(|host| predecessor(host, role).is_some());
         heirs.cloned().collect::<Vec<Host>>()
     };
     let (nodes, masters) = match args.masters.as_deref().map(str::trim) {
@@ -177,20 +191,25 @@ fn machines<'a>(
         given => (hosts.to_vec(), plan::masters(given, hosts, &zones)?),
     };
     // Only `catena init --ipv6` lets a host without an IPv6 address listen on one.
-    let ipv6 = existing.processes.iter().any(|it| {
-        let listens_on_ipv6 = it.listener("listen").is_some_and(|(ip, _)| ip == "::");
-        listens_on_ipv6 && !it.host.ip().is_some_and(|ip| ip.is_ipv6())
+    let ipv6 = existing.processes.iter().any(|process| {
+        let listens_on_ipv6 = process.listener("listen").is_some_and(|(ip, _)| ip == "::");
+        listens_on_ipv6 && !process.host.ip().is_some_and(|ip| ip.is_ipv6())
     });
     let mut machines = plan::layout(&nodes, &masters, &[], ipv6)?;
     if machines.is_empty() {
         return Err(Failure::usage("hosts", "the list is empty", "name a host"));
     }
-    for machine in machines.iter_mut().filter(|it| it.node.is_some()) {
-        let given = hosts.iter().zip(&zones).find(|it| *it.0 == machine.host);
+    for machine in machines.iter_mut().filter(|machine| machine.node.is_some()) {
+        let given = hosts
+            .iter()
+            .zip(&zones)
+            .find(|pair| *pair.0 == machine.host);
         let inherited = || predecessor(&machine.host, Role::Node)?.get("zone");
-        machine.zone = given.map(|it| it.1.clone()).or_else(inherited);
+        machine.zone = given.map(|pair| pair.1.clone()).or_else(inherited);
     }
-    let zone = existing.of(Role::Node).find_map(|it| it.get("zone"));
+    let zone = existing
+        .of(Role::Node)
+        .find_map(|process| process.get("zone"));
     match zone.filter(|_| args.replace.is_none() && zones.len() < nodes.len()) {
         Some(zone) => Err(Failure::usage(
             "--zones",
@@ -209,7 +228,7 @@ fn check_is_new(host: &Host, kept: &[&Process]) -> Result<(), Failure> {
     let (name, local) = (host.as_str(), host.loopback());
     let what = format!("host {name:?}");
     let is_same = |other: &Host| other == host || local.is_some() && other.loopback() == local;
-    if let Some(other) = kept.iter().find(|it| is_same(&it.host)) {
+    if let Some(other) = kept.iter().find(|process| is_same(&process.host)) {
         let why = format!("it already has {} {}", other.role.name(), other.id);
         let help = format!(
             "if that machine is lost, pass --replace {}",
@@ -217,7 +236,7 @@ fn check_is_new(host: &Host, kept: &[&Process]) -> Result<(), Failure> {
         );
         return Err(Failure::new(Exit::Failed, "exists", what, why, help));
     }
-    if (kept.iter()).any(|it| it.host.loopback().is_some() != local.is_some()) {
+    if (kept.iter()).any(|process| process.host.loopback().is_some() != local.is_some()) {
         let why = "a loopback address cannot be reached from other machines";
         return Err(Failure::usage(
             what,

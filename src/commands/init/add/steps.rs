@@ -15,7 +15,12 @@ use crate::cli::output::shell_word;
 pub(super) fn of(existing: &Existing, addition: &Addition<'_>) -> Vec<Step> {
     let (dir, machines) = (&existing.dir, &addition.machines);
     let connect = format!(". {}", path(dir, ADMIN_ENV));
-    let store = |key| addition.processes.iter().find_map(|it| it.model.get(key));
+    let store = |key| {
+        addition
+            .processes
+            .iter()
+            .find_map(|process| process.model.get(key))
+    };
     let (backup, snapshot) = (store("backup_store"), store("snapshot_store"));
     let mut steps = Vec::from_iter(remove_step(dir, &addition.replaced, &connect));
     steps.push(copy_step(dir, machines));
@@ -38,13 +43,16 @@ pub(super) fn of(existing: &Existing, addition: &Addition<'_>) -> Vec<Step> {
 fn remove_step(dir: &Path, replaced: &[&Process], connect: &str) -> Option<Step> {
     let mut commands = vec![connect.to_owned()];
     for role in Role::ALL {
-        let ids = replaced.iter().filter(|it| it.role == role).map(|it| it.id);
+        let ids = replaced
+            .iter()
+            .filter(|process| process.role == role)
+            .map(|process| process.id);
         commands.extend(ids.map(|id| match role {
             Role::Master => format!("catena master remove {id}"),
             Role::Node => format!("catena node forget {id}"),
         }));
     }
-    for process in replaced.iter().filter(|it| it.is_secure()) {
+    for process in replaced.iter().filter(|process| process.is_secure()) {
         let cert = identity_files(Path::new(CERTS), &process.role.identity(process.id)).cert;
         commands.push(format!(
             "catena cert revoke {}",
@@ -79,12 +87,15 @@ fn monitor_step(addition: &Addition<'_>) -> Option<Step> {
     for role in Role::ALL {
         let new = addition
             .of(role)
-            .filter_map(|it| target(&it.host, it.model));
-        let old = addition.replaced.iter().filter(|it| it.role == role);
-        let old = old.filter_map(|it| target(&it.host, it));
+            .filter_map(|process| target(&process.host, process.model));
+        let old = addition
+            .replaced
+            .iter()
+            .filter(|process| process.role == role);
+        let old = old.filter_map(|process| target(&process.host, process));
         let (new, old): (Vec<String>, Vec<String>) = (new.collect(), old.collect());
         for (verb, targets, except) in [("add", &new, &old), ("remove", &old, &new)] {
-            let targets = targets.iter().filter(|it| !except.contains(it));
+            let targets = targets.iter().filter(|target| !except.contains(target));
             let targets: Vec<&str> = targets.map(String::as_str).collect();
             if !targets.is_empty() {
                 text += &format!("\ncatena-{}: {verb} {}", role.name(), targets.join(", "));
@@ -97,9 +108,12 @@ fn monitor_step(addition: &Addition<'_>) -> Option<Step> {
 
 /// Returns the step that drops the addresses at which no node will respond again.
 fn endpoints_step(dir: &Path, addition: &Addition<'_>) -> Option<Step> {
-    let nodes = addition.replaced.iter().filter(|it| it.role == Role::Node);
+    let nodes = addition
+        .replaced
+        .iter()
+        .filter(|process| process.role == Role::Node);
     let gone = nodes.filter(|old| addition.of(Role::Node).all(|new| new.host != old.host));
-    let gone: Vec<&str> = gone.map(|it| it.host.as_str()).collect();
+    let gone: Vec<&str> = gone.map(|process| process.host.as_str()).collect();
     let text = format!(
         "Replace {} in the endpoints of your applications, and in {}.",
         gone.join(", "),

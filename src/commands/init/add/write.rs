@@ -36,12 +36,15 @@ fn exists(path: &Path) -> bool {
 
 impl Journal {
     fn apply(&mut self, dir: &Path, replaced: &[&Process], files: &[File]) -> Result<(), Failure> {
-        let old: BTreeSet<&Path> = replaced.iter().filter_map(|it| it.path.parent()).collect();
+        let old: BTreeSet<&Path> = replaced
+            .iter()
+            .filter_map(|process| process.path.parent())
+            .collect();
         for from in old {
             let name = from.file_name().unwrap_or_default().to_string_lossy();
             let parent = dir.join(REPLACED);
             let mut names = (1..u32::MAX).map(|n| parent.join(format!("{name}.{n}")));
-            let to = names.find(|it| !exists(it)).unwrap_or_default();
+            let to = names.find(|path| !exists(path)).unwrap_or_default();
             let moved = std::fs::create_dir_all(&parent).and_then(|()| std::fs::rename(from, &to));
             moved.map_err(|why| write_failed(&parent, &why))?;
             self.moved.push((from.to_owned(), to));

@@ -159,7 +159,10 @@ impl LiveArgs {
         // Two groups of clients of one workload would share keys, and both count as its only
         // writer.
         let mut seen = BTreeSet::new();
-        recorded.copied().filter(|it| seen.insert(*it)).collect()
+        recorded
+            .copied()
+            .filter(|kind| seen.insert(*kind))
+            .collect()
     }
 
     fn has_resp(&self) -> bool {
@@ -405,7 +408,10 @@ fn available_faults(args: &LiveArgs, sandbox: &Sandbox) -> Result<Vec<Kind>, Fai
     let mut available_faults = Vec::new();
     let mut last = None;
     for kind in args.faults.as_ref().map_or(Kind::ALL, |kinds| &kinds.0) {
-        let ruled_out = args.without.iter().find_map(|it| it.conflict_with(*kind));
+        let ruled_out = args
+            .without
+            .iter()
+            .find_map(|feature| feature.conflict_with(*kind));
         match ruled_out
             .map(String::from)
             .or_else(|| kind.unsupported_reason(sandbox))

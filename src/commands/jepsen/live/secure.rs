@@ -22,7 +22,10 @@ pub(super) fn check_flags(args: &LiveArgs) -> Result<(), Failure> {
             "omit one of them",
         ));
     }
-    let has_faults = args.faults.as_ref().is_some_and(|it| !it.0.is_empty());
+    let has_faults = args
+        .faults
+        .as_ref()
+        .is_some_and(|faults| !faults.0.is_empty());
     let flags = [
         ("--faults", has_faults),
         ("--without", !args.without.is_empty()),

@@ -101,7 +101,7 @@ impl Servers {
         }
         ["0", "1", "15"]
             .into_iter()
-            .try_for_each(|it| self.compare_database(it))
+            .try_for_each(|database| self.compare_database(database))
     }
 
     /// Compares the values and TTLs of all keys, and a scan in small pages.

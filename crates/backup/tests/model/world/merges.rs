@@ -59,8 +59,10 @@ impl World {
         let start = self.shards[&right_id].start.clone();
         let left = self
             .live()
-            .find(|(_, it)| it.state().end.as_ref() == Some(&start));
-        let (left_id, before) = left.map(|(id, it)| (id, it.clone())).expect("a neighbor");
+            .find(|(_, shard)| shard.state().end.as_ref() == Some(&start));
+        let (left_id, before) = left
+            .map(|(id, shard)| (id, shard.clone()))
+            .expect("a neighbor");
         let (mut state, mut right) = (
             before.state().clone(),
             self.shards[&right_id].state().clone(),
@@ -81,8 +83,8 @@ impl World {
         self.now_ms += 1;
         let now_ms = self.now_ms;
         let sealed = self.shard(right_id);
-        sealed.append(Some(now_ms), right.clone(), |it| {
-            it.seal(&plan, right.log_time)
+        sealed.append(Some(now_ms), right.clone(), |log| {
+            log.seal(&plan, right.log_time)
         });
         (sealed.is_sealed, sealed.retired) = (true, Some((left_id, now_ms)));
         let (seal, recovered, epochs) = (sealed.log.len(), sealed.recovered, sealed.epochs);
@@ -123,9 +125,9 @@ impl World {
         let left = self.shard(left_id);
         while left.log.len() < seal {
             let next = Seq::new(left.states.len() as u64);
-            left.append(stamp, before.state().clone(), |it| it.skip_to(next, at));
+            left.append(stamp, before.state().clone(), |log| log.skip_to(next, at));
         }
-        left.append(stamp, state, |it| it.merge(&record, at));
+        left.append(stamp, state, |log| log.merge(&record, at));
         (left.split_at, left.merged_at) = (left.log.len(), left.log.len());
         left.epochs = left.epochs.max(epochs) + 8;
         self.undoable = Some((right_id, before));
@@ -155,7 +157,10 @@ impl World {
         if by_thaw {
             let thaw = Epoch::new(500);
             self.config.forced_thaw = thaw;
-            let live = self.shards.values_mut().filter(|it| it.retired.is_none());
+            let live = self
+                .shards
+                .values_mut()
+                .filter(|shard| shard.retired.is_none());
             live.for_each(|shard| shard.recovered = thaw);
         }
         self.publish();
@@ -167,7 +172,7 @@ impl World {
         let retired = self
             .shards
             .iter()
-            .filter_map(|(id, it)| Some((it.retired?, *id)));
+            .filter_map(|(id, shard)| Some((shard.retired?, *id)));
         let mut retired = Vec::from_iter(retired);
         retired.sort_by_key(|((_, at_ms), _)| std::cmp::Reverse(*at_ms));
         let highest = retired.iter().map(|(_, id)| *id).max();

@@ -138,10 +138,15 @@ impl Source for Node {
             state.end = None;
         }
         // All shards share one key space, so a range that a split has outdated has others' rows.
-        let is_foreign = |it: &&StateRow| state.end.as_ref().is_some_and(|end| it.key >= end);
-        let others = world.live().flat_map(|(_, it)| it.state().rows.values());
+        let is_foreign = |row: &&StateRow| state.end.as_ref().is_some_and(|end| row.key >= end);
+        let others = world
+            .live()
+            .flat_map(|(_, shard)| shard.state().rows.values());
         let rows = state.rows.values().chain(others.filter(is_foreign));
-        let mut rows: Vec<_> = rows.filter(|it| range.contains(&it.key)).cloned().collect();
+        let mut rows: Vec<_> = rows
+            .filter(|row| range.contains(&row.key))
+            .cloned()
+            .collect();
         rows.sort_by(|a, b| a.key.cmp(&b.key));
         let mut rest = rows.into_iter();
         let page = RowPage {

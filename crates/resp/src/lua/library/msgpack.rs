@@ -98,9 +98,10 @@ impl Packer<'_> {
 
     fn table(&mut self, table: &Table, depth: usize) -> Result<()> {
         let indexes = entries::indexes(self.run, table)?;
-        if let Some(indexes) = indexes.filter(|it| it.count == it.greatest) {
+        if let Some(indexes) = indexes.filter(|indexes| indexes.count == indexes.greatest) {
             self.count(0x90, 0xDC, indexes.count)?;
-            return (1..=indexes.count).try_for_each(|it| self.value(&table.raw_get(it)?, depth));
+            return (1..=indexes.count)
+                .try_for_each(|index| self.value(&table.raw_get(index)?, depth));
         }
         let keys = entries::sorted_keys(self.run, table)?;
         self.count(0x80, 0xDE, keys.len())?;

@@ -39,7 +39,7 @@ fn find(args: &Args<'_>) -> Result<MultiValue> {
     let from = start(args, &text)?;
     args.run.charge(pattern.len() as u64)?;
     let mut matcher = Matcher::new(args.run, &text);
-    let found = if args.is_true(4) || !pattern.iter().any(|it| b"^$*+?.([%-".contains(it)) {
+    let found = if args.is_true(4) || !pattern.iter().any(|byte| b"^$*+?.([%-".contains(byte)) {
         // This search takes linear time, whatever the pattern.
         let offset = memchr::memmem::find(&text[from..], &pattern);
         args.run

@@ -114,7 +114,7 @@ impl<'a> Format<'a> {
         let length = self
             .rest
             .iter()
-            .take_while(|it| it.is_ascii_digit())
+            .take_while(|byte| byte.is_ascii_digit())
             .count();
         let (digits, rest) = self.rest.split_at(length);
         self.rest = rest;

@@ -76,7 +76,9 @@ fn token(text: &[u8]) -> (Kind, usize) {
 fn is_keyword(word: &[u8]) -> bool {
     const KEYWORDS: &str = "and break do else elseif end false for function goto if in local nil \
                             not or repeat return then true until while";
-    KEYWORDS.split(' ').any(|it| it.as_bytes() == word)
+    KEYWORDS
+        .split(' ')
+        .any(|keyword| keyword.as_bytes() == word)
 }
 
 fn span(text: &[u8], accept: impl Fn(u8) -> bool) -> usize {

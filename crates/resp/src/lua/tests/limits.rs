@@ -47,7 +47,10 @@ fn endless_scripts_run_out_of_work() {
 #[test]
 fn the_host_can_stop_endless_scripts() {
     on_full_stack(|| {
-        for source in ENDLESS.iter().filter(|it| !it.starts_with("table.insert")) {
+        for source in ENDLESS
+            .iter()
+            .filter(|source| !source.starts_with("table.insert"))
+        {
             let mut host = Recorder {
                 stop_at_poll: Some(5),
                 ..Recorder::default()

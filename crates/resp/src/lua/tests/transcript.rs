@@ -9,7 +9,11 @@ use crate::reply::Protocol;
 fn scripts_get_the_same_replies_as_from_redis() {
     on_full_stack(|| {
         let transcript = include_str!("redis.txt");
-        let lines = || transcript.lines().filter(|it| it.starts_with(['>', '<']));
+        let lines = || {
+            transcript
+                .lines()
+                .filter(|line| line.starts_with(['>', '<']))
+        };
         let mut interpreter = Interpreter::new();
         let mut differences = Vec::new();
         for (source, expected) in lines().step_by(2).zip(lines().skip(1).step_by(2)) {

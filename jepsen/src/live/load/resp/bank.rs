@@ -102,7 +102,7 @@ impl Bank {
     }
 
     fn read_in_multi(&self) -> Request {
-        let gets = self.names.iter().map(|it| command("GET", [it.clone()]));
+        let gets = self.names.iter().map(|name| command("GET", [name.clone()]));
         self.request("MULTI GET", Op::Get, multi(gets), all_read)
     }
 
@@ -195,7 +195,7 @@ fn value(reply: &Reply) -> Option<Option<i64>> {
     for (balance, weight) in balances.iter().zip(WEIGHTS) {
         match balance {
             Reply::Bulk(balance) => {
-                let balance = number(balance).filter(|it| BALANCES.contains(it))?;
+                let balance = number(balance).filter(|balance| BALANCES.contains(balance))?;
                 *value.get_or_insert(0) += balance * weight;
             }
             Reply::Null => {}
@@ -238,7 +238,7 @@ mod tests {
     use crate::check::{Options, check_history};
 
     fn reply(balances: [i64; 4]) -> Reply {
-        Reply::Array(balances.map(|it| Reply::Bulk(text(it))).to_vec())
+        Reply::Array(balances.map(|balance| Reply::Bulk(text(balance))).to_vec())
     }
 
     #[test]

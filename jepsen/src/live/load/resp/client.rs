@@ -95,7 +95,10 @@ impl<'a> RespClient<'a> {
             return Vec::new();
         };
         let processes = self.record_invocations(requests);
-        let commands: Vec<&Command> = requests.iter().flat_map(|it| &it.commands).collect();
+        let commands: Vec<&Command> = requests
+            .iter()
+            .flat_map(|request| &request.commands)
+            .collect();
         let began = Instant::now();
         let mut broken = connection.send(&commands).await.err();
         let mut outcomes = Vec::new();

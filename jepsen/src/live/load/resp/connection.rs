@@ -85,7 +85,10 @@ async fn read(input: &mut (impl AsyncBufRead + Unpin + Send), depth: usize) -> i
     let parts = line.strip_suffix("\r\n");
     let parts = parts.and_then(|line| line.split_at_checked(1));
     let (kind, text) = parts.ok_or_else(malformed)?;
-    let length = text.parse::<u16>().ok().filter(|it| *it <= LENGTH_MAX);
+    let length = text
+        .parse::<u16>()
+        .ok()
+        .filter(|length| *length <= LENGTH_MAX);
     Ok(match (kind, length.map(usize::from)) {
         ("+", _) => Reply::Status(text.to_owned()),
         ("-", _) => Reply::Error(text.to_owned()),
@@ -113,7 +116,9 @@ mod tests {
     use super::*;
 
     async fn parse(text: &str) -> Result<Reply, io::ErrorKind> {
-        read(&mut text.as_bytes(), 0).await.map_err(|it| it.kind())
+        read(&mut text.as_bytes(), 0)
+            .await
+            .map_err(|error| error.kind())
     }
 
     #[tokio::test]

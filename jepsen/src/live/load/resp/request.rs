@@ -115,7 +115,9 @@ pub(super) fn written(reply: &Reply) -> Option<Outcome> {
 pub(super) fn executed(reply: &Reply) -> Option<Outcome> {
     match reply {
         Reply::Null => Some(Outcome::Failed),
-        Reply::Array(replies) if replies.iter().all(|it| written(it).is_some()) => Some(WRITTEN),
+        Reply::Array(replies) if replies.iter().all(|reply| written(reply).is_some()) => {
+            Some(WRITTEN)
+        }
         _ => None,
     }
 }

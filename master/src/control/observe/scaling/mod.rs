@@ -39,7 +39,8 @@ impl ScalingTracker {
     ) {
         let acts = desired.is_scaling() && desired.frozen().is_none();
         let config = desired.config();
-        let Some(config) = config.filter(|it| acts && it.level >= Level::RELEASE_0_5) else {
+        let Some(config) = config.filter(|config| acts && config.level >= Level::RELEASE_0_5)
+        else {
             *self = Self {
                 read_at: Some((now, wall)),
                 ..Self::default()

@@ -138,10 +138,11 @@ pub(crate) struct QuietBoundaries {
 impl QuietBoundaries {
     /// Returns the candidates whose merge has neither begun nor ended since the last reading.
     pub(crate) fn upcoming(&self, desired: &MasterState) -> impl Iterator<Item = &Candidate> {
-        self.candidates.iter().filter(move |it| {
+        self.candidates.iter().filter(move |candidate| {
             let exists = |shard| desired.shard(shard).is_some();
-            let has_begun = desired.wanted_merge(it.right) == Some((it.left, it.right));
-            exists(it.left) && exists(it.right) && !has_begun
+            let has_begun =
+                desired.wanted_merge(candidate.right) == Some((candidate.left, candidate.right));
+            exists(candidate.left) && exists(candidate.right) && !has_begun
         })
     }
 
@@ -162,16 +163,19 @@ impl QuietBoundaries {
             let Some(boundary) = boundary.filter(|_| !is_merging) else {
                 continue;
             };
-            let timers = (before.remove(&right)).filter(|it| now.since(it.read_at) <= GAP_MAX);
+            let timers =
+                (before.remove(&right)).filter(|timers| now.since(timers.read_at) <= GAP_MAX);
             let load = |chain| observed.current_shard_load(chain, now);
             let Some(loads) = load(pair[0]).zip(load(pair[1])).map(<[_; 2]>::from) else {
                 self.kept.unmeasured += 1;
-                self.timers.extend(timers.map(|it| (right, it)));
+                self.timers.extend(timers.map(|timers| (right, timers)));
                 continue;
             };
             let bytes = loads[0].bytes.saturating_add(loads[1].bytes);
             let advanced = reasons(policy, boundary, &loads).map(|reason| {
-                let held = timers.as_ref().and_then(|it| it.lasted.get(&reason));
+                let held = timers
+                    .as_ref()
+                    .and_then(|timers| timers.lasted.get(&reason));
                 (reason, held.map_or(Duration::ZERO, |held| *held + elapsed))
             });
             let lasted: BTreeMap<_, _> = advanced.collect();
@@ -203,14 +207,15 @@ impl QuietBoundaries {
                 None => self.kept.busy += 1,
             }
         }
-        (self.candidates).sort_by_key(|it| (it.remaining(), it.reason, it.bytes));
+        (self.candidates)
+            .sort_by_key(|candidate| (candidate.remaining(), candidate.reason, candidate.bytes));
     }
 }
 
 /// Returns the boundary at which `right` starts, if the policy lets the controller remove it.
 fn removable_boundary(desired: &MasterState, right: ShardId) -> Option<Boundary> {
     let boundary = desired.automatic_boundary(right);
-    boundary.filter(|it| desired.scaling().merges || it.origin == Origin::Regression)
+    boundary.filter(|boundary| desired.scaling().merges || boundary.origin == Origin::Regression)
 }
 
 /// Returns why the controller no longer wants a merge that it has requested. A lack of

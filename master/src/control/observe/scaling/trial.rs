@@ -114,15 +114,21 @@ impl Trials {
     ) {
         self.begin(desired, observed, chains, now);
         let is_healthy = self.open.is_empty() || trouble(desired, found).is_none();
-        for trial in self.open.iter_mut().filter(|it| !it.has_failed()) {
-            let first = chains.partition_point(|it| it.range.start < trial.range.start);
-            let count = chains[first..].partition_point(|it| trial.range.contains(&it.range.start));
+        for trial in self.open.iter_mut().filter(|trial| !trial.has_failed()) {
+            let first = chains.partition_point(|chain| chain.range.start < trial.range.start);
+            let count =
+                chains[first..].partition_point(|chain| trial.range.contains(&chain.range.start));
             let parts = &chains[first..first + count];
-            let members = parts.iter().flat_map(|it| &it.members).map(|it| it.node);
+            let members = parts
+                .iter()
+                .flat_map(|chain| &chain.members)
+                .map(|member| member.node);
             let nodes = members.chain(trial.members.iter().copied()).collect();
             let is_calm = is_healthy
                 && (parts.iter()).all(|chain| is_settled(desired, observed, found, chain.shard))
-                && !desired.config().is_some_and(|it| has_transfer(it, &nodes));
+                && !desired
+                    .config()
+                    .is_some_and(|config| has_transfer(config, &nodes));
             if is_calm {
                 trial.observe(observed, &nodes, now);
             } else {
@@ -202,7 +208,7 @@ pub(in crate::control) fn trouble<'a>(
 }
 
 fn is_for_load(desired: &MasterState, shard: ShardId) -> bool {
-    (desired.automatic_boundary(shard)).is_some_and(|it| it.origin == Origin::Load)
+    (desired.automatic_boundary(shard)).is_some_and(|boundary| boundary.origin == Origin::Load)
 }
 
 /// Returns true if no change of `shard` is in progress, and placement plans none.
@@ -230,7 +236,7 @@ fn has_transfer(config: &ClusterConfig, nodes: &BTreeSet<NodeId>) -> bool {
     config.learners.iter().any(|learner| {
         let members = config.chains.get(&learner.shard).into_iter();
         let mut members = members.flat_map(|chain| &chain.members);
-        nodes.contains(&learner.node) || members.any(|it| nodes.contains(&it.node))
+        nodes.contains(&learner.node) || members.any(|member| nodes.contains(&member.node))
     })
 }
 

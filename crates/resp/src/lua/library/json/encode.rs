@@ -118,7 +118,8 @@ impl Encoder<'_> {
 
     /// Returns `None` for a table that becomes an object, as the empty table does.
     fn array_length(&self, table: &Table) -> Result<Option<usize>> {
-        let Some(indexes) = entries::indexes(self.run, table)?.filter(|it| it.count > 0) else {
+        let Some(indexes) = entries::indexes(self.run, table)?.filter(|indexes| indexes.count > 0)
+        else {
             return Ok(None);
         };
         let settings = &self.settings;

@@ -13,27 +13,37 @@ pub(super) const FUNCTIONS: &[(&str, Native)] = &[
     ("decode", decode::decode),
     ("encode", encode::encode),
     ("decode_invalid_numbers", |args| {
-        configure(args, |it| args.give(switch(args, &mut it.decode_invalid)?))
+        configure(args, |options| {
+            args.give(switch(args, &mut options.decode_invalid)?)
+        })
     }),
     ("decode_max_depth", |args| {
-        configure(args, |it| args.give(depth(args, &mut it.decode_depth)?))
+        configure(args, |options| {
+            args.give(depth(args, &mut options.decode_depth)?)
+        })
     }),
     ("encode_invalid_numbers", encode_invalid_numbers),
     ("encode_keep_buffer", |args| {
-        configure(args, |it| args.give(switch(args, &mut it.keep_buffer)?))
+        configure(args, |options| {
+            args.give(switch(args, &mut options.keep_buffer)?)
+        })
     }),
     ("encode_max_depth", |args| {
-        configure(args, |it| args.give(depth(args, &mut it.encode_depth)?))
+        configure(args, |options| {
+            args.give(depth(args, &mut options.encode_depth)?)
+        })
     }),
     ("encode_number_precision", |args| {
-        configure(args, |it| args.give(count(args, 1, 1, 14, &mut it.digits)?))
+        configure(args, |options| {
+            args.give(count(args, 1, 1, 14, &mut options.digits)?)
+        })
     }),
     ("encode_sparse_array", |args| {
-        configure(args, |it| {
+        configure(args, |options| {
             args.give((
-                switch(args, &mut it.sparse_as_object)?,
-                count(args, 2, 0, COUNT_MAX, &mut it.sparse_ratio)?,
-                count(args, 3, 0, COUNT_MAX, &mut it.sparse_safe)?,
+                switch(args, &mut options.sparse_as_object)?,
+                count(args, 2, 0, COUNT_MAX, &mut options.sparse_ratio)?,
+                count(args, 3, 0, COUNT_MAX, &mut options.sparse_safe)?,
             ))
         })
     }),
@@ -92,15 +102,15 @@ fn configure(
 }
 
 fn encode_invalid_numbers(args: &Args<'_>) -> Result<MultiValue> {
-    configure(args, |it| {
+    configure(args, |options| {
         if !args.get(1).is_nil() {
-            it.invalid_as_null = args.get(1).as_string().is_some_and(|word| *word == "null");
+            options.invalid_as_null = args.get(1).as_string().is_some_and(|word| *word == "null");
         }
-        if it.invalid_as_null {
-            it.encode_invalid = true;
+        if options.invalid_as_null {
+            options.encode_invalid = true;
             return args.give("null");
         }
-        args.give(switch(args, &mut it.encode_invalid)?)
+        args.give(switch(args, &mut options.encode_invalid)?)
     })
 }
 
