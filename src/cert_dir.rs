@@ -263,9 +263,10 @@ pub(crate) fn write_public(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
 fn stage(path: &Path, bytes: &[u8], is_secret: bool) -> Result<(AtomicFile, File), Failure> {
     let write = || {
         let replaced = path.metadata().ok();
-        let (new, mut file) = match is_secret {
-            true => AtomicFile::begin_private(path)?,
-            false => AtomicFile::begin(path)?,
+        let (new, mut file) = if is_secret {
+            AtomicFile::begin_private(path)?
+        } else {
+            AtomicFile::begin(path)?
         };
         match replaced {
             // A daemon can still read a file that root has renewed. Only root may give files away.

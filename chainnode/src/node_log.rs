@@ -173,9 +173,10 @@ impl<D: Disk> NodeLog<D> {
         };
         // A retired replica has no state, and needs only its seal.
         let is_retired = meta.as_ref().is_some_and(Meta::is_retired);
-        let from = match is_retired && found.end > Seq::ZERO {
-            true => found.end.prev(),
-            false => state.applied,
+        let from = if is_retired && found.end > Seq::ZERO {
+            found.end.prev()
+        } else {
+            state.applied
         };
         let from = from.clamp(found.start, found.end.max(found.start));
         let groups = match self.log.read(shard, from, usize::MAX) {

@@ -224,9 +224,10 @@ impl Batch {
 
     fn change(mut self, key: impl Into<Bytes>, op: ChangeOp) -> Self {
         let key = key.into();
-        let changes = match self.otherwise {
-            true => &mut self.inner.otherwise,
-            false => &mut self.inner.changes,
+        let changes = if self.otherwise {
+            &mut self.inner.otherwise
+        } else {
+            &mut self.inner.changes
         };
         changes.push(Change { key, op });
         self

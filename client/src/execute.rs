@@ -156,9 +156,10 @@ impl ClientContext {
     pub(crate) async fn command(&self, command: Command) -> Result<WriteResponse, Error> {
         let command = &command;
         let (key, weight) = check_command(command)?;
-        let kind = match self.topology.env().options.sessions {
-            true => Kind::Session,
-            false => Kind::Once,
+        let kind = if self.topology.env().options.sessions {
+            Kind::Session
+        } else {
+            Kind::Once
         };
         let mut op = self.begin(kind);
         let mut request_id: Option<RequestIdGuard> = None;

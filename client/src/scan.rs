@@ -543,9 +543,10 @@ pub(crate) fn check_order(
 ) -> Result<(), AttemptError> {
     let rising = |pair: &[catena_proto::call::ScanRow]| pair[0].key < pair[1].key;
     let falling = |pair: &[catena_proto::call::ScanRow]| pair[0].key > pair[1].key;
-    let ordered = match reverse {
-        false => page.rows.windows(2).all(rising),
-        true => page.rows.windows(2).all(falling),
+    let ordered = if reverse {
+        page.rows.windows(2).all(falling)
+    } else {
+        page.rows.windows(2).all(rising)
     };
     let ends = [page.rows.first(), page.rows.last()];
     let inside = ends

@@ -228,12 +228,15 @@ impl Watch {
     #[must_use]
     pub fn token_after(&self, last: &WatchEvent) -> String {
         let positions = self.positions.values().copied();
-        let positions = positions.map(|at| match at.shard == last.shard {
-            true => WatchPosition {
-                seq: last.seq,
-                ..at
-            },
-            false => at,
+        let positions = positions.map(|at| {
+            if at.shard == last.shard {
+                WatchPosition {
+                    seq: last.seq,
+                    ..at
+                }
+            } else {
+                at
+            }
         });
         token(self.cluster, positions)
     }

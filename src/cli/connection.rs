@@ -291,14 +291,11 @@ impl Connection {
     pub(crate) fn connector(&self) -> Result<Connector, Failure> {
         let usage = |why: &str, help: &str| Failure::usage("setting up TLS", why, help);
         let (ca, is_https) = (self.path(Setting::CaFile)?, self.parsed_endpoints()?.1);
-        let help = match ca.is_some() || is_https {
-            true => {
-                "check --ca-file, --cert-file, --key-file, --token-file and --server-name, their \
+        let help = if ca.is_some() || is_https {
+            "check --ca-file, --cert-file, --key-file, --token-file and --server-name, their \
                  CATENA_ variables, CATENA_TOKEN and the profile"
-            }
-            false => {
-                "pass --ca-file, or write the endpoints as https://HOST:PORT to use the system's CAs"
-            }
+        } else {
+            "pass --ca-file, or write the endpoints as https://HOST:PORT to use the system's CAs"
         };
         let mut builder = match ca {
             Some(ca) => Connector::builder().ca_file(ca),

@@ -140,9 +140,10 @@ impl Profiles {
     pub(crate) fn get(&self, name: &str) -> Result<&Settings, Failure> {
         self.profiles.get(name).ok_or_else(|| {
             let names = self.names().collect::<Vec<_>>().join(", ");
-            let help = match names.is_empty() {
-                true => "create it with `catena profile set`".to_owned(),
-                false => format!("the profiles are {names}"),
+            let help = if names.is_empty() {
+                "create it with `catena profile set`".to_owned()
+            } else {
+                format!("the profiles are {names}")
             };
             let why = format!("there is no such profile in {}", self.path.display());
             Failure::usage(format!("profile {name:?}"), why, help)

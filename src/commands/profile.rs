@@ -54,9 +54,10 @@ Examples:
 
 fn name(text: &str) -> Result<String, &'static str> {
     let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-    match !text.is_empty() && text.chars().all(is_valid) {
-        true => Ok(text.to_owned()),
-        false => Err("expected letters, digits, `-` and `_`"),
+    if !text.is_empty() && text.chars().all(is_valid) {
+        Ok(text.to_owned())
+    } else {
+        Err("expected letters, digits, `-` and `_`")
     }
 }
 
@@ -141,9 +142,10 @@ pub(super) fn run(command: Command, global: &Global, output: &mut Output) -> Res
     };
     profiles.save()?;
     let file = profiles.path().display().to_string();
-    match output.is_json() {
-        true => output.json(&ChangeLine { name, action, file }),
-        false => output.line(format!("{action} profile {name} in {file}").as_bytes()),
+    if output.is_json() {
+        output.json(&ChangeLine { name, action, file })
+    } else {
+        output.line(format!("{action} profile {name} in {file}").as_bytes())
     }
 }
 
@@ -152,14 +154,16 @@ fn list(profiles: &Profiles, global: &Global, output: &mut Output) -> Result<(),
     let mut rows = Vec::new();
     for name in profiles.names() {
         let line = ProfileLine::of(name, profiles.get(name)?, active.as_deref() == Some(name));
-        match output.is_json() {
-            true => output.json(&line)?,
-            false => rows.push(line.row()),
+        if output.is_json() {
+            output.json(&line)?
+        } else {
+            rows.push(line.row())
         }
     }
-    match output.is_json() {
-        true => Ok(()),
-        false => output.table(&ProfileLine::HEADERS, rows),
+    if output.is_json() {
+        Ok(())
+    } else {
+        output.table(&ProfileLine::HEADERS, rows)
     }
 }
 
@@ -174,9 +178,10 @@ fn set(profiles: &mut Profiles, name: &str, flags: &Settings) -> Result<(), Fail
     }
     let mut settings = profiles.get(name).cloned().unwrap_or_default();
     for (key, value) in flags {
-        match value.is_empty() {
-            true => settings.remove(key),
-            false => settings.insert(*key, stored_form(*key, value)?),
+        if value.is_empty() {
+            settings.remove(key)
+        } else {
+            settings.insert(*key, stored_form(*key, value)?)
         };
     }
     profiles.replace(name, Some(settings));

@@ -96,9 +96,10 @@ pub(super) fn prepare(
         }),
         ..SecurityConfig::default()
     };
-    let signer = match cluster.masters.is_empty() {
-        true => Security::load(signing, cluster.cluster_id, first_master),
-        false => Ok(Security::default()),
+    let signer = if cluster.masters.is_empty() {
+        Security::load(signing, cluster.cluster_id, first_master)
+    } else {
+        Ok(Security::default())
     };
     Ok(Some(Credentials {
         admin: connector(Identity::Admin(name("catena-dev")))?,

@@ -243,9 +243,10 @@ impl Layout {
             let leftovers = self.leftovers()?.unwrap_or_default();
             File::create(self.dir.join(UNFINISHED))?;
             for path in leftovers {
-                match path.is_dir() {
-                    true => std::fs::remove_dir_all(path)?,
-                    false => std::fs::remove_file(path)?,
+                if path.is_dir() {
+                    std::fs::remove_dir_all(path)?
+                } else {
+                    std::fs::remove_file(path)?
                 }
             }
             File::open(&self.dir)?.sync_all()

@@ -260,9 +260,10 @@ impl<S: Read + Write> Connection<S> {
     fn read_bytes(&mut self, length: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; length + 2];
         self.0.read_exact(&mut bytes)?;
-        match bytes.split_off(length) == b"\r\n" {
-            true => Ok(bytes),
-            false => Err(io::Error::other("a string is longer than its length")),
+        if bytes.split_off(length) == b"\r\n" {
+            Ok(bytes)
+        } else {
+            Err(io::Error::other("a string is longer than its length"))
         }
     }
 }

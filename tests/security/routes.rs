@@ -290,9 +290,10 @@ async fn every_route_admits_exactly_the_identities_of_its_rule() {
             let mut channel = credentials.channel(&cluster.addr(process));
             for route in GRPC_ROUTES {
                 let code = call(&mut channel, route.path).await;
-                let is_right = match admitted(route.rule).contains(&kind) {
-                    true => !matches!(code, Code::Unauthenticated | Code::PermissionDenied),
-                    false => code == grpc_refusal,
+                let is_right = if admitted(route.rule).contains(&kind) {
+                    !matches!(code, Code::Unauthenticated | Code::PermissionDenied)
+                } else {
+                    code == grpc_refusal
                 };
                 wrong.extend(
                     (!is_right).then(|| format!("{name}, {process}{}: {code:?}", route.path)),
@@ -304,9 +305,10 @@ async fn every_route_admits_exactly_the_identities_of_its_rule() {
                 // No route has this method, so an admitted request has no effect.
                 let (status, _) = credentials.http("PATCH", &cluster.http(process), &path);
                 let is_right =
-                    match admitted(access::http_rule(&path).expect("a rule")).contains(&kind) {
-                        true => matches!(status, 404 | 405),
-                        false => http_refusals.contains(&status),
+                    if admitted(access::http_rule(&path).expect("a rule")).contains(&kind) {
+                        matches!(status, 404 | 405)
+                    } else {
+                        http_refusals.contains(&status)
                     };
                 wrong.extend((!is_right).then(|| format!("{name}, {process}{path}: {status}")));
             }

@@ -135,9 +135,10 @@ impl Acceptor<'_> {
         }
         let is_readable = |index: &usize| unreadable.iter().all(|bad| bad.index != *index);
         // A delta from the held position to itself repeats every item, and is validated again.
-        let mut decision = match delta.to == held.position && delta.base != held.position {
-            true => Decision::default(),
-            false => self.decide(delta, (0..).filter(is_readable), |_| true)?,
+        let mut decision = if delta.to == held.position && delta.base != held.position {
+            Decision::default()
+        } else {
+            self.decide(delta, (0..).filter(is_readable), |_| true)?
         };
         decision.refused.extend(unreadable);
         decision.refused.sort_by_key(|refused| refused.index);

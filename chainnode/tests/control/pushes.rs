@@ -32,9 +32,10 @@ async fn new_node_registers_by_subscribing_and_persists_pushed_configs() {
     assert_eq!((outcome.to, outcome.refused), (at(1), Vec::new()));
     let report = session.effective(at(1)).await;
     assert_eq!(report.acked, at(1));
-    let report = match report.replicas[0].in_sync {
-        true => report,
-        false => session.report_where(|r| r.replicas[0].in_sync).await,
+    let report = if report.replicas[0].in_sync {
+        report
+    } else {
+        session.report_where(|r| r.replicas[0].in_sync).await
     };
     assert_eq!(report.replicas[0].joined_epoch.get(), 1);
     let serving = delta(1, 2, vec![DeltaItem::Chain(nodes.chain(&[1], 2))]);

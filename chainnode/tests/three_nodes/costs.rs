@@ -31,13 +31,12 @@ fn runtime() -> Runtime {
 
 async fn unary_calls(addr: SocketAddr, is_put: bool) {
     let client = wire::kv_client::KvClient::new(channel(addr).await.expect("connected"));
-    let call = async |_| match is_put {
-        true => {
+    let call = async |_| {
+        if is_put {
             let mut put = wire::PutRequest::default();
             (put.key, put.value) = (KEY, Bytes::from_static(&[7; 100]));
             client.clone().put(put).await.map(drop)
-        }
-        false => {
+        } else {
             let get = wire::GetRequest {
                 key: KEY,
                 ..wire::GetRequest::default()

@@ -97,9 +97,10 @@ impl Connector {
 
     /// Extends a timeout that covers a new connection by the time for its handshake, if it has one.
     pub(crate) const fn with_handshake(&self, timeout: Duration) -> Duration {
-        match self.is_tls() {
-            true => timeout.saturating_add(HANDSHAKE_TIMEOUT),
-            false => timeout,
+        if self.is_tls() {
+            timeout.saturating_add(HANDSHAKE_TIMEOUT)
+        } else {
+            timeout
         }
     }
 
@@ -149,9 +150,10 @@ pub(crate) fn is_https(addr: &str) -> bool {
 
 /// Returns the `host:port` of an endpoint that may be written as a URL.
 pub(crate) fn without_scheme(addr: &str) -> &str {
-    let bare = match is_https(addr) {
-        true => &addr[HTTPS.len()..],
-        false => addr.strip_prefix("http://").unwrap_or(addr),
+    let bare = if is_https(addr) {
+        &addr[HTTPS.len()..]
+    } else {
+        addr.strip_prefix("http://").unwrap_or(addr)
     };
     bare.trim_end_matches('/')
 }

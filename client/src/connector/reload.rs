@@ -62,13 +62,14 @@ impl fmt::Debug for Source {
         let path = path.to_string_lossy();
         // A secret that was given in place of its file must not reach an error.
         let is_token = path.parse::<catena_proto::access::Token>().is_ok();
-        match is_token || path.contains("-----BEGIN") {
-            true => write!(
+        if is_token || path.contains("-----BEGIN") {
+            write!(
                 f,
                 "the {} file (the value is its contents; give the path of a file)",
                 self.kind
-            ),
-            false => write!(f, "the {} file {path}", self.kind),
+            )
+        } else {
+            write!(f, "the {} file {path}", self.kind)
         }
     }
 }

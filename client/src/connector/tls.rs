@@ -33,9 +33,10 @@ impl Tls {
         with_system_roots: bool,
         identity: Option<[Source; 2]>,
     ) -> Result<Self, String> {
-        let base = match with_system_roots {
-            true => system_roots(),
-            false => RootCertStore::empty(),
+        let base = if with_system_roots {
+            system_roots()
+        } else {
+            RootCertStore::empty()
         };
         let ca_count = cas.len();
         let sources = cas.into_iter().chain(identity.into_iter().flatten());

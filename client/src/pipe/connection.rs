@@ -133,9 +133,10 @@ impl ConnectionEnd {
 
     /// Classifies the refusal of a new pipe, which `message` describes.
     pub(super) fn of_refusal(addr: &str, refusal: &Refusal, message: &str) -> Self {
-        match refusal.indefinite {
-            true => Self::ConnectFailed(located(addr, message)),
-            false => Self::before_any_effect(located(addr, message)),
+        if refusal.indefinite {
+            Self::ConnectFailed(located(addr, message))
+        } else {
+            Self::before_any_effect(located(addr, message))
         }
     }
 }

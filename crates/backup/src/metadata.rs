@@ -56,13 +56,15 @@ impl Metadata {
 
     /// Returns the newer config and the newer access table of the two.
     pub(crate) fn newest(&self, other: &Self) -> Self {
-        let config = match self.config.position >= other.config.position {
-            true => &self.config,
-            false => &other.config,
+        let config = if self.config.position >= other.config.position {
+            &self.config
+        } else {
+            &other.config
         };
-        let access = match self.access.version >= other.access.version {
-            true => &self.access,
-            false => &other.access,
+        let access = if self.access.version >= other.access.version {
+            &self.access
+        } else {
+            &other.access
         };
         Self {
             config: Arc::clone(config),

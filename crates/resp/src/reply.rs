@@ -102,9 +102,10 @@ impl Reply {
                 items.iter().for_each(|item| item.encode(protocol, out));
             }
             Self::Map(pairs) => {
-                match resp3 {
-                    true => header(b'%', pairs.len(), out),
-                    false => header(b'*', 2 * pairs.len(), out),
+                if resp3 {
+                    header(b'%', pairs.len(), out)
+                } else {
+                    header(b'*', 2 * pairs.len(), out)
                 }
                 for (key, value) in pairs {
                     key.encode(protocol, out);
@@ -113,9 +114,10 @@ impl Reply {
             }
             Self::Double(number) => {
                 let text = number.to_string().to_ascii_lowercase();
-                match resp3 {
-                    true => line(b',', text.as_bytes(), out),
-                    false => bulk(text.as_bytes(), out),
+                if resp3 {
+                    line(b',', text.as_bytes(), out)
+                } else {
+                    bulk(text.as_bytes(), out)
                 }
             }
             Self::Boolean(value) if resp3 => line(b'#', if *value { b"t" } else { b"f" }, out),

@@ -126,9 +126,10 @@ impl SnapshotStore {
     /// Returns the minimum interval between polls: zero for a directory, which is free to read.
     #[must_use]
     pub const fn poll_every_min(&self) -> Duration {
-        match self.backend.is_bucket() {
-            true => BUCKET_POLL_INTERVAL,
-            false => Duration::ZERO,
+        if self.backend.is_bucket() {
+            BUCKET_POLL_INTERVAL
+        } else {
+            Duration::ZERO
         }
     }
 
@@ -136,9 +137,10 @@ impl SnapshotStore {
     /// from a master.
     #[must_use]
     pub const fn head_start(&self) -> Duration {
-        match self.backend.is_bucket() {
-            true => HEAD_START_BUCKET,
-            false => HEAD_START_DIRECTORY,
+        if self.backend.is_bucket() {
+            HEAD_START_BUCKET
+        } else {
+            HEAD_START_DIRECTORY
         }
     }
 

@@ -153,9 +153,10 @@ impl Connector {
             tcp: dns::connector(endpoint),
             security: security.clone(),
             peer,
-            timeout: match security.dials_tls() {
-                true => tcp.saturating_add(HANDSHAKE_TIMEOUT),
-                false => tcp,
+            timeout: if security.dials_tls() {
+                tcp.saturating_add(HANDSHAKE_TIMEOUT)
+            } else {
+                tcp
             },
             failure: Arc::default(),
         }

@@ -194,13 +194,16 @@ impl Gate {
         let Some(revocation) = revocation else {
             return response;
         };
-        let revocable = move |body: Body| match http_body::Body::is_end_stream(&body) {
-            // An error response, whose status is in its headers.
-            true => body,
-            false => Body::new(RevocableBody {
-                body: Some(body),
-                revocation,
-            }),
+        let revocable = move |body: Body| {
+            if http_body::Body::is_end_stream(&body) {
+                // An error response, whose status is in its headers.
+                body
+            } else {
+                Body::new(RevocableBody {
+                    body: Some(body),
+                    revocation,
+                })
+            }
         };
         response.map(|result| Ok(result?.map(revocable))).boxed()
     }

@@ -259,10 +259,10 @@ mod tests {
             requests: &mut PipeRequests<'_>,
             context: &mut Context<'_>,
         ) -> Poll<Option<Result<Frame, Refusal>>> {
-            match self.is_reading {
-                true => requests(context)
-                    .map(|frame| frame.map(|request| Ok(Frame::of(&request.to_vec())))),
-                false => Poll::Pending,
+            if self.is_reading {
+                requests(context).map(|frame| frame.map(|request| Ok(Frame::of(&request.to_vec()))))
+            } else {
+                Poll::Pending
             }
         }
     }

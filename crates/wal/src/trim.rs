@@ -171,9 +171,10 @@ impl<D: Disk> Log<D> {
         self.segments.pop_front();
         let name = segment::name(oldest.number);
         // Another program could take the space of a removed file before the log gets it back.
-        let gone = match self.disk_full && oldest.bytes == self.options.segment_bytes {
-            true => spare::recycle(&mut self.disk, &name, oldest.bytes),
-            false => self.disk.remove(&name),
+        let gone = if self.disk_full && oldest.bytes == self.options.segment_bytes {
+            spare::recycle(&mut self.disk, &name, oldest.bytes)
+        } else {
+            self.disk.remove(&name)
         };
         self.break_on_error(gone)?;
         let done = self.disk.sync_folder();

@@ -39,12 +39,13 @@ impl Failure {
     #[must_use]
     pub fn details(&self) -> String {
         let lines = self.trace.lines().len();
-        let script = match lines <= SCRIPT_LINES_SHOWN_MAX {
-            true => self.trace.to_script(),
-            false => format!(
+        let script = if lines <= SCRIPT_LINES_SHOWN_MAX {
+            self.trace.to_script()
+        } else {
+            format!(
                 "{lines} commands; use `--trace {}` instead of `--seeds` to print them",
                 self.seed
-            ),
+            )
         };
         let text = format!("{}\n{script}", self.what.trim_end());
         let lines = text.lines().map(|line| format!("  {line}"));

@@ -81,9 +81,10 @@ pub(super) fn play(cluster: &mut Cluster, line: &str) -> Checked {
 }
 
 fn check_oracle(cluster: &Cluster) -> Checked {
-    match cluster.oracle.violation().is_some() || cluster.invalid_step().is_some() {
-        true => Err(Violated),
-        false => Ok(()),
+    if cluster.oracle.violation().is_some() || cluster.invalid_step().is_some() {
+        Err(Violated)
+    } else {
+        Ok(())
     }
 }
 

@@ -50,9 +50,10 @@ fn head_and_last(world: &Cluster, rng: &mut Rng) -> Option<(u64, u64)> {
 /// Draws a raise, sometimes to a floor that the log has reached.
 fn raise(world: &Cluster, rng: &mut Rng) -> Option<String> {
     let (n, last) = head_and_last(world, rng)?;
-    let floor = match rng.one_in(4) {
-        true => last.saturating_sub(rng.below(3)),
-        false => last + rng.pick(&SKIPS)?,
+    let floor = if rng.one_in(4) {
+        last.saturating_sub(rng.below(3))
+    } else {
+        last + rng.pick(&SKIPS)?
     };
     Some(world.for_current_shard(&format!("at {n} raise {floor}")))
 }

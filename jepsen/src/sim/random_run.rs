@@ -440,9 +440,10 @@ impl Sim {
             Choice::Trim => self.trim(shard, n),
             Choice::Setting => {
                 let (kind, command) = faults::setting(n, &mut self.rng);
-                match self.faults.has(kind) {
-                    true => self.inject_fault(kind, vec![command]),
-                    false => Ok(()),
+                if self.faults.has(kind) {
+                    self.inject_fault(kind, vec![command])
+                } else {
+                    Ok(())
                 }
             }
         }

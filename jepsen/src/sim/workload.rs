@@ -62,9 +62,10 @@ impl Workload {
             8 => format!("append l {value},"),
             _ => "incr n 1".to_owned(),
         };
-        let once = match self.without_session && rng.one_in(4) {
-            true => "once ",
-            false => "",
+        let once = if self.without_session && rng.one_in(4) {
+            "once "
+        } else {
+            ""
         };
         Some(format!("client {worker} {once}{what}"))
     }
@@ -125,9 +126,10 @@ impl Workload {
         };
         let verb = if rng.one_in(2) { "read" } else { "admit" };
         let read = format!("{verb} {n} {what}");
-        match what.starts_with("..") {
-            true => vec![world.for_current_shard(&read)],
-            false => vec![read],
+        if what.starts_with("..") {
+            vec![world.for_current_shard(&read)]
+        } else {
+            vec![read]
         }
     }
 

@@ -349,9 +349,10 @@ impl Run<'_> {
     }
 
     fn wipe(&mut self, engine: &dyn Engine, shard: Shard) -> Checked {
-        let progress = match self.rng.one_in(2) {
-            true => Progress::default(),
-            false => workload::progress(self.next_seq()),
+        let progress = if self.rng.one_in(2) {
+            Progress::default()
+        } else {
+            workload::progress(self.next_seq())
         };
         let range = shard.range();
         let wiped = self.model.current.within(&range).take(8);
@@ -373,9 +374,10 @@ impl Run<'_> {
     }
 
     fn compact(&mut self, engine: &dyn Engine, keys: &Keys) -> Checked {
-        let verdict = match self.rng.one_in(4) {
-            true => ControlFlow::Break(()),
-            false => ControlFlow::Continue(()),
+        let verdict = if self.rng.one_in(4) {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
         };
         let (written, compacted) = std::thread::scope(|scope| {
             let compaction = scope.spawn(|| engine.compact(&mut |_| verdict));

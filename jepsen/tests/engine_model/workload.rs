@@ -80,9 +80,10 @@ impl Keys {
         let is_open = self.numbers.end == KEYS;
         KeyRange {
             start: key(self.shard, self.numbers.start),
-            end: match is_open {
-                true => self.shard.range().end,
-                false => Some(key(self.shard, self.numbers.end)),
+            end: if is_open {
+                self.shard.range().end
+            } else {
+                Some(key(self.shard, self.numbers.end))
             },
         }
     }
@@ -353,9 +354,10 @@ impl Workload {
         let mut rows = Vec::new();
         for number in numbers {
             let key = key(keys.shard, number);
-            let change = match rng.one_in(4) {
-                true => delete(key, version),
-                false => Self::put(key, version, rng),
+            let change = if rng.one_in(4) {
+                delete(key, version)
+            } else {
+                Self::put(key, version, rng)
             };
             rows.insert(rng.within(0..1 + rows.len() as u32) as usize, change);
         }

@@ -136,9 +136,12 @@ impl Balance {
             .filter(|node| !desired.is_draining(**node));
         let nodes = staying.count().max(1) as f64;
         // A total below the margin allows no step, and its noise must not hold up those by count.
-        let reciprocal = |total: f64, floor: f64| match total < floor * MARGIN / 2.0 {
-            true => 0.0,
-            false => 1.0 / floor.max(total / nodes),
+        let reciprocal = |total: f64, floor: f64| {
+            if total < floor * MARGIN / 2.0 {
+                0.0
+            } else {
+                1.0 / floor.max(total / nodes)
+            }
         };
         let work_min = AVERAGE_WORK_MIN.min(desired.scaling().hot_requests_per_s);
         let capacities = observed.nodes();

@@ -134,12 +134,13 @@ pub(super) fn describe_wait(desired: &MasterState, split: PendingSplit) -> Strin
         .map(|node| node.to_string())
         .collect();
     let PendingSplit { parent, child } = split;
-    match nodes.is_empty() {
-        true => format!("no member of shard {child} is in shard {parent}, which has its data"),
-        false => format!(
+    if nodes.is_empty() {
+        format!("no member of shard {child} is in shard {parent}, which has its data")
+    } else {
+        format!(
             "shard {child} is not in sync on node {} yet",
             nodes.join(", ")
-        ),
+        )
     }
 }
 

@@ -231,9 +231,10 @@ impl Leader {
                 self.observed.on_report(now, node, *report);
             }
             NodeFrame::Outcome(outcome) => {
-                match outcome.refused.is_empty() {
-                    true => self.pushes.on_ack(node, outcome.to),
-                    false => self.pushes.on_refusal(node, outcome.to),
+                if outcome.refused.is_empty() {
+                    self.pushes.on_ack(node, outcome.to)
+                } else {
+                    self.pushes.on_refusal(node, outcome.to)
                 }
                 self.observed.on_outcome(now, node, outcome);
             }
@@ -278,9 +279,10 @@ impl Leader {
     pub fn step(&mut self, input: StepInput<'_>, transport: &mut impl Transport) -> StepOutput {
         let StepInput { state, now, .. } = input;
         let subscribed = self.subscribers.len();
-        let rollback = match self.has_mutant(Mutant::RollbackIgnored) {
-            true => Verdict::Current,
-            false => self.rollback.check(&input, &self.observed),
+        let rollback = if self.has_mutant(Mutant::RollbackIgnored) {
+            Verdict::Current
+        } else {
+            self.rollback.check(&input, &self.observed)
         };
         if state.frozen().is_none() {
             self.observed.clear_held_configs();

@@ -117,9 +117,10 @@ impl Subscribers {
         let is_certain = challenger.attempts >= DUPLICATE_ATTEMPTS
             && seen.last_sign.since(challenger.first_attempt) >= DUPLICATE_AFTER;
         let addr = holder.open.addr.clone();
-        Err(match is_certain {
-            true => Rejection::Duplicate { node, addr },
-            false => Rejection::Contested { node, addr },
+        Err(if is_certain {
+            Rejection::Duplicate { node, addr }
+        } else {
+            Rejection::Contested { node, addr }
         })
     }
 

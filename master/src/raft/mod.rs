@@ -507,9 +507,12 @@ impl RaftHandle {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let all = metrics.membership_config.nodes().map(|(id, _)| *id);
-        let levels = all.map(|id| match id == self.me {
-            true => self.local.speaks.newest,
-            false => self.book.level(id),
+        let levels = all.map(|id| {
+            if id == self.me {
+                self.local.speaks.newest
+            } else {
+                self.book.level(id)
+            }
         });
         levels.min().unwrap_or_default()
     }
@@ -529,13 +532,13 @@ impl RaftHandle {
         let members: Vec<_> = members
             .map(|(id, node)| info(id, &node.addr, &node.http))
             .collect();
-        match members.is_empty() {
-            true => self
-                .listed
+        if members.is_empty() {
+            self.listed
                 .iter()
                 .map(|(id, addr)| info(id, addr, ""))
-                .collect(),
-            false => members,
+                .collect()
+        } else {
+            members
         }
     }
 

@@ -296,9 +296,10 @@ impl TermState {
         for (target, reply) in std::mem::take(&mut self.explainers) {
             let _ = reply.send(self.explain(target, state, &output.found, now));
         }
-        match self.postponed.is_empty() {
-            true => output.next_at,
-            false => now.next(TICK),
+        if self.postponed.is_empty() {
+            output.next_at
+        } else {
+            now.next(TICK)
         }
     }
 

@@ -360,9 +360,10 @@ impl MasterState {
     /// Returns the number of items in [`MasterState::delta_since`], without building the delta.
     #[must_use]
     pub fn items_since(&self, held: ConfigPosition) -> Option<usize> {
-        match held == self.position() {
-            true => self.config.as_ref().map(|_| 0),
-            false => self.history.items_since(held),
+        if held == self.position() {
+            self.config.as_ref().map(|_| 0)
+        } else {
+            self.history.items_since(held)
         }
     }
 

@@ -171,9 +171,10 @@ impl MasterState {
                 // The change inside is checked when it is applied.
                 | Change::Audited { .. }
         );
-        match takes_in {
-            true => Ok(()),
-            false => self.check_not_frozen(),
+        if takes_in {
+            Ok(())
+        } else {
+            self.check_not_frozen()
         }
     }
 
@@ -341,9 +342,10 @@ impl MasterState {
         }
         // Masters of the first release do not use the time, and all masters must reach the same
         // state.
-        let moment = match held.level >= Level::RELEASE_0_2 {
-            true => command.at,
-            false => WallMs::default(),
+        let moment = if held.level >= Level::RELEASE_0_2 {
+            command.at
+        } else {
+            WallMs::default()
         };
         let reuses = self.has_mutant(Mutant::EpochsReused);
         // J7: a merged config, which only an absent node may hold, continues from the higher epoch
@@ -351,9 +353,10 @@ impl MasterState {
         let highest = held.chains.values().map(|chain| chain.epoch).max();
         let floor = highest.filter(|_| held.level >= Level::RELEASE_0_5);
         let beyond = |chain: &ChainConfig| ChainConfig {
-            epoch: match reuses {
-                true => chain.epoch.next(),
-                false => epoch_after_restore(floor.unwrap_or(chain.epoch), moment),
+            epoch: if reuses {
+                chain.epoch.next()
+            } else {
+                epoch_after_restore(floor.unwrap_or(chain.epoch), moment)
             },
             ..chain.clone()
         };

@@ -76,9 +76,10 @@ impl Node {
             let period = (chain.shard, healthy.joined_epoch);
             let has_ceded = self.ceded.contains(&period);
             let synced = self.synced.contains(&period) && !has_ceded;
-            let end = match self.placeholders.contains(&chain.shard) && !synced {
-                true => Seq::ZERO,
-                false => Seq::new(commit.get().saturating_sub(self.lag)),
+            let end = if self.placeholders.contains(&chain.shard) && !synced {
+                Seq::ZERO
+            } else {
+                Seq::new(commit.get().saturating_sub(self.lag))
             };
             Some(ReplicaReport {
                 synced,

@@ -205,9 +205,10 @@ fn assert_transfer_budget(state: &MasterState, shard: ShardId, node: NodeId, cop
     let nodes = config.nodes.len();
     let is_healed = config.chains[&shard].members.len() >= state.replicas_wanted();
     let requested = state.shard(shard).expect("a record").wanted();
-    let most = match is_healed && !requested.contains(&node) {
-        true => limits::moves_max(nodes),
-        false => limits::transfers_max(nodes),
+    let most = if is_healed && !requested.contains(&node) {
+        limits::moves_max(nodes)
+    } else {
+        limits::transfers_max(nodes)
     };
     assert!(
         copies <= most,

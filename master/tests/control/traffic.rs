@@ -37,9 +37,10 @@ fn numbers(range: &KeyRange) -> Range<u64> {
         let (mut low, mut high) = (0, KEYS);
         while low < high {
             let middle = low.midpoint(high);
-            match key(middle) < *bound {
-                true => low = middle + 1,
-                false => high = middle,
+            if key(middle) < *bound {
+                low = middle + 1
+            } else {
+                high = middle
             }
         }
         low
@@ -206,9 +207,10 @@ impl Traffic {
             return RequestStats::default();
         }
         let throughput = self.throughput(config, now_ms);
-        let latency = Duration::from_secs_f64(match throughput < self.demand {
-            true => CLIENTS / throughput,
-            false => LATENCY_S * self.cost_factor(config),
+        let latency = Duration::from_secs_f64(if throughput < self.demand {
+            CLIENTS / throughput
+        } else {
+            LATENCY_S * self.cost_factor(config)
         });
         let rate: u64 = load.shards.iter().map(|shard| shard.writes_per_s).sum();
         let (at_ms, counts) = (self.served.entry(node)).or_insert((now_ms, [0; LATENCY_BUCKETS]));
@@ -269,9 +271,10 @@ impl Traffic {
             load.size_samples = (1..parts).map(bound).collect();
         }
         for _ in 0..REQUEST_SAMPLES_MAX * usize::from(rate > 0.0) {
-            let no = match self.fraction() * (spread + hot) < hot {
-                true => HOT_KEY,
-                false => self.draw(&requested, now_ms),
+            let no = if self.fraction() * (spread + hot) < hot {
+                HOT_KEY
+            } else {
+                self.draw(&requested, now_ms)
             };
             load.request_samples.push(key(no));
         }

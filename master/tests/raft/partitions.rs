@@ -70,11 +70,12 @@ async fn stability(masters: &Masters, leader: MasterId) -> Result<(), String> {
     committed.map_err(|error| error.to_string())?;
     let lapse = tokio::time::timeout(TWO_CAMPAIGNS, leadership.changed()).await;
     let now = (lapse.is_ok(), masters.leaders(), masters.terms());
-    match now == (false, vec![leader], terms.clone()) {
-        true => Ok(()),
-        false => Err(format!(
+    if now == (false, vec![leader], terms.clone()) {
+        Ok(())
+    } else {
+        Err(format!(
             "lapse, leaders and terms are {now:?}, after terms {terms:?}"
-        )),
+        ))
     }
 }
 
@@ -90,9 +91,10 @@ async fn check(case: Case) {
     }
     for (to, relay) in &masters.relays {
         for from in 1..=case.masters {
-            match case.working.contains(&(from, to.get())) {
-                true => relay.repair(master(from)),
-                false => relay.fail(master(from), case.failure),
+            if case.working.contains(&(from, to.get())) {
+                relay.repair(master(from))
+            } else {
+                relay.fail(master(from), case.failure)
             }
         }
     }

@@ -240,9 +240,12 @@ impl Role {
 /// Describes the change for the event log. A token appears only as its short ID.
 impl fmt::Display for AccessChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let list = |items: Vec<String>| match items.is_empty() {
-            true => "nothing".to_owned(),
-            false => items.join(", "),
+        let list = |items: Vec<String>| {
+            if items.is_empty() {
+                "nothing".to_owned()
+            } else {
+                items.join(", ")
+            }
         };
         let of_user = |user: &User| {
             let roles = user.roles.iter().map(|role| format!("role {role}"));

@@ -190,10 +190,13 @@ impl Rights {
                 let mut ranges = turn.locks.ranges.iter();
                 ranges.try_for_each(|range| self.read.check_range(range))
             }
-            Action::Command(Command::RaiseVersions(_) | Command::LoadRows(_)) => match self.admin {
-                true => Ok(()),
-                false => Err(Denied("restore rows".to_owned())),
-            },
+            Action::Command(Command::RaiseVersions(_) | Command::LoadRows(_)) => {
+                if self.admin {
+                    Ok(())
+                } else {
+                    Err(Denied("restore rows".to_owned()))
+                }
+            }
             // A batch that only reads also runs in a session. The replica checks the owner.
             Action::Command(Command::OpenSession | Command::CloseSession(_)) => {
                 if !self.has_grants() {

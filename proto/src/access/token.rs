@@ -129,9 +129,10 @@ impl Token {
         let mut redacted = parts.next().unwrap_or_default().to_owned();
         for part in parts {
             let rest = part.trim_start_matches(|digit: char| digit.is_ascii_hexdigit());
-            match part.len() - rest.len() >= DIGITS_MIN {
-                true => redacted.extend(["<token>", rest]),
-                false => redacted.extend([TOKEN_PREFIX, part]),
+            if part.len() - rest.len() >= DIGITS_MIN {
+                redacted.extend(["<token>", rest])
+            } else {
+                redacted.extend([TOKEN_PREFIX, part])
             }
         }
         redacted

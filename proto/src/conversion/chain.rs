@@ -70,9 +70,10 @@ impl TryFrom<wire::LinkOpen> for LinkOpen {
 }
 
 fn address_if_any(field: &'static str, addr: String) -> Result<String, ParseError> {
-    match addr.is_empty() {
-        true => Ok(addr),
-        false => address(field, addr),
+    if addr.is_empty() {
+        Ok(addr)
+    } else {
+        address(field, addr)
     }
 }
 

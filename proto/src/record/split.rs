@@ -97,9 +97,10 @@ impl Group {
 fn decode_child(mut trailer: &[u8]) -> Result<ChainConfig, RecordError> {
     let child = decode_chain(&mut trailer)?;
     check_end(trailer)?;
-    match child.check().is_ok() && !child.range.start.is_empty() {
-        true => Ok(child),
-        false => Err(RecordError::Malformed("a split with an invalid config")),
+    if child.check().is_ok() && !child.range.start.is_empty() {
+        Ok(child)
+    } else {
+        Err(RecordError::Malformed("a split with an invalid config"))
     }
 }
 

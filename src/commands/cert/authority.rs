@@ -75,9 +75,10 @@ struct Outcome {
 
 /// Runs `catena cert ca`.
 pub(super) fn run(args: &Args, output: &mut Output) -> Result<(), Failure> {
-    let dir = match args.rotate || args.retire {
-        true => CertDir::open(&args.dir.dir)?,
-        false => CertDir::create(&args.dir.dir)?,
+    let dir = if args.rotate || args.retire {
+        CertDir::open(&args.dir.dir)?
+    } else {
+        CertDir::create(&args.dir.dir)?
     };
     let outcome = match (args.rotate, args.retire) {
         (true, _) => rotate(args, &dir)?,

@@ -80,9 +80,10 @@ pub(super) async fn run(
     }
     let request = Request {
         what: what.to_owned(),
-        change: match revokes {
-            true => AccessChange::RevokeKey(key),
-            false => AccessChange::UnrevokeKey(key),
+        change: if revokes {
+            AccessChange::RevokeKey(key)
+        } else {
+            AccessChange::UnrevokeKey(key)
         },
         wait: args.wait,
     };

@@ -99,9 +99,10 @@ pub(super) fn run(files: &[PathBuf], format: Format, output: &mut Output) -> Res
             Vec::new()
         });
         for line in infos.iter().map(|info| CertificateLine::new(file, info)) {
-            match output.is_json() {
-                true => output.json(&line)?,
-                false => output.bytes(line.text().as_bytes())?,
+            if output.is_json() {
+                output.json(&line)?
+            } else {
+                output.bytes(line.text().as_bytes())?
             }
         }
     }

@@ -46,8 +46,9 @@ pub(super) fn write_file(dir: &Path, file: &File) -> Result<(), Failure> {
     let parent = path.parent().unwrap_or(dir);
     let created = DirBuilder::new().recursive(true).mode(0o700).create(parent);
     created.map_err(|why| write_failed(parent, &why))?;
-    match path.extension().is_some_and(|extension| extension == "key") {
-        true => write_private(&path, file.text.as_bytes()),
-        false => write_public(&path, file.text.as_bytes()),
+    if path.extension().is_some_and(|extension| extension == "key") {
+        write_private(&path, file.text.as_bytes())
+    } else {
+        write_public(&path, file.text.as_bytes())
     }
 }

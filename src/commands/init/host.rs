@@ -30,9 +30,10 @@ impl Host {
             }
             hosts.push(host);
         }
-        match hosts.is_empty() {
-            true => Err(Failure::usage("hosts", "the list is empty", help)),
-            false => Ok(hosts),
+        if hosts.is_empty() {
+            Err(Failure::usage("hosts", "the list is empty", help))
+        } else {
+            Ok(hosts)
         }
     }
 

@@ -84,9 +84,10 @@ pub(super) fn of(plan: &Plan) -> Vec<Step> {
     steps.extend(etcd_step(plan));
     let token = path(&plan.dir, &format!("{PROMETHEUS}/{PROMETHEUS_TOKEN}"));
     let add_user = format!("catena user add prometheus --role monitor --save-token {token}");
-    let (scheme, first) = match plan.is_secure() {
-        true => ("https", "Create a token with the command below. Then copy"),
-        false => ("http", "Copy"),
+    let (scheme, first) = if plan.is_secure() {
+        ("https", "Create a token with the command below. Then copy")
+    } else {
+        ("http", "Copy")
     };
     let text = format!(
         "{first} the files in\n{} to /etc/prometheus, and add the jobs in {PROMETHEUS_CONFIG}\n\
@@ -224,9 +225,10 @@ pub(super) fn start_steps(machines: &[Machine]) -> Vec<Step> {
 
 /// Returns the text that is printed, and kept as `README.txt`.
 pub(super) fn describe(plan: &Plan, steps: &[Step]) -> String {
-    let security = match plan.is_secure() {
-        true => "TLS and credentials required",
-        false => "none",
+    let security = if plan.is_secure() {
+        "TLS and credentials required"
+    } else {
+        "none"
     };
     let mut text = format!(
         "cluster {}   shards: {}   replicas: {}   security: {security}\nfiles in {}\n\n{}",

@@ -146,8 +146,9 @@ pub(crate) fn run(args: Args, output: &mut Output) -> Result<ExitCode, Failure> 
 }
 
 fn read(file: &Path) -> std::io::Result<String> {
-    match file.as_os_str() == "-" {
-        true => text::read(std::io::stdin().lock(), limits::HISTORY),
-        false => text::read_file(file, limits::HISTORY),
+    if file.as_os_str() == "-" {
+        text::read(std::io::stdin().lock(), limits::HISTORY)
+    } else {
+        text::read_file(file, limits::HISTORY)
     }
 }

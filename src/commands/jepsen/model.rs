@@ -81,9 +81,10 @@ fn scenario(name: &str) -> Result<&'static str, String> {
 /// detected.
 pub(crate) fn run(args: ModelArgs, output: &mut Output) -> Result<ExitCode, Failure> {
     let Some(requested) = args.mutation else {
-        let all = match args.scenarios.is_empty() {
-            true => scenario_names(),
-            false => args.scenarios,
+        let all = if args.scenarios.is_empty() {
+            scenario_names()
+        } else {
+            args.scenarios
         };
         let mut all_hold = true;
         for scenario in all {
@@ -109,9 +110,10 @@ pub(crate) fn run(args: ModelArgs, output: &mut Output) -> Result<ExitCode, Fail
 }
 
 fn status(passed: bool) -> ExitCode {
-    match passed {
-        true => ExitCode::SUCCESS,
-        false => ExitCode::from(1),
+    if passed {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(1)
     }
 }
 

@@ -212,9 +212,10 @@ fn run_seeds(args: &SimArgs, output: &mut Output) -> Result<Summary, Failure> {
             }
             let run = sim::simulate(seed, &setup).map_err(|finding| {
                 stop.fetch_or(args.fail_fast, Ordering::Relaxed);
-                match failures.fetch_add(1, Ordering::Relaxed) < DETAILED_FAILURES_MAX {
-                    true => Box::new(finding.shrunk()),
-                    false => finding,
+                if failures.fetch_add(1, Ordering::Relaxed) < DETAILED_FAILURES_MAX {
+                    Box::new(finding.shrunk())
+                } else {
+                    finding
                 }
             });
             if done.send(run).is_err() {

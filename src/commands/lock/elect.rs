@@ -82,9 +82,10 @@ pub(crate) async fn run(
         return holding.run(global, output).await;
     }
     let election = connect(global).await?.election(name.clone());
-    match args.follow {
-        true => follow(&election, name, &what, output).await?,
-        false => show(&election, name, &what, output).await?,
+    if args.follow {
+        follow(&election, name, &what, output).await?
+    } else {
+        show(&election, name, &what, output).await?
     }
     output.flush().map(|()| ExitCode::SUCCESS)
 }
@@ -100,9 +101,10 @@ async fn show(
         let (why, help) = ("there is no leader", "use --follow to wait for one");
         return Err(Failure::new(Exit::NotFound, "not_found", what, why, help));
     };
-    match output.is_json() {
-        true => output.json(&LeaderLine::new(name, Some(&leader))),
-        false => output.line(printable(&leader.value).as_bytes()),
+    if output.is_json() {
+        output.json(&LeaderLine::new(name, Some(&leader)))
+    } else {
+        output.line(printable(&leader.value).as_bytes())
     }
 }
 

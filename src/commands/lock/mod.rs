@@ -78,9 +78,10 @@ struct HoldArgs {
 
 fn ttl(text: &str) -> Result<Duration, String> {
     let ttl = arguments::duration(text)?;
-    match (LockRequest::TTL_MIN..=LockRequest::TTL_MAX).contains(&ttl) {
-        true => Ok(ttl),
-        false => Err("the TTL of a lock must be from 100ms to 24h".into()),
+    if (LockRequest::TTL_MIN..=LockRequest::TTL_MAX).contains(&ttl) {
+        Ok(ttl)
+    } else {
+        Err("the TTL of a lock must be from 100ms to 24h".into())
     }
 }
 

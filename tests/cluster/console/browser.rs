@@ -133,9 +133,10 @@ impl Browser {
         let params =
             json!({ "expression": expression, "returnByValue": true, "awaitPromise": true });
         let result = self.call("Runtime.evaluate", params);
-        match result["exceptionDetails"].is_null() {
-            true => result["result"]["value"].clone(),
-            false => Value::Null,
+        if result["exceptionDetails"].is_null() {
+            result["result"]["value"].clone()
+        } else {
+            Value::Null
         }
     }
 

@@ -234,9 +234,10 @@ impl World {
             return CallResponse::Refused(Refusal::new(Reason::WrongChain, "no such shard"));
         };
         let reads = !matches!(call.body, CallBody::Command { .. });
-        let serves = match reads {
-            true => chain.position(node).is_some(),
-            false => chain.head().is_some_and(|m| m.node == node),
+        let serves = if reads {
+            chain.position(node).is_some()
+        } else {
+            chain.head().is_some_and(|m| m.node == node)
         };
         let newer = call.epoch.is_some_and(|epoch| epoch > chain.epoch);
         if !serves || chain.shard != call.shard || newer {

@@ -151,9 +151,10 @@ impl Backup {
         let is_small = |segment: &Listed<_>| segment.bytes <= SMALL_OBJECT_BYTES_MAX;
         let mut streams = Vec::new();
         for alike in listed.chunk_by(|a, b| is_small(a) == is_small(b)) {
-            let at_once = match alike.iter().all(is_small) {
-                true => SMALL_OBJECTS_AT_ONCE,
-                false => LARGE_OBJECTS_AT_ONCE,
+            let at_once = if alike.iter().all(is_small) {
+                SMALL_OBJECTS_AT_ONCE
+            } else {
+                LARGE_OBJECTS_AT_ONCE
             };
             let names: Vec<_> = alike.iter().map(|segment| segment.name).collect();
             let reads =

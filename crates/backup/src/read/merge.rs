@@ -343,9 +343,10 @@ impl Merge {
             version: row.version,
             ttl: row.expires.map(|at| at.since(now)),
         });
-        match self.batch_bytes >= BATCH_BYTES {
-            true => self.flush(),
-            false => Ok(()),
+        if self.batch_bytes >= BATCH_BYTES {
+            self.flush()
+        } else {
+            Ok(())
         }
     }
 

@@ -379,9 +379,10 @@ impl Backup {
         }
         problems.extend(self.checkpoint_problem(scan.writer));
         if problems.is_empty() && (has_gap || to_ms.is_some()) {
-            problems.push(BackupError::NotCovered(match has_gap {
-                true => format!("the log of shard {shard} has a gap after seq {position}"),
-                false => format!("the backup of shard {shard} ends before that time"),
+            problems.push(BackupError::NotCovered(if has_gap {
+                format!("the log of shard {shard} has a gap after seq {position}")
+            } else {
+                format!("the backup of shard {shard} ends before that time")
             }));
         }
         Ok(problems)

@@ -82,9 +82,10 @@ impl Progress {
         let floors: Vec<Seq> = first.chain(ids.map(|id| id.floor)).collect();
         let segment = segments.max();
         let ends = floors.iter().copied().chain(segment.map(|name| name.last));
-        let position = ends.max().unwrap_or(match is_new_child {
-            true => replica.log_start,
-            false => replica.applied,
+        let position = ends.max().unwrap_or(if is_new_child {
+            replica.log_start
+        } else {
+            replica.applied
         });
         let runs = floors
             .iter()

@@ -245,9 +245,10 @@ async fn each_missing_or_corrupt_object_is_named_and_never_changes_a_restore_sil
     {
         let name = path.strip_prefix(rig.dir.path()).expect("inside").to_str();
         let intact = std::fs::read(path).expect("an object");
-        match is_missing {
-            true => std::fs::remove_file(path),
-            false => std::fs::write(path, &intact[..intact.len() - 1]),
+        if is_missing {
+            std::fs::remove_file(path)
+        } else {
+            std::fs::write(path, &intact[..intact.len() - 1])
         }
         .expect("a fault");
         let problems = rig.open().await.verify().await.expect("a store");

@@ -47,9 +47,10 @@ impl Rig {
         {
             let name = path.strip_prefix(self.dir.path()).expect("inside").to_str();
             let intact = std::fs::read(path).expect("an object");
-            match is_missing {
-                true => std::fs::remove_file(path),
-                false => std::fs::write(path, &intact[..intact.len() - 1]),
+            if is_missing {
+                std::fs::remove_file(path)
+            } else {
+                std::fs::write(path, &intact[..intact.len() - 1])
             }
             .expect("a fault");
             let backup = self.open().await;
@@ -128,9 +129,10 @@ pub(super) async fn check_random_run(seed: u64, merges: bool) -> usize {
     let (backup, now) = (rig.open().await, rig.now_ms());
     assert_eq!(backup.verify().await, Ok(Vec::new()), "seed {seed}");
     let windows = backup.summarize().await.expect("a summary").windows;
-    let from_max = match loses_log {
-        true => now,
-        false => began_ms.max(now - RETENTION_MS),
+    let from_max = if loses_log {
+        now
+    } else {
+        began_ms.max(now - RETENTION_MS)
     };
     let is_complete = |window: &(u64, u64)| window.0 <= from_max && window.1 == now;
     assert!(
@@ -284,9 +286,10 @@ async fn a_parent_keeps_what_its_descendants_need_and_no_longer() {
         rig.wait(600);
         rig.write(3);
         settle(&node).await;
-        match other_copies {
-            true => settle(&other).await,
-            false => ship(&other).await,
+        if other_copies {
+            settle(&other).await
+        } else {
+            ship(&other).await
         }
     };
     for _ in 0..5 {

@@ -39,9 +39,10 @@ pub async fn respond(request: &HeaderMap, mut page: String) -> Response {
         .get_all(ACCEPT)
         .iter()
         .flat_map(|value| value.to_str());
-    let (kind, page) = match accepted.any(|value| value.contains("application/openmetrics-text")) {
-        true => (OPEN_METRICS, page),
-        false => (PROMETHEUS_TEXT, prometheus_text(&page)),
+    let (kind, page) = if accepted.any(|value| value.contains("application/openmetrics-text")) {
+        (OPEN_METRICS, page)
+    } else {
+        (PROMETHEUS_TEXT, prometheus_text(&page))
     };
     ([(CONTENT_TYPE, kind), (VARY, "accept")], page).into_response()
 }

@@ -66,9 +66,10 @@ pub(super) fn sample() -> Registry {
 
 /// Registers a gauge, because the Prometheus text format has no type `info`.
 fn register_build(registry: &mut Registry) {
-    let profile = match cfg!(debug_assertions) {
-        true => "debug",
-        false => "release",
+    let profile = if cfg!(debug_assertions) {
+        "debug"
+    } else {
+        "release"
     };
     let labels = [("version", env!("CARGO_PKG_VERSION")), ("profile", profile)];
     let build = Family::<_, Gauge>::default();

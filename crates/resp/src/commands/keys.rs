@@ -30,9 +30,10 @@ pub(super) fn delete(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
 }
 
 pub(super) fn type_of(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
-    Ok(Reply::status(match buffer.contains(&args[1]) {
-        true => "string",
-        false => "none",
+    Ok(Reply::status(if buffer.contains(&args[1]) {
+        "string"
+    } else {
+        "none"
     }))
 }
 

@@ -223,9 +223,10 @@ pub(crate) fn resolve(args: &[Bytes]) -> Result<&'static Spec, Reply> {
     let Some(spec) = find(&args[0]) else {
         return Err(unsupported(&args[0]).unwrap_or_else(|| unknown_command(args)));
     };
-    match spec.accepts(args.len()) {
-        true => Ok(spec),
-        false => Err(wrong_arity(spec.name)),
+    if spec.accepts(args.len()) {
+        Ok(spec)
+    } else {
+        Err(wrong_arity(spec.name))
     }
 }
 

@@ -36,22 +36,24 @@ pub(crate) fn integer(text: &[u8]) -> Result<i64, Reply> {
 pub(crate) fn add_floats(left: &[u8], right: &[u8]) -> Result<String, Reply> {
     let float = |text| parse_float(text).ok_or(Reply::error("ERR value is not a valid float"));
     let sum = (float(left)? + float(right)?).value;
-    match sum.is_finite() {
-        true => Ok(format_float(sum)),
-        false => Err(Reply::error("ERR increment would produce NaN or Infinity")),
+    if sum.is_finite() {
+        Ok(format_float(sum))
+    } else {
+        Err(Reply::error("ERR increment would produce NaN or Infinity"))
     }
 }
 
 /// Returns the work of reading and writing a float, in bytes that could be copied in that time.
 /// Many digits or an exponent need arithmetic on long numbers.
 pub(crate) fn float_work(text: &[u8]) -> usize {
-    match text.len() < 40
+    if text.len() < 40
         && text
             .iter()
             .all(|byte| matches!(byte, b'-' | b'.' | b'0'..=b'9'))
     {
-        true => 2 << 10,
-        false => 256 << 10,
+        2 << 10
+    } else {
+        256 << 10
     }
 }
 
@@ -101,9 +103,10 @@ fn format_float(number: X87DoubleExtended) -> String {
             text.trim_end_matches('0').trim_end_matches('.').to_owned()
         }
     };
-    match number.is_negative() && text != "0" {
-        true => format!("-{text}"),
-        false => text,
+    if number.is_negative() && text != "0" {
+        format!("-{text}")
+    } else {
+        text
     }
 }
 

@@ -247,9 +247,10 @@ pub(super) fn getrange(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     };
     let (start, end) = (position(first), value.len().min(position(last) + 1));
     Ok(Reply::Bulk(
-        match start >= end || (last < first && first < 0) {
-            true => Bytes::new(),
-            false => value.slice(start..end),
+        if start >= end || (last < first && first < 0) {
+            Bytes::new()
+        } else {
+            value.slice(start..end)
         },
     ))
 }

@@ -124,9 +124,10 @@ impl Connection {
             self.authorize();
             let arrived = Instant::now();
             while !self.is_closing {
-                let limits = match self.is_denied() {
-                    false => &Limits::AUTHENTICATED,
-                    true => &Limits::UNAUTHENTICATED,
+                let limits = if self.is_denied() {
+                    &Limits::UNAUTHENTICATED
+                } else {
+                    &Limits::AUTHENTICATED
                 };
                 match self.parser.next(&mut self.wire.input, limits) {
                     Ok(None) => break,

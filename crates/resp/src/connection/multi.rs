@@ -263,12 +263,12 @@ impl Connection {
         if let Reply::Array(replies) = &mut reply {
             let mut bytes = 0;
             for (position, (spec, args)) in locals {
-                replies[position] = match bytes > COMMAND_BYTES_MAX {
-                    true => Reply::error("ERR the replies of the transaction are too large"),
-                    false => self
-                        .run_local(spec, &args)
+                replies[position] = if bytes > COMMAND_BYTES_MAX {
+                    Reply::error("ERR the replies of the transaction are too large")
+                } else {
+                    self.run_local(spec, &args)
                         .await
-                        .unwrap_or_else(|error| error),
+                        .unwrap_or_else(|error| error)
                 };
                 bytes += replies[position].weight();
             }

@@ -30,11 +30,12 @@ fn label(text: &[u8], what: &str) -> Result<String, Reply> {
             "ERR {what} cannot be longer than {LABEL_BYTES_MAX} bytes."
         )));
     }
-    match text.iter().all(u8::is_ascii_graphic) {
-        true => Ok(String::from_utf8_lossy(text).into_owned()),
-        false => Err(Reply::error(format!(
+    if text.iter().all(u8::is_ascii_graphic) {
+        Ok(String::from_utf8_lossy(text).into_owned())
+    } else {
+        Err(Reply::error(format!(
             "ERR {what} cannot contain spaces, newlines or special characters."
-        ))),
+        )))
     }
 }
 

@@ -215,11 +215,12 @@ impl Executor {
                 self.charge_quota(client, owner, bytes, is_permanent)
                     .await?;
             }
-            let batch = match is_permanent {
-                true => Batch::new().put(row, source),
-                false => Batch::new()
+            let batch = if is_permanent {
+                Batch::new().put(row, source)
+            } else {
+                Batch::new()
                     .expect(row.clone(), Expect::Absent)
-                    .put_with_ttl(row, source, EVAL_TTL),
+                    .put_with_ttl(row, source, EVAL_TTL)
             };
             match client.batch(batch).await {
                 Err(Error::Failed(Cause::ReadOnly(_))) => {
@@ -244,10 +245,12 @@ impl Executor {
         is_permanent: bool,
     ) -> Result<(), Failure> {
         let quota = QUOTA_BYTES / if is_permanent { 1 } else { 2 };
-        let is_current = |(at, used): &(Instant, usize)| match is_permanent && used + bytes > quota
-        {
-            true => at.elapsed() < REFUSING_USAGE_AGE_MAX,
-            false => at.elapsed() < USAGE_AGE_MAX,
+        let is_current = |(at, used): &(Instant, usize)| {
+            if is_permanent && used + bytes > quota {
+                at.elapsed() < REFUSING_USAGE_AGE_MAX
+            } else {
+                at.elapsed() < USAGE_AGE_MAX
+            }
         };
         let counting = async {
             let mut usage = self.store.0.scripts.usage.lock().await;

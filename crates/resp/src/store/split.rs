@@ -79,9 +79,10 @@ impl Executor {
                 }
             }
         }
-        Ok(match values.is_empty() {
-            true => Reply::Integer(*count),
-            false => Reply::Array(values),
+        Ok(if values.is_empty() {
+            Reply::Integer(*count)
+        } else {
+            Reply::Array(values)
         })
     }
 

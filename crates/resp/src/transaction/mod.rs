@@ -158,9 +158,10 @@ fn run_unit(
             Reply::Array(replies)
         }
     };
-    match buffer.is_too_large() {
-        true => Err(Stop::TooLarge),
-        false => Ok(reply),
+    if buffer.is_too_large() {
+        Err(Stop::TooLarge)
+    } else {
+        Ok(reply)
     }
 }
 

@@ -182,9 +182,10 @@ fn check_order(tenures: &mut [Tenure], violations: &mut Vec<String>) {
     let mut first: Option<&Tenure> = None;
     for tenure in tenures.iter() {
         if let Some(higher) = first.filter(|other| other.begun_by < tenure.held_after) {
-            let when = match tenure.begun_by < higher.begun_by.max(higher.held_after) {
-                true => "while",
-                false => "after",
+            let when = if tenure.begun_by < higher.begun_by.max(higher.held_after) {
+                "while"
+            } else {
+                "after"
             };
             violations.push(format!(
                 "{} held token {} {when} {} held token {}",

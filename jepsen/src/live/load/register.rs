@@ -43,10 +43,13 @@ pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
 /// Returns a condition that was recently true if possible, so that swaps both succeed and fail.
 fn condition(worker: &mut Worker, key: &Bytes, seen: &Seen) -> Expect {
     match seen {
-        Some((of, Some(value), Some(version))) if of == key => match worker.rng.one_in(2) {
-            true => Expect::Value(value.clone()),
-            false => Expect::Version(*version),
-        },
+        Some((of, Some(value), Some(version))) if of == key => {
+            if worker.rng.one_in(2) {
+                Expect::Value(value.clone())
+            } else {
+                Expect::Version(*version)
+            }
+        }
         _ => Expect::Absent,
     }
 }

@@ -40,11 +40,12 @@ pub(super) fn in_lanes(key: &Bytes) -> [Bytes; 2] {
 pub(super) async fn run(mut worker: Worker, keys: Arc<Keys>) {
     while worker.should_continue().await {
         let key = in_lanes(&keys.draw(&mut worker.rng))[worker.rng.index(LANES.len())].clone();
-        let op = match worker.rng.one_in(4) {
-            true => Op::Delete,
-            false => Op::Put {
+        let op = if worker.rng.one_in(4) {
+            Op::Delete
+        } else {
+            Op::Put {
                 value: worker.fresh_value(),
-            },
+            }
         };
         worker.invoke(key, op).await;
     }

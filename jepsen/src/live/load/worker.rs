@@ -172,9 +172,10 @@ impl Worker {
             let options = Options {
                 timeout: OPERATION_TIMEOUT,
                 connect_timeout: OPERATION_TIMEOUT,
-                read_from: match self.rng.one_in(3) {
-                    true => ReadFrom::Tail,
-                    false => ReadFrom::Any,
+                read_from: if self.rng.one_in(3) {
+                    ReadFrom::Tail
+                } else {
+                    ReadFrom::Any
                 },
                 ..Options::default()
             };

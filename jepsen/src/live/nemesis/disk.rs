@@ -118,9 +118,12 @@ pub(super) async fn begin(context: &FaultContext<'_>, fault: &Fault) -> Result<A
             check_loss_is_safe(context, *victim).await?;
             context.lab.kill(*victim).await;
             let (dir, flip) = (dir.clone(), fault.kind == Kind::BitFlip);
-            let corrupt = move || match flip {
-                true => corruption::flip_bit(&dir, seed).map(|_| ()),
-                false => corruption::empty(&dir),
+            let corrupt = move || {
+                if flip {
+                    corruption::flip_bit(&dir, seed).map(|_| ())
+                } else {
+                    corruption::empty(&dir)
+                }
             };
             // Restart the node even if the corruption failed.
             let corrupted = run_blocking(corrupt).await;

@@ -79,9 +79,10 @@ impl Secured<'_> {
             }
         };
         let failures = journal.failures.lock();
-        match failures.is_empty() && (is_enough || is_cut_short) {
-            true => Ok(counts),
-            false => Err([&[counts][..], &failures].concat().join("\n")),
+        if failures.is_empty() && (is_enough || is_cut_short) {
+            Ok(counts)
+        } else {
+            Err([&[counts][..], &failures].concat().join("\n"))
         }
     }
 
@@ -153,8 +154,9 @@ impl Secured<'_> {
 fn check_writes(writes: &OpStats) -> Result<String, String> {
     let (ok, failed, unknown) = (writes.ok, writes.failed, writes.unknown);
     let counts = format!("{ok} ok, {failed} failed, {unknown} unknown");
-    match ok > 0 && failed + unknown == 0 {
-        true => Ok(counts),
-        false => Err(format!("{counts}; the history has the errors")),
+    if ok > 0 && failed + unknown == 0 {
+        Ok(counts)
+    } else {
+        Err(format!("{counts}; the history has the errors"))
     }
 }

@@ -108,9 +108,10 @@ impl Secured<'_> {
             })
         };
         for keeps_user in [true, false].into_iter().cycle() {
-            let text = match keeps_user {
-                true => "a token is revoked",
-                false => "a user is removed",
+            let text = if keeps_user {
+                "a token is revoked"
+            } else {
+                "a user is removed"
             };
             let operation = async {
                 // Without masters, only the revocation from before their removal can be checked.
@@ -153,9 +154,10 @@ impl Secured<'_> {
             })
         };
         eventually(is_accepted).await?;
-        let revoke = match keeps_user {
-            true => AccessChange::RemoveFromUser(probe.clone(), user(None, &token)),
-            false => AccessChange::RemoveUser(probe.clone()),
+        let revoke = if keeps_user {
+            AccessChange::RemoveFromUser(probe.clone(), user(None, &token))
+        } else {
+            AccessChange::RemoveUser(probe.clone())
         };
         let version = self.change(&revoke).await?;
         let newest = &mut self.revocations.lock().newest;

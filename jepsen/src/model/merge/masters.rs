@@ -71,9 +71,10 @@ impl Rules {
         let [left, right] = &state.nodes[node].replicas;
         let is_hasty = self.is(Mutation::RetireOnSeal) && right.end().is_some();
         require(left.config.is_merged || is_hasty)?;
-        state.configs[LEFT] = match self.is(Mutation::RetireWithReported) {
-            true => left.config,
-            false => self.merged_under(state.configs[RIGHT])?,
+        state.configs[LEFT] = if self.is(Mutation::RetireWithReported) {
+            left.config
+        } else {
+            self.merged_under(state.configs[RIGHT])?
         };
         (state.phase, state.reports) = (Phase::Retired, 0);
         Some(())

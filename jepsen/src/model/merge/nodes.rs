@@ -127,9 +127,10 @@ impl Rules {
     pub(super) fn replicate(self, state: &mut State, id: usize, shard: usize) -> Option<()> {
         let config = state.replica(id, shard).config;
         let is_learner = !config.has(id);
-        let from = match is_learner {
-            true => require(self.bounds.has_learner && config.is_merged).map(|()| config.head())?,
-            false => config.nodes().take_while(|node| *node != id).last()?,
+        let from = if is_learner {
+            require(self.bounds.has_learner && config.is_merged).map(|()| config.head())?
+        } else {
+            config.nodes().take_while(|node| *node != id).last()?
         };
         require(state.replica(from, shard).config == config && state.is_in_sync(from, shard))?;
         require(!state.nodes[id].is_orphan(shard))?;
@@ -230,9 +231,10 @@ impl Rules {
     pub(super) fn take_over(self, state: &mut State, id: usize) -> Option<()> {
         let node = &mut state.nodes[id];
         let [left, right] = &node.replicas;
-        let is_due = match node.owns_both {
-            true => right.end().is_some(),
-            false => left.has_committed_end() && !node.has_diverged,
+        let is_due = if node.owns_both {
+            right.end().is_some()
+        } else {
+            left.has_committed_end() && !node.has_diverged
         };
         let has_rows = node.engine.row == node.sealed_row();
         require(is_due && (has_rows || self.is(Mutation::TakeOverBeforeSeal)))?;

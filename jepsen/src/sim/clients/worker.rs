@@ -297,9 +297,10 @@ impl Clients {
         };
         let verdict = attempt.tries.verdict();
         let end = pending.began.plus(self.timeouts.per_operation);
-        let due = match next.takes_token(error) {
-            true => sdk.next_retry_at(due, end),
-            false => Some(due),
+        let due = if next.takes_token(error) {
+            sdk.next_retry_at(due, end)
+        } else {
+            Some(due)
         };
         match due {
             Some(due) => pending.at = WriteState::Due(due),

@@ -84,9 +84,10 @@ impl Merger {
         if held == wanted || !world.may_split() {
             return self.rng.one_in(4).then(|| "run 300".to_owned());
         }
-        let next = match kept == 0 || kept == held.len() {
-            true => [&held[..], &[wanted[kept]]].concat(),
-            false => wanted[..kept].to_vec(),
+        let next = if kept == 0 || kept == held.len() {
+            [&held[..], &[wanted[kept]]].concat()
+        } else {
+            wanted[..kept].to_vec()
         };
         (next.iter().all(|n| world.is_up(*n))).then(|| format!("config {}", list(&next)))
     }

@@ -104,9 +104,10 @@ impl Masters {
         while let Some(subscribed) = self.agents.get(&n).and_then(|a| a.subscribed) {
             let reachable = self.carries(subscribed.route);
             let silent = now.since(subscribed.last_received) >= MASTER_SILENCE_MAX;
-            let message = match reachable {
-                true => self.links.recv_at_node(subscribed.stream, now),
-                false => None,
+            let message = if reachable {
+                self.links.recv_at_node(subscribed.stream, now)
+            } else {
+                None
             };
             let Some(agent) = self.agents.get_mut(&n) else {
                 return;

@@ -48,9 +48,10 @@ impl Load {
         if self.idle || !self.iterations.is_multiple_of(ITERATIONS_PER_REQUEST) {
             return;
         }
-        let took = match settings.is_some_and(is_bad) {
-            true => LATENCY_BAD,
-            false => LATENCY_NORMAL,
+        let took = if settings.is_some_and(is_bad) {
+            LATENCY_BAD
+        } else {
+            LATENCY_NORMAL
         };
         let mut counts = *self.figures.reads.counts();
         if let Some(count) = counts.get_mut(Latencies::bucket(took)) {

@@ -102,9 +102,10 @@ impl fmt::Display for BalanceStep {
         let (from, to): (Vec<String>, Vec<String>) = moves.unzip();
         let nodes = if from.len() == 1 { "node" } else { "nodes" };
         let (from, to) = (from.join(", "), to.join(", "));
-        match from.is_empty() {
-            true => write!(f, "another head for shard {shard}")?,
-            false => write!(f, "moving shard {shard} from {nodes} {from} to {to}")?,
+        if from.is_empty() {
+            write!(f, "another head for shard {shard}")?
+        } else {
+            write!(f, "moving shard {shard} from {nodes} {from} to {to}")?
         }
         f.write_str(match self.measure {
             Measure::Load => " evens out the load",

@@ -112,9 +112,10 @@ fn check_chains(
     let config = desired.config().ok_or(KeepReason::Orphan)?;
     let check = |chain| check_chain(desired, observed, (config, chain), (node, replica), now);
     if let Some(chain) = config.chains.get(&replica.shard) {
-        return match chain.epoch == replica.epoch {
-            true => check(chain),
-            false => Err(KeepReason::Behind),
+        return if chain.epoch == replica.epoch {
+            check(chain)
+        } else {
+            Err(KeepReason::Behind)
         };
     }
     // J8: the node left the shard before its merge, and later splits may have spread its keys.

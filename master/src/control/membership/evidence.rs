@@ -127,9 +127,10 @@ fn gather(
         return Err(NoEvidence::OnlyMember { shard, node });
     }
     let all_members = chain.members.iter().map(|m| m.node).collect();
-    let in_sync = match desired.has_mutant(Mutant::LastInSyncRemoved) {
-        true => &all_members,
-        false => record.in_sync(),
+    let in_sync = if desired.has_mutant(Mutant::LastInSyncRemoved) {
+        &all_members
+    } else {
+        record.in_sync()
     };
     // C4: the chain has never served, so there is nothing to lose or prove.
     if chain.phase == ChainPhase::Creating {

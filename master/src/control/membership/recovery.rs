@@ -85,9 +85,10 @@ impl Recovery<'_> {
             return Ok(RemainingData::Unsplit { holder, last });
         }
         let Some(seen) = self.reporting(node) else {
-            return match self.is_member(node) {
-                true => Ok(RemainingData::Unknown),
-                false => Err(Ineligible::Silent(node)),
+            return if self.is_member(node) {
+                Ok(RemainingData::Unknown)
+            } else {
+                Err(Ineligible::Silent(node))
             };
         };
         // A recovery on this empty node would discard the other node's data.

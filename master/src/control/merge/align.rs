@@ -202,11 +202,12 @@ impl<'a> Pair<'a> {
             joining,
             step,
         };
-        match is_automatic && alignment.leaves_one_copy() {
-            true => Err(format!(
+        if is_automatic && alignment.leaves_one_copy() {
+            Err(format!(
                 "a reordering would leave shard {shard} with one copy"
-            )),
-            false => Ok(alignment),
+            ))
+        } else {
+            Ok(alignment)
         }
     }
 

@@ -187,12 +187,10 @@ impl<'a> LoadModel<'a> {
             for (from, to) in record.moves() {
                 let is_in = |node: &NodeId| chain.position(*node).is_some();
                 let longer = chain.members.len() > self.desired.replicas_wanted();
-                let stuck = match is_in(to) {
-                    false => {
-                        !self.able.contains(to)
-                            || self.desired.is_move_obsolete(chain, record, *from)
-                    }
-                    true => !longer && self.able.iter().all(is_in),
+                let stuck = if is_in(to) {
+                    !longer && self.able.iter().all(is_in)
+                } else {
+                    !self.able.contains(to) || self.desired.is_move_obsolete(chain, record, *from)
                 };
                 if stuck {
                     found.push(Discrepancy::MoveStuck {
@@ -232,9 +230,10 @@ impl<'a> LoadModel<'a> {
             other && self.may_join(chain, *node)
         });
         let cost = |node: &NodeId| self.balance.cost_of_replica(chain.shard, *node);
-        let to = match self.balance.is_weightless() {
-            true => { targets }.next()?,
-            false => targets.min_by(|a, b| cost(a).total_cmp(&cost(b)))?,
+        let to = if self.balance.is_weightless() {
+            { targets }.next()?
+        } else {
+            targets.min_by(|a, b| cost(a).total_cmp(&cost(b)))?
         };
         Some(Discrepancy::SharedZone {
             shard: chain.shard,

@@ -80,9 +80,10 @@ fn remove_replaced(round: &mut Round<'_>) {
         let Some(node) = leaves.or_else(replaced) else {
             continue;
         };
-        let cause = match round.desired.is_draining(node) {
-            true => format!("node {node} is draining"),
-            false => format!("node {node} has been replaced"),
+        let cause = if round.desired.is_draining(node) {
+            format!("node {node} is draining")
+        } else {
+            format!("node {node} has been replaced")
         };
         remove(round, chain, node, cause);
     }
@@ -268,9 +269,12 @@ pub(super) fn can_complete(round: &Round<'_>, step: &RebalanceStep) -> bool {
 
 /// Returns the changes to one chain that remedy a discrepancy, and the age from which they are due.
 fn remedy(round: &Round<'_>, discrepancy: &Discrepancy) -> Option<(Vec<RebalanceStep>, Duration)> {
-    let wait = |at_once: bool| match at_once {
-        true => Duration::ZERO,
-        false => REBALANCE_AFTER,
+    let wait = |at_once: bool| {
+        if at_once {
+            Duration::ZERO
+        } else {
+            REBALANCE_AFTER
+        }
     };
     Some(match discrepancy {
         &Discrepancy::SharedZone {

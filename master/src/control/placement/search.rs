@@ -96,9 +96,10 @@ impl<'a> Search<'a> {
         BalanceStep {
             shard: chain.shard,
             changes,
-            measure: match gain.work >= gain.bytes {
-                true => Measure::Load,
-                false => Measure::Bytes,
+            measure: if gain.work >= gain.bytes {
+                Measure::Load
+            } else {
+                Measure::Bytes
             },
             bytes: self.balance.weight(chain.shard).bytes as u64,
         }
@@ -118,9 +119,10 @@ impl<'a> Search<'a> {
             lowest(Balance::relative_work),
             lowest(Balance::relative_bytes),
         );
-        let settled = match balance.is_weightless() {
-            true => &[],
-            false => self.model.settled(),
+        let settled = if balance.is_weightless() {
+            &[]
+        } else {
+            self.model.settled()
         };
         let eligible = settled.iter().filter(|chain| is_eligible(chain));
         let promises = eligible.filter_map(|chain| {

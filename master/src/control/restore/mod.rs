@@ -96,20 +96,22 @@ pub(super) fn act(round: &mut Round<'_>, frozen: Frozen) {
     let is_final = all_responded || frozen == Frozen::UntilNow || skips_wait;
     // A split or a merge is adopted only once no response can contradict it. The missing half of a
     // split is inferred only once every running node has had time to return that.
-    let is_settled = match layout.is_inferred {
-        true => is_final && !is_young,
-        false => is_final || (layout.parents.is_empty() && layout.retired.is_empty()),
+    let is_settled = if layout.is_inferred {
+        is_final && !is_young
+    } else {
+        is_final || (layout.parents.is_empty() && layout.retired.is_empty())
     };
     if adopt(round, is_settled.then_some(&layout)) {
         return;
     }
     if is_final && is_settled {
-        let cause = match missing.is_empty() {
-            true => "every member of every chain has returned its config".to_owned(),
-            false => format!(
+        let cause = if missing.is_empty() {
+            "every member of every chain has returned its config".to_owned()
+        } else {
+            format!(
                 "an operator chose to continue without node {}",
                 named(&missing)
-            ),
+            )
         };
         let seen = ConfigPosition {
             generation: held_configs

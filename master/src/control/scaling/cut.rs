@@ -353,9 +353,12 @@ mod tests {
     #[test]
     fn the_keys_next_to_a_hot_key_are_split_off_only_while_they_matter() {
         let keys = |cold: u32| {
-            scattered().map(move |no| match no < cold {
-                true => format!("a{no:03}"),
-                false => "counter".to_owned(),
+            scattered().map(move |no| {
+                if no < cold {
+                    format!("a{no:03}")
+                } else {
+                    "counter".to_owned()
+                }
             })
         };
         assert_eq!(cut(keys(300), 0.5), Ok("cou".into()));

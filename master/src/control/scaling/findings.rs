@@ -258,9 +258,10 @@ impl Planner<'_> {
         let parts = ratio.round();
         // Halving reaches many parts in the fewest rounds. It is also exact when the shard has about
         // twice the average, where the measured surplus would add its noise.
-        match parts > 2.0 || (ratio - 2.0).abs() < 0.25 {
-            true => (parts / 2.0).floor() / parts,
-            false => (surplus / work).clamp(SHARE_MIN, 1.0 - SHARE_MIN),
+        if parts > 2.0 || (ratio - 2.0).abs() < 0.25 {
+            (parts / 2.0).floor() / parts
+        } else {
+            (surplus / work).clamp(SHARE_MIN, 1.0 - SHARE_MIN)
         }
     }
 

@@ -126,14 +126,15 @@ fn split(round: &mut Round<'_>) {
         allowed -= 1;
         round.mark_changed(*shard);
         let (shard, epoch, key) = (*shard, chain.epoch, key.clone());
-        let change = match round.config.level >= Level::RELEASE_0_5 {
-            true => Change::Scale(ScalingStep::Split {
+        let change = if round.config.level >= Level::RELEASE_0_5 {
+            Change::Scale(ScalingStep::Split {
                 shard,
                 epoch,
                 key,
                 is_hot: matches!(reason, SplitReason::Hot { .. }),
-            }),
-            false => Change::SplitShard { shard, epoch, key },
+            })
+        } else {
+            Change::SplitShard { shard, epoch, key }
         };
         round.propose(discrepancy.to_string(), change);
     }
@@ -183,9 +184,10 @@ pub(super) fn delay(round: &Round<'_>, due: &Discrepancy) -> Option<String> {
             return Some("an earlier split of these keys may have caused a regression".to_owned());
         }
         // A small excess may be noise.
-        wait = match excess_percent < 2 * round.desired.scaling().hot_excess_percent {
-            true => REBALANCE_AFTER,
-            false => HOT_SPLIT_AFTER,
+        wait = if excess_percent < 2 * round.desired.scaling().hot_excess_percent {
+            REBALANCE_AFTER
+        } else {
+            HOT_SPLIT_AFTER
         };
     }
     if round.age(due) < wait {

@@ -95,9 +95,10 @@ impl RaftMembership {
                  `catena master remove {learner}`"
             ));
         }
-        match self.changing {
-            true => Err("another membership change is in progress: try again".to_owned()),
-            false => Ok(()),
+        if self.changing {
+            Err("another membership change is in progress: try again".to_owned())
+        } else {
+            Ok(())
         }
     }
 
@@ -215,9 +216,10 @@ pub(crate) async fn run(
 /// Returns the openraft change that removes `master`.
 pub(crate) fn removal(membership: &RaftMembership, master: MasterId) -> Change {
     let ids = BTreeSet::from([master]);
-    match membership.learners.contains(&master) {
-        true => ChangeMembers::RemoveNodes(ids),
-        false => ChangeMembers::RemoveVoters(ids),
+    if membership.learners.contains(&master) {
+        ChangeMembers::RemoveNodes(ids)
+    } else {
+        ChangeMembers::RemoveVoters(ids)
     }
 }
 

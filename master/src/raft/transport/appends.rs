@@ -108,9 +108,10 @@ mod tests {
             all: Request<Streaming<RaftRequest>>,
         ) -> Reply<Self::AppendStreamStream> {
             self.streams_opened.fetch_add(1, Ordering::Relaxed);
-            match self.has_streams {
-                true => Ok(Response::new(all.into_inner().map_ok(echo).boxed())),
-                false => unknown(),
+            if self.has_streams {
+                Ok(Response::new(all.into_inner().map_ok(echo).boxed()))
+            } else {
+                unknown()
             }
         }
         async fn append(&self, request: Request<RaftRequest>) -> Reply {

@@ -192,9 +192,10 @@ async fn adopt(
     }
     // One append takes one fsync. The entries are no more than the log holds in memory anyway.
     let appended = raft.append_entries(batch).await;
-    match appended.map_err(|error| error.to_string())?.is_success() {
-        true => Ok(()),
-        false => Err(OVERTAKEN.to_owned()),
+    if appended.map_err(|error| error.to_string())?.is_success() {
+        Ok(())
+    } else {
+        Err(OVERTAKEN.to_owned())
     }
 }
 

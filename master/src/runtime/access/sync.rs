@@ -140,9 +140,10 @@ impl NodeStream {
         let is_known =
             |ours: &Option<Arc<AccessTable>>| ours.as_ref().map(|table| table.version) >= held;
         let is_newer = !is_known(&ours.borrow());
-        let turn = match is_newer {
-            true => Some(self.shared.delivering.lock().await),
-            false => None,
+        let turn = if is_newer {
+            Some(self.shared.delivering.lock().await)
+        } else {
+            None
         };
         let pass_turn = async {
             let _ = timeout(DELIVERY_TIMEOUT, ours.wait_for(is_known)).await;

@@ -62,12 +62,13 @@ fn command(request: &wire::ChangeSettingsRequest) -> Result<Command, Status> {
             "no setting is given: there is nothing to change",
         ));
     }
-    let change = match request.at_once {
-        true => Change::SetSettings { values },
-        false => Change::Rollout(RolloutStep::Begin {
+    let change = if request.at_once {
+        Change::SetSettings { values }
+    } else {
+        Change::Rollout(RolloutStep::Begin {
             values,
             plan: rollouts::plan(request.plan.as_ref()),
-        }),
+        })
     };
     operator_command(&request.cause, change)
 }

@@ -83,9 +83,10 @@ impl wire::shards_server::Shards for AdminService {
         if !request.dry_run {
             state = propose_or_simulate(context, &operator, command, false).await?;
         }
-        let warnings = match request.remove {
-            true => Vec::new(),
-            false => divided_groups(&state, request.pattern),
+        let warnings = if request.remove {
+            Vec::new()
+        } else {
+            divided_groups(&state, request.pattern)
         };
         Ok(Response::new(wire::ChangeKeepTogetherResponse { warnings }))
     }

@@ -189,9 +189,10 @@ fn recovery(
     let lost_shards = recovery.lost_shards(node);
     let changes = control::recovery_changes(state, observed, chain, node, now);
     let others = chain.members.iter().any(|member| member.node != node);
-    let lost = match others {
-        true => "writes that only other nodes have are lost",
-        false => "any corrupt records on it, and all later ones, are lost",
+    let lost = if others {
+        "writes that only other nodes have are lost"
+    } else {
+        "any corrupt records on it, and all later ones, are lost"
     };
     let mut effects = vec![match remains {
         RemainingData::Empty => format!(
@@ -218,9 +219,10 @@ fn recovery(
         ));
     }
     effects.extend(lost_shards.iter().map(|child| {
-        let reason = match recovery.is_merged_at(&child.start) {
-            true => "a node has missed a merge",
-            false => "the restored masters had lost a split",
+        let reason = if recovery.is_merged_at(&child.start) {
+            "a node has missed a merge"
+        } else {
+            "the restored masters had lost a split"
         };
         format!("{reason}: {}", child.describe(node))
     }));

@@ -94,9 +94,10 @@ fn choose_sides(
             })?,
         (named, _) => find_chain(state, ShardId::new(named))?,
     };
-    Ok(match chain.range.start < other.range.start {
-        true => (shard, other.shard),
-        false => (other.shard, shard),
+    Ok(if chain.range.start < other.range.start {
+        (shard, other.shard)
+    } else {
+        (other.shard, shard)
     })
 }
 

@@ -60,9 +60,10 @@ pub(crate) fn plan(
     if let Applied::Refused(reason) = trial.apply(&command) {
         return Err(change_refused(reason.to_string()));
     }
-    let forecasts = match trial.is_draining(node) {
-        true => control::forecast(&trial, observed, node, now, at),
-        false => Vec::new(),
+    let forecasts = if trial.is_draining(node) {
+        control::forecast(&trial, observed, node, now, at)
+    } else {
+        Vec::new()
     };
     let blockers: Vec<String> = forecasts.iter().filter_map(blocker).collect();
     if !blockers.is_empty()
@@ -93,15 +94,14 @@ fn check_gone(observed: &Observed, node: NodeId, now: Mono) -> Result<(), Status
     let Some(seen) = observed.node(node).filter(|seen| seen.is_connected()) else {
         return Ok(());
     };
-    Err(change_refused(match seen.is_silent(now) {
+    Err(change_refused(if seen.is_silent(now) {
         // A host that loses power does not close its connections.
-        true => format!(
+        format!(
             "node {node} is silent, but its connection has not timed out yet: try again in half a \
              minute"
-        ),
-        false => format!(
-            "node {node} is running and would register again at once: stop its process first"
-        ),
+        )
+    } else {
+        format!("node {node} is running and would register again at once: stop its process first")
     }))
 }
 

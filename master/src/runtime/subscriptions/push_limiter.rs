@@ -44,9 +44,10 @@ impl Backoff {
             return;
         }
         self.changed = now;
-        let times = match is_overloaded {
-            true => self.times.get().saturating_mul(2),
-            false => self.times.get() / 2,
+        let times = if is_overloaded {
+            self.times.get().saturating_mul(2)
+        } else {
+            self.times.get() / 2
         };
         self.times = NonZeroU32::new(times).map_or(NonZeroU32::MIN, |times| times.min(BACKOFF_MAX));
     }

@@ -166,9 +166,10 @@ const fn desired_state_name(desired: DesiredNodeState) -> &'static str {
 }
 
 const fn explain_target(desired: DesiredNodeState, node: NodeId) -> Target {
-    match desired.is_draining() {
-        true => Target::Drain(node),
-        false => Target::Node(node),
+    if desired.is_draining() {
+        Target::Drain(node)
+    } else {
+        Target::Node(node)
     }
 }
 

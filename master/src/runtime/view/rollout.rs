@@ -96,9 +96,10 @@ fn to_wire(rollout: &Rollout, candidate: &Candidate, before: &Settings) -> wire:
         after: Some((&candidate.settings).into()),
         wave: count(rollout.wave),
         // A small cluster needs fewer waves than planned. The final wave takes all remaining nodes.
-        waves: match rollout.is_last {
-            true => count(rollout.wave),
-            false => count(rollout.plan.waves.len() + 1),
+        waves: if rollout.is_last {
+            count(rollout.wave)
+        } else {
+            count(rollout.plan.waves.len() + 1)
         },
         node_ids: candidate.nodes.iter().map(|node| node.get()).collect(),
         cause: rollout.cause.clone(),

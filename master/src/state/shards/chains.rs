@@ -122,9 +122,10 @@ impl MasterState {
             _ => false,
         };
         let context = StepContext {
-            in_sync: match ignores_sync {
-                true => &all_members,
-                false => self.record(shard)?.in_sync(),
+            in_sync: if ignores_sync {
+                &all_members
+            } else {
+                self.record(shard)?.in_sync()
             },
             by: &command.by,
             nodes: &config.nodes,

@@ -291,9 +291,10 @@ fn parse_fast(frame: &Bytes, mut fields: Fields<'_>) -> Option<Call> {
     let (id, shard) = (fields.number(ID)?, fields.number(SHARD)?);
     let epoch = fields.number(EPOCH)?;
     let timeout_ms = u32::try_from(fields.number(TIMEOUT_MS)?).ok()?;
-    let request = match fields.has(SESSION) {
-        true => Some(parse_session_fast(Fields(fields.part()?))?),
-        false => None,
+    let request = if fields.has(SESSION) {
+        Some(parse_session_fast(Fields(fields.part()?))?)
+    } else {
+        None
     };
     let key = fields.has(KEY).then(|| fields.part())?;
     let key = key.filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()))?;

@@ -66,9 +66,10 @@ impl<'a> Fields<'a> {
     /// Reads the varint field `key` if it is next. Otherwise returns its default, 0.
     #[inline]
     pub(super) fn number(&mut self, key: u8) -> Option<u64> {
-        match self.has(key) {
-            true => get_varint(&mut self.0).ok(),
-            false => Some(0),
+        if self.has(key) {
+            get_varint(&mut self.0).ok()
+        } else {
+            Some(0)
         }
     }
 

@@ -45,9 +45,10 @@ pub(super) struct Addition<'a> {
 
 impl<'a> Addition<'a> {
     pub(super) fn new(args: &Args, existing: &'a Existing) -> Result<Self, Failure> {
-        let hosts = match args.hosts.is_empty() {
-            true => Vec::new(),
-            false => Host::parse_list(&args.hosts.join(" "))?,
+        let hosts = if args.hosts.is_empty() {
+            Vec::new()
+        } else {
+            Host::parse_list(&args.hosts.join(" "))?
         };
         let lost = lost_hosts(args.replace.as_deref(), hosts.len(), existing)?;
         let predecessor = |host: &Host, role: Role| {

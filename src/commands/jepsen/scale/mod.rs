@@ -259,10 +259,11 @@ impl Run<'_> {
             let is_healed = is_known && blocked == 0;
             if is_healed || started_at.elapsed() > limit {
                 let report = timer.stop("zone", self.testbed, crowd);
-                return Ok(match is_healed {
-                    true => report,
+                return Ok(if is_healed {
+                    report
+                } else {
                     // A chain whose head has the new config may still wait for another member.
-                    false => report.with_blocked_chains(blocked.max(1)),
+                    report.with_blocked_chains(blocked.max(1))
                 });
             }
             tokio::time::sleep(REPAIR_POLL_INTERVAL).await;

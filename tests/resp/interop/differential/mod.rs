@@ -172,9 +172,12 @@ impl Servers {
 
 /// Sends a step's commands in one write, and returns their replies.
 fn exchange(connection: &mut Connection<impl Read + Write>, step: &Step) -> Vec<Value> {
-    let encode = |command: &Command| match step.inline {
-        true => (command.inline() + "\r\n").into_bytes(),
-        false => wire::encode(&command.args),
+    let encode = |command: &Command| {
+        if step.inline {
+            (command.inline() + "\r\n").into_bytes()
+        } else {
+            wire::encode(&command.args)
+        }
     };
     connection.send_raw(&Vec::from_iter(step.commands.iter().flat_map(encode)));
     // A missing reply becomes a difference, so that the failure names its seed.

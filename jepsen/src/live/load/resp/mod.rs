@@ -76,16 +76,20 @@ pub(super) async fn read_last(
     let is_bank = workload == Workload::RespBank;
     let (mut client, mut rows) = (RespClient::new(worker), Vec::new());
     for key in keys {
-        let read = || match is_bank {
-            true => Bank::new(key.clone()).mget(),
-            false => Request::get(key.clone()),
+        let read = || {
+            if is_bank {
+                Bank::new(key.clone()).mget()
+            } else {
+                Request::get(key.clone())
+            }
         };
         while !matches!(client.invoke(read()).await, Outcome::Ok(_)) {
             client.worker.pause().await;
         }
-        match is_bank {
-            true => rows.extend(super::bank::accounts(&key).map(|row| (row, key.clone()))),
-            false => rows.push((key.clone(), key)),
+        if is_bank {
+            rows.extend(super::bank::accounts(&key).map(|row| (row, key.clone())))
+        } else {
+            rows.push((key.clone(), key))
         }
     }
     rows

@@ -48,9 +48,10 @@ pub(in crate::live::load) async fn run(mut worker: Worker, groups: Arc<Keys>, is
         let count = depth(&mut worker.rng);
         let request = |_| {
             let key = keys[worker.rng.index(keys.len())].clone();
-            match is_writer && !worker.rng.one_in(3) {
-                true => Request::set(key, worker.fresh_value()),
-                false => Request::get(key),
+            if is_writer && !worker.rng.one_in(3) {
+                Request::set(key, worker.fresh_value())
+            } else {
+                Request::get(key)
             }
         };
         let requests: Vec<Request> = (0..count).map(request).collect();
