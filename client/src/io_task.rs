@@ -89,31 +89,34 @@ mod tests {
         );
         let start = |is_busy: Arc<AtomicBool>| {
             let (ask, mut asked) = mpsc::channel(1);
-            let (tell, told) = mpsc::channel(1);
+            let (report, reported) = mpsc::channel(1);
             let work = async move {
                 while asked.recv().await == Some(()) {
-                    tell.send(tokio::task::id()).await.expect("the test waits");
+                    report
+                        .send(tokio::task::id())
+                        .await
+                        .expect("the test waits");
                 }
             };
             (
                 task.run(work, move || is_busy.load(Ordering::SeqCst)),
                 ask,
-                told,
+                reported,
             )
         };
         let mut jobs = [start(Arc::default()), start(Arc::clone(&is_busy))];
         for busy in [false, true] {
             is_busy.store(busy, Ordering::SeqCst);
             let mut tasks = Vec::new();
-            for (_, ask, told) in &mut jobs {
+            for (_, ask, reported) in &mut jobs {
                 ask.send(()).await.expect("the job runs");
-                tasks.push(told.recv().await.expect("the job runs"));
+                tasks.push(reported.recv().await.expect("the job runs"));
             }
             assert_eq!(tasks[0] != tasks[1], busy);
         }
-        for (job, _ask, mut told) in jobs {
+        for (job, _ask, mut reported) in jobs {
             drop(job);
-            assert_eq!(told.recv().await, None);
+            assert_eq!(reported.recv().await, None);
         }
     }
 }

@@ -215,7 +215,7 @@ pub(crate) fn timed<T>(message: T, until: Instant) -> tonic::Request<T> {
     request
 }
 
-/// Names the epoch of the request's route, so that the client hears of a recovery before it gets a
+/// Names the epoch of the request's route, so that the client learns of a recovery before it gets a
 /// position from after it.
 pub(crate) fn routed<T>(mut request: tonic::Request<T>, chain: &ChainHandle) -> tonic::Request<T> {
     let epoch = chain.epoch.get().into();

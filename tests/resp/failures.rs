@@ -36,7 +36,7 @@ fn a_key_is_gone_on_every_node_as_soon_as_its_ttl_has_passed() {
     let written = Instant::now();
     for line in ["INCR long", "APPEND long 0", "SET long x KEEPTTL"] {
         nodes[1].run(line);
-        // A replica's own figure would not have moved in this time.
+        // A replica's own value would not have moved in this time.
         thread::sleep(Duration::from_millis(300));
         let passed = written.elapsed().as_millis() as i64;
         let left = nodes[2].run("PTTL long").integer();

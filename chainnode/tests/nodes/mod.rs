@@ -79,7 +79,8 @@ impl Nodes {
         }
     }
 
-    /// Starts three nodes without a master, and takes the chain 1, 2, 3 from `creating` to `serving`.
+    /// Starts three nodes without a master, and takes the chain 1, 2, 3 from `creating` to
+    /// `serving`.
     pub(crate) async fn serving(engine: EngineKind) -> Self {
         let members = [1, 2, 3];
         let mut nodes = Self {

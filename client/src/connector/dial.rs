@@ -52,7 +52,7 @@ pub(crate) struct DialedSocket {
     pub(crate) stream: Box<dyn ByteStream>,
     /// The credentials.
     pub(crate) headers: HeaderMap,
-    /// True if the TLS handshake has shown that the other end speaks the protocol.
+    /// True if the TLS handshake has shown that the other end supports the protocol.
     pub(crate) is_negotiated: bool,
 }
 

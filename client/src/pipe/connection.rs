@@ -77,7 +77,7 @@ pub(crate) async fn keep_connected(pipe: Arc<Pipe>, dial: Dial) {
     loop {
         pipe.wanted.store(false, Ordering::Relaxed);
         let end = run(&pipe, &dial, tries_socket.then_some(&mut has_greeted)).await;
-        tries_socket = has_greeted || !matches!(end, ConnectionEnd::Unanswered(_));
+        tries_socket = has_greeted || !matches!(end, ConnectionEnd::NoResponse(_));
         tracing::debug!(node = dial.dialer.addr(), ?end, "connection lost");
         if let ConnectionEnd::Disconnected(_) = end {
             delays = backoff.build();
@@ -96,7 +96,7 @@ pub(crate) async fn keep_connected(pipe: Arc<Pipe>, dial: Dial) {
                 pipe.reject(&reconnecting(&why));
             }
             ConnectionEnd::ConnectFailed(why)
-            | ConnectionEnd::Unanswered(why)
+            | ConnectionEnd::NoResponse(why)
             | ConnectionEnd::Disconnected(why) => {
                 pipe.disconnect(&why.as_str().into(), &reconnecting(&why));
                 tokio::time::sleep(delays.next().unwrap_or(RECONNECT_MAX)).await;
@@ -118,7 +118,7 @@ pub(super) enum ConnectionEnd {
     ConnectFailed(String),
     /// The greeting got no response. Unless the address has ever returned one, that may be a
     /// proxy's doing, and the next attempt uses gRPC.
-    Unanswered(String),
+    NoResponse(String),
     /// The connection was established and then broke.
     Disconnected(String),
 }

@@ -23,7 +23,7 @@ use crate::limits::{PROBE_INTERVAL, PROBE_TIMEOUT};
 use crate::plan::retry::describe;
 
 /// Serves a pipe until its connection ends. Returns `None`, with no request sent, if the other end
-/// speaks only gRPC: a node of release 0.2, or a proxy.
+/// supports only gRPC: a node of release 0.2, or a proxy.
 pub(super) async fn run(
     pipe: &Arc<Pipe>,
     dial: &Dial,
@@ -39,7 +39,7 @@ pub(super) async fn run(
             poll_fn(|context| socket.poll_message(context)).await
         };
         let Ok(greeting) = timeout(PROBE_INTERVAL + PROBE_TIMEOUT, greeting).await else {
-            return Some(ConnectionEnd::Unanswered(format!("{addr}: {SILENT}")));
+            return Some(ConnectionEnd::NoResponse(format!("{addr}: {SILENT}")));
         };
         greeting.ok()?;
         *has_greeted = true;
@@ -48,7 +48,7 @@ pub(super) async fn run(
         pipe,
         dial,
         frames: Frames::new(Arc::clone(pipe), dial.cluster),
-        heard: (socket.bytes_read(), Instant::now()),
+        last_received: (socket.bytes_read(), Instant::now()),
         socket,
         is_open: false,
         is_writable: true,
@@ -88,7 +88,7 @@ struct Connection<'a> {
     /// False after a failed write. Reading goes on, because the reason may have arrived.
     is_writable: bool,
     /// The bytes received, and the time at which that number last changed.
-    heard: (u64, Instant),
+    last_received: (u64, Instant),
     /// True while `timer` runs until the deadline of a pong.
     has_pinged: bool,
     timer: Pin<&'a mut Sleep>,
@@ -145,10 +145,12 @@ impl Connection<'_> {
 
     /// Pings a silent node. Ready if it stays silent.
     fn poll_silence(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        if self.socket.bytes_read() != self.heard.0 {
-            self.heard = (self.socket.bytes_read(), Instant::now());
+        if self.socket.bytes_read() != self.last_received.0 {
+            self.last_received = (self.socket.bytes_read(), Instant::now());
             if std::mem::take(&mut self.has_pinged) {
-                self.timer.as_mut().reset(self.heard.1 + PROBE_INTERVAL);
+                self.timer
+                    .as_mut()
+                    .reset(self.last_received.1 + PROBE_INTERVAL);
             }
         }
         loop {
@@ -156,7 +158,7 @@ impl Connection<'_> {
             if self.has_pinged {
                 return Poll::Ready(());
             }
-            let (now, mut next) = (Instant::now(), self.heard.1 + PROBE_INTERVAL);
+            let (now, mut next) = (Instant::now(), self.last_received.1 + PROBE_INTERVAL);
             if next <= now {
                 self.socket.send_ping();
                 (self.has_pinged, next) = (true, now + PROBE_TIMEOUT);
@@ -235,7 +237,7 @@ mod tests {
         });
         assert!(matches!(other.await, (None, true)));
         let silent = against(false, async |_| {}).await;
-        assert!(matches!(silent, (Some(ConnectionEnd::Unanswered(_)), true)));
+        assert!(matches!(silent, (Some(ConnectionEnd::NoResponse(_)), true)));
     }
 
     #[tokio::test(start_paused = true)]

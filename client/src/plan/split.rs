@@ -1,4 +1,4 @@
-//! Decisions across a split or a merge: the pace of retries, and the division of a watch among
+//! Decisions across a split or a merge: the retry delay, and the division of a watch among
 //! shards.
 //!
 //! The log of a shard has the changes of the keys that it gave up until its split record. A watch

@@ -179,7 +179,7 @@ impl Catalog {
         self.checkpoints.iter().max_by_key(progress)
     }
 
-    /// Returns the highest position that the backup has heard of.
+    /// Returns the highest position that the backup mentions.
     pub(crate) fn position_max(&self) -> Seq {
         let copies = self.copies.iter().map(|copy| copy.ceiling);
         let segments = self.segments.iter().map(|segment| segment.name.last);

@@ -311,7 +311,7 @@ impl ShardCheckpoint {
     }
 }
 
-/// Consecutive records that change no key, during which log time kept pace with the wall clock.
+/// Consecutive records that change no key, during which log time followed the wall clock.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct Idle {
     /// The position of the last record.

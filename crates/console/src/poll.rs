@@ -183,8 +183,8 @@ impl Round {
         if addr.is_empty() || self.responses.contains_key(addr) {
             return;
         }
-        let unanswered = format!("no response within the console's limit of {ROUND_TIMEOUT:?}");
-        self.responses.insert(addr.to_owned(), Err(unanswered));
+        let timed_out = format!("no response within the console's limit of {ROUND_TIMEOUT:?}");
+        self.responses.insert(addr.to_owned(), Err(timed_out));
         match peer {
             Peer::AnyMaster => self.queued.push_front((addr.to_owned(), peer)),
             _ => self.queued.push_back((addr.to_owned(), peer)),

@@ -84,7 +84,7 @@ impl Server {
         self.is_draining.send_replace(is_closing);
     }
 
-    /// Returns the current figures.
+    /// Returns the current statistics.
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.resources.counters.read(self.resources.budget.used())

@@ -1,4 +1,4 @@
-//! The figures that a node exports as metrics.
+//! The statistics that a node exports as metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

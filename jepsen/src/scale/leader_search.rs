@@ -40,7 +40,7 @@ pub(super) struct LeaderSearch<'a> {
     link_silence: Duration,
     started: Instant,
     /// The time of the master's last frame.
-    heard: Mutex<Option<Instant>>,
+    last_contact: Mutex<Option<Instant>>,
 }
 
 impl<'a> LeaderSearch<'a> {
@@ -50,18 +50,18 @@ impl<'a> LeaderSearch<'a> {
             node,
             link_silence,
             started: Instant::now(),
-            heard: Mutex::new(None),
+            last_contact: Mutex::new(None),
         }
     }
 
     /// Records a frame from the master.
     pub(super) fn on_frame(&self) {
-        *self.heard.lock() = Some(Instant::now());
+        *self.last_contact.lock() = Some(Instant::now());
     }
 
     /// Returns true if the master has sent a frame.
     pub(super) fn was_subscribed(&self) -> bool {
-        self.heard.lock().is_some()
+        self.last_contact.lock().is_some()
     }
 
     /// Resolves when the node leaves the silent master at `current`: to the address of another one
@@ -99,7 +99,7 @@ impl<'a> LeaderSearch<'a> {
     }
 
     fn silence(&self) -> Duration {
-        self.heard.lock().unwrap_or(self.started).elapsed()
+        self.last_contact.lock().unwrap_or(self.started).elapsed()
     }
 
     /// Returns true if the link to a peer has just failed.

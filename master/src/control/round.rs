@@ -172,7 +172,7 @@ impl<'a> Round<'a> {
     }
 
     /// Returns whether `receiver` gets frames from `sender`, if it reports and they are peers.
-    pub(super) fn hears(&self, receiver: NodeId, sender: NodeId) -> Option<bool> {
+    pub(super) fn receives_from(&self, receiver: NodeId, sender: NodeId) -> Option<bool> {
         let seen = self.observed.node(receiver)?;
         let link = seen.link(sender).filter(|_| seen.is_reporting(self.now));
         link.map(|link| link.alive)

@@ -110,8 +110,8 @@ impl NodeModel {
             .map(|learner| learner.node)
     }
 
-    /// Returns the report of its replica in `chain`, which is in sync, serves reads, and has applied
-    /// its log up to `end`.
+    /// Returns the report of its replica in `chain`, which is in sync, serves reads, and has
+    /// applied its log up to `end`.
     #[must_use]
     pub fn replica(&self, chain: &ChainConfig, end: Seq) -> ReplicaReport {
         // A node that has a new disk is not the member that the chain lists.
@@ -144,8 +144,8 @@ impl NodeModel {
         }
     }
 
-    /// Returns the report of a link whose last frame arrived `silent` ago, if one ever has. The link
-    /// is down after `silence_max`.
+    /// Returns the report of a link whose last frame arrived `silent` ago, if one ever has. The
+    /// link is down after `silence_max`.
     #[must_use]
     pub fn link(peer: NodeId, silent: Option<Duration>, silence_max: Duration) -> LinkReport {
         LinkReport {

@@ -70,12 +70,12 @@ impl PushTracker {
         self.nodes
             .iter()
             .filter(|(_, d)| d.in_flight.is_none() && !d.awaits_report)
-            .filter_map(|(node, d)| match d.resend_all {
-                true => Some((*node, DuePush::Anew(d.acked))),
-                false if d.acked < newest && d.refused < Some(newest) => {
-                    Some((*node, DuePush::Since(d.acked)))
+            .filter_map(|(node, d)| {
+                if d.resend_all {
+                    return Some((*node, DuePush::Anew(d.acked)));
                 }
-                false => None,
+                let is_behind = d.acked < newest && d.refused < Some(newest);
+                is_behind.then_some((*node, DuePush::Since(d.acked)))
             })
             .collect()
     }

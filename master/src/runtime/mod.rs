@@ -399,10 +399,12 @@ fn read_backup(
             )
         })?;
     }
-    let format = match is_snapshot {
-        true if security.tls() == TlsMode::Require => "signed snapshot",
-        true => "unverified snapshot",
-        false => "backup",
+    let format = if !is_snapshot {
+        "backup"
+    } else if security.tls() == TlsMode::Require {
+        "signed snapshot"
+    } else {
+        "unverified snapshot"
     };
     match backup.cluster() {
         Some(theirs) if theirs != cluster => Err(format!(

@@ -106,7 +106,7 @@ impl Rules {
                 }
                 // An unsynced member's removal loses nothing, and may be what lets the chain heal.
                 if (was_serving || copies < 2) && removal.evidence != Evidence::Unsynced {
-                    let is_faulty = was_serving || !is_heard(observed, now, node);
+                    let is_faulty = was_serving || !reaches_anyone(observed, now, node);
                     self.assert_half(state, observed, now, (node, is_faulty));
                 }
                 self.exclusions.push((wall, node, *shard));
@@ -141,7 +141,7 @@ impl Rules {
         // Including this node, at most half of the nodes (and at least one) may be out of service.
         let is_short = |c: &ChainConfig| c.members.len() < state.replicas_wanted();
         let taken: BTreeSet<NodeId> = self.exclusions.iter().map(|(_, n, _)| *n).collect();
-        let is_missed = |node: &NodeId| !is_heard(observed, now, *node);
+        let is_missed = |node: &NodeId| !reaches_anyone(observed, now, *node);
         let gone = |n: &&NodeId| **n != node && !serves(n) && is_missed(n);
         let out = taken.iter().filter(gone).count();
         let unhealed = config.chains.values().any(is_short);
@@ -165,8 +165,8 @@ fn report(observed: &Observed, now: Mono, node: NodeId) -> Option<&Report> {
     Some(&seen.last.as_ref()?.report)
 }
 
-/// Returns true if the leader or a reporting peer hears `node`.
-fn is_heard(observed: &Observed, now: Mono, node: NodeId) -> bool {
+/// Returns true if `node` reaches the leader or a reporting peer.
+fn reaches_anyone(observed: &Observed, now: Mono, node: NodeId) -> bool {
     let mut reporting = observed.nodes().filter(|(_, seen)| seen.is_reporting(now));
     reporting.any(|(n, seen)| n == node || seen.link(node).is_some_and(|link| link.alive))
 }
@@ -331,8 +331,8 @@ fn assert_justified(
             has_broken_link || (about.contains(&false) && !about.contains(&true)),
             "node {node} is excluded without a peer's confirmation: {about:?}"
         );
-        let unheard = (config.nodes.keys()).filter(|n| !is_heard(observed, now, **n));
-        let unheard = unheard.filter(|n| !state.is_draining(**n));
+        let out_of_contact = (config.nodes.keys()).filter(|n| !reaches_anyone(observed, now, **n));
+        let out_of_contact = out_of_contact.filter(|n| !state.is_draining(**n));
         assert!(
             copies >= 2
                 || *evidence == Evidence::Unsynced
@@ -341,7 +341,7 @@ fn assert_justified(
                     .expect("a record")
                     .in_sync()
                     .contains(&node)
-                || unheard.count() <= limits::out_of_service_max(config.nodes.len()),
+                || out_of_contact.count() <= limits::out_of_service_max(config.nodes.len()),
             "the leader cannot reach most nodes, but leaves one copy without node {node}"
         );
     }

@@ -45,7 +45,7 @@ const ERROR: u8 = 5;
 /// A message that a [`PipeSocket`] has received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PipeMessage {
-    /// The other end speaks this protocol. It comes first, and once.
+    /// The other end supports this protocol. It comes first, and once.
     Greeting,
     /// The client's credentials as HTTP headers, or the node's acceptance of them.
     Open(Box<HeaderMap>),

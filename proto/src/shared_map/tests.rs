@@ -12,9 +12,10 @@ proptest! {
         for (adds, key, value) in steps {
             let key = key % keys;
             versions.push((map.clone(), model.clone()));
-            match adds {
-                true => prop_assert_eq!(map.insert(key, value), model.insert(key, value)),
-                false => prop_assert_eq!(map.remove(&key), model.remove(&key)),
+            if adds {
+                prop_assert_eq!(map.insert(key, value), model.insert(key, value));
+            } else {
+                prop_assert_eq!(map.remove(&key), model.remove(&key));
             }
             if let Some(held) = map.get_mut(&(key / 2)) {
                 *held = value;

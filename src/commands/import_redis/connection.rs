@@ -1,4 +1,4 @@
-//! A connection to one Redis server. The `redis` crate speaks the protocol; this module opens the
+//! A connection to one Redis server. The `redis` crate handles the protocol; this module opens the
 //! socket, and bounds the time and the size of each exchange.
 
 use std::io::{self, ErrorKind};

@@ -172,7 +172,7 @@ fn seen_reads_never_return_to_the_history_that_a_recovery_has_discarded() {
     for _ in 0..10 {
         run(&cluster, "put k discarded");
     }
-    // The tail has the longer log, and never hears of the recovery.
+    // The tail has the longer log, and never learns of the recovery.
     cluster.stop_node(tail);
     retry(&cluster, &format!("chain recover 1 {head} --yes"));
     cluster.kill_master(1);

@@ -64,8 +64,11 @@ fn a_child_is_recovered_from_a_node_that_missed_its_split_and_the_parent_loses_n
 
     // The recovery of the lower child must leave the rows of the upper one.
     for shard in [3, 2] {
-        let said = recover_as_advised(&cluster, shard, stale);
-        assert!(!said.contains("EMPTY") && !said.contains("--yes"), "{said}");
+        let printed = recover_as_advised(&cluster, shard, stale);
+        assert!(
+            !printed.contains("EMPTY") && !printed.contains("--yes"),
+            "{printed}"
+        );
     }
     assert_eq!([get(&cluster, "a"), get(&cluster, "x")], ["new", "old"]);
     run(&cluster, "put p 1");
@@ -144,8 +147,8 @@ fn thawed_without_a_split() -> (Cluster, u64, u64) {
 fn a_recovery_adopts_the_splits_that_a_forced_thaw_has_lost() {
     let (mut cluster, member, _) = thawed_without_a_split();
     cluster.restart(member);
-    let said = recover_as_advised(&cluster, 1, member);
-    assert!(!said.contains("EMPTY"), "{said}");
+    let printed = recover_as_advised(&cluster, 1, member);
+    assert!(!printed.contains("EMPTY"), "{printed}");
     for key in ["a", "p", "x"] {
         retry(&cluster, &format!("incr {key}"));
         assert_eq!(get(&cluster, key), "2");

@@ -1,4 +1,4 @@
-//! Keeps a restore from undoing a revocation, which may have been the response to the damage. No I/O.
+//! Keeps a restore from undoing a revocation, which may have followed the incident. No I/O.
 
 use std::collections::BTreeMap;
 

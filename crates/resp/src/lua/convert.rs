@@ -25,7 +25,7 @@ fn tagged(lua: &Lua, tag: &str, value: Value) -> Result<Value> {
     Ok(Value::Table(table))
 }
 
-/// Returns a command's reply as a script that speaks `protocol` sees it.
+/// Returns a command's reply as a script that uses `protocol` sees it.
 pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Value> {
     let resp3 = protocol == Protocol::Resp3;
     let string = |text: &[u8]| lua.create_string(text).map(Value::String);

@@ -1,4 +1,4 @@
-//! The node as a sentinel: which listeners serve, and which of them clients are told is the master.
+//! The node as a sentinel: which listeners serve, and which of them it reports as the master.
 //!
 //! Every node serves every command, so the choice of a master affects no result. It exists because
 //! client libraries expect one, and leave a failed node only when a sentinel names another. The

@@ -104,7 +104,7 @@ impl Failure {
         }
     }
 
-    /// Returns the reply, and counts it. `TRYAGAIN` is never used, because some clients answer it
+    /// Returns the reply, and counts it. `TRYAGAIN` is never used, because some clients react to it
     /// by sending a whole pipeline again.
     pub(super) fn reply(&self, counters: &Counters) -> Reply {
         let unavailable = |why: &str| {

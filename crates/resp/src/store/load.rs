@@ -17,7 +17,7 @@ use crate::limits::{
     CONCURRENT_READS_MAX, GROUP_BYTES_MAX, PATIENCE, REPLY_BYTES_MAX, UNIT_OPS_MAX,
 };
 use crate::memory::Charge;
-use crate::transaction::{Expiry, Moment, Row, Rows};
+use crate::transaction::{Expiry, ReadTime, Row, Rows};
 
 /// Size of the rows that one batch reads. It is half of a batch's limit, since they may have grown.
 const HEAD_READ_BYTES_MAX: usize = VALUE_BYTES_MAX;
@@ -82,10 +82,10 @@ impl<'a> Loader<'a> {
         if let [key] = &keys[..]
             && self.rows.is_empty()
         {
-            // The common case, in which there is nothing to compare moments with.
+            // The common case, in which there is nothing to compare read times with.
             let value = client.get(key.clone()).await?;
-            let moment = self.rows.next_moment();
-            return self.insert(keys.swap_remove(0), value, moment, None);
+            let read_time = self.rows.next_read_time();
+            return self.insert(keys.swap_remove(0), value, read_time, None);
         }
         let changes = range_changes(client);
         let shards = self.store.shards_of(keys.iter());
@@ -111,12 +111,12 @@ impl<'a> Loader<'a> {
                 was_current = self.start.get(shard).is_some_and(|start| version <= start)
                     && range_changes(client) == self.range_changes;
             }
-            let moment = if was_current {
-                Moment::Start
+            let read_time = if was_current {
+                ReadTime::Start
             } else {
-                self.rows.next_moment()
+                self.rows.next_read_time()
             };
-            self.insert(key, value, moment, None)?;
+            self.insert(key, value, read_time, None)?;
         }
         for (shard, version) in newest {
             if let Some(at) = shards.get(&shard) {
@@ -175,7 +175,7 @@ impl<'a> Loader<'a> {
                 value: value.value.clone(),
                 version: value.version,
             });
-            self.rows.insert(key.clone(), row, Moment::Logged);
+            self.rows.insert(key.clone(), row, ReadTime::Logged);
         }
         self.charge(0).map(|()| has_rival)
     }
@@ -187,20 +187,20 @@ impl<'a> Loader<'a> {
         values: Vec<Option<Value>>,
         sent_ms: i64,
     ) -> Result<(), Failure> {
-        let moment = self.rows.next_moment();
+        let read_time = self.rows.next_read_time();
         let mut read = keys.iter().zip(values);
-        read.try_for_each(|(key, value)| self.insert(key.clone(), value, moment, Some(sent_ms)))
+        read.try_for_each(|(key, value)| self.insert(key.clone(), value, read_time, Some(sent_ms)))
     }
 
     fn insert(
         &mut self,
         key: Bytes,
         value: Option<Value>,
-        moment: Moment,
+        read_time: ReadTime,
         sent_to_head_ms: Option<i64>,
     ) -> Result<(), Failure> {
         let row = value.map(|value| self.store.row_of(&key, value, sent_to_head_ms));
-        self.rows.insert(key, row, moment);
+        self.rows.insert(key, row, read_time);
         self.charge(0)
     }
 }

@@ -12,7 +12,7 @@ use catena_proto::op::Expect;
 
 use super::Void;
 use super::buffer::{Buffer, Entry, Observed, Ttl, Write};
-use super::rows::{Expiry, Moment, Row, Rows};
+use super::rows::{Expiry, ReadTime, Row, Rows};
 use crate::commands::numbers::parse_integer;
 use crate::limits::{TTL_ERROR_MS_MAX, UNIT_OPS_MAX};
 
@@ -61,7 +61,7 @@ impl Commit {
                 version,
                 expiry,
             };
-            rows.insert(key, Some(row), Moment::Assumed);
+            rows.insert(key, Some(row), ReadTime::Assumed);
         }
         rows
     }

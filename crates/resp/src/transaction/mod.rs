@@ -16,7 +16,7 @@ use catena_proto::ids::Seq;
 
 pub(crate) use self::buffer::{Buffer, Needs, Ttl};
 pub(crate) use self::commit::Commit;
-pub(crate) use self::rows::{Expiry, Moment, Pattern, Row, Rows};
+pub(crate) use self::rows::{Expiry, Pattern, ReadTime, Row, Rows};
 pub(crate) use self::script::{RowSource, ScriptClock, Scripting};
 pub(crate) use self::unit::{Eval, Exec, Unit};
 use crate::limits::{GROUP_BYTES_MAX, REPLY_BYTES_MAX};
@@ -119,7 +119,7 @@ pub(crate) fn read(unit: &Unit, row: Option<&Row>, now_us: i64) -> Option<Reply>
     }
     let mut rows = Rows::default();
     if let Some(key) = unit.first_row() {
-        rows.insert(key.clone(), row.cloned(), Moment::Start);
+        rows.insert(key.clone(), row.cloned(), ReadTime::Start);
     }
     let mut buffer = Buffer::new(&rows, now_us);
     let reply = run_unit(unit, &mut buffer, &mut None).ok()?;

@@ -31,9 +31,9 @@ pub(crate) enum Expiry {
     Passed,
 }
 
-/// A time at which a read's result was current. Reads with the same moment form a snapshot.
+/// A time at which a read's result was current. Reads with the same time form a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Moment {
+pub(crate) enum ReadTime {
     /// The start of the first read: the row is older than a write that was committed by then.
     Start,
     /// The time of one read request, by a serial number.
@@ -50,7 +50,7 @@ pub(crate) type Pattern = (Database, Bytes);
 /// The result of reading each row; `None` for one that does not exist.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rows {
-    read: BTreeMap<Bytes, (Option<Row>, Moment)>,
+    read: BTreeMap<Bytes, (Option<Row>, ReadTime)>,
     /// The rows that match each pattern for which a script has called `KEYS`.
     listings: BTreeMap<Pattern, Vec<Bytes>>,
     reads: u32,
@@ -74,13 +74,13 @@ impl Rows {
     pub(crate) fn has_assumed(&self) -> bool {
         self.read
             .values()
-            .any(|(_, moment)| *moment == Moment::Assumed)
+            .any(|(_, read_time)| *read_time == ReadTime::Assumed)
     }
 
     pub(crate) fn has_logged(&self) -> bool {
         self.read
             .values()
-            .any(|(_, moment)| *moment == Moment::Logged)
+            .any(|(_, read_time)| *read_time == ReadTime::Logged)
     }
 
     pub(crate) fn has_expired(&self, key: &[u8]) -> bool {
@@ -89,28 +89,28 @@ impl Rows {
             .is_some_and(|row| row.expiry == Expiry::Passed)
     }
 
-    pub(crate) fn moment(&self, key: &[u8]) -> Option<Moment> {
-        self.read.get(key).map(|(_, moment)| *moment)
+    pub(crate) fn read_time(&self, key: &[u8]) -> Option<ReadTime> {
+        self.read.get(key).map(|(_, read_time)| *read_time)
     }
 
     /// Returns true if the results for these rows were all current at one moment.
     pub(crate) fn is_snapshot<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> bool {
-        let mut moments = keys.into_iter().map(|key| self.moment(key));
-        moments.next().is_none_or(|first| {
-            !matches!(first, Some(Moment::Assumed | Moment::Logged))
-                && moments.all(|moment| moment == first)
+        let mut read_times = keys.into_iter().map(|key| self.read_time(key));
+        read_times.next().is_none_or(|first| {
+            !matches!(first, Some(ReadTime::Assumed | ReadTime::Logged))
+                && read_times.all(|read_time| read_time == first)
         })
     }
 
-    pub(crate) const fn next_moment(&mut self) -> Moment {
+    pub(crate) const fn next_read_time(&mut self) -> ReadTime {
         self.reads += 1;
-        Moment::Read(self.reads)
+        ReadTime::Read(self.reads)
     }
 
-    pub(crate) fn insert(&mut self, key: Bytes, row: Option<Row>, moment: Moment) {
+    pub(crate) fn insert(&mut self, key: Bytes, row: Option<Row>, read_time: ReadTime) {
         self.bytes += key.len() + row.as_ref().map_or(0, |row| row.value.len());
         let key_bytes = key.len();
-        if let Some((old, _)) = self.read.insert(key, (row, moment)) {
+        if let Some((old, _)) = self.read.insert(key, (row, read_time)) {
             self.bytes -= key_bytes + old.map_or(0, |row| row.value.len());
         }
     }
@@ -119,8 +119,8 @@ impl Rows {
     pub(crate) fn select(&self, needs: &Needs) -> Self {
         let mut selected = Self::default();
         for key in needs.rows.iter().chain(&needs.ahead) {
-            if let Some((row, moment)) = self.read.get(key) {
-                selected.insert(key.clone(), row.clone(), *moment);
+            if let Some((row, read_time)) = self.read.get(key) {
+                selected.insert(key.clone(), row.clone(), *read_time);
             }
         }
         if let Some(pattern) = &needs.listing

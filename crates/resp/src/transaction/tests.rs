@@ -66,8 +66,8 @@ impl Shard {
                     (Some(_), false) => Expiry::Later,
                 },
             });
-            let moment = rows.next_moment();
-            rows.insert(key.clone(), read, moment);
+            let read_time = rows.next_read_time();
+            rows.insert(key.clone(), read, read_time);
         }
     }
 
@@ -179,7 +179,7 @@ fn a_read_of_one_row_from_a_turn_needs_a_commit() {
             version,
             expiry,
         }),
-        Moment::Logged,
+        ReadTime::Logged,
     );
     let commit = start().plan_from(&mut rows, &[unit("GET a")]).commit;
     assert!(!commit.is_snapshot);

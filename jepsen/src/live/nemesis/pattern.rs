@@ -164,9 +164,9 @@ impl Pattern {
         // A single copy needs a leader that is not partitioned itself, and a port that a peer or a
         // master's probe finds open.
         let nodes = &self.topology.nodes;
-        let unheard = nodes.len() - nodes.iter().filter(is_in_contact).count();
+        let out_of_contact = nodes.len() - nodes.iter().filter(is_in_contact).count();
         let callers = || members.iter().copied().chain(self.followers(leader));
-        unheard <= out_of_service_max(nodes.len())
+        out_of_contact <= out_of_service_max(nodes.len())
             && able().any(|only| callers().any(|host| reaches(host, only)))
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::member::{GRPC, Member, Peer};
 use super::relay;
 
-/// The nftables verdict that answers a packet with a TCP reset.
+/// The nftables verdict that responds to a packet with a TCP reset.
 const RESET: &str = "reject with tcp reset";
 
 /// A directed link between two peers.

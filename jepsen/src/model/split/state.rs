@@ -1,4 +1,4 @@
-//! The state of the split model, and questions about it that involve several nodes.
+//! The state of the split model, and queries on it that involve several nodes.
 
 use std::ops::{Index, IndexMut};
 

@@ -79,7 +79,7 @@ impl Disaster {
         Ok(())
     }
 
-    /// Only `victim` hears of a split before the masters are restored without it (P9).
+    /// Only `victim` learns of a split before the masters are restored without it (P9).
     fn lose_split<S: Stage>(
         &mut self,
         stage: &mut S,

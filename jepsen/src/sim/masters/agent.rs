@@ -69,7 +69,7 @@ pub(super) struct Agent {
     mutant: Option<acceptor::Mutant>,
     pub(super) subscribed: Option<Subscription>,
     /// The time of the last frame from any master, or of the start.
-    pub(super) master_heard: Mono,
+    pub(super) master_contact: Mono,
     pub(super) cursor: usize,
     pub(super) retry_at: Mono,
     pub(super) store_at: Mono,
@@ -109,7 +109,7 @@ impl Agent {
             mode: Mode::Normal,
             mutant,
             subscribed: None,
-            master_heard: Mono::ZERO,
+            master_contact: Mono::ZERO,
             cursor: 0,
             retry_at: Mono::ZERO,
             store_at: Mono::ZERO,
@@ -151,7 +151,7 @@ impl Agent {
             testimony.resume(clock);
         }
         self.started = world.now;
-        self.master_heard = world.now;
+        self.master_contact = world.now;
         self.last_ran = world.now;
         self.apply_config(n, world);
     }

@@ -118,7 +118,7 @@ impl Masters {
                 }
                 return;
             };
-            agent.master_heard = now;
+            agent.master_contact = now;
             if let Some(subscribed) = &mut agent.subscribed {
                 subscribed.last_received = now;
                 subscribed.is_queried |= matches!(message, ToNode::Frame(MasterFrame::Tell(_)));
@@ -206,7 +206,7 @@ impl Masters {
     /// Returns the route on which node `n` would subscribe at `master` now. It asks for a relay only
     /// after it has tried the leader for some time.
     fn usable_route(&self, n: u64, master: usize, now: Mono) -> Option<Route> {
-        let silence = now.since(self.agents.get(&n)?.master_heard);
+        let silence = now.since(self.agents.get(&n)?.master_contact);
         (self.route(n, master)).filter(|route| route.via.is_none() || silence >= SEARCH_AFTER)
     }
 

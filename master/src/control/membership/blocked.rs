@@ -108,7 +108,7 @@ fn member_fault(round: &Round<'_>, chain: &ChainConfig, node: NodeId) -> Option<
     let replica = seen.and_then(|seen| seen.replica(chain.shard));
     let fault = if round.left_with_stalled_disk(node) {
         "has stopped reporting since its disk stalled".to_owned()
-    } else if !round.reachability.is_heard(node) {
+    } else if !round.reachability.reaches_anyone(node) {
         "is down or cut off".to_owned()
     } else if round.observed.probes.port(node) == Port::Closed {
         "cannot be dialed".to_owned()

@@ -78,7 +78,7 @@ impl TransferBudget {
         self.chains.get(&node).copied().unwrap_or(0)
     }
 
-    /// Returns a number that grows with the harm to the balance if `node` joins the chain of
+    /// Returns a number that grows with the loss of balance if `node` joins the chain of
     /// `shard`. It is 0 for an empty and idle shard.
     pub(crate) fn cost(&self, shard: ShardId, node: NodeId) -> u64 {
         // The bits of floats that are not negative have the order of their values.

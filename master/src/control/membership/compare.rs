@@ -373,7 +373,8 @@ impl Comparison<'_> {
         // The tail will be its predecessor. Over a broken link it would never get in sync, and would
         // block every write.
         let tail = chain.tail()?.node;
-        let has_link = !self.reachability.is_broken(tail, node) && self.reachability.is_heard(tail);
+        let has_link =
+            !self.reachability.is_broken(tail, node) && self.reachability.reaches_anyone(tail);
         if let Some(lag) = seen.and_then(|seen| self.caught_up(chain, seen))
             && (has_link || self.desired.has_mutant(Mutant::LearnerAppendedEarly))
         {

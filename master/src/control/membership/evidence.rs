@@ -4,7 +4,7 @@ use catena_proto::config::ChainPhase;
 use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::time::Mono;
 
-use crate::control::observe::reachability::{Reachability, Unheard};
+use crate::control::observe::reachability::{PeerEvidence, Reachability};
 use crate::control::observe::{Observed, ObservedNode};
 use crate::control::round::Round;
 use crate::control::split;
@@ -173,7 +173,7 @@ fn gather(
         .collect();
     let current = staying.iter().find(|(_, seen)| is_current(seen));
 
-    if let Some(Unheard::Absent(witness)) = reachability.unheard(node)
+    if let Some(PeerEvidence::Absent(witness)) = reachability.peer_evidence(node)
         // Prefer a survivor in the current epoch; all of them are in sync.
         && let Some((survivor, seen)) = current.or_else(|| staying.first())
     {

@@ -2,8 +2,8 @@
 //!
 //! A chain that a fault blocks goes on with its best working subchain, at once: no budget can
 //! protect a chain that does not serve. A chain that serves gives up a slow, full or stale member
-//! only within the budgets. Either way, a chain shrinks to one copy only while the leader hears at
-//! least half of the cluster.
+//! only within the budgets. Either way, a chain shrinks to one copy only while the leader gets
+//! reports from at least half of the cluster.
 
 use std::collections::BTreeSet;
 
@@ -196,19 +196,20 @@ impl Decision<'_> {
             && (self.is_confirmed(round) || round.desired.has_mutant(Mutant::SurvivorsUnconfirmed))
     }
 
-    /// Returns true if the staying members are running, and hear their neighbors. Otherwise the chain
-    /// would stay blocked, and have fewer members to choose from.
+    /// Returns true if the staying members are running, and receive from their neighbors. Otherwise
+    /// the chain would stay blocked, and have fewer members to choose from.
     fn is_confirmed(&self, round: &Round<'_>) -> bool {
         let (picture, began) = (&round.reachability, self.network_faults().max());
         // The same fault may have cut a member off from the leader, so an older report proves nothing.
         let confirms = |node: &NodeId| {
-            let has_lost = |(other, _): &(NodeId, _)| round.hears(*node, *other) == Some(false);
-            match picture.unheard(*node) {
+            let has_lost =
+                |(other, _): &(NodeId, _)| round.receives_from(*node, *other) == Some(false);
+            match picture.peer_evidence(*node) {
                 None => {
                     Some(round.observed.last_sign(*node)) >= began
                         || self.leaving.iter().any(has_lost)
                 }
-                Some(_) => picture.is_heard(*node),
+                Some(_) => picture.reaches_anyone(*node),
             }
         };
         self.staying.iter().all(confirms) && !picture.blocks(self.staying.iter().copied())

@@ -51,7 +51,7 @@ impl fmt::Display for Exceeded {
 pub(super) struct ExclusionBudget {
     /// The nodes that were excluded within [`EXCLUSION_INTERVAL`] from a chain that has not healed.
     recent: BTreeSet<NodeId>,
-    /// The nodes that nobody hears, or that are unhealthy and already excluded or spares.
+    /// The nodes that reach nobody, or that are unhealthy and already excluded or spares.
     out: BTreeSet<NodeId>,
     /// The number of nodes that are meant to be in service.
     nodes: usize,
@@ -68,7 +68,7 @@ impl ExclusionBudget {
         });
         let is_out = |node: &NodeId| {
             let is_spared = round.ledger.is_out(*node) || !round.serving.contains(node);
-            !round.reachability.is_heard(*node) || (is_spared && !round.is_healthy(*node))
+            !round.reachability.reaches_anyone(*node) || (is_spared && !round.is_healthy(*node))
         };
         let nodes = counted_nodes(round).map(|info| info.node);
         Self {

@@ -19,7 +19,7 @@ use crate::control::limits::{
     ALARM_AFTER, LINK_BROKEN_AFTER, OVERLOAD_PATIENCE, STALE_EXCLUDED_AFTER, THROTTLE_PATIENCE,
     UNFORKED_EXCLUDED_AFTER,
 };
-use crate::control::observe::reachability::{Unheard, link_silence};
+use crate::control::observe::reachability::{PeerEvidence, link_silence};
 use crate::control::observe::{ObservedNode, Subscription};
 use crate::control::round::Round;
 use crate::control::split;
@@ -31,7 +31,7 @@ pub(super) enum FaultKind {
     /// The replica can never serve again: its disk was replaced (C4), it is a head without data
     /// (S2), it has ceded keys (P5), or it has missed a merge (J6).
     Unrecoverable,
-    /// Neither the leader nor a peer hears the node.
+    /// The node reaches neither the leader nor a peer.
     Absent,
     /// The node does not put its config into effect.
     Stale,
@@ -98,7 +98,7 @@ impl Faults {
             None if fault.kind == FaultKind::Absent => {
                 let mut members = chain.members.iter();
                 round.desired.has_mutant(Mutant::UnwitnessedExclusion)
-                    || !members.any(|member| round.hears(member.node, node) == Some(true))
+                    || !members.any(|member| round.receives_from(member.node, node) == Some(true))
             }
             None => true,
         })
@@ -138,7 +138,7 @@ impl Faults {
         }
     }
 
-    /// Adds the members that nobody hears, and raises holds for those that only the leader does not.
+    /// Adds the members that reach nobody, and raises holds for the others that do not report.
     fn add_absent(&mut self, round: &mut Round<'_>) {
         let is_leader_isolated = round.is_isolated();
         if is_leader_isolated {
@@ -153,17 +153,17 @@ impl Faults {
             if is_throttled && age < THROTTLE_PATIENCE {
                 continue;
             }
-            let why = match round.reachability.unheard(node) {
-                Some(Unheard::Absent(by)) => {
+            let why = match round.reachability.peer_evidence(node) {
+                Some(PeerEvidence::Absent(by)) => {
                     format!("{discrepancy}, and node {by} reports a broken link to it")
                 }
                 _ if round.desired.has_mutant(Mutant::UnwitnessedExclusion) => {
                     discrepancy.to_string()
                 }
-                unheard => {
+                evidence => {
                     if age >= ALARM_AFTER && !round.awaits_nodes() && !is_leader_isolated {
-                        let but = match unheard {
-                            Some(Unheard::HeardBy(by)) => {
+                        let but = match evidence {
+                            Some(PeerEvidence::Reaches(by)) => {
                                 format!("node {by} can still reach it")
                             }
                             _ => "no peer confirms the failure".to_owned(),
@@ -236,7 +236,7 @@ impl Fault {
     }
 }
 
-/// Raises one hold for all the nodes that an isolated leader does not hear.
+/// Raises one hold for all the nodes that do not reach an isolated leader.
 fn hold_isolated(round: &mut Round<'_>) {
     let found = round.found.iter();
     let gone = found.filter(|found| matches!(found, Discrepancy::SeemsDead { .. }));

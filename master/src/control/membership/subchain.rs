@@ -24,7 +24,7 @@ pub(super) struct Candidate {
     pub(super) is_anchor: bool,
     /// True if its port is closed, so that clients could not use it as the only member.
     pub(super) is_closed: bool,
-    /// True if it hears none of its peers, so that only a probe shows whether it can be dialed.
+    /// True if none of its peers reaches it, so that only a probe shows whether it can be dialed.
     pub(super) is_probed: bool,
     /// The number of peers and masters that it has no link with, in one direction or the other.
     pub(super) unreachable: usize,

@@ -104,7 +104,12 @@ impl DiscrepancyAges {
         });
     }
 
-    fn update(&mut self, found: &[Discrepancy], now: Mono, is_unheard: impl Fn(NodeId) -> bool) {
+    fn update(
+        &mut self,
+        found: &[Discrepancy],
+        now: Mono,
+        is_out_of_contact: impl Fn(NodeId) -> bool,
+    ) {
         let before = std::mem::take(&mut self.entries);
         let current = found.iter().map(|discrepancy| {
             let key = discrepancy.key();
@@ -119,9 +124,10 @@ impl DiscrepancyAges {
             };
             (key, kept.copied().unwrap_or(new))
         });
-        let unheard = before.iter().map(|(key, entry)| (*key, *entry));
-        let unheard = unheard.filter(|(key, e)| e.is_behind && key.node.is_some_and(&is_unheard));
-        self.entries = unheard.chain(current).collect();
+        let out_of_contact = before.iter().map(|(key, entry)| (*key, *entry));
+        let out_of_contact = out_of_contact
+            .filter(|(key, e)| e.is_behind && key.node.is_some_and(&is_out_of_contact));
+        self.entries = out_of_contact.chain(current).collect();
     }
 
     /// Returns the start time of a discrepancy; `None` if the last comparison did not find it.

@@ -110,7 +110,7 @@ pub struct ObservedNode {
     /// everything.
     pub unanswered_since: Option<Mono>,
     /// The position that the node must accept to clear `unanswered_since`.
-    unanswered: ConfigPosition,
+    awaited: ConfigPosition,
     /// The time of the first resubscription with a push unacknowledged. The node may have been down
     /// when the push was sent, so it gets time to respond, but only once.
     resubscribed: Option<Mono>,
@@ -193,9 +193,9 @@ impl ObservedNode {
     /// Records the config position that the node has accepted. `unanswered_since` advances only
     /// when the oldest unacknowledged push is accepted.
     fn accepted(&mut self, now: Mono, acked: ConfigPosition) {
-        if self.unanswered_since.is_some() && acked >= self.unanswered {
+        if self.unanswered_since.is_some() && acked >= self.awaited {
             self.unanswered_since = (acked < self.sent).then_some(now);
-            self.unanswered = self.sent;
+            self.awaited = self.sent;
         }
         self.acked = acked;
     }
@@ -298,7 +298,7 @@ impl Observed {
         self.node(node).is_some_and(|seen| seen.is_reporting(now))
     }
 
-    /// Returns the reason why this leader does not hear `node`, or `None` if it does.
+    /// Returns the reason why `node` does not reach this leader, or `None` if it does.
     pub(crate) fn absence(&self, node: NodeId, now: Mono) -> Option<AbsenceReason> {
         match self.node(node) {
             None => Some(AbsenceReason::NeverCame),
@@ -343,7 +343,7 @@ impl Observed {
             sent: open.position,
             sent_at: None,
             unanswered_since: None,
-            unanswered: open.position,
+            awaited: open.position,
             resubscribed: None,
             acked: open.position,
             effective: ConfigPosition::default(),
@@ -356,7 +356,7 @@ impl Observed {
             // Restart the retry timer, so that the new subscription's regular push precedes any
             // retry.
             seen.sent_at = before.sent_at.map(|_| now);
-            (seen.unanswered_since, seen.unanswered) = (before.unanswered_since, before.unanswered);
+            (seen.unanswered_since, seen.awaited) = (before.unanswered_since, before.awaited);
             seen.accepted(now, open.position);
             seen.resubscribed = before
                 .unanswered_since
@@ -535,7 +535,7 @@ impl Observed {
             seen.sent_at = Some(now);
             if seen.sent > seen.acked && seen.unanswered_since.is_none() {
                 seen.unanswered_since = Some(now);
-                seen.unanswered = seen.sent;
+                seen.awaited = seen.sent;
                 seen.resubscribed
                     .take_if(|at| now.since(*at) >= PUSH_RETRY_AFTER);
             }

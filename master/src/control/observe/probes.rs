@@ -1,4 +1,4 @@
-//! The masters' probes of the ports of nodes that hear none of their peers.
+//! The masters' probes of the ports of nodes that none of their peers reaches.
 //!
 //! Such a node may be the last one running, or behind a firewall that keeps its clients out too. Its
 //! reports look the same in both cases, so every master tries to connect to it. This module only
@@ -80,7 +80,7 @@ impl Probes {
         self.closed_at.get(&node).copied()
     }
 
-    /// Returns true if `node` hears none of its peers.
+    /// Returns true if none of its peers reaches `node`.
     pub(crate) fn is_suspect(&self, node: NodeId) -> bool {
         self.suspects.contains_key(&node)
     }
@@ -95,18 +95,18 @@ impl Probes {
         for (node, seen) in nodes {
             let report = seen.last.as_ref().filter(|_| seen.is_reporting(now));
             let links = report.map_or(&[][..], |last| &last.report.links);
-            let hears_peer = links.iter().any(|link| link.alive);
+            let has_live_link = links.iter().any(|link| link.alive);
             let is_closed = self.port(*node) == Port::Closed;
             if is_closed {
                 self.closed_at.insert(*node, now);
             }
             // A node outside all chains has no links, so only a probe can clear it.
             let is_suspect = !links.is_empty() || is_closed;
-            if report.is_some() && !hears_peer && is_suspect {
+            if report.is_some() && !has_live_link && is_suspect {
                 self.suspects.entry(*node).or_insert(Probe::NEW);
             } else if self.suspects.get(node).is_some_and(Probe::is_idle) {
                 self.suspects.remove(node);
-            } else if hears_peer && self.needs_control(*node) {
+            } else if has_live_link && self.needs_control(*node) {
                 let control = self.controls.entry(*node).or_insert(Probe::NEW);
                 control.begin(start(*node), now);
             }

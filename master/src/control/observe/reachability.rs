@@ -2,11 +2,11 @@
 //!
 //! Each node dials its peers, so a link has a direction, and only its receiver notices that it is
 //! down. The receiver's report may arrive on its own subscription, which a follower may relay, or in
-//! the report of a peer. The masters' probes add whether a node that hears no peer can be dialed.
+//! the report of a peer. The masters' probes add whether a node that no peer reaches can be dialed.
 //!
 //! ```text
-//! leader ◀── node 1 ◀─ ✗ ── node 2      Node 2 does not report. It is not absent, since node 3
-//!    ▲         ▲ │           ▲ │        hears it; node 1 reports that the link from node 2 is down,
+//! leader ◀── node 1 ◀─ ✗ ── node 2      Node 2 does not report. It is not absent, as it reaches
+//!    ▲         ▲ │           ▲ │        node 3. Node 1 reports that the link from node 2 is down,
 //!    │         │ ▼           │ ▼        and node 3 forwards what node 2 has lost.
 //!    └─────────── node 3 ─────┘
 //! ```
@@ -30,12 +30,12 @@ use crate::state::{MasterState, Mutant};
 
 /// The peers' evidence on a node that does not report to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unheard {
+pub(crate) enum PeerEvidence {
     /// No peer has reported on it since its last contact with the leader.
     Unknown,
-    /// It is running: this peer hears it.
-    HeardBy(NodeId),
-    /// No peer hears it, and this one reports a broken link. It is dead, or cut off from all.
+    /// It is running: this peer receives its frames.
+    Reaches(NodeId),
+    /// It reaches no peer, and this one reports a broken link. It is dead, or cut off from all.
     Absent(NodeId),
 }
 
@@ -43,7 +43,7 @@ pub(crate) enum Unheard {
 #[derive(Debug, Default)]
 pub(crate) struct Reachability {
     /// The registered nodes that do not report to this leader.
-    unheard: BTreeMap<NodeId, Unheard>,
+    out_of_contact: BTreeMap<NodeId, PeerEvidence>,
     /// The links that carry no frames, as (sender, receiver), between nodes that are not absent.
     down: BTreeSet<(NodeId, NodeId)>,
     /// The number of those links from and to each node that has any.
@@ -63,10 +63,12 @@ impl Reachability {
         let Some(config) = desired.config() else {
             return Self::default();
         };
-        let is_unheard = |node: &NodeId| observed.absence(*node, now).is_some();
-        let unheard = config.nodes.keys().copied().filter(is_unheard);
+        let is_out_of_contact = |node: &NodeId| observed.absence(*node, now).is_some();
+        let out_of_contact = config.nodes.keys().copied().filter(is_out_of_contact);
         let mut picture = Self {
-            unheard: unheard.map(|node| (node, Unheard::Unknown)).collect(),
+            out_of_contact: out_of_contact
+                .map(|node| (node, PeerEvidence::Unknown))
+                .collect(),
             ..Self::default()
         };
         let is_new_leader = observed.time_in_term(now) < NEW_LEADER_GRACE;
@@ -76,7 +78,7 @@ impl Reachability {
                 if !link.alive {
                     picture.down.insert((link.fellow, reporter));
                 }
-                let Some(known) = picture.unheard.get_mut(&link.fellow) else {
+                let Some(known) = picture.out_of_contact.get_mut(&link.fellow) else {
                     continue;
                 };
                 // A node that has yet to find a new leader is silent for a good reason, so the link
@@ -90,7 +92,7 @@ impl Reachability {
             }
             for forwarded in &last.report.forwarded {
                 // A node's own report is newer than one that a peer forwards.
-                if picture.unheard.contains_key(&forwarded.peer)
+                if picture.out_of_contact.contains_key(&forwarded.peer)
                     && !desired.has_mutant(Mutant::ForwardedLinksIgnored)
                 {
                     let lost = forwarded.lost.iter();
@@ -103,15 +105,15 @@ impl Reachability {
         picture
     }
 
-    /// Marks the absent members as heard that another member has not named as lost, although it cannot
-    /// report itself. Nodes name their lost peers from level 5 on.
+    /// Marks the absent members as running that another member has not named as lost, although it
+    /// cannot report itself. Nodes name their lost peers from level 5 on.
     fn add_second_hand(&mut self, config: &ClusterConfig, observed: &Observed, now: Mono) {
-        let is_heard_by_peer = |known: &Unheard| matches!(known, Unheard::HeardBy(_));
-        if config.level < Level::RELEASE_0_5 || !self.unheard.values().any(is_heard_by_peer) {
+        let reaches_peer = |known: &PeerEvidence| matches!(known, PeerEvidence::Reaches(_));
+        if config.level < Level::RELEASE_0_5 || !self.out_of_contact.values().any(reaches_peer) {
             return;
         }
-        let hears = |peer: NodeId, node: NodeId| {
-            let Some(Unheard::HeardBy(reporter)) = self.unheard(peer) else {
+        let receives_from = |peer: NodeId, node: NodeId| {
+            let Some(PeerEvidence::Reaches(reporter)) = self.peer_evidence(peer) else {
                 return None;
             };
             let seen = observed
@@ -122,15 +124,15 @@ impl Reachability {
             let may_be_lost =
                 |lost: &[NodeId]| lost.contains(&node) || lost.len() >= LOST_PEERS_MAX;
             (!lost.is_some_and(|links| may_be_lost(&links.lost)))
-                .then_some((node, Unheard::HeardBy(peer)))
+                .then_some((node, PeerEvidence::Reaches(peer)))
         };
-        let heard = config.chains.values().flat_map(|chain| {
+        let reaching = config.chains.values().flat_map(|chain| {
             let members = move || chain.members.iter().map(|member| member.node);
             let absent = members().filter(|node| self.is_absent(*node));
-            absent.filter_map(move |node| members().find_map(|peer| hears(peer, node)))
+            absent.filter_map(move |node| members().find_map(|peer| receives_from(peer, node)))
         });
-        let heard: Vec<_> = heard.collect();
-        self.unheard.extend(heard);
+        let reaching: Vec<_> = reaching.collect();
+        self.out_of_contact.extend(reaching);
     }
 
     /// Drops the links that are down for another reason than the network, and counts the rest.
@@ -149,19 +151,22 @@ impl Reachability {
         self.down = down;
     }
 
-    /// Returns what the peers know about `node`, or `None` if the leader hears it itself.
-    pub(crate) fn unheard(&self, node: NodeId) -> Option<Unheard> {
-        self.unheard.get(&node).copied()
+    /// Returns what the peers know about `node`, or `None` if it reports to the leader.
+    pub(crate) fn peer_evidence(&self, node: NodeId) -> Option<PeerEvidence> {
+        self.out_of_contact.get(&node).copied()
     }
 
-    /// Returns true if neither the leader nor any peer hears `node`.
+    /// Returns true if `node` reaches neither the leader nor any peer.
     pub(crate) fn is_absent(&self, node: NodeId) -> bool {
-        matches!(self.unheard(node), Some(Unheard::Absent(_)))
+        matches!(self.peer_evidence(node), Some(PeerEvidence::Absent(_)))
     }
 
-    /// Returns true if the leader or a peer hears `node`.
-    pub(crate) fn is_heard(&self, node: NodeId) -> bool {
-        matches!(self.unheard(node), None | Some(Unheard::HeardBy(_)))
+    /// Returns true if `node` reaches the leader or a peer.
+    pub(crate) fn reaches_anyone(&self, node: NodeId) -> bool {
+        matches!(
+            self.peer_evidence(node),
+            None | Some(PeerEvidence::Reaches(_))
+        )
     }
 
     /// Returns true if `receiver` gets no frames from `sender`.
@@ -207,12 +212,12 @@ impl Reachability {
     }
 }
 
-impl Unheard {
-    /// Adds one peer's report. A peer that hears the node outweighs all that do not.
+impl PeerEvidence {
+    /// Adds one peer's report. A peer that the node reaches outweighs all others.
     const fn with_report(self, peer: NodeId, is_alive: bool) -> Self {
         match (self, is_alive) {
-            (Self::HeardBy(_), _) | (Self::Absent(_), false) => self,
-            (_, true) => Self::HeardBy(peer),
+            (Self::Reaches(_), _) | (Self::Absent(_), false) => self,
+            (_, true) => Self::Reaches(peer),
             (Self::Unknown, false) => Self::Absent(peer),
         }
     }

@@ -312,7 +312,7 @@ impl<'a> LoadModel<'a> {
         }
     }
 
-    /// Returns true if `to` can replace `from` without harm to zones, disks or the potential.
+    /// Returns true if `to` can replace `from` and zones, disks and the potential get no worse.
     fn may_replace(&self, chain: &ChainConfig, from: NodeId, to: NodeId) -> bool {
         let replaced = |members: &[NodeId]| {
             let staying = members.iter().copied().filter(|member| *member != from);

@@ -152,9 +152,9 @@ pub fn explain(
         Target::Cluster => cluster::explain(&round),
     };
     let mut registered = round.config.nodes.keys();
-    let unheard =
+    let out_of_contact =
         registered.any(|node| observed.node(*node).is_none_or(|seen| seen.last.is_none()));
-    if unheard && now.since(observed.leader_since()) < NEW_LEADER_GRACE {
+    if out_of_contact && now.since(observed.leader_since()) < NEW_LEADER_GRACE {
         let line = "the leader is new and is waiting for reports from the nodes";
         explanation.waits_for.push(line.to_owned());
     }

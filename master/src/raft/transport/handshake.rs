@@ -120,11 +120,11 @@ mod tests {
     use super::*;
     use crate::raft::AddressBook;
 
-    fn node(folder: u128) -> MasterNode {
+    fn node(disk: u128) -> MasterNode {
         MasterNode {
-            addr: format!("m:{folder}"),
+            addr: format!("m:{disk}"),
             http: String::new(),
-            folder: DiskId::new(folder),
+            folder: DiskId::new(disk),
         }
     }
 
@@ -132,19 +132,19 @@ mod tests {
     /// generation.
     fn handshake(
         master: u64,
-        folder: u128,
+        disk: u128,
         (generation, index): (u64, u64),
         members: &[(u64, u128)],
     ) -> Handshake {
         let nodes: BTreeMap<MasterId, MasterNode> = members
             .iter()
-            .map(|(id, folder)| (MasterId::new(*id), node(*folder)))
+            .map(|(id, disk)| (MasterId::new(*id), node(*disk)))
             .collect();
         let leader = CommittedLeaderId::new(1, MasterId::new(1));
         let log_id = (!members.is_empty()).then(|| LogId::new(leader, index));
         Handshake {
             master: MasterId::new(master),
-            node: node(folder),
+            node: node(disk),
             generation: Generation::new(generation),
             members: Membership::new(log_id, nodes.into()),
             bootstrap: BootstrapOptions::default(),

@@ -43,8 +43,8 @@ struct State {
     channels: BTreeMap<(String, Option<MasterId>), Channel>,
     /// The last logged failure of each address.
     failures: BTreeMap<String, (Instant, String)>,
-    /// The time of the oldest unanswered request to each master.
-    unanswered_since: BTreeMap<MasterId, Instant>,
+    /// The time of the oldest request to each master that has no response.
+    waiting_since: BTreeMap<MasterId, Instant>,
     /// The last append or snapshot chunk that each master has accepted: its vote, and the time.
     replicated: BTreeMap<MasterId, (Vote, Mono)>,
     /// The votes granted in this master's last campaign that openraft has not requested yet.
@@ -118,18 +118,18 @@ impl Peers {
     }
 
     pub(crate) fn record_request(&self, to: MasterId) {
-        let unanswered = &mut self.state.lock().unanswered_since;
-        unanswered.entry(to).or_insert_with(Instant::now);
+        let waiting_since = &mut self.state.lock().waiting_since;
+        waiting_since.entry(to).or_insert_with(Instant::now);
     }
 
     pub(crate) fn record_response(&self, from: MasterId) {
-        self.state.lock().unanswered_since.remove(&from);
+        self.state.lock().waiting_since.remove(&from);
     }
 
     /// Returns the time for which `master` has not responded, or `None` if it still counts as
     /// reachable.
     pub(crate) fn unreachable_for(&self, master: MasterId) -> Option<Duration> {
-        let silence = self.state.lock().unanswered_since.get(&master)?.elapsed();
+        let silence = self.state.lock().waiting_since.get(&master)?.elapsed();
         (silence > self.timing.silence_max()).then_some(silence)
     }
 

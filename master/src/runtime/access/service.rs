@@ -19,7 +19,7 @@ use crate::runtime::context::MasterContext;
 use crate::state::event::truncate;
 use crate::state::{Change, Command, Controller};
 
-/// The time for which a change waits for a new leader to hear the nodes, and for a new cluster to
+/// The time for which a change waits for the nodes to reach a new leader, and for a new cluster to
 /// raise its level.
 const READY_TIMEOUT: Duration = NEW_LEADER_GRACE.saturating_add(Duration::from_millis(500));
 /// The retry delay of a change that was refused after that time.

@@ -62,20 +62,18 @@ impl wire::shards_server::Shards for AdminService {
         context.check_cluster_bytes(&request.cluster_id)?;
         context.check_leading()?;
         let (state, pattern) = (context.state(), request.pattern.clone());
-        let change = match request.remove {
-            false => Change::AddKeepTogether { pattern },
-            true if state
-                .keep_together()
-                .patterns()
-                .any(|known| *known == pattern) =>
-            {
-                Change::RemoveKeepTogether { pattern }
-            }
-            true => {
-                return Err(no_such(
-                    "there is no such pattern: see `catena chain keep-together list`",
-                ));
-            }
+        let change = if !request.remove {
+            Change::AddKeepTogether { pattern }
+        } else if state
+            .keep_together()
+            .patterns()
+            .any(|known| *known == pattern)
+        {
+            Change::RemoveKeepTogether { pattern }
+        } else {
+            return Err(no_such(
+                "there is no such pattern: see `catena chain keep-together list`",
+            ));
         };
         let command = operator_command("", change)?;
         // Masters of 0.2 cannot read the command, so one that its level refuses must not be logged.

@@ -36,14 +36,14 @@ pub(crate) fn plan(
     }
     let (left, right) = choose_sides(state, shard, request.neighbor_shard_id)?;
     // Older masters cannot read these commands, so the trial must refuse them below level 5.
-    let change = match request.cancel {
-        false => Change::MergeShards { left, right },
-        true if state.wanted_merge(shard) == Some((left, right)) => Change::WithdrawMerge { shard },
-        true => {
-            return Err(change_refused(format!(
-                "no merge of shards {left} and {right} is requested: there is nothing to cancel"
-            )));
-        }
+    let change = if !request.cancel {
+        Change::MergeShards { left, right }
+    } else if state.wanted_merge(shard) == Some((left, right)) {
+        Change::WithdrawMerge { shard }
+    } else {
+        return Err(change_refused(format!(
+            "no merge of shards {left} and {right} is requested: there is nothing to cancel"
+        )));
     };
     let command = Command {
         at,

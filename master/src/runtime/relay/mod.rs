@@ -22,7 +22,7 @@ use catena_proto::wire::tunnel_frame::Content;
 use catena_proto::wire::{SubscriptionEnd, TunnelFrame};
 use tonic::{Code, Status};
 
-/// The maximum number of subscriptions in one tunnel. Further nodes stay unheard, and their peers
+/// The maximum number of subscriptions in one tunnel. Further nodes cannot report, and their peers
 /// report on them.
 const RELAYED_MAX: usize = 2_048;
 /// The interval between the leader's heartbeats on a tunnel.

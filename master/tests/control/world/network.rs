@@ -69,10 +69,13 @@ impl World {
             .collect()
     }
 
-    /// Returns true if all neighbors in `chain` have just heard each other.
+    /// Returns true if all neighbors in `chain` have just reached each other.
     pub(super) fn works(&self, chain: &ChainConfig) -> bool {
-        let hears = |a: NodeId, b: NodeId| self.nodes[&a].last_contact.get(&b) == Some(&self.now);
+        let receives_from =
+            |a: NodeId, b: NodeId| self.nodes[&a].last_contact.get(&b) == Some(&self.now);
         let mut neighbors = chain.members.windows(2);
-        neighbors.all(|pair| hears(pair[0].node, pair[1].node) && hears(pair[1].node, pair[0].node))
+        neighbors.all(|pair| {
+            receives_from(pair[0].node, pair[1].node) && receives_from(pair[1].node, pair[0].node)
+        })
     }
 }

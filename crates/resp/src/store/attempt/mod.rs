@@ -165,8 +165,8 @@ impl Executor {
 }
 
 impl Transaction<'_> {
-    /// Attempts the units until they have replies or have failed. Returns no replies if it gives way
-    /// to other commands.
+    /// Attempts the units until they have replies or have failed. Returns no replies if it gives
+    /// way to other commands.
     async fn finish(&mut self) -> Result<Vec<Reply>, Failure> {
         let failure = loop {
             if matches!(&self.units[0], Unit::Call(call) if self.executor.must_split(call)) {
