@@ -12,7 +12,7 @@ impl Replica {
     // A function of its own, so that a profile shows its cost.
     #[inline(never)]
     pub fn check_invariants(&self) {
-        if self.is_mutant() {
+        if self.mutant.is_some() {
             // A mutant must be caught by its visible effects, not by a nearby assertion.
             return;
         }

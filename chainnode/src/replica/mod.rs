@@ -67,6 +67,7 @@ use self::log::pins::LogPins;
 use self::log::positions::Positions;
 use self::log::window::LogWindow;
 use self::merge::Merges;
+use self::mutant::ActiveMutant;
 pub(crate) use self::session::eviction::SessionLimits;
 use self::session::sessions::Sessions;
 use self::split::ancestry::Ancestry;
@@ -158,8 +159,7 @@ pub struct Replica {
     waiters: Waiters,
     shortages: Shortages,
 
-    #[cfg(feature = "mutants")]
-    mutant: Option<Mutant>,
+    mutant: ActiveMutant,
 }
 
 impl Replica {
@@ -381,22 +381,7 @@ impl Replica {
     /// Returns true if `mutant` is active. Always false without the `mutants` feature.
     #[inline]
     fn has_mutant(&self, mutant: Mutant) -> bool {
-        #[cfg(feature = "mutants")]
-        return self.mutant == Some(mutant);
-        #[cfg(not(feature = "mutants"))]
-        {
-            let _ = mutant;
-            false
-        }
-    }
-
-    /// Returns true if any mutant is active.
-    #[inline]
-    const fn is_mutant(&self) -> bool {
-        #[cfg(feature = "mutants")]
-        return self.mutant.is_some();
-        #[cfg(not(feature = "mutants"))]
-        false
+        self.mutant.is(mutant)
     }
 
     /// Returns the protocol level that every process of the cluster supports.

@@ -1,6 +1,6 @@
 //! Mutants: deliberate bugs that show that the simulation and the scenarios detect real ones.
 //!
-//! Only builds with the `mutants` feature can enable one. In other builds `Replica::has_mutant` is
+//! Only builds with the `mutants` feature can enable one. In other builds `ActiveMutant::is` is
 //! always false and the compiler removes the branch.
 
 /// True if this build supports mutants.
@@ -199,5 +199,47 @@ catena_proto::named! {
         VoidSealKept = "void-seal-kept",
         /// D1: the head admits markers for which a member has no room.
         MarkersNotBounded = "markers-not-bounded",
+    }
+}
+
+/// The mutant that a replica runs with, if any. Without the `mutants` feature it has no size.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ActiveMutant {
+    #[cfg(feature = "mutants")]
+    mutant: Option<Mutant>,
+}
+
+impl ActiveMutant {
+    pub(super) const fn new(mutant: Option<Mutant>) -> Self {
+        #[cfg(not(feature = "mutants"))]
+        let _ = mutant;
+        Self {
+            #[cfg(feature = "mutants")]
+            mutant,
+        }
+    }
+
+    #[inline]
+    const fn get(self) -> Option<Mutant> {
+        #[cfg(feature = "mutants")]
+        return self.mutant;
+        #[cfg(not(feature = "mutants"))]
+        None
+    }
+
+    #[inline]
+    pub(super) fn is(self, mutant: Mutant) -> bool {
+        self.get() == Some(mutant)
+    }
+
+    #[inline]
+    pub(super) const fn is_some(self) -> bool {
+        self.get().is_some()
+    }
+
+    /// Asserts a handler's precondition. A mutant must be caught by its visible effects instead.
+    #[track_caller]
+    pub(super) fn require(self, holds: impl FnOnce() -> bool, rule: &str) {
+        assert!(self.is_some() || holds(), "{rule}");
     }
 }

@@ -28,6 +28,7 @@ use crate::replica::link::downlink::DownLinks;
 use crate::replica::link::learner::Learner;
 use crate::replica::log::engine_state::EngineState;
 use crate::replica::merge::{Merges, Taken};
+use crate::replica::mutant::ActiveMutant;
 use crate::replica::session::sessions::Sessions;
 use crate::replica::split::ancestry::Ancestry;
 use crate::replica::split::parent::Splits;
@@ -82,8 +83,7 @@ impl Replica {
         now: Mono,
         out: &mut Outputs,
     ) -> Self {
-        #[cfg(not(feature = "mutants"))]
-        let _ = mutant;
+        let mutant = ActiveMutant::new(mutant);
         let taken = recovered.take_over_progress(startup.merges.taken);
         let is_retired = taken == Some(Taken::Finished);
         let new_fork = recovered.take_new_fork();
@@ -153,7 +153,6 @@ impl Replica {
             expiry: Expiry::default(),
             waiters: Waiters::default(),
             shortages: Shortages::default(),
-            #[cfg(feature = "mutants")]
             mutant,
         };
         if let Some(chain) = chain {

@@ -155,7 +155,7 @@ impl Replica {
                 && chain.epoch < plan.merged.epoch
         });
         // It would apply the effects of an inherited prepare to those keys a second time (T10).
-        fits && self.is_settled_head() && !self.has_transactions_from(&plan.start)
+        fits && self.is_settled_head() && !self.transactions.table.has_records_from(&plan.start)
     }
 
     /// Sets the offer of `right`. At a start, the replica has no consequence to draw yet.

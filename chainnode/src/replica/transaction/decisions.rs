@@ -1,14 +1,12 @@
-//! The home's decision (rule T6), and its work afterward: answering queries (T8), and collecting
-//! the acknowledgments that let it forget the decision (T9).
-
-use std::collections::BTreeMap;
+//! The records of a transaction's home: the decision (rule T6), the proof that there is none (T8),
+//! and the forget (T9).
 
 use bytes::Bytes;
-use catena_proto::config::KeyRange;
+
 use catena_proto::ids::Seq;
 use catena_proto::internal::transaction::{
-    AttemptId, Branch, DECISION_BYTES_MAX, Decision, LogPosition, Prepared, TransactionBody,
-    TransactionRecord, Verdict, Vote,
+    AttemptId, Branch, DECISION_BYTES_MAX, Decision, Prepared, TransactionBody, TransactionRecord,
+    Verdict, Vote,
 };
 use catena_proto::op::{Found, Outcome};
 use catena_proto::record::Record;
@@ -16,97 +14,12 @@ use catena_proto::time::Mono;
 
 use super::attempt::{Attempt, Progress};
 use super::empty_record;
-use super::io::{Sender, TransactionOutput};
+use super::io::Sender;
 use super::participant::REPEAT_EVERY;
 use super::parts::Part;
+use super::resolutions::{Resolution, committed};
 use crate::replica::write::head::Batch;
 use crate::replica::{Mutant, Outputs, Refusal, Replica, Reply};
-
-/// The open decisions that this head works on.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Resolutions {
-    pending: BTreeMap<AttemptId, Resolution>,
-    /// The decisions whose keys are all acknowledged, with the positions of the acknowledgments.
-    complete: BTreeMap<AttemptId, Vec<LogPosition>>,
-}
-
-#[derive(Clone, Debug)]
-struct Resolution {
-    verdict: Verdict,
-    /// The keys that no shard has acknowledged.
-    remaining: Vec<KeyRange>,
-    resolves: Vec<LogPosition>,
-    repeat_at: Mono,
-}
-
-impl Resolution {
-    fn new(decision: &Decision, position: LogPosition, repeat_at: Mono) -> Self {
-        Self {
-            verdict: committed(decision, position),
-            remaining: decision
-                .parts
-                .iter()
-                .map(|(span, _)| span.clone())
-                .collect(),
-            resolves: Vec::new(),
-            repeat_at,
-        }
-    }
-
-    /// Records an acknowledgment. Returns what it leaves of the ranges that it covers in part: a
-    /// split has moved those keys to a shard that has not been asked yet.
-    fn acknowledge(&mut self, range: &KeyRange, position: LogPosition) -> Vec<KeyRange> {
-        let covered = self
-            .remaining
-            .extract_if(.., |span| span.overlap(range).is_some());
-        let covered: Vec<KeyRange> = covered.collect();
-        self.resolves.extend(covered.first().map(|_| position));
-        let before = KeyRange {
-            start: Bytes::new(),
-            end: Some(range.start.clone()),
-        };
-        let after = (range.end.clone()).map(|start| KeyRange { start, end: None });
-        let outside = |span: &KeyRange| {
-            [
-                span.overlap(&before),
-                after.as_ref().and_then(|after| span.overlap(after)),
-            ]
-        };
-        let left: Vec<KeyRange> = covered.iter().flat_map(outside).flatten().collect();
-        self.remaining.extend_from_slice(&left);
-        left
-    }
-
-    fn message(&self, attempt: AttemptId, range: &KeyRange) -> TransactionOutput {
-        let verdict = self.verdict;
-        TransactionOutput::Send {
-            key: range.start.clone(),
-            body: TransactionBody::Resolve { attempt, verdict },
-        }
-    }
-}
-
-impl Resolutions {
-    fn insert(&mut self, attempt: AttemptId, resolution: Resolution) {
-        if resolution.remaining.is_empty() {
-            self.complete.insert(attempt, resolution.resolves);
-        } else {
-            self.pending.insert(attempt, resolution);
-        }
-    }
-}
-
-/// Returns the verdict of the decision at `position`, which an earlier head may have logged.
-const fn committed(decision: &Decision, position: LogPosition) -> Verdict {
-    Verdict::Committed {
-        branch: decision.branch,
-        decision: LogPosition {
-            // T2: an attempt is decided in the epoch in which it began.
-            epoch: decision.attempt.origin.epoch,
-            ..position
-        },
-    }
-}
 
 /// Returns the parts that hold locks.
 fn prepared(attempt: &Attempt) -> impl Iterator<Item = (&Part, &Prepared)> {
@@ -173,12 +86,12 @@ impl Replica {
         mut attempt: Attempt,
         out: &mut Outputs,
     ) {
-        self.require(
+        self.mutant.require(
             || attempt.id.origin == self.origin() && !attempt.awaits_vote(),
             "T6: an attempt is decided in its own term, after its last vote",
         );
         let (outcome, branch) = tally(&attempt);
-        self.require(
+        self.mutant.require(
             || branch.is_none() || prepared(&attempt).count() == attempt.parts.len(),
             "T6: a decision has the locks of all parts",
         );
@@ -265,83 +178,47 @@ impl Replica {
         let repeat_at = now.plus(REPEAT_EVERY);
         let mut resolution = Resolution::new(decision, self.position_at(seq), repeat_at);
         if !self.has_unlogged_split()
-            && self.resolve(batch, attempt, resolution.verdict)
+            && self.resolve(batch, attempt, resolution.verdict())
             && let Some(chain) = self.chain()
         {
             resolution.acknowledge(&chain.range, self.position_at(batch.next.prev()));
         }
         let head = &mut self.transactions.head;
-        for range in &resolution.remaining {
-            head.outbox
-                .push(batch.next.prev(), resolution.message(attempt, range));
+        for message in resolution.messages(attempt) {
+            head.outbox.push(batch.next.prev(), message);
         }
         head.resolutions.insert(attempt, resolution);
     }
 
-    pub(super) fn on_resolved(
-        &mut self,
-        attempt: AttemptId,
-        range: &KeyRange,
-        position: LogPosition,
-        out: &mut Outputs,
-    ) {
-        let forgets_early = self.has_mutant(Mutant::ForgetBeforeCovered);
-        let resolutions = &mut self.transactions.head.resolutions;
-        let Some(mut resolution) = resolutions.pending.remove(&attempt) else {
-            return;
-        };
-        for left in resolution.acknowledge(range, position) {
-            if forgets_early {
-                resolution.remaining.retain(|range| *range != left);
-            } else {
-                out.transactions.push(resolution.message(attempt, &left));
-            }
-        }
-        resolutions.insert(attempt, resolution);
-    }
-
-    /// T9: takes up the decisions that this head has inherited, and repeats unanswered resolves.
+    /// T9: takes up the decisions that this head has inherited, and repeats overdue resolves.
     pub(super) fn resume_resolutions(&mut self, now: Mono, out: &mut Outputs) {
         let Some(committed) = self.acknowledgeable() else {
             return;
         };
-        let (table, resolutions) = (
-            &self.transactions.table,
-            &self.transactions.head.resolutions,
-        );
-        let is_known =
-            |id: &_| resolutions.pending.contains_key(id) || resolutions.complete.contains_key(id);
-        let inherited = table.decisions().filter(|attempt| !is_known(attempt));
-        let inherited = inherited.filter_map(|attempt| table.decision(attempt));
-        let mut resumed = Vec::new();
-        for (seq, decision) in inherited.filter(|(seq, _)| *seq <= committed && table.is_open(*seq))
-        {
-            let mut resolution = Resolution::new(decision, self.position_at(seq), now);
-            if !self.accepts_key(&decision.home) {
-                // T10: the other half of a split has a copy.
-                resolution.remaining.clear();
-            }
-            resumed.push((decision.attempt, resolution));
-        }
-        if self.has_mutant(Mutant::DecisionNotResumed) {
-            resumed.clear();
-        }
-        let resolutions = &mut self.transactions.head.resolutions;
-        for (attempt, resolution) in resumed {
-            resolutions.insert(attempt, resolution);
-        }
-        for (attempt, resolution) in &mut resolutions.pending {
-            let is_committed = matches!(resolution.verdict,
-                Verdict::Committed { decision, .. } if decision.seq <= committed);
-            if is_committed && resolution.repeat_at <= now {
-                resolution.repeat_at = now.plus(REPEAT_EVERY);
-                for range in &resolution.remaining {
-                    out.transactions
-                        .push(TransactionOutput::Locate(range.start.clone()));
-                    out.transactions.push(resolution.message(*attempt, range));
+        let table = &self.transactions.table;
+        for attempt in table.decisions() {
+            if !self.transactions.head.resolutions.contains(attempt)
+                && let Some((seq, decision)) = table.decision(attempt)
+                && seq <= committed
+                && table.is_open(seq)
+                && !self.has_mutant(Mutant::DecisionNotResumed)
+            {
+                if self.accepts_key(&decision.home) {
+                    let resolution = Resolution::new(decision, self.position_at(seq), now);
+                    self.transactions
+                        .head
+                        .resolutions
+                        .insert(attempt, resolution);
+                } else {
+                    // T10: the other half of a split has a copy, and delivers it.
+                    self.transactions.head.resolutions.insert_complete(attempt);
                 }
             }
         }
+        self.transactions
+            .head
+            .resolutions
+            .repeat(now, committed, out);
     }
 
     /// T9: closes the decisions that no shard can ask for any more.
@@ -350,11 +227,9 @@ impl Replica {
         if self.has_unlogged_split() {
             return;
         }
-        while let Some((attempt, resolves)) =
-            self.transactions.head.resolutions.complete.pop_first()
-        {
+        while let Some((attempt, resolves)) = self.transactions.head.resolutions.pop_complete() {
             if let Some((opened, _)) = self.transactions.table.decision(attempt) {
-                self.require(
+                self.mutant.require(
                     || self.transactions.table.is_open(opened),
                     "T9: a decision is forgotten once",
                 );
@@ -376,7 +251,7 @@ impl Replica {
         home: &Bytes,
         out: &mut Outputs,
     ) {
-        let is_active = self.transactions.head.attempts.is_active(attempt)
+        let is_active = self.transactions.coordinator.attempts().is_active(attempt)
             && !self.has_mutant(Mutant::ActiveReportedAborted)
             && (attempt.origin == self.origin()
                 || !self.has_mutant(Mutant::DecideAfterEpochChange));

@@ -6,32 +6,36 @@
 //! | `io` | what a replica asks of its node, and the responses |
 //! | `table`, `claims` | the open prepares and decisions of every member, and their locks (T10) |
 //! | `parts` | the home's division of a transaction |
-//! | `attempt`, `coordinator` | the home's attempts to commit it (T1, T2, T6) |
-//! | `decisions` | the home's work after a commit (T8, T9) |
+//! | `attempt`, `coordinator` | the home's attempts to commit it (T2, T4, T5) |
+//! | `decisions`, `resolutions` | the home's records, and their delivery (T6 to T9) |
 //! | `participant`, `evaluate` | preparing and resolving one part (T3, T7) |
+//! | `lock_ages` | the queries for locks that are not resolved in time (T8) |
 //! | `queue`, `waiting` | the requests that wait at the head for locks, turns or rows (Q1, Q6) |
-//! | `ages` | the ages that refused writes keep for their retries (Q8) |
+//! | `ranks`, `conflicts` | the order of those requests, and who waits for whom (Q1, Q8) |
 //! | `turns` | the turns of clients on contended keys (Q2 to Q4) |
 //! | `obstacles` | the home's memory of shards and locks that have failed attempts (Q7) |
-//! | `drain` | the open records of two shards that are about to merge (J2) |
+//! | `term` | the head's identity and limits |
 //! | `outbox` | the messages that wait for a commit |
 //! | `status` | the locks as reads and operators see them (T11, T12) |
 
-mod ages;
 mod attempt;
 mod claims;
+mod conflicts;
 mod coordinator;
 mod decisions;
-mod drain;
 mod evaluate;
 pub(super) mod io;
+mod lock_ages;
 mod obstacles;
 mod outbox;
 mod participant;
 pub(super) mod parts;
 mod queue;
+mod ranks;
+mod resolutions;
 pub(super) mod status;
 pub(super) mod table;
+mod term;
 #[cfg(test)]
 mod tests;
 mod turns;
@@ -45,17 +49,20 @@ use catena_proto::internal::transaction::{
     TransactionRecord, Vote,
 };
 use catena_proto::internal::turn::concerns_turn;
+use catena_proto::level::Level;
 use catena_proto::op::{Command, Outcome};
 use catena_proto::record::{Record, SessionChange};
 use catena_proto::time::Mono;
 
-use self::ages::Ages;
-use self::attempt::Attempts;
-use self::decisions::Resolutions;
+use self::conflicts::Conflicts;
+use self::coordinator::Coordinator;
 use self::io::{Sender, TransactionInput};
-use self::obstacles::Obstacles;
+use self::ranks::Ranks;
+use self::resolutions::Resolutions;
+use self::term::Term;
+
+use self::lock_ages::LockAges;
 use self::outbox::Outbox;
-use self::participant::LockAges;
 use self::queue::Queue;
 use self::status::TransactionCounts;
 use self::table::Table;
@@ -78,17 +85,14 @@ pub(super) struct Transactions {
     head: Head,
     /// The epoch that `head` belongs to.
     epoch: Epoch,
-    /// The last number of an attempt or a waiter. A late response never meets its number again.
-    last_no: u64,
+    coordinator: Coordinator,
+    ranks: Ranks,
     counts: TransactionCounts,
 }
 
 /// The state that only a head has. It ends with the epoch (T2).
 #[derive(Clone, Debug, Default)]
 struct Head {
-    ages: Ages,
-    attempts: Attempts,
-    obstacles: Obstacles,
     resolutions: Resolutions,
     queue: Queue,
     outbox: Outbox,
@@ -105,7 +109,7 @@ impl Transactions {
 
     /// Returns true if a client waits for a lock or an attempt.
     pub(super) fn has_requests(&self) -> bool {
-        !self.head.attempts.is_empty() || !self.head.queue.is_empty()
+        !self.coordinator.attempts().is_empty() || !self.head.queue.is_empty()
     }
 
     /// Returns the position above which the search of a range still needs the overlay.
@@ -126,14 +130,9 @@ impl Transactions {
             "T2: attempts, waiters and their messages end with the head's term"
         );
         self.table.check_invariants();
-        self.head.attempts.check_invariants();
+        self.coordinator.attempts().check_invariants();
         self.head.queue.check_invariants();
         self.head.outbox.check_invariants(last);
-    }
-
-    const fn next_no(&mut self) -> u64 {
-        self.last_no += 1;
-        self.last_no
     }
 }
 
@@ -150,16 +149,39 @@ pub(crate) fn give_up_at(now: Mono, deadline: Mono) -> Mono {
 }
 
 impl Replica {
-    /// Asserts a handler's precondition. A mutant must be caught by its visible effects instead.
-    #[track_caller]
-    fn require(&self, holds: impl FnOnce() -> bool, rule: &str) {
-        assert!(self.is_mutant() || holds(), "{rule}");
+    fn term(&self) -> Term {
+        Term {
+            shard: self.id.shard,
+            origin: self.origin(),
+            level: self.level,
+            pending_bytes_max: self.memory.pending,
+            mutant: self.mutant,
+        }
+    }
+
+    #[inline]
+    const fn conflicts(&self) -> Conflicts<'_> {
+        Conflicts {
+            table: &self.transactions.table,
+            queue: &self.transactions.head.queue,
+            level: self.level,
+            mutant: self.mutant,
+        }
+    }
+
+    /// Returns true if a command needs the two-phase commit.
+    #[inline]
+    pub(crate) fn spans_shards(&self, command: &Command) -> bool {
+        let Command::Transaction(transaction) = command else {
+            return false;
+        };
+        !transaction.ranges.is_empty() || transaction.batch.keys().any(|key| !self.accepts_key(key))
     }
 
     /// Returns true if a request cannot be evaluated at once, and [`Self::divert`] must take it.
     #[inline]
     pub(super) fn must_divert(&self, command: &Command) -> bool {
-        concerns_turn(command) || self.spans_shards(command) || self.meets_lock(command)
+        concerns_turn(command) || self.spans_shards(command) || self.conflicts().meets_lock(command)
     }
 
     /// Starts to coordinate a transaction, or passes a request through the queue.
@@ -178,7 +200,9 @@ impl Replica {
             Command::Turn(turn) => {
                 self.check_span(turn)?;
                 if let Some(token) = turn.renew {
-                    self.renew_turn(now, token, turn)?;
+                    let term = self.term();
+                    let queue = &mut self.transactions.head.queue;
+                    queue.renew_turn(now, term, token, turn)?;
                     let (to, granted) = (submission.request.reply_to, Outcome::Granted(token));
                     out.replies.push(Reply::done(to, granted, None));
                     return Ok(());
@@ -189,6 +213,36 @@ impl Replica {
         }
         self.admit_request(now, batch, submission, out);
         Ok(())
+    }
+
+    /// T1: checks that this head is the home of a transaction, and starts to coordinate it.
+    fn coordinate(
+        &mut self,
+        now: Mono,
+        mut submission: Submission,
+        out: &mut Outputs,
+    ) -> Result<(), Refusal> {
+        let shard = self.id.shard;
+        // Each part reads its own rows once its locks are free.
+        submission.request.prior = None;
+        let Command::Transaction(transaction) = &mut submission.request.command else {
+            return Err(Refusal::CrossShard { shard });
+        };
+        let transaction = std::mem::take(transaction);
+        if !self.accepts_key(&transaction.home_key()) && !self.has_mutant(Mutant::AnyShardIsHome) {
+            return Err(Refusal::OutOfRange { shard });
+        }
+        if transaction.is_within_one_shard() {
+            return Err(Refusal::CrossShard { shard });
+        }
+        if self.level() < Level::RELEASE_0_4 {
+            return Err(Refusal::TransactionsNeedLevel);
+        }
+        let term = self.term();
+        let Transactions {
+            coordinator, ranks, ..
+        } = &mut self.transactions;
+        coordinator.begin(now, term, ranks, submission, transaction, out)
     }
 
     /// Handles messages and responses in order, and appends the resulting records as one group.
@@ -218,7 +272,10 @@ impl Replica {
                     self.on_transaction_message(now, &mut batch, from, message, out);
                 }
                 TransactionInput::Divided { attempt_no, parts } => {
-                    self.on_divided(now, attempt_no, parts, out);
+                    let term = self.term();
+                    let ranks = &mut self.transactions.ranks;
+                    let coordinator = &mut self.transactions.coordinator;
+                    coordinator.on_divided(now, term, ranks, attempt_no, parts, out);
                 }
                 TransactionInput::Rows { waiter, rows } => {
                     self.transactions.head.queue.on_rows(waiter, rows);
@@ -241,7 +298,7 @@ impl Replica {
         message: TransactionMessage,
         out: &mut Outputs,
     ) {
-        self.require(
+        self.mutant.require(
             || self.head_refusal().is_none(),
             "T1, T3: only a head that can log handles messages",
         );
@@ -253,7 +310,16 @@ impl Replica {
                 attempt,
                 part_no,
                 vote,
-            } => self.on_vote(now, batch, (attempt, part_no), (shard, vote), out),
+            } => {
+                let term = self.term();
+                let ranks = &mut self.transactions.ranks;
+                let coordinator = &mut self.transactions.coordinator;
+                let complete =
+                    coordinator.on_vote(now, term, ranks, (attempt, part_no), (shard, vote), out);
+                if let Some(attempt) = complete {
+                    self.decide(now, batch, attempt, out);
+                }
+            }
             TransactionBody::Resolve { attempt, verdict } => {
                 self.on_resolve(batch, from, (attempt, verdict), out);
             }
@@ -261,12 +327,15 @@ impl Replica {
                 attempt,
                 range,
                 position,
-            } => self.on_resolved(attempt, &range, position, out),
+            } => {
+                let resolutions = &mut self.transactions.head.resolutions;
+                resolutions.on_resolved(attempt, &range, position, self.mutant, out);
+            }
             TransactionBody::Query { attempt, home } => {
                 self.on_query(batch, from, attempt, &home, out);
             }
             TransactionBody::Pause { id, range } => self.on_pause(now, batch, from, id, range, out),
-            TransactionBody::Resume(id) => self.on_resume(from, id),
+            TransactionBody::Resume(id) => self.transactions.head.queue.end_pause(from, id),
             // These are for the node.
             TransactionBody::Paused(_) | TransactionBody::Locate(_) | TransactionBody::Route(_) => {
             }
@@ -274,11 +343,20 @@ impl Replica {
     }
 
     pub(super) fn on_transaction_timer(&mut self, now: Mono, out: &mut Outputs) {
-        self.transactions.head.ages.expire(now);
+        self.transactions.ranks.expire_ages(now);
         self.expire_waiters(now, out);
-        self.poll_attempts(now, out);
-        self.age_locks(now, out);
-        self.age_turns(now);
+        let term = self.term();
+        let Transactions {
+            table,
+            head,
+            coordinator,
+            ranks,
+            ..
+        } = &mut self.transactions;
+        coordinator.poll(now, term, ranks, out);
+        head.lock_ages
+            .poll(now, table, &mut head.queue, self.mutant, out);
+        head.queue.age_turns(now);
         if self.head_refusal().is_none() {
             self.resume_resolutions(now, out);
             let mut batch = self.begin_records(now);
@@ -319,16 +397,20 @@ impl Replica {
         let head = std::mem::take(&mut self.transactions.head);
         head.outbox.withdraw(out);
         let mut requests = waiting::withdraw(head.queue, out);
-        if self.has_mutant(Mutant::DecideAfterEpochChange)
-            || self.has_mutant(Mutant::ActiveSurvivesSplit)
-        {
-            self.transactions.head.attempts = head.attempts;
-        } else {
-            requests.extend(head.attempts.withdraw(out));
-        }
+        requests.extend(self.transactions.coordinator.end_term(self.mutant, out));
+        self.transactions.ranks.forget_ages();
         if !requests.is_empty() {
             self.on_requests(now, requests, out);
         }
+    }
+
+    /// J2: logs the forgets that would wait for the next tick. Returns true if no record is open,
+    /// which the seal requires, because the right shard of a merge hands over none.
+    pub(super) fn drain_transactions(&mut self, now: Mono, out: &mut Outputs) -> bool {
+        let mut batch = self.begin_records(now);
+        self.forget_resolved(&mut batch);
+        self.finish_records(now, batch, out);
+        self.transactions.table.is_empty()
     }
 
     fn begin_records(&mut self, now: Mono) -> Batch {

@@ -1,11 +1,10 @@
-//! A head's part in the transactions that touch its shard: the prepare (rule T3), the resolve (T7),
-//! and the query for a lock that stays (T8).
+//! A head's part in the transactions that touch its shard: the prepare (rule T3) and the resolve
+//! (T7).
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::ids::Seq;
+
 use catena_proto::internal::transaction::{
     AttemptId, LockMode, LockSet, Prepare, PreparePart, Prepared, RECORD_BYTES_MAX,
     TransactionBody, TransactionRecord, Verdict, Vote,
@@ -16,10 +15,10 @@ use catena_proto::time::Mono;
 
 use super::claims::locks_of_batch;
 use super::evaluate::Evaluation;
-use super::io::{Rows, Sender, TransactionOutput};
+use super::io::{Rows, Sender};
 use super::parts::span_of;
-use super::queue::{Blocker, Waiter, Work};
-use super::waiting::RANGE_LOCKS_MAX;
+use super::queue::{Blocker, RANGE_LOCKS_MAX, Waiter, Work};
+
 use super::{empty_record, memory_of};
 use crate::replica::write::batch::RecordContext;
 use crate::replica::write::head::Batch;
@@ -29,22 +28,8 @@ use crate::replica::{Mutant, Outputs, Refusal, Replica};
 /// Time for which a prepare waits for its locks and rows. Its coordinator then releases the locks
 /// that it holds elsewhere, and tries again with the same age.
 pub(super) const PREPARE_WAIT: Duration = Duration::from_secs(1);
-/// Age of a lock at which its home is first asked for the verdict. Most locks are resolved long
-/// before.
-const QUERY_AFTER: Duration = Duration::from_millis(200);
 /// Interval at which an unanswered query or resolve is repeated.
 pub(super) const REPEAT_EVERY: Duration = Duration::from_millis(400);
-/// Age of a lock at which its home is more likely blocked than busy. No prepare waits longer.
-const STALLED_AFTER: Duration = PREPARE_WAIT;
-
-/// The open prepares that this head has seen at a tick, by their positions.
-pub(super) type LockAges = BTreeMap<Seq, LockAge>;
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct LockAge {
-    pub(super) since: Mono,
-    query_at: Mono,
-}
 
 impl Replica {
     pub(super) fn on_prepare(
@@ -63,7 +48,7 @@ impl Replica {
         // The child of a split may have inherited another part of the same attempt.
         let is_repeated = self.transactions.table.prepare(prepare.attempt).is_some();
         if !is_own || is_repeated || self.has_unlogged_split() || self.is_draining() {
-            self.end_turns(&prepare.part);
+            self.transactions.head.queue.end_turns(&prepare.part);
             return out
                 .transactions
                 .push(from.vote(&prepare, Vote::Unavailable));
@@ -78,13 +63,17 @@ impl Replica {
         // Q2: a reader that has passed the turn may be in the way of a first attempt, which does
         // not wait. The turn then stays for the next attempt, or the writers behind it would go
         // first.
-        let is_refused = prepare.age.is_none() && self.is_blocked_for_holder(&locks);
+        let is_refused = prepare.age.is_none() && self.conflicts().is_blocked_for_holder(&locks);
         let turn_since = if is_refused {
             None
         } else {
-            self.end_turns(&prepare.part)
+            self.transactions.head.queue.end_turns(&prepare.part)
         };
-        let (rank, since) = self.standing(now, prepare.age.unwrap_or_default(), turn_since);
+        let age = prepare.age.unwrap_or_default();
+        let (rank, since) = self
+            .transactions
+            .ranks
+            .next_with_start(now, age, turn_since);
         let bytes = memory_of(&prepare.part);
         let waiter = Waiter::new(
             Work::Prepare(from, prepare),
@@ -106,8 +95,8 @@ impl Replica {
         rows: Option<&Rows>,
     ) -> Result<(), Refusal> {
         let shard = self.id.shard;
-        self.require(
-            || self.held_lock(locks).is_none(),
+        self.mutant.require(
+            || self.conflicts().held_lock(locks).is_none(),
             "T3: a part is prepared only if its locks are free",
         );
         // An outdated route can send two parts of one attempt here, and both may have waited.
@@ -231,7 +220,7 @@ impl Replica {
         if is_aborted {
             let is_its_own =
                 |work: &Work| matches!(work, Work::Prepare(_, part) if part.attempt == attempt);
-            for work in self.cancel_waiters(is_its_own) {
+            for work in self.transactions.head.queue.cancel_where(is_its_own) {
                 // Q7: without a vote, the home would take this shard for silent.
                 let (shard, awaited) = (self.id.shard, self.id.shard);
                 self.refuse_waiter(work, Refusal::Locked { shard, awaited }, out);
@@ -274,7 +263,7 @@ impl Replica {
         attempt: AttemptId,
         verdict: Verdict,
     ) -> bool {
-        self.require(
+        self.mutant.require(
             || !self.has_unlogged_split(),
             "T10: a resolve follows the record of a split",
         );
@@ -311,39 +300,7 @@ impl Replica {
             &TransactionRecord::Resolve { attempt, verdict },
         );
         self.transactions.head.queue.wake(Blocker::Prepare(opened));
-        self.transactions.head.lock_ages.remove(&opened);
+        self.transactions.head.lock_ages.remove(opened);
         true
-    }
-
-    /// T8: asks the homes of the locks that have stayed for their verdicts. Q6: marks those that
-    /// have stayed for long.
-    pub(super) fn age_locks(&mut self, now: Mono, out: &mut Outputs) {
-        let may_stall = !self.has_mutant(Mutant::StallSpreads);
-        let (table, head) = (&self.transactions.table, &mut self.transactions.head);
-        for seq in table.prepares().filter(|seq| table.is_open(*seq)) {
-            let Some(prepare) = table.prepare_at(seq) else {
-                continue;
-            };
-            let age = head.lock_ages.entry(seq).or_insert(LockAge {
-                since: now,
-                query_at: now.plus(QUERY_AFTER),
-            });
-            if now.since(age.since) >= STALLED_AFTER && may_stall {
-                head.queue.stall(Blocker::Prepare(seq), &prepare.locks);
-            }
-            if now < age.query_at {
-                continue;
-            }
-            let (attempt, home) = (prepare.attempt, prepare.home.clone());
-            if now.since(age.since) > REPEAT_EVERY {
-                out.transactions
-                    .push(TransactionOutput::Locate(home.clone()));
-            }
-            age.query_at = now.plus(REPEAT_EVERY);
-            out.transactions.push(TransactionOutput::Send {
-                key: home.clone(),
-                body: TransactionBody::Query { attempt, home },
-            });
-        }
     }
 }

@@ -17,7 +17,13 @@ use super::claims::{Claims, exclusive_locks};
 use super::io::{Rows, Sender};
 use crate::replica::{Refusal, Submission};
 
-/// A waiter's place in the queue. The lowest goes first.
+/// Maximum waiters of a shard. Those that wait for a lock get half of each limit, and those behind
+/// a stalled one a quarter, so that a blocked key leaves room for the requests of others.
+const WAITERS_MAX: usize = 16_384;
+/// Maximum range locks that a shard holds, and that its waiters ask for.
+pub(super) const RANGE_LOCKS_MAX: usize = 1024;
+
+/// A waiter's position in the queue. The lowest goes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank {
     /// The local time at which the request began.
@@ -170,8 +176,13 @@ impl Queue {
         self.waiters.len()
     }
 
-    pub(super) const fn bytes(&self) -> usize {
-        self.bytes
+    /// Returns true if the queue has room for `locks` within one `share`th of each limit.
+    pub(super) fn has_room_for(&self, locks: &LockSet, bytes_max: usize, share: usize) -> bool {
+        let ranges = locks.ranges.len();
+        let known_ranges = self.claims.range_count() + self.parked.range_count();
+        self.len() < WAITERS_MAX / share
+            && self.bytes <= bytes_max / share
+            && (ranges == 0 || known_ranges + ranges <= RANGE_LOCKS_MAX / share)
     }
 
     pub(super) fn oldest_search(&self) -> Option<Seq> {
@@ -279,6 +290,19 @@ impl Queue {
     pub(super) fn cancel(&mut self, rank: Rank) -> Option<Waiter> {
         self.wake(Blocker::Waiter(rank));
         self.remove(rank)
+    }
+
+    /// Removes the waiters for whose work `is_wanted` holds, and returns that work.
+    pub(super) fn cancel_where(&mut self, is_wanted: impl Fn(&Work) -> bool) -> Vec<Work> {
+        let ranks = self.find(|waiter| is_wanted(&waiter.work)).into_iter();
+        ranks
+            .filter_map(|rank| Some(self.cancel(rank)?.work))
+            .collect()
+    }
+
+    /// T12: ends a reader's pause, whether it has begun or still waits.
+    pub(super) fn end_pause(&mut self, reader: Sender, id: u64) {
+        self.cancel_where(|work| matches!(work, Work::Pause(by, no) if (*by, *no) == (reader, id)));
     }
 
     /// Makes a waiter wait for `blocker`, and parks it if that is stalled.

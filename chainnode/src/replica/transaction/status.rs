@@ -124,18 +124,18 @@ impl Replica {
 
     pub(crate) fn transaction_status(&self, now: Mono) -> TransactionStatus {
         let (table, head) = (&self.transactions.table, &self.transactions.head);
-        let oldest = head.lock_ages.first_key_value().and_then(|(seq, age)| {
-            let home = table.prepare_at(*seq)?.home.clone();
-            Some((now.since(age.since), home))
-        });
+        let coordinator = &self.transactions.coordinator;
         TransactionStatus {
             prepares: table.prepares().len(),
             decisions: table.decisions().len(),
             open_bytes: table.bytes(),
-            attempts: head.attempts.len(),
+            attempts: coordinator.attempts().len(),
             waiters: head.queue.len(),
-            oldest_lock: oldest,
-            counts: self.transactions.counts,
+            oldest_lock: head.lock_ages.oldest(now, table),
+            counts: TransactionCounts {
+                aborted_attempts: coordinator.aborted_attempts(),
+                ..self.transactions.counts
+            },
         }
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;
 use catena_proto::internal::transaction::{
     AttemptId, Decision, OPEN_BYTES_MAX, OPEN_RECORDS_MAX, OpenRecord, Prepare, TransactionPayload,
@@ -195,5 +196,27 @@ impl Table {
     /// Returns the attempts of all decisions.
     pub(super) fn decisions(&self) -> impl ExactSizeIterator<Item = AttemptId> {
         self.decisions.keys().copied()
+    }
+
+    /// Returns true if an open record concerns keys from `start` on. Only a split leaves those.
+    pub(in crate::replica) fn has_records_from(&self, start: &Bytes) -> bool {
+        let keys = KeyRange {
+            start: start.clone(),
+            end: None,
+        };
+        let mut locks = self
+            .prepares()
+            .filter_map(|seq| Some(&self.prepare_at(seq)?.locks));
+        let mut homes = self
+            .decisions()
+            .filter_map(|id| Some(&self.decision(id)?.1.home));
+        homes.any(|home| keys.contains(home))
+            || locks.any(|locks| {
+                locks.keys.last().is_some_and(|(key, _)| keys.contains(key))
+                    || locks
+                        .ranges
+                        .iter()
+                        .any(|range| range.overlap(&keys).is_some())
+            })
     }
 }

@@ -7,20 +7,21 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::ids::{LogTime, Seq};
+use catena_proto::ids::{LogTime, Seq, ShardId};
 use catena_proto::internal::transaction::{LockSet, Transaction};
 use catena_proto::internal::turn::{RENEWED_HOLD_MAX, ROW_BYTES_MAX, Token, TurnRequest};
-use catena_proto::level::Level;
-use catena_proto::op::{Command, Expect, Found, Outcome};
+
+use catena_proto::op::{Expect, Found};
 use catena_proto::range::KeyRange;
 use catena_proto::rng::mix;
 use catena_proto::time::Mono;
 
 use super::participant::PREPARE_WAIT;
-use super::queue::{Blocker, Held, Holder, Rank, Waiter, Work};
+use super::queue::{Blocker, Held, Holder, Queue, Rank, Waiter, Work};
+use super::term::Term;
 use super::{OPERATION_BYTES, TICK};
+use crate::replica::mutant::ActiveMutant;
 use crate::replica::write::batch::read;
-use crate::replica::write::head::Batch;
 use crate::replica::{Mutant, Outputs, PrereadRows, Refusal, Replica, Reply, Submission};
 
 /// Maximum granted turns of a shard. They leave room in its queue for the requests that wait.
@@ -30,7 +31,7 @@ const TURN_STALLED_AFTER: Duration = PREPARE_WAIT.saturating_sub(TICK);
 /// A version that no row has.
 const NO_VERSION: Seq = Seq::new(u64::MAX);
 
-const fn holder_of(submission: &Submission) -> Holder {
+pub(super) const fn holder_of(submission: &Submission) -> Holder {
     (submission.request.reply_to.connection, submission.caller)
 }
 
@@ -38,6 +39,114 @@ fn memory_of_locks(locks: &LockSet) -> usize {
     let bounds = (locks.ranges.iter()).flat_map(|range| range.end.iter().chain([&range.start]));
     let keys = locks.keys.iter().map(|(key, _)| key).chain(bounds);
     keys.map(|key| key.len() + OPERATION_BYTES).sum()
+}
+
+impl Queue {
+    /// Returns true if one more turn may hold `locks`.
+    pub(super) fn has_room_for_turn(&self, locks: &LockSet, bytes_max: usize) -> bool {
+        self.turn_count() < TURNS_MAX && self.has_room_for(locks, bytes_max, 2)
+    }
+
+    /// Q2: begins the turn with the number `no`, and returns its ID. Its request began at `since`.
+    pub(super) fn begin_turn(
+        &mut self,
+        now: Mono,
+        no: u64,
+        turn: &TurnRequest,
+        (holder, since): (Holder, Mono),
+        mutant: ActiveMutant,
+    ) -> u64 {
+        // Another user cannot guess the time, and so cannot end the turn.
+        let id = mix(mix(no) ^ now.as_nanos());
+        // Q5: the turn of a user who may only read holds nothing, and lets no batch go first.
+        if turn.locks.keys.is_empty() && turn.locks.ranges.is_empty() {
+            return id;
+        }
+        let held = Work::Held(Held {
+            id,
+            holder,
+            granted_at: now,
+        });
+        let until = if mutant.is(Mutant::TurnNeverEnds) {
+            Mono::from_nanos(u64::MAX)
+        } else {
+            now.plus(turn.hold)
+        };
+        let bytes = memory_of_locks(&turn.locks);
+        let waiter = Waiter::new(held, turn.locks.clone(), since, until, bytes);
+        // From now on it blocks older requests too, until it stalls.
+        self.insert(Rank::first(no), waiter);
+        id
+    }
+
+    /// Q2: extends a turn whose holder still runs.
+    ///
+    /// The request's locks are those that its user may write now. They must equal the turn's, so
+    /// that a user who has lost a right cannot keep the key (Q5).
+    pub(super) fn renew_turn(
+        &mut self,
+        now: Mono,
+        term: Term,
+        token: Token,
+        request: &TurnRequest,
+    ) -> Result<(), Refusal> {
+        let Some((held, until)) = self.held_mut(token.id, &request.locks) else {
+            return Err(Refusal::TurnHasEnded { shard: term.shard });
+        };
+        *until = now.plus(request.hold);
+        if !term.mutant.is(Mutant::TurnRenewedForever) {
+            *until = (*until).min(held.granted_at.plus(RENEWED_HOLD_MAX));
+        }
+        Ok(())
+    }
+
+    /// Ends the turns of a batch that has arrived. If it still had one, returns the time at which
+    /// the request for that began.
+    pub(super) fn end_turns(&mut self, transaction: &Transaction) -> Option<Mono> {
+        let turns = transaction.turns().iter();
+        let ended = turns.filter_map(|turn| self.cancel(self.turn(turn.token.id)?));
+        ended.map(|turn| turn.since).min()
+    }
+
+    /// Q6: lets requests pass the waiters behind a long turn. Q8: lets older ones pass the turn.
+    pub(super) fn age_turns(&mut self, now: Mono) {
+        let is_long = |waiter: &Waiter| match waiter.work {
+            Work::Held(held) => now.since(held.granted_at) >= TURN_STALLED_AFTER,
+            _ => false,
+        };
+        for rank in self.find(is_long) {
+            if let Some(locks) = self.get(rank).map(|waiter| waiter.locks.clone()) {
+                self.stall(Blocker::Waiter(rank), &locks);
+            }
+        }
+        self.wake_parked_turns();
+    }
+
+    /// Q2: refuses a holder's other requests for turns on `locks`, after its turn has run out. If its
+    /// process has stopped, each of them would run out too. If not, it asks again.
+    pub(super) fn refuse_turns_of(
+        &mut self,
+        holder: Holder,
+        locks: &LockSet,
+        shard: ShardId,
+        out: &mut Outputs,
+    ) {
+        let is_its_own = |rank: &Rank| {
+            let work = self.get(*rank).map(|waiter| &waiter.work);
+            matches!(work, Some(Work::Turn(request)) if holder_of(request) == holder)
+        };
+        let waiting = self
+            .claims
+            .conflicts(locks)
+            .chain(self.parked.conflicts(locks));
+        for rank in Vec::from_iter(waiting.filter(is_its_own)) {
+            if let Some(Work::Turn(turn)) = self.cancel(rank).map(|waiter| waiter.work) {
+                let refusal = Refusal::TurnRanOut { shard };
+                out.replies
+                    .push(Reply::refused(turn.request.reply_to, refusal));
+            }
+        }
+    }
 }
 
 impl Replica {
@@ -54,90 +163,8 @@ impl Replica {
         }
     }
 
-    /// Q2: grants a turn that nothing blocks, and delivers its rows. Its request began at `since`.
-    pub(super) fn grant_turn(
-        &mut self,
-        now: Mono,
-        batch: &Batch,
-        (submission, since): (&Submission, Mono),
-        preread: Option<&PrereadRows>,
-        out: &mut Outputs,
-    ) -> Result<(), Refusal> {
-        let Command::Turn(turn) = &submission.request.command else {
-            unreachable!("Q2: only a request for a turn waits for one");
-        };
-        let queue = &self.transactions.head.queue;
-        if queue.turn_count() >= TURNS_MAX || !self.has_room_for(&turn.locks, 2) {
-            return Err(Refusal::Overloaded {
-                shard: self.id.shard,
-            });
-        }
-        let rows = self.rows_to_deliver(turn.delivered(), batch.at, preread)?;
-        let no = self.transactions.next_no();
-        let token = Token {
-            // Another user cannot guess the time, and so cannot end the turn.
-            id: mix(mix(no) ^ now.as_nanos()),
-            term: self.term(),
-            committed: self.commit(),
-        };
-        let (to, granted) = (submission.request.reply_to, Outcome::Granted(token));
-        // Q3: a holder that reads for itself sees only committed rows. And before level 5, its
-        // batch may reach a head that does not know Q4.
-        if rows.is_some() && !turn.has_ranges && self.level() >= Level::RELEASE_0_5 {
-            out.replies.push(Reply::done(to, granted, rows));
-        } else {
-            self.waiters.push(to, (batch.next.prev(), granted, rows));
-        }
-        self.transactions.counts.turns += 1;
-        // Q5: the turn of a user who may only read holds nothing, and lets no batch go first.
-        if turn.locks.keys.is_empty() && turn.locks.ranges.is_empty() {
-            return Ok(());
-        }
-        let held = Work::Held(Held {
-            id: token.id,
-            holder: holder_of(submission),
-            granted_at: now,
-        });
-        let until = if self.has_mutant(Mutant::TurnNeverEnds) {
-            Mono::from_nanos(u64::MAX)
-        } else {
-            now.plus(turn.hold)
-        };
-        let waiter = Waiter::new(
-            held,
-            turn.locks.clone(),
-            since,
-            until,
-            memory_of_locks(&turn.locks),
-        );
-        // From now on it blocks older requests too, until it stalls.
-        self.transactions.head.queue.insert(Rank::first(no), waiter);
-        Ok(())
-    }
-
-    /// Q2: prolongs a turn whose holder still runs.
-    ///
-    /// The request's locks are those that its user may write now. They must equal the turn's, so
-    /// that a user who has lost a right cannot keep the key (Q5).
-    pub(super) fn renew_turn(
-        &mut self,
-        now: Mono,
-        token: Token,
-        request: &TurnRequest,
-    ) -> Result<(), Refusal> {
-        let is_unbounded = self.has_mutant(Mutant::TurnRenewedForever);
-        let (queue, shard) = (&mut self.transactions.head.queue, self.id.shard);
-        let (held, until) =
-            (queue.held_mut(token.id, &request.locks)).ok_or(Refusal::TurnHasEnded { shard })?;
-        *until = now.plus(request.hold);
-        if !is_unbounded {
-            *until = (*until).min(held.granted_at.plus(RENEWED_HOLD_MAX));
-        }
-        Ok(())
-    }
-
     /// Returns the rows of `keys` at the end of the log, or none if they are too large.
-    fn rows_to_deliver(
+    pub(super) fn rows_to_deliver(
         &self,
         keys: &[Bytes],
         at: LogTime,
@@ -153,12 +180,6 @@ impl Replica {
         read(keys, at, |key| self.current(key, preread))
     }
 
-    /// Returns a number for the time in which this process heads the shard in this epoch.
-    fn term(&self) -> u64 {
-        let shard_and_epoch = mix(self.id.shard.get()) ^ self.epoch().get();
-        mix(mix(shard_and_epoch) ^ self.id.incarnation.get())
-    }
-
     /// Q4: makes the conditions fail that may rest on a lost row.
     ///
     /// An earlier head may have delivered a row that it had logged at position 7, and that never
@@ -168,7 +189,8 @@ impl Replica {
             .queueing
             .iter()
             .flat_map(|queueing| &queueing.turns);
-        let is_lost = |term| term != self.term() && !self.has_mutant(Mutant::TurnTrustsLostRows);
+        let is_lost =
+            |term| term != self.term().id() && !self.has_mutant(Mutant::TurnTrustsLostRows);
         let lost = Vec::from_iter(turns.filter(|turn| is_lost(turn.token.term)));
         // One comparison for each condition: the lowest commit point stands for all turns.
         let own = (lost.iter()).filter(|turn| self.overlaps(&turn.span));
@@ -184,67 +206,5 @@ impl Replica {
 
     fn overlaps(&self, span: &KeyRange) -> bool {
         (self.chain()).is_some_and(|chain| chain.range.overlap(span).is_some())
-    }
-
-    /// Ends the turns of a batch that has arrived. If it still had one, returns the time at which
-    /// the request for that began.
-    pub(super) fn end_turns(&mut self, transaction: &Transaction) -> Option<Mono> {
-        let queue = &mut self.transactions.head.queue;
-        let turns = transaction.turns().iter();
-        let ended = turns.filter_map(|turn| queue.cancel(queue.turn(turn.token.id)?));
-        ended.map(|turn| turn.since).min()
-    }
-
-    /// Returns true if a prepare's lock or a pause that has begun conflicts with `locks`.
-    pub(super) fn is_blocked_for_holder(&self, locks: &LockSet) -> bool {
-        let queue = &self.transactions.head.queue;
-        let is_pause = |rank: Rank| {
-            let work = queue.get(rank).map(|waiter| &waiter.work);
-            rank.since == Mono::ZERO && matches!(work, Some(Work::Pause(..)))
-        };
-        self.held_lock(locks).is_some() || queue.claims.conflicts(locks).any(is_pause)
-    }
-
-    /// Returns the rank of a batch that has ended its turn: behind the other granted turns and
-    /// pauses, and before all that wait. Those include the batches of other holders, which may have
-    /// waited for this very turn, for a key outside their own.
-    pub(super) const fn holders_rank(&mut self) -> Rank {
-        Rank::first(u64::MAX - self.transactions.next_no())
-    }
-
-    /// Q6: lets requests pass the waiters behind a long turn. Q8: lets older ones pass the turn.
-    pub(super) fn age_turns(&mut self, now: Mono) {
-        let queue = &mut self.transactions.head.queue;
-        let is_long = |waiter: &Waiter| match waiter.work {
-            Work::Held(held) => now.since(held.granted_at) >= TURN_STALLED_AFTER,
-            _ => false,
-        };
-        for rank in queue.find(is_long) {
-            if let Some(locks) = queue.get(rank).map(|waiter| waiter.locks.clone()) {
-                queue.stall(Blocker::Waiter(rank), &locks);
-            }
-        }
-        queue.wake_parked_turns();
-    }
-
-    /// Q2: sends away the requests of a holder that has let its turn run out, for the same keys. If
-    /// its process has stopped, each of them would run out too. If not, it asks again.
-    pub(super) fn on_turn_expired(&mut self, holder: Holder, locks: &LockSet, out: &mut Outputs) {
-        self.transactions.counts.expired_turns += 1;
-        let queue = &self.transactions.head.queue;
-        let is_its_own = |rank: &Rank| {
-            let work = queue.get(*rank).map(|waiter| &waiter.work);
-            matches!(work, Some(Work::Turn(request)) if holder_of(request) == holder)
-        };
-        let shard = self.id.shard;
-        let waiting = queue
-            .claims
-            .conflicts(locks)
-            .chain(queue.parked.conflicts(locks));
-        for rank in Vec::from_iter(waiting.filter(is_its_own)) {
-            if let Some(waiter) = self.transactions.head.queue.cancel(rank) {
-                self.refuse_waiter(waiter.work, Refusal::TurnRanOut { shard }, out);
-            }
-        }
     }
 }

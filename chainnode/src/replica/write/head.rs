@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use catena_proto::ids::{LogTime, Seq};
+use catena_proto::ids::{LogTime, Origin, Seq};
 use catena_proto::internal::transaction::{Transaction, TransactionPayload};
 use catena_proto::level::Level;
 use catena_proto::limits;
@@ -433,6 +433,14 @@ impl Replica {
     /// commit their records.
     pub(in crate::replica) fn interrupt_waiters(&mut self, out: &mut Outputs) {
         self.waiters.interrupt(&mut out.replies);
+    }
+
+    /// Returns the origin of the records that this head creates now.
+    pub(in crate::replica) fn origin(&self) -> Origin {
+        Origin {
+            epoch: self.epoch(),
+            incarnation: self.id.incarnation,
+        }
     }
 }
 

@@ -281,7 +281,11 @@ fn a_turn_yields_only_to_a_writer_that_still_waits_for_the_same_turn() {
     );
     play(&mut world, &format!("{}; run 100", reader("b")));
     assert_eq!(head(&mut world).transactions.head.queue.turn_count(), 1);
-    head(&mut world).cancel_waiters(|work| matches!(work, Work::Write(_)));
+    head(&mut world)
+        .transactions
+        .head
+        .queue
+        .cancel_where(|work| matches!(work, Work::Write(_)));
     play(&mut world, "run 100");
     assert_eq!(head(&mut world).transactions.head.queue.turn_count(), 2);
 

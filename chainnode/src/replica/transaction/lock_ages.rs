@@ -1,0 +1,86 @@
+//! The ages of the locks in a head's shard, which time its queries (rule T8) and show when a lock
+//! has stalled (Q6). No age decides an outcome.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::ids::Seq;
+use catena_proto::internal::transaction::TransactionBody;
+use catena_proto::time::Mono;
+
+use super::io::TransactionOutput;
+use super::participant::{PREPARE_WAIT, REPEAT_EVERY};
+use super::queue::{Blocker, Queue};
+use super::table::Table;
+use crate::replica::mutant::ActiveMutant;
+use crate::replica::{Mutant, Outputs};
+
+/// Age of a lock at which its home is first asked for the verdict. Most locks are resolved long
+/// before.
+const QUERY_AFTER: Duration = Duration::from_millis(200);
+/// Age of a lock at which its home is more likely blocked than busy. No prepare waits longer.
+const STALLED_AFTER: Duration = PREPARE_WAIT;
+
+/// The open prepares that this head has seen at a tick, by their positions.
+#[derive(Clone, Debug, Default)]
+pub(super) struct LockAges(BTreeMap<Seq, LockAge>);
+
+#[derive(Clone, Copy, Debug)]
+struct LockAge {
+    since: Mono,
+    query_at: Mono,
+}
+
+impl LockAges {
+    /// T8: asks the coordinator of each lock older than [`QUERY_AFTER`] whether its transaction
+    /// committed. Q6: marks each lock older than [`STALLED_AFTER`] as stalled.
+    pub(super) fn poll(
+        &mut self,
+        now: Mono,
+        table: &Table,
+        queue: &mut Queue,
+        mutant: ActiveMutant,
+        out: &mut Outputs,
+    ) {
+        let may_stall = !mutant.is(Mutant::StallSpreads);
+
+        for seq in table.prepares().filter(|seq| table.is_open(*seq)) {
+            let Some(prepare) = table.prepare_at(seq) else {
+                continue;
+            };
+            let age = self.0.entry(seq).or_insert(LockAge {
+                since: now,
+                query_at: now.plus(QUERY_AFTER),
+            });
+            if now.since(age.since) >= STALLED_AFTER && may_stall {
+                queue.stall(Blocker::Prepare(seq), &prepare.locks);
+            }
+            if now < age.query_at {
+                continue;
+            }
+            let (attempt, home) = (prepare.attempt, prepare.home.clone());
+            if now.since(age.since) > REPEAT_EVERY {
+                out.transactions
+                    .push(TransactionOutput::Locate(home.clone()));
+            }
+            age.query_at = now.plus(REPEAT_EVERY);
+            out.transactions.push(TransactionOutput::Send {
+                key: home.clone(),
+                body: TransactionBody::Query { attempt, home },
+            });
+        }
+    }
+
+    /// Forgets the prepare at `seq`, because its resolve is in the log.
+    pub(super) fn remove(&mut self, seq: Seq) {
+        self.0.remove(&seq);
+    }
+
+    /// Returns the age of the oldest lock, and the home key of its transaction.
+    pub(super) fn oldest(&self, now: Mono, table: &Table) -> Option<(Duration, Bytes)> {
+        let (seq, age) = self.0.first_key_value()?;
+        let home = table.prepare_at(*seq)?.home.clone();
+        Some((now.since(age.since), home))
+    }
+}
