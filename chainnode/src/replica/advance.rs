@@ -6,6 +6,7 @@ use catena_proto::config::Role;
 use catena_proto::ids::Seq;
 use catena_proto::time::Mono;
 
+use super::epoch::usage::Activity;
 use super::{Apply, Event, Mutant, Outputs, Replica};
 
 impl Replica {
@@ -73,7 +74,7 @@ impl Replica {
         }
         if !self.is_synced() {
             let period = (member.disk, member.joined_epoch);
-            self.change_meta(out, |meta| meta.synced_for = Some(period));
+            self.meta.change(out, |meta| meta.synced_for = Some(period));
             if !self.has_mutant(Mutant::InSyncOnReceipt) {
                 return;
             }
@@ -112,6 +113,24 @@ impl Replica {
         let copied = self.state.merge_until().min(durable);
         let reached = self.committable(reached).max(copied);
         self.positions.commit_to(reached);
+    }
+
+    /// X1: decides after each step of the head how much longer log time runs.
+    fn advance_clock(&mut self, now: Mono) {
+        if !self.is_head() {
+            return;
+        }
+        let has_committed = self.clock.observe_commit(self.commit());
+        let is_ready = self.commit() == self.last() && self.write_refusal().is_none();
+        if is_ready || self.has_mutant(Mutant::TtlCountsOutage) {
+            let round = self.settings.round_every(Activity::Idle);
+            self.clock.run_while_ready(now, round);
+        } else if has_committed && self.head_refusal().is_none() {
+            self.clock.run_after_commit(now);
+        } else {
+            // X1: no client can renew a TTL now, so this time must not count against it.
+            self.clock.stop_soon(now);
+        }
     }
 
     /// Extends `fresh_until`. No write is acknowledged without this member while it holds a lease,
@@ -155,7 +174,7 @@ impl Replica {
                 groups,
                 merge_until: self.state.merge_until(),
                 data_end,
-                foreign: self.splits.foreign.clone(),
+                foreign: self.splits.foreign().to_vec(),
             });
         }
     }

@@ -2,25 +2,21 @@
 //!
 //! Until that record is committed the key exists for every reader, so reads need no clock and
 //! members never disagree. Deadlines are in log time, which stops while the chain cannot commit.
+//!
+//! This module decides when and where to search. `write::maintenance` logs the records.
 
 mod schedule;
 mod search;
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
 use catena_proto::ids::{Epoch, LogTime, Seq};
-use catena_proto::limits;
-use catena_proto::op::Outcome;
-use catena_proto::record::{Effect, Effects, NewValue, Record, SessionChange};
-use catena_proto::time::Mono;
+use catena_proto::record::Effect;
 
 pub(crate) use self::schedule::Schedule;
 pub use self::search::{
     ExpiryPosition, ExpiryRequest, ExpiryResponse, ExpirySearch, ExpirySearchResult,
 };
-use super::write::head::Batch;
-use super::{Mutant, Outputs, Refusal, Replica};
 
 /// Bytes of uncommitted expiry records at which the head pauses work on a backlog of expired keys.
 /// This is about three full records, so client writes queue behind little.
@@ -53,169 +49,82 @@ impl Expiry {
         self.schedule.note(seq, now, expires);
     }
 
-    fn bytes_after(&self, seq: Seq) -> usize {
-        let records = self.records.iter().rev().take_while(|(at, _)| *at > seq);
-        records.map(|(_, bytes)| bytes).sum()
-    }
-}
-
-impl Replica {
-    /// Runs at the head once per lease round. Searches for expired keys regardless of backpressure,
-    /// and keeps log time advancing while keys have a TTL.
-    pub(super) fn poll_expiry(&mut self, now: Mono, out: &mut Outputs) {
-        self.renew_expiry(now);
-        self.expiry.is_paused = false;
-        let has_waiting_keys = self.expiry.schedule.has_waiting_keys();
-        self.search_expiry_index(now, out);
-        let idle_ms = self.clock.at(now).since(self.clock.newest()).as_millis();
-        if has_waiting_keys && idle_ms >= u128::from(limits::LOG_TIME_TICK_MS) {
-            self.log_expirations(now, Effects::new(), out);
-        }
+    /// Starts again in a new epoch, whose head knows nothing about the deadlines in the index.
+    pub(super) fn restart(&mut self, epoch: Epoch, last: Seq, now: LogTime) {
+        *self = Self {
+            epoch,
+            schedule: Schedule::new(last, now),
+            ..Self::default()
+        };
     }
 
-    /// Resets the expiry state if the epoch has changed.
-    pub(super) fn renew_expiry(&mut self, now: Mono) {
-        if self.expiry.epoch != self.epoch() {
-            self.expiry = Expiry {
-                epoch: self.epoch(),
-                schedule: Schedule::new(self.log.last(), self.clock.at(now)),
-                ..Expiry::default()
-            };
-        }
+    pub(super) const fn epoch(&self) -> Epoch {
+        self.epoch
     }
 
-    /// Runs after every step, and works off a backlog as fast as the chain commits and applies.
-    pub(super) fn continue_expiry(&mut self, now: Mono, out: &mut Outputs) {
-        let expiry = &self.expiry;
-        if expiry.schedule.can_continue()
-            && !expiry.is_paused
-            && expiry.epoch == self.epoch()
-            && expiry.bytes_after(self.commit()) < UNCOMMITTED_BYTES_MAX
-            && expiry.bytes_after(self.state.applied())
-                < UNAPPLIED_BYTES_MAX.min(self.memory.pending / 4)
-            && self.write_refusal().is_none()
-        {
-            self.search_expiry_index(now, out);
-        }
+    /// Allows the next search after one has failed.
+    pub(super) const fn resume(&mut self) {
+        self.is_paused = false;
     }
 
-    fn search_expiry_index(&mut self, now: Mono, out: &mut Outputs) {
-        if self.ancestry.is_forking() {
-            // The index is still the parent's.
-            return;
-        }
-        let (expiry, applied) = (&mut self.expiry, self.state.applied());
-        while expiry
+    /// Returns true if any key is known to have a pending deadline.
+    pub(super) const fn has_waiting_keys(&self) -> bool {
+        self.schedule.has_waiting_keys()
+    }
+
+    /// Returns true if a backlog exists, and the chain keeps up with its records.
+    #[inline]
+    pub(super) fn can_continue(&self, commit: Seq, applied: Seq, pending_bytes_max: usize) -> bool {
+        // Backpressure: client writes share the log and the engine with these records, and are
+        // refused once too many bytes are pending.
+        self.schedule.can_continue()
+            && !self.is_paused
+            && self.bytes_after(commit) < UNCOMMITTED_BYTES_MAX
+            && self.bytes_after(applied) < UNAPPLIED_BYTES_MAX.min(pending_bytes_max / 4)
+    }
+
+    /// Returns the next search, if one is needed and none is in flight.
+    pub(super) fn next_search(&mut self, now: LogTime, applied: Seq) -> Option<ExpiryRequest> {
+        while self
             .records
             .pop_front_if(|(seq, _)| *seq <= applied)
             .is_some()
         {}
-        let until = self.clock.at(now);
-        if let Some(search) = expiry.schedule.start(until, applied) {
-            out.due_reads.push(ExpiryRequest {
-                epoch: expiry.epoch,
-                until,
-                span: search.span,
-                newest_first: search.newest_first,
-                keys_max: search.keys_max,
-            });
-        }
+        let search = self.schedule.start(now, applied)?;
+        Some(ExpiryRequest {
+            epoch: self.epoch,
+            until: now,
+            span: search.span,
+            newest_first: search.newest_first,
+            keys_max: search.keys_max,
+        })
     }
 
-    /// Handles the result of an expiry search: logs one record that removes the keys found, except
-    /// those whose deadline has changed since.
-    pub(super) fn on_due(&mut self, now: Mono, due: ExpiryResponse, out: &mut Outputs) {
-        if due.epoch != self.expiry.epoch || due.epoch != self.epoch() {
-            return;
+    /// Ends the search in flight. Returns false if its keys cannot be used, and will be searched again.
+    pub(super) fn finish_search(&mut self, found: &mut ExpiryResponse, can_remove: bool) -> bool {
+        if found.failed || !(can_remove || found.keys.is_empty()) {
+            // The same search would most likely fail again, so it waits for the round timer.
+            self.is_paused = true;
+            self.schedule.abandon();
+            return false;
         }
-        // The overlay must have every record that the search did not see.
-        let can_remove = self.overlay_covers(due.as_of) && self.write_refusal().is_none();
-        if due.failed || !(can_remove || due.keys.is_empty()) {
-            self.expiry.is_paused = true;
-            return self.expiry.schedule.abandon();
-        }
-        self.expiry
-            .schedule
-            .finish(due.rest.map(|rest| *rest), due.next);
-        let mut effects = Effects::new();
-        for (key, _, expires) in due.keys {
-            if self.is_due(&key, expires)
-                && !self.queue_expiry(now, (&key, expires), due.as_of, out)
-            {
-                effects.push(expiration(key, expires));
-            }
-        }
-        if !effects.is_empty() {
-            let bytes: usize = effects
-                .iter()
-                .map(|e| e.key.len() + KEY_OVERHEAD_BYTES)
-                .sum();
-            self.log_expirations(now, effects, out);
-            let record = (self.log.last(), bytes.max(RECORD_BYTES_MIN));
-            self.expiry.records.push_back(record);
-        }
+        let rest = found.rest.take().map(|rest| *rest);
+        self.schedule.finish(rest, found.next);
+        true
     }
 
-    /// Returns true if a key that a search has found still has that deadline. An increment or
-    /// append since the search keeps it.
-    fn is_due(&self, key: &Bytes, expires: LogTime) -> bool {
-        let any_deadline = self.has_mutant(Mutant::ExpireIgnoresVersion);
-        let written = self.overlay.newest(key);
-        written.is_none_or(|e| !e.value.is_gone() && (e.expires == Some(expires) || any_deadline))
-            && self.accepts_key(key)
+    /// Counts the expiry record at `seq` toward the backpressure.
+    pub(super) fn on_record(&mut self, seq: Seq, effects: &[Effect]) {
+        let sizes = effects
+            .iter()
+            .map(|effect| effect.key.len() + KEY_OVERHEAD_BYTES);
+        self.records
+            .push_back((seq, sizes.sum::<usize>().max(RECORD_BYTES_MIN)));
     }
 
-    /// Removes a key that a search at `as_of` has found, and that has been locked since.
-    pub(super) fn expire_unlocked(
-        &mut self,
-        batch: &mut Batch,
-        key: &Bytes,
-        expires: LogTime,
-        as_of: Seq,
-    ) -> Result<(), Refusal> {
-        if !self.overlay_covers(as_of) {
-            return Err(Refusal::ReadAgain);
-        }
-        if self.is_due(key, expires) {
-            self.add_expirations(batch, Effects::from_buf([expiration(key.clone(), expires)]));
-        }
-        Ok(())
-    }
-
-    /// Makes the next search start at a deadline whose key could not be removed.
-    pub(super) fn search_expiry_again(&mut self, expires: LogTime) {
-        self.expiry.note(self.log.last(), expires, expires);
-    }
-
-    /// Logs one record with all expirations. A record without any only advances log time.
-    fn log_expirations(&mut self, now: Mono, effects: Effects, out: &mut Outputs) {
-        let at = self.clock.tick(now);
-        let mut batch = self.batch(at);
-        self.add_expirations(&mut batch, effects);
-        self.finish(batch, out);
-    }
-
-    fn add_expirations(&mut self, batch: &mut Batch, effects: Effects) {
-        let outcome = Outcome::Deleted {
-            version: batch.next,
-            existed: !effects.is_empty(),
-        };
-        let record = Record {
-            at: batch.at,
-            request: None,
-            outcome,
-            effects,
-            session: SessionChange::None,
-        };
-        self.add(batch, record);
-    }
-}
-
-const fn expiration(key: Bytes, expires: LogTime) -> Effect {
-    Effect {
-        key,
-        value: NewValue::Gone,
-        expires: Some(expires),
+    fn bytes_after(&self, seq: Seq) -> usize {
+        let records = self.records.iter().rev().take_while(|(at, _)| *at > seq);
+        records.map(|(_, bytes)| bytes).sum()
     }
 }
 

@@ -22,6 +22,7 @@ use catena_proto::op::{Command, Found, Outcome, RequestId};
 use catena_proto::record::Group;
 use catena_proto::time::Mono;
 
+use super::epoch::usage::Activity;
 use super::event::Event;
 use super::expiry::{ExpiryRequest, ExpiryResponse};
 use super::log::meta::Meta;
@@ -61,17 +62,6 @@ pub struct ReplicaSettings {
 
 /// Maximum factor by which an idle chain lengthens its leases, which never exceed `L_max`.
 const STRETCH_MAX: u32 = 4;
-
-/// The load on a chain, as observed by its head.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Activity {
-    /// There were writes since the last lease round.
-    Busy,
-    /// There were no writes since the last lease round.
-    Quiet,
-    /// There were no writes or reads for `IDLE_AFTER`.
-    Idle,
-}
 
 impl ReplicaSettings {
     /// Returns the interval between lease rounds (R1).

@@ -52,13 +52,13 @@ use self::epoch::in_force::InForce;
 use self::epoch::lease::Lease;
 use self::epoch::lease_wait::LeaseWaits;
 use self::epoch::promises::Promises;
-use self::epoch::rounds::Usage;
 use self::epoch::sync::SyncState;
+use self::epoch::usage::Usage;
 use self::expiry::Expiry;
 use self::link::catch_up::CatchUp;
-use self::link::downlink::DownLinks;
 use self::link::learner::Learner;
-use self::link::uplink::UpLink;
+use self::link::receiver::UpLink;
+use self::link::sender::DownLinks;
 use self::log::clock::LogClock;
 use self::log::engine_state::EngineState;
 use self::log::meta_writes::MetaWrites;
@@ -71,7 +71,7 @@ use self::mutant::ActiveMutant;
 pub(crate) use self::session::eviction::SessionLimits;
 use self::session::sessions::Sessions;
 use self::split::ancestry::Ancestry;
-use self::split::parent::Splits;
+use self::split::splits::Splits;
 use self::timers::Timers;
 use self::transaction::Transactions;
 use self::write::shortage::Shortages;
@@ -296,7 +296,7 @@ impl Replica {
             .drop_to(search.unwrap_or_else(|| self.applied()));
         if self.ancestry.is_forking() && applied >= self.state.applied() {
             self.ancestry.finish_fork();
-            self.change_meta(out, |meta| meta.inherited = Seq::ZERO);
+            self.meta.change(out, |meta| meta.inherited = Seq::ZERO);
         }
         let committed = applied.min(self.commit());
         self.state

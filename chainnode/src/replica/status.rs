@@ -213,7 +213,9 @@ impl Replica {
             };
         }
         let successor = chain.successor(self.id.node);
-        if let Some(next) = successor.filter(|_| !self.down.has_live_successor()) {
+        if let Some(next) = successor
+            && self.down.live_successor().is_none()
+        {
             return format!("the successor, node {}, does not respond", next.node);
         }
         match self.read_view().admit(now) {

@@ -62,7 +62,7 @@ impl Replica {
         self.up = None;
         self.state.invalidate();
         self.deletion = Deletion::Recorded;
-        self.change_meta(out, |meta| {
+        self.meta.change(out, |meta| {
             meta.synced_for = None;
             meta.set_descent(Descent::Deleted);
             meta.inherited = Seq::ZERO;
@@ -136,7 +136,7 @@ impl Replica {
             // It has none of the rows that were split off since its deletion.
             meta.data_end.clone_from(&meta.chain.range.end);
             self.apply_recovery(&mut meta, out);
-            self.persist_meta(meta, out);
+            self.meta.persist(meta, out);
         }
     }
 

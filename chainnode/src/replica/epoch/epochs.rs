@@ -5,11 +5,11 @@ use catena_proto::config::{
     Acceptance, ChainConfig, ChainPhase, ConfigError, Member, accept_chain,
 };
 use catena_proto::ids::{Epoch, NodeId, Seq};
-use catena_proto::message::{Body, Round};
+use catena_proto::message::Body;
 use catena_proto::time::Mono;
 
 use super::deletion::Deletion;
-use super::lease::{self, Lease};
+use super::lease::Lease;
 use crate::replica::log::descent::Descent;
 use crate::replica::{Event, Handover, Meta, Mutant, Outputs, Replica, Timer};
 
@@ -71,7 +71,7 @@ impl Replica {
                 self.diverge_if_unsplit(&mut meta);
                 self.apply_recovery(&mut meta, out);
                 self.invalidate_superseded_data(&mut meta);
-                self.persist_meta(meta, out);
+                self.meta.persist(meta, out);
                 if self.has_mutant(Mutant::ConfigBeforePersist) {
                     self.enter_persisted_epoch(now, out);
                 }
@@ -138,7 +138,7 @@ impl Replica {
     pub(in crate::replica) fn adopt_recovery(&mut self, out: &mut Outputs) {
         if let Some(recovered) = self.chain().map(|c| c.recovered) {
             let end = self.chain().and_then(|chain| chain.range.end.clone());
-            self.change_meta(out, |meta| {
+            self.meta.change(out, |meta| {
                 meta.set_descent(Descent::Recovery(recovered));
                 // P9: the transfer has brought the keys back that the replica had given up.
                 if meta.lacks_keys() {
@@ -164,27 +164,6 @@ impl Replica {
         }
     }
 
-    pub(in crate::replica) fn persist_meta(&mut self, meta: Meta, out: &mut Outputs) {
-        out.persist.push(self.meta.write(meta));
-        if self.has_mutant(Mutant::ConfigBeforePersist) {
-            self.meta.assume_durable();
-        }
-    }
-
-    /// Changes the metadata, if there is any, and persists it.
-    pub(in crate::replica) fn change_meta(
-        &mut self,
-        out: &mut Outputs,
-        change: impl FnOnce(&mut Meta),
-    ) {
-        if let Some(mut meta) = self.meta.newest().cloned() {
-            change(&mut meta);
-            if self.meta.newest() != Some(&meta) {
-                self.persist_meta(meta, out);
-            }
-        }
-    }
-
     /// C1: enters the epoch of a config once that config is durable.
     pub(in crate::replica) fn enter_persisted_epoch(&mut self, now: Mono, out: &mut Outputs) {
         let Some(durable) = self.meta.durable().filter(|_| !self.is_orphan()) else {
@@ -206,7 +185,13 @@ impl Replica {
         if is_split && self.has_mutant(Mutant::LeaseOutlivesSplit) {
             self.promises.break_except(None);
         }
-        self.start_lease_waits(now, &chain);
+        let change = (self.epoch(), &chain);
+        self.lease_waits
+            .enter_epoch(now, self.id.node, change, &mut self.promises, self.mutant);
+        // A peer that announced this epoch or a newer one no longer serves an older one.
+        for peer in self.announcements.peers_in(chain.epoch) {
+            self.lease_waits.clear_peer(peer);
+        }
         let descent = self.meta.newest().map(Meta::descent);
         // A transfer that began while the config was being persisted copied an abandoned history
         // (M3).
@@ -228,38 +213,6 @@ impl Replica {
         }
         out.events.push(Event::EpochEntered { epoch });
         self.start_epoch(now, former_peers, out);
-    }
-
-    /// Starts to wait for each peer of an older epoch whose lease this replica has promised to
-    /// respect, if that promise is still valid (R3).
-    fn start_lease_waits(&mut self, now: Mono, chain: &ChainConfig) {
-        let me = self.id.node;
-        if self.has_mutant(Mutant::DebtForgottenAtSecondChange) {
-            self.lease_waits.clear();
-            self.promises.break_except(Some(self.epoch()));
-        }
-        self.promises.expire(now);
-        let removed_only = self.has_mutant(Mutant::DebtToRemovedOnly);
-        if !self.has_mutant(Mutant::NoDebt) {
-            for (peer, until) in self.promises.before(chain.epoch) {
-                if peer != me && (!removed_only || chain.position(peer).is_none()) {
-                    self.lease_waits.add(peer, until);
-                }
-            }
-            if removed_only {
-                self.promises.break_except(None);
-            }
-            // R4: promises made before this process started may still be valid.
-            if !self.has_mutant(Mutant::DebtForgottenByRestart) {
-                for (peer, until) in self.promises.forgotten(now).filter(|(peer, _)| *peer != me) {
-                    self.lease_waits.add(peer, until);
-                }
-            }
-        }
-        // A peer that announced this epoch or a newer one no longer serves an older one.
-        for peer in self.announcements.peers_in(chain.epoch) {
-            self.lease_waits.clear_peer(peer);
-        }
     }
 
     /// Starts the current epoch, after a config change or a restart, without links, lease or
@@ -309,7 +262,7 @@ impl Replica {
         else {
             return;
         };
-        self.change_meta(out, |meta| {
+        self.meta.change(out, |meta| {
             meta.synced_for = Some((member.disk, member.joined_epoch))
         });
         out.events.push(Event::InSync {
@@ -382,14 +335,6 @@ impl Replica {
         }
     }
 
-    /// Records this replica's promise to respect the lease that `round` grants to the members of
-    /// this epoch (R1).
-    pub(in crate::replica) fn promise(&mut self, now: Mono, round: Round) {
-        if let Some(chain) = self.config.chain() {
-            self.promises.make(chain, lease::promise_until(now, round));
-        }
-    }
-
     /// R3: drops expired lease waits. Once none is left, persists that in `Meta::paid`.
     pub(in crate::replica) fn advance_lease_waits(&mut self, now: Mono, out: &mut Outputs) {
         self.lease_waits.expire(now);
@@ -403,7 +348,7 @@ impl Replica {
         // Only for the current epoch: a newer one that is being persisted has its own lease waits.
         let pending = self.meta.newest().is_some_and(|m| m.chain.epoch != epoch);
         if epoch > Epoch::ZERO && !pending && self.meta.newest().is_some_and(|m| m.paid != epoch) {
-            self.change_meta(out, |meta| meta.paid = epoch);
+            self.meta.change(out, |meta| meta.paid = epoch);
             out.events.push(Event::DebtsPaid { epoch });
         }
     }
@@ -414,7 +359,8 @@ impl Replica {
         if self.is_fenced() {
             return;
         }
-        self.change_meta(out, |meta| meta.fenced = Some(evidence.clone()));
+        self.meta
+            .change(out, |meta| meta.fenced = Some(evidence.clone()));
         self.up = None;
         self.down.clear();
         self.sync.leave();
@@ -426,7 +372,7 @@ impl Replica {
     /// (S1).
     pub(in crate::replica) fn lose_sync(&mut self, out: &mut Outputs) {
         self.sync.leave();
-        self.change_meta(out, |meta| {
+        self.meta.change(out, |meta| {
             (meta.synced_for, meta.inherited) = (None, Seq::ZERO);
         });
         self.meta.revoke_sync();

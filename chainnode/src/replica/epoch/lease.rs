@@ -16,13 +16,20 @@ const ROUND_TIME_SAMPLES: usize = 3;
 /// Rounds that return faster than this never lengthen the lease, however short its setting is.
 const SLOW_ROUND_MIN: Duration = Duration::from_millis(100);
 
+/// The way by which a round first reached a member.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::replica) enum Source {
+    /// The member is the head, and started the round.
+    ThisHead,
+    Link(LinkId),
+}
+
 #[derive(Clone, Debug)]
 struct SeenRound {
     round: Round,
     /// The time at which this member first saw the round, taken before forwarding it (R2).
     at: Mono,
-    /// The link on which the round arrived; `None` at the head that started it.
-    via: Option<LinkId>,
+    source: Source,
 }
 
 /// The lease of one member in one epoch; a new epoch starts with none.
@@ -72,7 +79,7 @@ impl Lease {
         self.remember(SeenRound {
             round,
             at: now,
-            via: None,
+            source: Source::ThisHead,
         });
         round
     }
@@ -86,15 +93,14 @@ impl Lease {
         self.remember(SeenRound {
             round,
             at: now,
-            via: Some(via),
+            source: Source::Link(via),
         });
         true
     }
 
-    /// Returns the link on which a returning round first arrived: `Some(None)` at the head, `None`
-    /// if it was never seen.
-    pub(in crate::replica) fn on_up(&self, round: Round) -> Option<Option<LinkId>> {
-        self.find(round).map(|seen| seen.via)
+    /// Returns the source of a round; `None` if it was never seen, or long ago.
+    pub(in crate::replica) fn source_of(&self, round: Round) -> Option<Source> {
+        self.find(round).map(|seen| seen.source)
     }
 
     /// Extends the lease after every member has seen `round` and promised to respect it. The lease

@@ -4,8 +4,13 @@
 //! reads in an older one, under a lease that this member promised to respect. Released names call
 //! such a wait a "debt". Leases: Gray and Cheriton, SOSP 1989.
 
-use catena_proto::ids::NodeId;
+use catena_proto::config::ChainConfig;
+use catena_proto::ids::{Epoch, NodeId};
 use catena_proto::time::Mono;
+
+use super::promises::Promises;
+use crate::replica::Mutant;
+use crate::replica::mutant::ActiveMutant;
 
 /// The peers whose old leases may still be valid, each with its deadline.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,6 +21,40 @@ pub(in crate::replica) struct LeaseWaits {
 }
 
 impl LeaseWaits {
+    /// Starts to wait for each peer of an older epoch whose lease this replica has promised to
+    /// respect, if that promise is still valid (R3).
+    pub(super) fn enter_epoch(
+        &mut self,
+        now: Mono,
+        me: NodeId,
+        (old_epoch, chain): (Epoch, &ChainConfig),
+        promises: &mut Promises,
+        mutant: ActiveMutant,
+    ) {
+        if mutant.is(Mutant::DebtForgottenAtSecondChange) {
+            self.waits.clear();
+            promises.break_except(Some(old_epoch));
+        }
+        promises.expire(now);
+        let removed_only = mutant.is(Mutant::DebtToRemovedOnly);
+        if !mutant.is(Mutant::NoDebt) {
+            for (peer, until) in promises.before(chain.epoch) {
+                if peer != me && (!removed_only || chain.position(peer).is_none()) {
+                    self.add(peer, until);
+                }
+            }
+            if removed_only {
+                promises.break_except(None);
+            }
+            // R4: promises made before this process started may still be valid.
+            if !mutant.is(Mutant::DebtForgottenByRestart) {
+                for (peer, until) in promises.forgotten(now).filter(|(peer, _)| *peer != me) {
+                    self.add(peer, until);
+                }
+            }
+        }
+    }
+
     pub(in crate::replica) fn add(&mut self, to: NodeId, until: Mono) {
         match self.waits.iter_mut().find(|(node, _)| *node == to) {
             Some((_, old)) => *old = (*old).max(until),
@@ -39,10 +78,6 @@ impl LeaseWaits {
         if self.unknown_peers_until <= now {
             self.unknown_peers_until = Mono::ZERO;
         }
-    }
-
-    pub(in crate::replica) fn clear(&mut self) {
-        self.waits.clear();
     }
 
     pub(in crate::replica) const fn is_empty(&self) -> bool {

@@ -9,3 +9,4 @@ pub(super) mod lease_wait;
 pub(super) mod promises;
 pub(super) mod rounds;
 pub(super) mod sync;
+pub(super) mod usage;

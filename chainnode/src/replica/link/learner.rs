@@ -3,12 +3,11 @@
 
 use std::time::Duration;
 
-use catena_proto::ids::Seq;
-use catena_proto::limits;
-use catena_proto::message::Body;
+use catena_proto::config::ChainConfig;
+use catena_proto::ids::{NodeId, Seq};
 use catena_proto::time::Mono;
 
-use crate::replica::{Mutant, Outputs, Replica, Timer};
+use crate::replica::{Mutant, Replica};
 
 /// The requests that each source gets before the next is tried, since a response may be in flight.
 const ATTEMPTS_PER_SOURCE: usize = 4;
@@ -59,35 +58,40 @@ impl Learner {
         self.is_wanted
     }
 
-    pub(in crate::replica) const fn stop(&mut self) {
-        self.is_wanted = false;
+    pub(in crate::replica) const fn set_wanted(&mut self, is_wanted: bool) {
+        self.is_wanted = is_wanted;
+    }
+
+    /// Returns the member to ask next for a link: the tail first, then the others round-robin.
+    pub(super) fn next_source(&mut self, chain: &ChainConfig) -> NodeId {
+        // The tail learns of each commit first, and has no successor to serve.
+        let members = chain.members.len();
+        let from_tail = (self.attempts / ATTEMPTS_PER_SOURCE) % members;
+        self.attempts += 1;
+        chain.members[members - 1 - from_tail].node
+    }
+
+    /// Measures how long the engine takes to apply what is committed.
+    pub(super) fn sample_engine_lag(
+        &mut self,
+        now: Mono,
+        applied: Seq,
+        commit: Seq,
+        has_caught_up: bool,
+    ) {
+        if has_caught_up {
+            self.caught_up_at.get_or_insert(now);
+        }
+        // One commit point is timed at a time. Under load the engine is always a little behind, so
+        // the distance in records would not show whether it keeps up.
+        if self.unapplied.is_none_or(|(seq, _)| applied >= seq) {
+            self.was_slow = applied < commit && self.is_slow(now);
+            self.unapplied = (applied < commit).then_some((commit, now));
+        }
     }
 }
 
 impl Replica {
-    pub(in crate::replica) fn on_learn(&mut self, on: bool) {
-        self.learner.is_wanted = on;
-        if !on && self.role().is_none() {
-            self.up = None;
-        }
-    }
-
-    /// Measures how far a learner's engine lags behind its log.
-    pub(super) fn watch_engine(&mut self, now: Mono) {
-        let Some(up) = self.up.as_ref().filter(|up| up.learner) else {
-            return;
-        };
-        if !up.is_transferring() && self.catch_up.progress(now, self.log.last()).is_none() {
-            self.learner.caught_up_at.get_or_insert(now);
-        }
-        let (applied, commit) = (self.state.applied(), self.commit());
-        let learner = &mut self.learner;
-        if learner.unapplied.is_none_or(|(seq, _)| applied >= seq) {
-            learner.was_slow = applied < commit && learner.is_slow(now);
-            learner.unapplied = (applied < commit).then_some((commit, now));
-        }
-    }
-
     /// Returns true for a learner that should work off its engine's backlog before it joins. A
     /// chain with one copy needs the second more than it needs speed.
     pub(in crate::replica) fn is_settling(&self, now: Mono) -> bool {
@@ -103,30 +107,12 @@ impl Replica {
 
     /// Returns true for a learner with a link.
     pub(crate) fn follows_source(&self) -> bool {
-        self.up.as_ref().is_some_and(|up| up.learner)
+        self.up.as_ref().is_some_and(|up| up.is_learner())
     }
 
     /// Returns true for a learner without a link.
     pub(super) fn seeks_source(&self) -> bool {
         self.learner.is_wanted && self.role().is_none() && self.up.is_none()
-    }
-
-    /// Asks a member to be the source: the tail first, then the others round-robin.
-    pub(super) fn follow(&mut self, now: Mono, out: &mut Outputs) {
-        if !self.seeks_source() || self.is_fenced() {
-            return;
-        }
-        let Some(chain) = self.chain().filter(|_| self.serving_phase()) else {
-            return;
-        };
-        let members = chain.members.len();
-        let from_tail = (self.learner.attempts / ATTEMPTS_PER_SOURCE) % members;
-        let source = chain.members[members - 1 - from_tail].node;
-        self.learner.attempts += 1;
-        let (disk, incarnation) = (self.id.disk, self.id.incarnation);
-        self.send(source, Body::Follow { disk, incarnation }, out);
-        self.timers
-            .arm(Timer::Retry, now.plus(limits::RETRY_INTERVAL), out);
     }
 }
 

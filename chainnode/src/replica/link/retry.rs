@@ -1,9 +1,10 @@
 //! The timer that repeats a replica's unanswered messages.
 
 use catena_proto::limits;
+use catena_proto::message::Body;
 use catena_proto::time::Mono;
 
-use super::uplink::UpLink;
+use super::receiver::UpLink;
 use crate::replica::{Outputs, Replica, Timer};
 
 impl Replica {
@@ -13,23 +14,55 @@ impl Replica {
         if self.announcements.is_due(now) || !self.lease_waits.is_empty() {
             self.announce(out);
         }
-        for peer in self.down.unanswered().collect::<Vec<_>>() {
+        for peer in self.down.awaiting_welcome().collect::<Vec<_>>() {
             self.introduce_chain(peer, out);
             self.send_hello(now, peer, out);
         }
         self.spread_config(out);
-        self.retry_chunk_request(now, out);
-        self.send_keepalive(now);
-        self.watch_engine(now);
+        self.poll_uplink(now, out);
         self.follow(now, out);
         self.log_pins.expire(now);
+    }
+
+    /// Repeats an overdue chunk request, and runs a learner's periodic checks.
+    fn poll_uplink(&mut self, now: Mono, out: &mut Outputs) {
+        let Some(up) = &mut self.up else { return };
+        up.poll_keepalive(now);
+        if up.is_learner() {
+            let has_caught_up =
+                !up.is_transferring() && self.catch_up.progress(now, self.log.last()).is_none();
+            let (applied, commit) = (self.state.applied(), self.positions.commit());
+            self.learner
+                .sample_engine_lag(now, applied, commit, has_caught_up);
+        }
+        if up
+            .transfer_mut()
+            .is_some_and(|transfer| transfer.is_overdue(now))
+        {
+            self.request_chunk(now, out);
+        }
+    }
+
+    /// M4: asks a member to be the source, if this is a learner without one.
+    fn follow(&mut self, now: Mono, out: &mut Outputs) {
+        if self.seeks_source()
+            && !self.is_fenced()
+            && self.serving_phase()
+            && let Some(chain) = self.config.chain()
+        {
+            let source = self.learner.next_source(chain);
+            let (disk, incarnation) = (self.id.disk, self.id.incarnation);
+            self.send(source, Body::Follow { disk, incarnation }, out);
+            self.timers
+                .arm(Timer::Retry, now.plus(limits::RETRY_INTERVAL), out);
+        }
     }
 
     /// Keeps the retry timer armed while any message may need resending.
     pub(in crate::replica) fn arm_retry(&mut self, now: Mono, out: &mut Outputs) {
         let announcing = self.announcements.is_due(now);
         let transferring = self.up.as_ref().is_some_and(UpLink::is_transferring);
-        let following = self.up.as_ref().is_some_and(|up| up.learner);
+        let following = self.follows_source();
         let seeking = self.seeks_source();
         if announcing
             || transferring
@@ -38,7 +71,7 @@ impl Replica {
             || self.is_spreading_config()
             || !self.lease_waits.is_empty()
             || !self.log_pins.is_empty()
-            || self.down.unanswered().next().is_some()
+            || self.down.awaiting_welcome().next().is_some()
         {
             let at = now.plus(limits::RETRY_INTERVAL);
             if !self.timers.is_armed(Timer::Retry) {

@@ -6,251 +6,129 @@
 //! `merge_until`. The messages and the public types call a chunk a "page" and a transfer a "scan".
 
 use bytes::Bytes;
-use catena_proto::ids::NodeId;
+use catena_proto::ids::{LinkId, Seq};
 use catena_proto::limits;
-use catena_proto::message::{Body, Hello, PullPage, StatePage};
+use catena_proto::message::{PullPage, StatePage};
 use catena_proto::time::Mono;
 
+use crate::replica::TransferCursor;
 use crate::replica::log::engine_state::EngineState;
-use crate::replica::log::positions::Positions;
-use crate::replica::session::sessions::Sessions;
-use crate::replica::transaction::table::Table;
-use crate::replica::{
-    Apply, ChunkRead, Event, Mutant, Outputs, Replica, StateProgress, TransferCursor,
-};
+
+/// Ticks of the retry timer after which the request for a chunk is repeated. The source may have to
+/// read the chunk from its disk.
+const REPEAT_AFTER_TICKS: u32 = 5;
 
 /// The follower's state of a transfer.
 #[derive(Clone, Debug)]
-pub(in crate::replica) struct Transfer {
-    page_no: u64,
+pub(super) struct Transfer {
+    /// The number of the next chunk.
+    chunk_no: u64,
+    /// The last key received.
     after: Option<Bytes>,
     /// True until the first chunk of a new transfer, which replaces the local log and state.
-    fresh: bool,
-    /// Set while the engine writes a chunk; `Some(true)` for the last chunk.
-    writing: Option<bool>,
+    awaits_first: bool,
+    /// The chunk that the engine is writing, if any.
+    writing: Option<Written>,
     requested_at: Mono,
 }
 
-impl Replica {
-    /// Resumes an interrupted transfer if the source still has the log from its base on. Otherwise
-    /// starts a new one.
-    pub(in crate::replica) fn new_transfer(&self, now: Mono, hello: &Hello) -> Transfer {
-        let resumable = !self.state.is_invalid() && hello.retained_after <= self.state.applied();
-        match self.state.progress().scan.clone().filter(|_| resumable) {
-            Some(TransferCursor { after, page_no }) => Transfer {
-                page_no,
-                after,
-                fresh: false,
-                writing: None,
-                requested_at: now,
-            },
-            None => Transfer {
-                page_no: 0,
-                after: None,
-                fresh: true,
-                writing: None,
-                requested_at: now,
-            },
+/// The result of checking a chunk.
+pub(super) enum Chunk {
+    /// The engine must write the chunk, together with `cursor`.
+    Accepted {
+        cursor: TransferCursor,
+        is_first: bool,
+    },
+    /// The chunk is a duplicate, or too old.
+    Ignored,
+    /// The chunk does not continue the earlier ones in key order.
+    OutOfOrder,
+}
+
+/// The position of a chunk in its transfer.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Written {
+    NotLast,
+    Last,
+}
+
+impl Transfer {
+    /// Resumes an interrupted transfer, or starts a new one. The source's log has the records after
+    /// `retained_after`.
+    pub(super) fn new(now: Mono, state: &EngineState, retained_after: Seq) -> Self {
+        // M4: the earlier chunks become current only by a replay of the log from the first one's
+        // position. They are useless if the source has trimmed those records.
+        let is_resumable = !state.is_invalid() && retained_after <= state.applied();
+        let (chunk_no, after, awaits_first) = match &state.progress().scan {
+            Some(cursor) if is_resumable => (cursor.page_no, cursor.after.clone(), false),
+            _ => (0, None, true),
+        };
+        Self {
+            chunk_no,
+            after,
+            awaits_first,
+            writing: None,
+            requested_at: now,
         }
     }
 
-    /// Requests the next chunk from the source.
-    pub(in crate::replica) fn request_chunk(&mut self, now: Mono, out: &mut Outputs) {
-        let Some(up) = &mut self.up else { return };
-        let Some(transfer) = &mut up.transfer else {
-            return;
-        };
-        transfer.requested_at = now;
-        let pull = PullPage {
-            link: up.link,
-            page_no: transfer.page_no,
-            after: transfer.after.clone(),
-        };
-        let peer = up.peer;
-        self.send(peer, Body::PullPage(pull), out);
-    }
-
-    /// Repeats a chunk request that got no response.
-    pub(in crate::replica) fn retry_chunk_request(&mut self, now: Mono, out: &mut Outputs) {
-        let waiting = self
-            .up
-            .as_ref()
-            .and_then(|up| up.transfer.as_ref())
-            .filter(|s| s.writing.is_none());
-        if waiting.is_some_and(|s| now.since(s.requested_at) >= 5 * limits::RETRY_INTERVAL) {
-            self.request_chunk(now, out);
+    /// Returns the request for the next chunk, and counts it as sent.
+    pub(super) fn request(&mut self, now: Mono, link: LinkId) -> PullPage {
+        self.requested_at = now;
+        PullPage {
+            link,
+            page_no: self.chunk_no,
+            after: self.after.clone(),
         }
     }
 
-    pub(in crate::replica) fn on_state_page(
-        &mut self,
-        now: Mono,
-        from: NodeId,
-        mut page: StatePage,
-        out: &mut Outputs,
-    ) {
-        let Some(up) = self
-            .up
-            .as_mut()
-            .filter(|up| up.peer == from && up.link == page.link)
-        else {
-            return;
-        };
-        let Some(transfer) = up.transfer.as_mut().filter(|s| s.writing.is_none()) else {
-            return;
-        };
+    /// Returns true if the last request has had no response for too long.
+    pub(super) fn is_overdue(&self, now: Mono) -> bool {
+        self.writing.is_none()
+            && now.since(self.requested_at) >= REPEAT_AFTER_TICKS * limits::RETRY_INTERVAL
+    }
+
+    /// Checks a chunk, and moves past it if it is the next one. The local state is at `applied`.
+    pub(super) fn on_chunk(&mut self, chunk: &StatePage, applied: Seq) -> Chunk {
         // A restarted source may be behind the position that this transfer resumes from. Its chunk
         // would restore overwritten rows, so the request is repeated until it has caught up.
-        let behind = !transfer.fresh && page.applied < self.state.applied();
-        if page.page_no != transfer.page_no || behind {
-            return;
+        let is_behind = !self.awaits_first && chunk.applied < applied;
+        if self.writing.is_some() || chunk.page_no != self.chunk_no || is_behind {
+            return Chunk::Ignored;
         }
-        let in_order = page.rows.windows(2).all(|w| w[0].key < w[1].key)
-            && page
-                .rows
-                .first()
-                .is_none_or(|r| transfer.after.as_ref().is_none_or(|a| r.key > *a));
-        if !in_order || (page.rows.is_empty() && !page.last) {
-            out.events.push(Event::PeerRefused {
-                from,
-                why: "state transfer chunk is out of order".into(),
-            });
-            let link = page.link;
-            self.up = None;
-            return self.send(from, Body::Unlink { link }, out);
+        let keys = self
+            .after
+            .iter()
+            .chain(chunk.rows.iter().map(|row| &row.key));
+        // An empty chunk leaves the cursor where it is, so the transfer would never end.
+        if !keys.is_sorted_by(|key, next| key < next) || (chunk.rows.is_empty() && !chunk.last) {
+            return Chunk::OutOfOrder;
         }
-        let bytes = page.rows.iter().map(|r| r.key.len() + r.value.len());
-        self.catch_up.on_chunk(bytes.sum(), page.state_bytes);
-        transfer.after = page
-            .rows
-            .last()
-            .map(|r| r.key.clone())
-            .or(transfer.after.take());
-        transfer.page_no += 1;
-        transfer.writing = Some(page.last);
-        let cursor = TransferCursor {
-            after: transfer.after.clone(),
-            page_no: transfer.page_no,
-        };
-        let fresh = std::mem::take(&mut transfer.fresh);
-        if !fresh || self.has_mutant(Mutant::TransferLosesLocks) {
-            page.transactions.clear();
+        if let Some(row) = chunk.rows.last() {
+            self.after = Some(row.key.clone());
         }
-        if fresh {
-            self.reset_for_transfer(now, &page, out);
-        }
-        self.state.on_chunk(page.applied, cursor);
-        let mut progress = Box::new(self.state.progress().clone());
-        if page.last {
-            progress.scan = None;
-        }
-        out.apply.push(Apply::Page {
-            rows: page.rows,
-            sessions: fresh.then_some(page.sessions),
-            transactions: page.transactions,
-            dependencies: page.dependencies,
-            progress,
-            page_no: page.page_no,
-        });
-    }
-
-    /// Discards log and state for the first chunk. Both restart at the chunk's position.
-    fn reset_for_transfer(&mut self, now: Mono, page: &StatePage, out: &mut Outputs) {
-        self.lose_sync(out);
-        self.learner.on_transfer();
-        // The positions of the new log may belong to other records.
-        self.change_meta(out, |meta| (meta.forks, meta.merged) = Default::default());
-        self.deletion = crate::replica::Deletion::None;
-        self.reset_log(page.applied, page.applied_origin, out);
-        out.apply.push(Apply::Wipe);
-        self.positions = Positions::unflushed_at(page.applied);
-        self.sessions = Sessions::new(page.sessions.clone());
-        self.transactions.table = Table::new(&page.transactions);
-        self.clock = crate::replica::log::clock::LogClock::new(page.log_time, now);
-        let progress = StateProgress {
-            applied: page.applied,
-            applied_origin: Some(page.applied_origin),
-            log_time: page.log_time,
-            merge_until: page.applied,
-            scan: None,
-        };
-        self.state = EngineState::new(progress, false);
-    }
-
-    pub(in crate::replica) fn on_page_applied(
-        &mut self,
-        now: Mono,
-        page_no: u64,
-        out: &mut Outputs,
-    ) {
-        let Some(up) = self.up.as_mut() else { return };
-        let Some(transfer) = up.transfer.as_mut().filter(|s| s.page_no == page_no + 1) else {
-            return;
-        };
-        match transfer.writing.take() {
-            None => {}
-            Some(false) => self.request_chunk(now, out),
-            Some(true) => {
-                // The rest comes from the log, which needs a new handshake with the source.
-                self.state.finish_transfer();
-                let (peer, link) = (up.peer, up.link);
-                self.up = None;
-                self.adopt_recovery(out);
-                self.send(peer, Body::Unlink { link }, out);
-                out.events.push(Event::Scan { done: true });
-            }
-        }
-    }
-
-    pub(in crate::replica) fn on_pull_page(
-        &mut self,
-        now: Mono,
-        from: NodeId,
-        pull: PullPage,
-        out: &mut Outputs,
-    ) {
-        if !self.down.is_transferring(from, pull.link) {
-            return self.send(from, Body::Unlink { link: pull.link }, out);
-        }
-        self.log_pins.renew(now, from, self.state.applied());
-        // M4: rows newer than the position that the chunk names would mislead the follower. It
-        // retries the request.
-        if self.state.merge_until() > self.state.applied() || self.ancestry.is_forking() {
-            return;
-        }
-        // J6: it could not pass the merge record.
-        if self.is_paused_by_merge() && self.seal().is_none() {
-            return;
-        }
-        let PullPage {
-            link,
-            page_no,
-            after,
-        } = pull;
-        out.page_reads.push(ChunkRead {
-            to: from,
-            link,
-            page_no,
-            after,
-        });
-    }
-
-    pub(in crate::replica) fn on_page_read(
-        &mut self,
-        now: Mono,
-        to: NodeId,
-        page: Box<StatePage>,
-        out: &mut Outputs,
-    ) {
-        if !self.down.is_transferring(to, page.link) {
-            return;
-        }
-        // M4: the follower needs the log from the first chunk's position on to complete its state.
-        if page.page_no == 0 {
-            self.log_pins.begin(now, to, page.applied);
+        self.chunk_no += 1;
+        self.writing = Some(if chunk.last {
+            Written::Last
         } else {
-            self.log_pins.renew(now, to, page.applied);
+            Written::NotLast
+        });
+        Chunk::Accepted {
+            cursor: TransferCursor {
+                after: self.after.clone(),
+                page_no: self.chunk_no,
+            },
+            is_first: std::mem::take(&mut self.awaits_first),
         }
-        self.send(to, Body::StatePage(page), out);
+    }
+
+    /// Records that the engine has written a chunk. Returns `None` if this transfer did not wait
+    /// for it.
+    pub(super) fn on_written(&mut self, chunk_no: u64) -> Option<Written> {
+        if self.chunk_no == chunk_no + 1 {
+            self.writing.take()
+        } else {
+            None
+        }
     }
 }

@@ -8,9 +8,6 @@ use std::time::Duration;
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::time::Mono;
 
-use crate::replica::io::Activity;
-use crate::replica::{Mutant, Replica};
-
 /// The time for which log time keeps running without a commit. A healthy chain commits well within
 /// it, so its TTLs are exact.
 const STOPS_AFTER: Duration = Duration::from_millis(500);
@@ -83,31 +80,32 @@ impl LogClock {
         u64::try_from(passed.as_millis()).unwrap_or(u64::MAX)
     }
 
+    /// Records the head's commit point after a step. Returns true if it has risen.
+    pub(in crate::replica) fn observe_commit(&mut self, commit: Seq) -> bool {
+        std::mem::replace(&mut self.commit, commit) < commit
+    }
+
+    /// Lets the clock run while the chain is ready for writes and has none to commit. The head's next
+    /// step is due within `round`.
+    pub(in crate::replica) fn run_while_ready(&mut self, now: Mono, round: Duration) {
+        // If the round is later than that, the process was paused, and could renew no TTL.
+        self.run_for(now, round + STOPS_AFTER);
+    }
+
+    /// Lets the clock run because the chain has just committed records.
+    pub(in crate::replica) fn run_after_commit(&mut self, now: Mono) {
+        self.run_for(now, STOPS_AFTER);
+    }
+
+    /// Makes the clock stop soon, unless the chain commits by then.
+    pub(in crate::replica) fn stop_soon(&mut self, now: Mono) {
+        self.until = self.until.min(now.plus(STOPS_AFTER));
+    }
+
     /// Lets the clock run for `span` from `now`. If it has stopped, the gap does not count.
     fn run_for(&mut self, now: Mono, span: Duration) {
         self.since = self.since.plus(now.since(self.until));
         self.until = now.plus(span);
-    }
-}
-
-impl Replica {
-    /// X1: decides after each step of the head how much longer log time runs.
-    pub(in crate::replica) fn advance_clock(&mut self, now: Mono) {
-        if !self.is_head() {
-            return;
-        }
-        let commit = self.commit();
-        let has_committed = std::mem::replace(&mut self.clock.commit, commit) < commit;
-        let is_ready = commit == self.last() && self.write_refusal().is_none();
-        if is_ready || self.has_mutant(Mutant::TtlCountsOutage) {
-            // The next round is a step. If it is late, the process was paused.
-            let round = self.settings.round_every(Activity::Idle);
-            self.clock.run_for(now, round + STOPS_AFTER);
-        } else if has_committed && self.head_refusal().is_none() {
-            self.clock.run_for(now, STOPS_AFTER);
-        } else {
-            self.clock.until = self.clock.until.min(now.plus(STOPS_AFTER));
-        }
     }
 }
 

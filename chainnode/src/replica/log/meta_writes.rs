@@ -3,7 +3,8 @@
 use std::collections::VecDeque;
 
 use super::meta::Meta;
-use crate::replica::{MetaNo, Persist};
+use crate::replica::mutant::ActiveMutant;
+use crate::replica::{MetaNo, Mutant, Outputs, Persist};
 
 /// The newest metadata, the durable one, and the writes between them.
 #[derive(Clone, Debug)]
@@ -15,16 +16,18 @@ pub(in crate::replica) struct MetaWrites {
     /// In ascending order of their numbers, the last of which is `last_no`.
     in_flight: VecDeque<(MetaNo, Meta)>,
     last_no: MetaNo,
+    mutant: ActiveMutant,
 }
 
 impl MetaWrites {
     /// Starts with the metadata that the disk holds.
-    pub(in crate::replica) fn new(found: Option<Meta>) -> Self {
+    pub(in crate::replica) fn new(found: Option<Meta>, mutant: ActiveMutant) -> Self {
         Self {
             durable: found.clone(),
             newest: found,
             in_flight: VecDeque::new(),
             last_no: MetaNo::default(),
+            mutant,
         }
     }
 
@@ -51,8 +54,33 @@ impl MetaWrites {
         self.in_flight.front().is_none_or(|(no, _)| *no > write)
     }
 
-    /// Makes `meta` the newest version, and returns the request to persist it.
-    pub(in crate::replica) fn write(&mut self, meta: Meta) -> Persist {
+    /// Makes `meta` the newest version, and persists it.
+    pub(in crate::replica) fn persist(&mut self, meta: Meta, out: &mut Outputs) {
+        out.persist.push(self.write(meta));
+        if self.mutant.is(Mutant::ConfigBeforePersist) {
+            self.assume_durable();
+        }
+    }
+
+    /// Changes the metadata, if there is any, and persists it if it differs.
+    pub(in crate::replica) fn change(&mut self, out: &mut Outputs, change: impl FnOnce(&mut Meta)) {
+        if let Some(mut meta) = self.newest.clone() {
+            change(&mut meta);
+            if self.newest() != Some(&meta) {
+                self.persist(meta, out);
+            }
+        }
+    }
+
+    /// Persists the metadata again, unchanged. The log is written in order, so the completion of this
+    /// write proves that all earlier writes are durable.
+    pub(in crate::replica) fn repeat(&mut self, out: &mut Outputs) {
+        if let Some(meta) = self.newest.clone() {
+            self.persist(meta, out);
+        }
+    }
+
+    fn write(&mut self, meta: Meta) -> Persist {
         self.last_no = MetaNo(self.last_no.0 + 1);
         self.in_flight.push_back((self.last_no, meta.clone()));
         self.newest = Some(meta.clone());
@@ -69,7 +97,7 @@ impl MetaWrites {
         }
     }
 
-    /// Makes `meta` the newest version without a write. [`Self::write`] or
+    /// Makes `meta` the newest version without a write. [`Self::persist`] or
     /// [`Self::assume_durable`] must follow in the same step.
     pub(in crate::replica) fn stage(&mut self, meta: Meta) {
         self.newest = Some(meta);
@@ -105,7 +133,7 @@ mod tests {
             execute(&mut world, line).expect("a valid command");
         }
         let unsynced = Meta::new(world.chain().expect("a chain").clone());
-        let mut writes = MetaWrites::new(Some(unsynced.clone()));
+        let mut writes = MetaWrites::new(Some(unsynced.clone()), ActiveMutant::default());
         writes.write(Meta {
             synced_for: Some((DiskId::new(1), Epoch::ZERO)),
             ..unsynced.clone()

@@ -20,18 +20,18 @@ use crate::replica::epoch::in_force::InForce;
 use crate::replica::epoch::lease::Lease;
 use crate::replica::epoch::lease_wait::LeaseWaits;
 use crate::replica::epoch::promises::Promises;
-use crate::replica::epoch::rounds::Usage;
 use crate::replica::epoch::sync::SyncState;
+use crate::replica::epoch::usage::Usage;
 use crate::replica::expiry::Expiry;
 use crate::replica::link::catch_up::CatchUp;
-use crate::replica::link::downlink::DownLinks;
 use crate::replica::link::learner::Learner;
+use crate::replica::link::sender::DownLinks;
 use crate::replica::log::engine_state::EngineState;
 use crate::replica::merge::{Merges, Taken};
 use crate::replica::mutant::ActiveMutant;
 use crate::replica::session::sessions::Sessions;
 use crate::replica::split::ancestry::Ancestry;
-use crate::replica::split::parent::Splits;
+use crate::replica::split::splits::Splits;
 use crate::replica::timers::Timers;
 use crate::replica::transaction::Transactions;
 use crate::replica::write::shortage::Shortages;
@@ -120,7 +120,7 @@ impl Replica {
             level: startup.level,
             timers: Timers::default(),
             config: InForce::default(),
-            meta: MetaWrites::new(meta),
+            meta: MetaWrites::new(meta, mutant),
             announcements: Announcements::default(),
             sync: SyncState::default(),
             deletion: Self::recovered_deletion(&recovered, startup.orphaned_in.is_some()),
@@ -158,12 +158,14 @@ impl Replica {
         if let Some(chain) = chain {
             replica.put_in_force(chain);
         }
-        replica.exclude_foreign(startup.foreign);
+        if !mutant.is(Mutant::RebuildRevivesRows) {
+            replica.splits = Splits::new(startup.foreign);
+        }
         if let Some(fork) = fork {
             if !is_continued && replica.deletion == Deletion::None {
                 // M3: the log may be of a later recovery than the rows that replace it.
                 let descent = replica.descent_of(&fork);
-                replica.change_meta(out, |meta| meta.set_descent(descent));
+                replica.meta.change(out, |meta| meta.set_descent(descent));
             }
             replica.overlay = fork.overlay;
         }
@@ -183,7 +185,7 @@ impl Replica {
             replica.resume_take_over(out);
         }
         if trusts_offers {
-            replica.expect_offers(&startup.merges);
+            replica.merges.expect_offers(&startup.merges);
         }
         if let Some(mut meta) = replica.meta.newest().cloned() {
             replica.diverge_if_unsplit(&mut meta);
@@ -191,7 +193,7 @@ impl Replica {
             replica.meta.stage(meta);
             replica.meta.assume_durable();
         }
-        replica.expect_offers(&startup.merges);
+        replica.merges.expect_offers(&startup.merges);
         if taken.is_none() {
             replica.drop_void_seal(out);
         }

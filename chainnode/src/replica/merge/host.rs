@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use catena_proto::ids::ShardId;
 
-use super::{MergeInput, MergeRequest, Offer, Taken};
+use super::{MergeInput, MergeRequest, Merges, Offer, Taken};
 use crate::replica::log::descent::Descent;
 use crate::replica::split::parent::is_before;
-use crate::replica::{Host, Input, Recovered, Replica, StateProgress};
+use crate::replica::{Host, Input, Recovered, StateProgress};
 
 /// Handles a request of the replica of `shard`.
 pub(in crate::replica) fn hand_over(
@@ -114,12 +114,13 @@ impl Recovered {
     }
 }
 
-impl Replica {
+impl Merges {
     /// Takes the offers that the node's sealed replicas are expected to make.
     pub(in crate::replica) fn expect_offers(&mut self, merges: &MergesAtStart) {
-        self.merges.right.offer.clone_from(&merges.promised);
+        self.right.offer.clone_from(&merges.promised);
         for offer in &merges.offers {
-            self.set_offer(offer.seal.position.shard, Some(offer.clone()));
+            self.left
+                .set_offer(offer.seal.position.shard, Some(offer.clone()));
         }
     }
 }

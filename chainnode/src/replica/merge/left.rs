@@ -70,6 +70,14 @@ impl Left {
         self.uncommitted().map(|record| record.group.last)
     }
 
+    /// Sets or removes the offer of the shard `right`.
+    pub(super) fn set_offer(&mut self, right: ShardId, offer: Option<Offer>) {
+        match offer {
+            Some(offer) => self.offers.insert(right, offer),
+            None => self.offers.remove(&right),
+        };
+    }
+
     fn offer_for(&self, merge: &MergeRecord) -> Option<&Offer> {
         let offer = self.offers.get(&merge.seal.shard);
         offer.filter(|offer| offer.seal.position == merge.seal)
@@ -158,17 +166,9 @@ impl Replica {
         fits && self.is_settled_head() && !self.transactions.table.has_records_from(&plan.start)
     }
 
-    /// Sets the offer of `right`. At a start, the replica has no consequence to draw yet.
-    pub(in crate::replica) fn set_offer(&mut self, right: ShardId, offer: Option<Offer>) {
-        match offer {
-            Some(offer) => self.merges.left.offers.insert(right, offer),
-            None => self.merges.left.offers.remove(&right),
-        };
-    }
-
     pub(super) fn on_offer(&mut self, right: ShardId, offer: Option<Offer>, out: &mut Outputs) {
         let was_taking_over = self.is_taking_over();
-        self.set_offer(right, offer);
+        self.merges.left.set_offer(right, offer);
         let Some(meta) = self.meta.newest().filter(|_| was_taking_over) else {
             return;
         };
@@ -206,7 +206,7 @@ impl Replica {
         self.up = None;
         self.down.clear();
         self.state.invalidate();
-        self.change_meta(out, |meta| {
+        self.meta.change(out, |meta| {
             if !matches!(meta.descent(), Descent::Deleted | Descent::AwaitsFork) {
                 meta.set_descent(Descent::Diverged);
             }
@@ -327,7 +327,7 @@ impl Replica {
         let stage = match record.stage {
             Stage::Logged if !has_offer || !self.state.is_complete() => return,
             Stage::Logged if self.commit() >= at => {
-                self.change_meta(out, |meta| {
+                self.meta.change(out, |meta| {
                     meta.data_end.clone_from(&merge.range.end);
                     meta.merged = Some(PastMerge {
                         at,
@@ -408,7 +408,7 @@ impl Replica {
     /// J5: releases the right replica, because the engine has flushed the rows of both.
     fn finish_take_over(&mut self, out: &mut Outputs) {
         self.release_right(out);
-        self.change_meta(out, |meta| {
+        self.meta.change(out, |meta| {
             meta.merged.iter_mut().for_each(|it| it.is_flushed = true);
             // No start can replay the log from before the merge.
             meta.forks.clear();

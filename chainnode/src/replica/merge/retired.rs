@@ -15,7 +15,7 @@ use crate::replica::log::descent::Descent;
 use crate::replica::log::positions::Positions;
 use crate::replica::log::window::{LogWindow, Origins};
 use crate::replica::session::sessions::Sessions;
-use crate::replica::split::parent::Splits;
+use crate::replica::split::splits::Splits;
 use crate::replica::{Meta, Outputs, Recovered, Replica, StateProgress};
 
 impl Meta {
@@ -92,7 +92,7 @@ impl Replica {
 
     /// Marks the replica as retired, and drops all but its log.
     fn retire(&mut self, out: &mut Outputs) {
-        self.change_meta(out, Meta::retire);
+        self.meta.change(out, Meta::retire);
         self.state.invalidate();
         self.state.replace(StateProgress::default());
         self.positions = Positions::unflushed_at(self.log.durable());
@@ -112,7 +112,7 @@ impl Replica {
         self.merges.right.seal = last.and_then(|it| seal_in(it, self.id.shard, recovered));
         if found.damage.is_some() {
             self.reset_log(Seq::ZERO, ORIGIN_NONE, out);
-            self.repeat_meta(out);
+            self.meta.repeat(out);
         }
         self.retire(out);
     }

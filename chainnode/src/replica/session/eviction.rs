@@ -10,18 +10,12 @@
 //! decides: it moves a write to a new session only if no earlier attempt can have been executed.
 
 use catena_proto::access::SessionOwner;
-use catena_proto::ids::SessionId;
+use catena_proto::ids::{LogTime, Seq};
 use catena_proto::limits;
-use catena_proto::op::{Outcome, RequestId};
-use catena_proto::record::SessionChange;
-use catena_proto::time::Mono;
+use catena_proto::op::RequestId;
 
-use super::sessions::{Candidate, Resource, Shares};
-use crate::replica::write::head::{Batch, session_record};
-use crate::replica::{Outputs, Refusal, Replica};
+use super::sessions::{Candidate, Resource, Sessions};
 
-/// Idle sessions closed in one round; the rest follow in the next.
-const IDLE_CLOSED_PER_ROUND_MAX: usize = 64;
 /// Log time for which a session without a write is not evicted. Otherwise more clients than
 /// sessions would evict each other between opening and writing, and none would ever write.
 const FIRST_WRITE_GRACE_MS: u64 = 2_000;
@@ -47,90 +41,45 @@ impl Default for SessionLimits {
     }
 }
 
-impl Replica {
-    /// Sets the capacity that this replica enforces while it is the head.
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) const fn limit_sessions(&mut self, limits: SessionLimits) {
-        self.session_limits = limits;
-    }
-
-    /// Evicts sessions until one more can be opened for `owner`.
-    pub(in crate::replica) fn evict_for_session(
-        &mut self,
-        batch: &mut Batch,
+impl Sessions {
+    /// Returns the session that must make room for a new one of `owner`, if any may.
+    pub(in crate::replica) fn victim_for_session(
+        &self,
         owner: Option<SessionOwner>,
-    ) -> Result<(), Refusal> {
-        let (shard, max, now) = (self.id.shard, self.session_limits.sessions_max, batch.at);
-        while self.sessions.len() >= max {
-            let is_past_grace =
-                |s: &Candidate| s.has_slots || s.used.plus_ms(FIRST_WRITE_GRACE_MS) <= now;
-            let shares = self.sessions.shares(Resource::Sessions);
-            let own = shares.get(&owner).copied().unwrap_or(0);
-            // The grace does not protect an owner that still has as many sessions as this one
-            // afterward. Otherwise it could keep the table full of new sessions.
-            let is_eligible = |s: &Candidate| {
-                s.share > own + 1 || (is_past_grace(s) && (s.owner == owner || s.share > own))
-            };
-            if !self.evict(batch, &shares, is_eligible) {
-                return Err(Refusal::SessionsExhausted { shard, max });
-            }
-        }
-        Ok(())
-    }
-
-    /// Evicts other sessions until the result of `request` has a slot.
-    pub(in crate::replica) fn evict_for_result(
-        &mut self,
-        batch: &mut Batch,
-        request: RequestId,
-    ) -> Result<(), Refusal> {
-        let (shard, max) = (self.id.shard, self.session_limits.slots_max);
-        while self.sessions.lacks_slot_for(request, max) {
-            let shares = self.sessions.shares(Resource::Slots);
-            if !self.evict(batch, &shares, |s| s.has_slots && s.id != request.session) {
-                return Err(Refusal::SlotsExhausted { shard, max });
-            }
-        }
-        Ok(())
-    }
-
-    /// Closes the next eligible victim. Returns false if there is none, or if it has a stalled
-    /// write: the chain is not committing then, so an eviction would help no client.
-    fn evict(
-        &mut self,
-        batch: &mut Batch,
-        shares: &Shares,
-        is_eligible: impl Fn(&Candidate) -> bool,
-    ) -> bool {
-        let Some(victim) = self.sessions.victim(shares, is_eligible) else {
-            return false;
+        now: LogTime,
+    ) -> Option<Candidate> {
+        let is_past_grace = |session: &Candidate| {
+            session.has_slots || session.used.plus_ms(FIRST_WRITE_GRACE_MS) <= now
         };
-        let is_stalled = self.sessions.last_write(victim.id) > self.commit()
-            && (victim.used.plus_ms(STALLED_AFTER_MS) <= batch.at || self.clock.is_stopped());
-        if !is_stalled {
-            self.close_session(batch, victim.id);
-        }
-        !is_stalled
+        let shares = self.shares(Resource::Sessions);
+        let own = shares.get(&owner).copied().unwrap_or(0);
+        // The grace does not protect an owner that still has as many sessions as this one
+        // afterward. Otherwise it could keep the table full of new sessions.
+        let is_eligible = |session: &Candidate| {
+            session.share > own + 1
+                || (is_past_grace(session) && (session.owner == owner || session.share > own))
+        };
+        self.victim(&shares, is_eligible)
     }
 
-    /// Closes sessions that made no request for [`limits::SESSION_IDLE_LOG_MS`].
-    pub(in crate::replica) fn close_idle_sessions(&mut self, now: Mono, out: &mut Outputs) {
-        let at = self.clock.at(now);
-        let idle = self.sessions.idle(at, IDLE_CLOSED_PER_ROUND_MAX);
-        if idle.is_empty() {
-            return;
-        }
-        let at = self.clock.tick(now);
-        let mut batch = self.batch(at);
-        for session in idle {
-            self.close_session(&mut batch, session);
-        }
-        self.finish(batch, out);
+    /// Returns the session that must make room for the result of `request`, if any may.
+    pub(in crate::replica) fn victim_for_result(&self, request: RequestId) -> Option<Candidate> {
+        // Closing a session without results would free no slot.
+        let is_eligible = |session: &Candidate| session.has_slots && session.id != request.session;
+        self.victim(&self.shares(Resource::Slots), is_eligible)
     }
 
-    fn close_session(&mut self, batch: &mut Batch, session: SessionId) {
-        let change = SessionChange::Close(session);
-        let record = session_record(batch.at, Outcome::SessionClosed, change);
-        self.add(batch, record);
+    /// Returns true if a session's newest write has waited too long for its commit. The chain is
+    /// not committing then, so an eviction would help no client.
+    pub(in crate::replica) fn has_stalled_write(
+        &self,
+        session: &Candidate,
+        commit: Seq,
+        now: LogTime,
+        is_clock_stopped: bool,
+    ) -> bool {
+        // X1: log time stops during an outage, so the write's age alone might never show it.
+        self.last_write(session.id) > commit
+            && (session.used.plus_ms(STALLED_AFTER_MS) <= now || is_clock_stopped)
     }
 }

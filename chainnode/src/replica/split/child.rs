@@ -206,7 +206,7 @@ impl Replica {
         self.diverge_if_unsplit(&mut meta);
         self.apply_recovery(&mut meta, out);
         self.invalidate_superseded_data(&mut meta);
-        self.persist_meta(meta, out);
+        self.meta.persist(meta, out);
         out.persist.append(&mut reset.persist);
     }
 

@@ -59,7 +59,7 @@ impl Replica {
         self.up = None;
         self.sync.leave();
         self.sync.set_barrier(None);
-        self.learner.stop();
+        self.learner.set_wanted(false);
         self.lease = Lease::default();
         self.down.clear();
         self.announcements.stop();
@@ -77,7 +77,8 @@ impl Replica {
             && self.log.last() == Seq::ZERO
             && *self.state.progress() == StateProgress::default()
         {
-            self.change_meta(out, |meta| meta.set_descent(Descent::AwaitsFork));
+            self.meta
+                .change(out, |meta| meta.set_descent(Descent::AwaitsFork));
         }
     }
 

@@ -5,20 +5,18 @@
 //! key. A replica's *data range* says which keys are its own. It starts as the range of the first
 //! config, and only its end moves, downward. Only a wipe (P9) or a merge (J5) lets it grow.
 
-use std::collections::VecDeque;
-use std::ops::RangeInclusive;
-
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, LogTime, Seq};
 use catena_proto::message::Body;
-use catena_proto::record::Group;
+
 use catena_proto::time::Mono;
 
 use super::child::Fork;
 use super::past_forks;
+use super::splits::{Logged, UnsentFork};
 use crate::replica::log::descent::Descent;
-use crate::replica::{Apply, Event, MergeRequest, MetaNo, Mutant, Outputs, Replica};
+use crate::replica::{Apply, Event, MergeRequest, Mutant, Outputs, Replica};
 
 /// A request that concerns other replicas of the same node. The driver must handle it before it
 /// gives any replica another input.
@@ -49,52 +47,6 @@ pub enum Handover {
     Merge(Box<MergeRequest>),
 }
 
-/// The splits of a replica's shard that it has not finished.
-#[derive(Clone, Debug, Default)]
-pub(in crate::replica) struct Splits {
-    /// The split records in the log that are not committed, oldest first.
-    logged: VecDeque<Logged>,
-    /// The keys that the replica has given up and that its engine writes may still touch.
-    released: Vec<Released>,
-    /// The keys that the replay before a repeated fork must not write.
-    pub(in crate::replica) foreign: Vec<KeyRange>,
-    /// The position up to which the replica commits its log by itself, once it is durable (P8).
-    pub(in crate::replica) salvaged_to: Option<Seq>,
-}
-
-/// A split record.
-#[derive(Clone, Debug)]
-pub(in crate::replica) struct Logged {
-    pub(in crate::replica) group: Group,
-    pub(in crate::replica) child: ChainConfig,
-}
-
-/// One lowering of the data range.
-#[derive(Clone, Debug)]
-struct Released {
-    /// The end of the data range before.
-    end: Option<Bytes>,
-    /// The last record that may write the released keys.
-    at: Seq,
-    /// The metadata write that must be durable before the next stage.
-    meta: MetaNo,
-    stage: Stage,
-}
-
-#[derive(Clone, Debug)]
-enum Stage {
-    /// The keys were ceded, without a fork.
-    Ceded,
-    /// The child has been started.
-    Forked(Logged),
-    /// A second metadata write follows the child's first writes in the log. The engine may learn of
-    /// the child only when those are durable: a start that found its state but not its log would
-    /// have to treat the log as lost.
-    Confirming(Logged),
-    /// The engine has been told to split.
-    Applying,
-}
-
 /// Returns true if `key` lies before `end`, the exclusive end of a range.
 pub(in crate::replica) fn is_before(key: &[u8], end: Option<&Bytes>) -> bool {
     end.is_none_or(|end| key < &end[..])
@@ -111,60 +63,6 @@ pub(in crate::replica) fn is_wider(end: &Option<Bytes>, other: &Option<Bytes>) -
     other
         .as_ref()
         .is_some_and(|key| is_before(key, end.as_ref()))
-}
-
-impl Splits {
-    /// Notes a group that is appended to the log.
-    #[inline]
-    pub(in crate::replica) fn push(&mut self, group: &Group) {
-        if let Some(child) = group.split() {
-            let group = group.clone();
-            self.logged.push_back(Logged { group, child });
-        }
-    }
-
-    /// Forgets the split records after `after`.
-    pub(in crate::replica) fn truncate(&mut self, after: Seq) {
-        self.logged.retain(|logged| logged.group.last <= after);
-    }
-
-    /// Removes and returns the split records at these positions.
-    pub(in crate::replica) fn take_logged(&mut self, at: RangeInclusive<Seq>) -> Vec<Logged> {
-        let from = self.logged.partition_point(|l| l.group.last < *at.start());
-        let to = self.logged.partition_point(|l| l.group.last <= *at.end());
-        self.logged.drain(from..to.max(from)).collect()
-    }
-
-    /// Returns true if an uncommitted split record takes `key` away.
-    pub(in crate::replica) fn has_logged_up_to(&self, key: &Bytes) -> bool {
-        self.logged.iter().any(|l| l.child.range.start <= *key)
-    }
-
-    /// Returns the position of the first uncommitted split record after `seq`.
-    pub(in crate::replica) fn first_logged_after(&self, seq: Seq) -> Option<Seq> {
-        let mut positions = self.logged.iter().map(|logged| logged.group.last);
-        positions.find(|at| *at > seq)
-    }
-
-    /// Returns the position of the first uncommitted split record whose key is in `range`.
-    pub(in crate::replica) fn first_logged_in(&self, range: &KeyRange) -> Option<Seq> {
-        let mut logged = self.logged.iter();
-        let first = logged.find(|l| range.contains(&l.child.range.start));
-        first.map(|l| l.group.last)
-    }
-
-    pub(in crate::replica) fn is_foreign(&self, key: &[u8]) -> bool {
-        self.foreign.iter().any(|range| range.contains(key))
-    }
-
-    /// Returns the oldest fork that the engine has not been told about.
-    fn unapplied(&self) -> Option<(usize, &Released, &Logged)> {
-        let mut released = self.released.iter().enumerate();
-        released.find_map(|(no, released)| match &released.stage {
-            Stage::Forked(logged) | Stage::Confirming(logged) => Some((no, released, logged)),
-            Stage::Ceded | Stage::Applying => None,
-        })
-    }
 }
 
 impl Replica {
@@ -185,8 +83,7 @@ impl Replica {
         let Some(meta) = self.meta.newest().filter(|_| !self.is_void()) else {
             return false;
         };
-        let released = self.splits.released.iter().map(|it| &it.end);
-        let mut ends = released.chain([&meta.data_end]);
+        let mut ends = self.splits.released_ends().chain([&meta.data_end]);
         &meta.chain.range.start[..] < start && ends.any(|end| is_before(start, end.as_ref()))
     }
 
@@ -194,12 +91,12 @@ impl Replica {
     pub(in crate::replica) fn is_empty_placeholder(&self) -> bool {
         let descent = self.meta.newest().map(|meta| meta.descent());
         matches!(descent, Some(Descent::AwaitsFork | Descent::Deleted))
-            && self.splits.released.is_empty()
+            && !self.splits.has_released()
     }
 
     /// Returns true if the engine has all splits that the replica is a part of.
     pub(in crate::replica) fn is_past_splits(&self) -> bool {
-        self.splits.logged.is_empty() && !self.has_unlogged_split() && !self.ancestry.is_forking()
+        !self.splits.has_logged() && !self.has_unlogged_split() && !self.ancestry.is_forking()
     }
 
     /// Runs the next steps of any split.
@@ -208,16 +105,18 @@ impl Replica {
         if let Some(key) = self.pending_split_key() {
             out.handovers.push(Handover::FindChild(key.clone()));
         }
-        let is_salvaged = self.splits.salvaged_to.is_some() && self.commit_salvaged();
+        let is_salvaged = self.splits.is_salvaging() && self.commit_salvaged();
         let commit = match self.has_mutant(Mutant::ForkBeforeCommit) {
             true => self.log.durable(),
             false => self.commit(),
         };
-        while let Some(logged) = self.splits.logged.pop_front_if(|l| l.group.last <= commit) {
+        while let Some(logged) = self.splits.pop_committed(commit) {
             self.on_split_committed(logged, is_salvaged, out);
         }
-        if !self.splits.released.is_empty() {
-            self.advance_released(out);
+        if self.splits.has_released() {
+            let (applied, flushed) = (self.applied(), self.positions.flushed());
+            self.splits
+                .advance_released(&mut self.meta, applied, flushed, out);
         }
     }
 
@@ -280,7 +179,7 @@ impl Replica {
         let end = meta.data_end.clone();
         let (log_start, flushed, level) =
             (self.log.start(), self.positions.flushed(), self.level());
-        self.change_meta(out, |meta| {
+        self.meta.change(out, |meta| {
             meta.data_end = Some(key);
             let record = (logged.group.last, &logged.child);
             past_forks::push(&mut meta.forks, record, end.clone(), level);
@@ -290,12 +189,7 @@ impl Replica {
     }
 
     /// P4: starts the child at the split record, with the keys up to `end`.
-    pub(in crate::replica) fn fork(
-        &mut self,
-        end: Option<Bytes>,
-        logged: Logged,
-        out: &mut Outputs,
-    ) {
+    fn fork(&mut self, end: Option<Bytes>, logged: Logged, out: &mut Outputs) {
         let at = logged.group.last;
         let keys = KeyRange {
             start: logged.child.range.start.clone(),
@@ -326,58 +220,67 @@ impl Replica {
         })));
         let child = logged.child.shard;
         out.events.push(Event::Split { child, at });
-        self.splits.released.push(Released {
-            end,
-            at,
-            meta: self.meta.last_no(),
-            stage: Stage::Forked(logged),
-        });
+        self.splits.on_forked(end, logged, self.meta.last_no());
     }
 
-    pub(in crate::replica) fn repeat_meta(&mut self, out: &mut Outputs) {
-        if let Some(meta) = self.meta.newest().cloned() {
-            self.persist_meta(meta, out);
-        }
-    }
-
-    fn advance_released(&mut self, out: &mut Outputs) {
-        // One write confirms all forks that are ready for it.
-        let mut confirmation = None;
-        for mut released in std::mem::take(&mut self.splits.released) {
-            let (at, is_durable) = (released.at, self.meta.is_durable(released.meta));
-            match released.stage {
-                Stage::Ceded if is_durable && self.applied() >= at => continue,
-                Stage::Applying if self.positions.flushed() >= at => continue,
-                Stage::Forked(logged) if is_durable => {
-                    released.meta = *confirmation.get_or_insert_with(|| {
-                        self.repeat_meta(out);
-                        self.meta.last_no()
-                    });
-                    released.stage = Stage::Confirming(logged);
+    /// P4: repeats the forks that the engine has lost. The metadata proves that their records are
+    /// committed.
+    pub(in crate::replica) fn repeat_forks(&mut self, out: &mut Outputs) {
+        let listed = self.meta.newest().map(|meta| meta.forks.clone());
+        let listed = listed.unwrap_or_default();
+        let (applied, last) = (self.state.applied(), self.log.last());
+        let mut has_forked = false;
+        for fork in &listed {
+            for logged in self.splits.take_logged(fork.at..=fork.last()) {
+                let at = logged.group.last;
+                self.positions.commit_to(at);
+                if self.splits.is_foreign(&logged.child.range.start) {
+                    continue;
                 }
-                _ => {}
+                if !std::mem::replace(&mut has_forked, true) {
+                    // The write precedes the children's, as in the first fork.
+                    self.meta.repeat(out);
+                }
+                self.fork(fork.data_end_before(at, &logged.child), logged, out);
             }
-            self.splits.released.push(released);
         }
-        if self.splits.released.is_empty() {
-            self.splits.foreign = Vec::new();
+        // The children have their parts. A copy of them at each generation would multiply the log.
+        if let Some(range) = self.data_range().filter(|_| has_forked) {
+            self.overlay = self.overlay.part(&range, last);
         }
+        // A record that the log has lost leaves the child without its data.
+        let reached = self.commit().max(applied);
+        let is_lost = listed.iter().any(|fork| fork.last() > reached);
+        let (period, log_start) = (self.newest_period(), self.log.start());
+        self.meta.change(out, |meta| {
+            if is_lost {
+                meta.ceded_for = period;
+            }
+            meta.forks = Vec::from_iter(listed.into_iter().filter_map(|fork| fork.up_to(reached)));
+            past_forks::prune(&mut meta.forks, log_start, applied);
+            if last > Seq::ZERO {
+                meta.inherited = Seq::ZERO;
+            }
+        });
     }
 
     /// Sends the engine the records up to each fork, and the split once it may have it. Returns
     /// false if later records must wait for that.
     #[inline]
     pub(in crate::replica) fn apply_forks(&mut self, out: &mut Outputs) -> bool {
-        while let Some((no, released, logged)) = self.splits.unapplied() {
-            let is_ready = matches!(released.stage, Stage::Confirming(_))
-                && self.meta.is_durable(released.meta);
-            let (end, Logged { group, child }) = (released.end.clone(), logged.clone());
+        while let Some(UnsentFork {
+            record,
+            end,
+            is_ready,
+        }) = self.splits.first_unsent(&self.meta)
+        {
+            let Logged { group, child } = record;
             self.apply_up_to(group.last.prev(), end.clone(), out);
             if !is_ready || self.positions.applying().next() != group.last {
                 return false;
             }
             self.positions.on_sent(group.last);
-            self.splits.released[no].stage = Stage::Applying;
+            self.splits.on_first_sent();
             let start = child.range.start;
             out.apply.push(Apply::Split {
                 record: group,
@@ -386,8 +289,7 @@ impl Replica {
             });
         }
         // A start that finds the wider data range would fork a child that lacks dropped effects.
-        let mut released = self.splits.released.iter();
-        released.all(|keys| !matches!(keys.stage, Stage::Ceded) || self.meta.is_durable(keys.meta))
+        self.splits.are_ceded_keys_durable(&self.meta)
     }
 
     /// P5: handles another replica's claim. A member or learner keeps its keys, because it will
@@ -398,8 +300,10 @@ impl Replica {
         is_forced: bool,
         out: &mut Outputs,
     ) {
-        let is_salvaging = self.splits.salvaged_to.is_some();
-        let Some(chain) = self.newest_config().filter(|_| !is_salvaging) else {
+        if self.splits.is_salvaging() {
+            return;
+        }
+        let Some(chain) = self.newest_config() else {
             return;
         };
         let will_fork =
@@ -433,15 +337,11 @@ impl Replica {
         let chosen = self.newest_config().and_then(|chain| self.chosen_in(chain));
         let chosen = chosen.filter(|_| !self.has_mutant(Mutant::ChosenMemberUnsynced));
         let period = chosen.map_or(self.newest_period(), |_| Epoch::ZERO);
-        self.change_meta(out, |meta| {
+        self.meta.change(out, |meta| {
             (meta.data_end, meta.ceded_for) = (Some(start.clone()), period);
         });
-        self.splits.released.push(Released {
-            end,
-            at: self.positions.applying(),
-            meta: self.meta.last_no(),
-            stage: Stage::Ceded,
-        });
+        self.splits
+            .on_ceded(end, self.positions.applying(), self.meta.last_no());
         // An unfinished state transfer starts again, which wipes the rows that were given up.
         if self.state.is_partial() {
             self.state.invalidate();
@@ -472,7 +372,7 @@ impl Replica {
         if self.has_ceded_as_member() && !is_solo {
             return false;
         }
-        has_forked || (self.is_head() && self.splits.logged.is_empty())
+        has_forked || (self.is_head() && !self.splits.has_logged())
     }
 
     /// P5: gives up the keys beyond the config's range.
@@ -485,7 +385,7 @@ impl Replica {
     /// P5: returns true if the replica may replace its log and its rows now. Otherwise it begins
     /// what that needs: no child may depend on its log, and no other replica may write its rows.
     pub(in crate::replica) fn prepare_wipe(&mut self, out: &mut Outputs) -> bool {
-        if self.splits.salvaged_to.is_some() || self.has_unflushed_merge() {
+        if self.splits.is_salvaging() || self.has_unflushed_merge() {
             return false;
         }
         self.cede_to_config(out);
@@ -498,7 +398,7 @@ impl Replica {
                 Handover::Claim(chain.range.start.clone())
             });
         }
-        (!self.ancestry.is_covered() && self.splits.released.is_empty())
+        (!self.ancestry.is_covered() && !self.splits.has_released())
             || self.has_mutant(Mutant::WipeWithoutCede)
     }
 }

@@ -13,8 +13,8 @@ use catena_proto::level::Level;
 use super::child::Fork;
 use super::parent::is_wider;
 use super::past_forks;
+use crate::replica::Recovered;
 use crate::replica::merge::host::MergesAtStart;
-use crate::replica::{Mutant, Outputs, Recovered, Replica};
 
 /// The facts about its node that a replica needs at its start.
 #[derive(Clone, Debug)]
@@ -26,7 +26,7 @@ pub(crate) struct Startup {
     /// The epoch of a config that supersedes the replica's (P9).
     pub(in crate::replica) orphaned_in: Option<Epoch>,
     pub(in crate::replica) merges: MergesAtStart,
-    /// The stamp for the records that the start itself logs, as in [`Replica::step_stamped`].
+    /// The stamp for the records that the start itself logs, as in `Replica::step_stamped`.
     pub(crate) wall_ms: Option<u64>,
 }
 
@@ -107,56 +107,6 @@ impl Recovered {
             }
         }
         meta.forks.splice(..0, previous.into_iter().chain(forks));
-    }
-}
-
-impl Replica {
-    /// P4: repeats the forks that the engine has lost. The metadata proves that their records are
-    /// committed.
-    pub(in crate::replica) fn repeat_forks(&mut self, out: &mut Outputs) {
-        let listed = self.meta.newest().map(|meta| meta.forks.clone());
-        let listed = listed.unwrap_or_default();
-        let (applied, last) = (self.state.applied(), self.log.last());
-        let mut has_forked = false;
-        for fork in &listed {
-            for logged in self.splits.take_logged(fork.at..=fork.last()) {
-                let at = logged.group.last;
-                self.positions.commit_to(at);
-                if self.splits.is_foreign(&logged.child.range.start) {
-                    continue;
-                }
-                if !std::mem::replace(&mut has_forked, true) {
-                    // The write precedes the children's, as in the first fork.
-                    self.repeat_meta(out);
-                }
-                self.fork(fork.data_end_before(at, &logged.child), logged, out);
-            }
-        }
-        // The children have their parts. A copy of them at each generation would multiply the log.
-        if let Some(range) = self.data_range().filter(|_| has_forked) {
-            self.overlay = self.overlay.part(&range, last);
-        }
-        // A record that the log has lost leaves the child without its data.
-        let reached = self.commit().max(applied);
-        let is_lost = listed.iter().any(|fork| fork.last() > reached);
-        let (period, log_start) = (self.newest_period(), self.log.start());
-        self.change_meta(out, |meta| {
-            if is_lost {
-                meta.ceded_for = period;
-            }
-            meta.forks = Vec::from_iter(listed.into_iter().filter_map(|fork| fork.up_to(reached)));
-            past_forks::prune(&mut meta.forks, log_start, applied);
-            if last > Seq::ZERO {
-                meta.inherited = Seq::ZERO;
-            }
-        });
-    }
-
-    /// Takes the ranges of [`Startup::foreign`] out of the replay.
-    pub(in crate::replica) fn exclude_foreign(&mut self, foreign: Vec<KeyRange>) {
-        if !self.has_mutant(Mutant::RebuildRevivesRows) {
-            self.splits.foreign = foreign;
-        }
     }
 }
 

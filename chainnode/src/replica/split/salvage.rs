@@ -75,7 +75,7 @@ impl Replica {
             meta.set_descent(Descent::Diverged);
         }
         self.invalidate_superseded_data(&mut meta);
-        self.change_meta(out, |held| *held = meta);
+        self.meta.change(out, |held| *held = meta);
         self.up = None;
         // It cannot commit a merge record or a seal without its chain.
         self.drop_merge_records(out);
@@ -84,14 +84,15 @@ impl Replica {
             self.clock.restart(now);
             self.append_split(now, child, out);
         }
-        self.splits.salvaged_to = Some(self.log.last());
+        self.splits.begin_salvage(self.log.last());
     }
 
     /// P8: commits the log up to the split record once that is durable. Returns true if it did.
     pub(in crate::replica) fn commit_salvaged(&mut self) -> bool {
-        let durable = self.log.durable();
-        let is_ready = self.meta.is_settled();
-        let salvaged = (self.splits.salvaged_to).take_if(|last| is_ready && *last <= durable);
+        if !self.meta.is_settled() {
+            return false;
+        }
+        let salvaged = self.splits.finish_salvage(self.log.durable());
         self.positions.commit_to(salvaged.unwrap_or_default());
         salvaged.is_some()
     }

@@ -4,6 +4,7 @@ pub(super) mod append_delta;
 pub(super) mod batch;
 pub(super) mod decide;
 pub(super) mod head;
+mod maintenance;
 pub(super) mod preread;
 pub(super) mod refusal;
 pub(super) mod restore;

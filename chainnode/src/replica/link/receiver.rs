@@ -1,0 +1,190 @@
+//! The receiving end of a link: what the upstream peer has reported, and what it has been sent in
+//! return. This module changes nothing but the link.
+
+use std::time::Duration;
+
+use catena_proto::ids::{LinkId, NodeId, Seq};
+use catena_proto::limits;
+use catena_proto::message::{CommitUp, Hello, Round, Shortage};
+use catena_proto::time::Mono;
+
+use super::state_transfer::Transfer;
+use crate::replica::log::window::LogWindow;
+
+/// A follower acknowledges after this many bytes, so that the sender's window reopens in time.
+const ACK_EVERY_BYTES: usize = limits::FORWARD_WINDOW_BYTES_MAX / 8;
+/// Interval at which a learner reports its position even without changes. A source that lost the
+/// link responds with `Unlink`.
+const KEEPALIVE_EVERY: Duration = Duration::from_millis(500);
+
+/// The link to the predecessor, or to a learner's source.
+#[derive(Clone, Debug)]
+pub(in crate::replica) struct UpLink {
+    peer: NodeId,
+    link: LinkId,
+    /// The position up to which all upstream members have durable logs. Restarts at 0 on each link
+    /// (L3).
+    watermark: Seq,
+    /// The peer's commit point, as last reported.
+    known_commit: Seq,
+    is_learner: bool,
+    /// The time of a learner's last keepalive.
+    keepalive_at: Mono,
+    /// The lease round that the next `Commit` returns.
+    round_up: Option<Round>,
+    sent_commit: Seq,
+    sent_received: Seq,
+    sent_durable: Seq,
+    sent_shortage: Option<Shortage>,
+    unacked_bytes: usize,
+    /// True if the last `Commit` message may have been lost and must be resent.
+    must_resend: bool,
+    transfer: Option<Transfer>,
+}
+
+impl UpLink {
+    pub(super) fn new(now: Mono, peer: NodeId, hello: &Hello, transfer: Option<Transfer>) -> Self {
+        Self {
+            peer,
+            link: hello.link,
+            // L3: the watermark of an older link may cover records that were truncated since.
+            watermark: Seq::ZERO,
+            // A log that a state transfer is about to replace need not match the peer's, so the
+            // peer's commit point does not apply to it.
+            known_commit: if transfer.is_some() {
+                Seq::ZERO
+            } else {
+                hello.commit
+            },
+            is_learner: hello.learner,
+            keepalive_at: now,
+            round_up: None,
+            sent_commit: Seq::ZERO,
+            sent_received: Seq::ZERO,
+            sent_durable: Seq::ZERO,
+            sent_shortage: None,
+            unacked_bytes: 0,
+            // The peer may have restarted with a lower commit point (L5), so it gets ours at once.
+            must_resend: true,
+            transfer,
+        }
+    }
+
+    pub(super) const fn transfer_mut(&mut self) -> Option<&mut Transfer> {
+        self.transfer.as_mut()
+    }
+
+    /// Counts records that have arrived toward the next acknowledgment.
+    pub(super) const fn on_records(&mut self, bytes: usize) {
+        self.unacked_bytes += bytes;
+    }
+
+    /// Takes the positions of a `Forward`.
+    pub(super) fn on_forward(&mut self, watermark: Seq, commit: Seq) {
+        self.watermark = self.watermark.max(watermark);
+        self.known_commit = self.known_commit.max(commit);
+    }
+
+    /// Queues a returning round, if it first arrived on this link (R1).
+    pub(in crate::replica) fn return_round(&mut self, round: Round, via: LinkId) {
+        if self.link == via {
+            self.round_up = Some(round);
+        }
+    }
+
+    /// Notes that messages to `peer` may have been lost.
+    pub(super) fn on_link_lost(&mut self, peer: NodeId) {
+        // Each `Commit` has the complete status, so one more replaces all that were lost, and the
+        // link can stay.
+        self.must_resend |= self.peer == peer;
+    }
+
+    /// M4: makes a learner resend its position. A source that lost the link through a broken stream
+    /// or a restart has forgotten the learner, and would not notify it.
+    pub(super) fn poll_keepalive(&mut self, now: Mono) {
+        if self.is_learner && now.since(self.keepalive_at) >= KEEPALIVE_EVERY {
+            self.keepalive_at = now;
+            self.must_resend = true;
+        }
+    }
+
+    /// Returns the next `Commit` message, if one is due, and counts it as sent. `is_engine_lagging`
+    /// returns true if too many committed records wait for the engine.
+    #[inline]
+    pub(super) fn next_commit(
+        &mut self,
+        log: &LogWindow,
+        commit: Seq,
+        shortage: Option<Shortage>,
+        is_engine_lagging: impl FnOnce() -> bool,
+    ) -> Option<CommitUp> {
+        let durable = log.durable();
+        let has_update = self.must_resend
+            || shortage != self.sent_shortage
+            || self.round_up.is_some()
+            || (!self.is_learner && commit > self.sent_commit)
+            || (self.is_learner && durable > self.sent_durable);
+        if !has_update && self.unacked_bytes < ACK_EVERY_BYTES {
+            return None;
+        }
+        // Backpressure: the sender's window stays closed while the engine lags, which bounds memory.
+        let received = if is_engine_lagging() {
+            self.sent_received
+        } else {
+            log.last()
+        };
+        if !has_update && received <= self.sent_received {
+            return None;
+        }
+        self.must_resend = false;
+        self.sent_shortage = shortage;
+        if received > self.sent_received {
+            self.unacked_bytes = 0;
+        }
+        self.sent_commit = commit;
+        self.sent_received = received;
+        self.sent_durable = durable;
+        Some(CommitUp {
+            link: self.link,
+            // A learner has no influence on the commit point.
+            commit: if self.is_learner { Seq::ZERO } else { commit },
+            received,
+            durable,
+            round: self.round_up.take(),
+            shortage,
+        })
+    }
+
+    pub(super) const fn peer(&self) -> NodeId {
+        self.peer
+    }
+
+    pub(super) const fn link(&self) -> LinkId {
+        self.link
+    }
+
+    pub(super) fn is(&self, peer: NodeId, link: LinkId) -> bool {
+        self.peer == peer && self.link == link
+    }
+
+    /// Returns true if the same process has opened this link after `link`.
+    pub(super) fn is_newer_than(&self, peer: NodeId, link: LinkId) -> bool {
+        self.peer == peer && self.link.incarnation == link.incarnation && self.link.no > link.no
+    }
+
+    pub(super) const fn is_learner(&self) -> bool {
+        self.is_learner
+    }
+
+    pub(in crate::replica) const fn watermark(&self) -> Seq {
+        self.watermark
+    }
+
+    pub(in crate::replica) const fn known_commit(&self) -> Seq {
+        self.known_commit
+    }
+
+    pub(in crate::replica) const fn is_transferring(&self) -> bool {
+        self.transfer.is_some()
+    }
+}

@@ -1,0 +1,239 @@
+//! The records that a head logs without a request: it removes expired keys, and closes sessions
+//! (rule E1). `expiry` and `session::eviction` choose them.
+//!
+//! Both depend on a clock or a limit that only the head applies. The other members follow the log,
+//! so they drop a key or a session at the same position.
+
+use bytes::Bytes;
+use catena_proto::access::SessionOwner;
+use catena_proto::ids::{LogTime, Seq, SessionId};
+use catena_proto::limits;
+use catena_proto::op::{Outcome, RequestId};
+use catena_proto::record::{Effect, Effects, NewValue, Record, SessionChange};
+use catena_proto::time::Mono;
+
+use super::head::{Batch, session_record};
+use crate::replica::session::sessions::Candidate;
+use crate::replica::{ExpiryResponse, Mutant, Outputs, Refusal, Replica};
+
+/// Idle sessions closed in one round; the rest follow in the next.
+const IDLE_CLOSED_PER_ROUND_MAX: usize = 64;
+
+impl Replica {
+    /// Runs at the head once per lease round. Searches for expired keys regardless of backpressure,
+    /// and keeps log time advancing while keys have a TTL.
+    pub(in crate::replica) fn poll_expiry(&mut self, now: Mono, out: &mut Outputs) {
+        self.renew_expiry(now);
+        self.expiry.resume();
+        let has_waiting_keys = self.expiry.has_waiting_keys();
+        self.search_expiry_index(now, out);
+        // The next head continues from the time of the last record. Without these empty ones, a
+        // failover on an idle chain would set log time back, and extend every TTL.
+        let idle_ms = self.clock.at(now).since(self.clock.newest()).as_millis();
+        if has_waiting_keys && idle_ms >= u128::from(limits::LOG_TIME_TICK_MS) {
+            self.log_expirations(now, Effects::new(), out);
+        }
+    }
+
+    /// Resets the expiry state if the epoch has changed.
+    pub(in crate::replica) fn renew_expiry(&mut self, now: Mono) {
+        if self.expiry.epoch() != self.epoch() {
+            self.expiry
+                .restart(self.epoch(), self.log.last(), self.clock.at(now));
+        }
+    }
+
+    /// Runs after every step, and works off a backlog as fast as the chain commits and applies.
+    pub(in crate::replica) fn continue_expiry(&mut self, now: Mono, out: &mut Outputs) {
+        let (commit, applied) = (self.commit(), self.state.applied());
+        if self
+            .expiry
+            .can_continue(commit, applied, self.memory.pending)
+            && self.expiry.epoch() == self.epoch()
+            && self.write_refusal().is_none()
+        {
+            self.search_expiry_index(now, out);
+        }
+    }
+
+    fn search_expiry_index(&mut self, now: Mono, out: &mut Outputs) {
+        // P4: until the engine has applied the fork, this shard's entries are in the parent's index.
+        if !self.ancestry.is_forking() {
+            let search = self
+                .expiry
+                .next_search(self.clock.at(now), self.state.applied());
+            out.due_reads.extend(search);
+        }
+    }
+
+    /// Handles the result of an expiry search: logs one record that removes the keys found, except
+    /// those whose deadline has changed since.
+    pub(in crate::replica) fn on_due(
+        &mut self,
+        now: Mono,
+        mut due: ExpiryResponse,
+        out: &mut Outputs,
+    ) {
+        // The search belongs to an earlier schedule. The new one searches all deadlines again.
+        if due.epoch != self.expiry.epoch() || due.epoch != self.epoch() {
+            return;
+        }
+        // The overlay must have every record that the search did not see, or a key that was
+        // rewritten meanwhile would be removed.
+        let can_remove = self.overlay_covers(due.as_of) && self.write_refusal().is_none();
+        if !self.expiry.finish_search(&mut due, can_remove) {
+            return;
+        }
+        let mut effects = Effects::new();
+        for (key, _, expires) in due.keys {
+            // T5: a prepare has checked its conditions against a locked key, so the removal waits
+            // for the lock like any write.
+            if self.is_due(&key, expires)
+                && !self.queue_expiry(now, (&key, expires), due.as_of, out)
+            {
+                effects.push(expiration(key, expires));
+            }
+        }
+        if !effects.is_empty() {
+            self.expiry.on_record(self.log.last().next(), &effects);
+            self.log_expirations(now, effects, out);
+        }
+    }
+
+    /// Returns true if a key that a search has found still has that deadline. An increment or
+    /// append since the search keeps it.
+    fn is_due(&self, key: &Bytes, expires: LogTime) -> bool {
+        let any_deadline = self.has_mutant(Mutant::ExpireIgnoresVersion);
+        let written = self.overlay.newest(key);
+        written.is_none_or(|e| !e.value.is_gone() && (e.expires == Some(expires) || any_deadline))
+            && self.accepts_key(key)
+    }
+
+    /// Removes a key that a search at `as_of` has found, and that has been locked since.
+    pub(in crate::replica) fn expire_unlocked(
+        &mut self,
+        batch: &mut Batch,
+        key: &Bytes,
+        expires: LogTime,
+        as_of: Seq,
+    ) -> Result<(), Refusal> {
+        if !self.overlay_covers(as_of) {
+            return Err(Refusal::ReadAgain);
+        }
+        if self.is_due(key, expires) {
+            self.add_expirations(batch, Effects::from_buf([expiration(key.clone(), expires)]));
+        }
+        Ok(())
+    }
+
+    /// Makes the next search start at a deadline whose key could not be removed.
+    pub(in crate::replica) fn search_expiry_again(&mut self, expires: LogTime) {
+        self.expiry.note(self.log.last(), expires, expires);
+    }
+
+    /// Logs one record with all expirations. A record without any only advances log time.
+    fn log_expirations(&mut self, now: Mono, effects: Effects, out: &mut Outputs) {
+        let at = self.clock.tick(now);
+        let mut batch = self.batch(at);
+        self.add_expirations(&mut batch, effects);
+        self.finish(batch, out);
+    }
+
+    fn add_expirations(&mut self, batch: &mut Batch, effects: Effects) {
+        let outcome = Outcome::Deleted {
+            version: batch.next,
+            existed: !effects.is_empty(),
+        };
+        let record = Record {
+            at: batch.at,
+            request: None,
+            outcome,
+            effects,
+            session: SessionChange::None,
+        };
+        self.add(batch, record);
+    }
+
+    /// Sets the capacity that this replica enforces while it is the head.
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) const fn limit_sessions(&mut self, limits: crate::replica::SessionLimits) {
+        self.session_limits = limits;
+    }
+
+    /// Evicts sessions until one more can be opened for `owner`.
+    pub(in crate::replica) fn evict_for_session(
+        &mut self,
+        batch: &mut Batch,
+        owner: Option<SessionOwner>,
+    ) -> Result<(), Refusal> {
+        let (shard, max) = (self.id.shard, self.session_limits.sessions_max);
+        while self.sessions.len() >= max {
+            if !self.evict(batch, self.sessions.victim_for_session(owner, batch.at)) {
+                return Err(Refusal::SessionsExhausted { shard, max });
+            }
+        }
+        Ok(())
+    }
+
+    /// Evicts other sessions until the result of `request` has a slot.
+    pub(in crate::replica) fn evict_for_result(
+        &mut self,
+        batch: &mut Batch,
+        request: RequestId,
+    ) -> Result<(), Refusal> {
+        let (shard, max) = (self.id.shard, self.session_limits.slots_max);
+        while self.sessions.lacks_slot_for(request, max) {
+            if !self.evict(batch, self.sessions.victim_for_result(request)) {
+                return Err(Refusal::SlotsExhausted { shard, max });
+            }
+        }
+        Ok(())
+    }
+
+    /// Closes `victim`. Returns false if there is none, or if it has a stalled write.
+    fn evict(&mut self, batch: &mut Batch, victim: Option<Candidate>) -> bool {
+        let Some(victim) = victim else {
+            return false;
+        };
+        // E1: the client of a stalled write is about to retry it, and only its session can return the outcome.
+        let is_stalled = self.sessions.has_stalled_write(
+            &victim,
+            self.commit(),
+            batch.at,
+            self.clock.is_stopped(),
+        );
+        if !is_stalled {
+            self.close_session(batch, victim.id);
+        }
+        !is_stalled
+    }
+
+    /// Closes sessions that made no request for [`limits::SESSION_IDLE_LOG_MS`].
+    pub(in crate::replica) fn close_idle_sessions(&mut self, now: Mono, out: &mut Outputs) {
+        let at = self.clock.at(now);
+        let idle = self.sessions.idle(at, IDLE_CLOSED_PER_ROUND_MAX);
+        if idle.is_empty() {
+            return;
+        }
+        let at = self.clock.tick(now);
+        let mut batch = self.batch(at);
+        for session in idle {
+            self.close_session(&mut batch, session);
+        }
+        self.finish(batch, out);
+    }
+
+    fn close_session(&mut self, batch: &mut Batch, session: SessionId) {
+        let change = SessionChange::Close(session);
+        let record = session_record(batch.at, Outcome::SessionClosed, change);
+        self.add(batch, record);
+    }
+}
+
+const fn expiration(key: Bytes, expires: LogTime) -> Effect {
+    Effect {
+        key,
+        value: NewValue::Gone,
+        expires: Some(expires),
+    }
+}
