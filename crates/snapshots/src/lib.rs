@@ -205,7 +205,7 @@ async fn read(
     for (position, object) in newer.filter(|(_, object)| !refused.contains(object)) {
         let signature = Signature::Trusted(security);
         match fetch(store, cluster, position, &object.location, signature).await {
-            Ok(Fetched::Usable(config)) => return Ok(Some(config)),
+            Ok(Fetched::Usable(config)) => return Ok(Some(*config)),
             // Forged objects do not count as failures, or they could hide the signed snapshots.
             Ok(Fetched::Unusable(defect)) if needs_signature => {
                 refused.insert(object, defect.reason());
@@ -298,7 +298,7 @@ enum Signature<'a> {
 
 /// A snapshot that the store has returned.
 enum Fetched {
-    Usable(ClusterConfig),
+    Usable(Box<ClusterConfig>),
     Unusable(Defect),
 }
 
@@ -339,11 +339,11 @@ async fn fetch(
     Ok(match snapshot::decode(&bytes, Some(cluster)) {
         Ok(config) if config.position == position => match signature {
             Signature::Trusted(security) => match security.verify_snapshot(&bytes) {
-                Ok(()) => Fetched::Usable(config),
+                Ok(()) => Fetched::Usable(Box::new(config)),
                 Err(why) => invalid(why),
             },
             Signature::Current(security) if security.is_snapshot_signature_current(&bytes) => {
-                Fetched::Usable(config)
+                Fetched::Usable(Box::new(config))
             }
             Signature::Current(_) => Fetched::Unusable(Defect::OutdatedSignature),
         },

@@ -99,8 +99,8 @@ fn find_violation(
             }
             None => {
                 let later = writes.known.range(..=position).next_back()?;
-                let mut later = writes.known.range(position..);
-                let deleted_after = later.any(|(_, write)| write.op == Op::Delete);
+                let mut following = writes.known.range(position..);
+                let deleted_after = following.any(|(_, write)| write.op == Op::Delete);
                 if later.1.op == Op::Delete || deleted_after || writes.maybe_deleted {
                     return None;
                 }
