@@ -168,7 +168,7 @@ impl Replica {
             .log
             .read(self.positions.applying(), last, usize::MAX)
             .unwrap_or_default();
-        if let Some(last) = groups.last().map(|g| g.last) {
+        if let Some(last) = groups.last().map(|group| group.last) {
             self.positions.on_sent(last);
             out.apply.push(Apply::Groups {
                 groups,

@@ -50,7 +50,9 @@ impl Replica {
                 "S1: in sync implies synced for this membership period"
             );
             assert!(
-                self.sync.barrier().is_some_and(|b| b <= self.log.durable()),
+                self.sync
+                    .barrier()
+                    .is_some_and(|barrier| barrier <= self.log.durable()),
                 "S2: durable to the barrier"
             );
             assert!(
@@ -67,7 +69,8 @@ impl Replica {
                 .is_none_or(|seal| seal.position.seq == self.log.last()),
             "J2: no record follows a seal"
         );
-        (self.transactions).check_invariants(self.is_head(), self.log.last());
+        self.transactions
+            .check_invariants(self.is_head(), self.log.last());
         if self.down.has_successor() {
             assert!(
                 self.sync.is_in_sync(),

@@ -290,10 +290,13 @@ impl Replica {
             return;
         }
         // Lags by one input, so that a row read before this input is still covered (see `overlay`).
-        let search = self.transactions.oldest_search();
-        let search = search.filter(|_| self.overlay.bytes() <= self.memory.pending);
-        self.overlay
-            .drop_to(search.unwrap_or_else(|| self.applied()));
+        let floor = match self.transactions.oldest_search() {
+            // T3: the search of a range must still see the keys that changed after it began. If that takes
+            // too much memory, the search is repeated instead.
+            Some(search) if self.overlay.bytes() <= self.memory.pending => search,
+            _ => self.applied(),
+        };
+        self.overlay.drop_to(floor);
         if self.ancestry.is_forking() && applied >= self.state.applied() {
             self.ancestry.finish_fork();
             self.meta.change(out, |meta| meta.inherited = Seq::ZERO);
@@ -326,7 +329,7 @@ impl Replica {
 
     /// Returns the epoch in force; zero before the first config.
     fn epoch(&self) -> Epoch {
-        self.chain().map_or(Epoch::ZERO, |c| c.epoch)
+        self.chain().map_or(Epoch::ZERO, |chain| chain.epoch)
     }
 
     /// Puts a durable config in force.
@@ -349,25 +352,30 @@ impl Replica {
     }
 
     fn serving_phase(&self) -> bool {
-        self.chain().is_some_and(|c| c.phase == ChainPhase::Serving)
+        self.chain()
+            .is_some_and(|chain| chain.phase == ChainPhase::Serving)
     }
 
     /// Returns true if the replica is fenced (C2, L2): from the detection of the conflict until the
     /// recovery that clears the fence is durable (M3).
     fn is_fenced(&self) -> bool {
         let metas = [self.meta.newest(), self.meta.durable()];
-        metas.into_iter().flatten().any(|m| m.fenced.is_some())
+        metas
+            .into_iter()
+            .flatten()
+            .any(|meta| meta.fenced.is_some())
     }
 
     /// S1: returns true if the durable metadata marks the replica synced for its current membership
     /// period.
     fn is_synced(&self) -> bool {
-        let synced = self.meta.durable().and_then(|m| m.synced_for);
+        let synced = self.meta.durable().and_then(|meta| meta.synced_for);
         if self.has_mutant(Mutant::DiskIdIgnored) {
-            return self.membership().map(|m| m.joined_epoch) == synced.map(|(_, joined)| joined);
+            return self.membership().map(|member| member.joined_epoch)
+                == synced.map(|(_, joined)| joined);
         }
         self.membership()
-            .is_some_and(|m| synced == Some((self.id.disk, m.joined_epoch)))
+            .is_some_and(|member| synced == Some((self.id.disk, member.joined_epoch)))
     }
 
     /// Returns true if the replica is not fenced, and is durably marked synced for this membership
@@ -375,7 +383,7 @@ impl Replica {
     #[must_use]
     pub fn is_synced_for(&self, disk: DiskId, joined_epoch: Epoch) -> bool {
         !self.is_fenced()
-            && self.meta.durable().and_then(|m| m.synced_for) == Some((disk, joined_epoch))
+            && self.meta.durable().and_then(|meta| meta.synced_for) == Some((disk, joined_epoch))
     }
 
     /// Returns true if `mutant` is active. Always false without the `mutants` feature.
@@ -464,12 +472,11 @@ impl Replica {
         if self.is_retired() {
             return self.commit();
         }
-        let pinned = self
-            .log_pins
-            .oldest()
-            .filter(|_| self.own_shortage().is_none());
         let floor = self.commit().min(self.positions.flushed());
-        pinned.map_or(floor, |p| floor.min(p))
+        match self.log_pins.oldest() {
+            Some(pinned) if self.own_shortage().is_none() => floor.min(pinned),
+            _ => floor,
+        }
     }
 
     /// Returns the end of the log.

@@ -71,7 +71,7 @@ impl Replica {
             durable: self.log.durable(),
             commit: self.commit(),
             applied: self.state.applied(),
-            fenced: self.meta.newest().and_then(|m| m.fenced.clone()),
+            fenced: self.meta.newest().and_then(|meta| meta.fenced.clone()),
             why: self.why(now),
             pending_bytes: self
                 .log
@@ -92,26 +92,42 @@ impl Replica {
         let is_copy = self.role().is_some() && self.is_synced() && !self.is_fenced();
         let has_state =
             !self.state.is_invalid() && !self.ancestry.is_forking() && !self.is_paused_by_merge();
-        self.chain()
-            .filter(|_| is_copy && self.serving_phase() && has_state)
+        if is_copy && self.serving_phase() && has_state {
+            self.chain()
+        } else {
+            None
+        }
     }
 
     /// Returns the report for the masters; `None` before the first config and after a deletion.
     #[must_use]
     pub fn report(&self, now: Mono) -> Option<ReplicaReport> {
-        let orphaned = self.newest_config().filter(|_| self.is_orphan());
-        let chain = self.chain().or(orphaned).filter(|_| !self.is_deleted())?;
+        if self.is_deleted() {
+            return None;
+        }
+        let chain = self.last_chain()?;
         // A replica that is about to take over the rest of its config's keys lacks none.
-        let is_whole =
+        let awaits_offered_rows =
             self.is_taking_over() && !self.has_unflushed_merge() && self.has_complete_state();
-        let rows = (self.data_range()).filter(|_| self.has_consistent_state() && !is_whole);
+        let rows = if self.has_consistent_state() && !awaits_offered_rows {
+            self.data_range()
+        } else {
+            None
+        };
         let (status, has_ceded) = (self.status(now), self.has_ceded_as_member());
+        let why = if !self.has_complete_state() {
+            STATE_INCOMPLETE.to_owned()
+        } else if has_ceded {
+            RANGE_CEDED.to_owned()
+        } else {
+            status.why
+        };
         Some(ReplicaReport {
             shard: self.id.shard,
             epoch: chain.epoch,
             joined_epoch: chain
                 .member(self.id.node, self.id.disk)
-                .map_or(Epoch::ZERO, |m| m.joined_epoch),
+                .map_or(Epoch::ZERO, |member| member.joined_epoch),
             standing: status.standing,
             synced: status.synced && !has_ceded,
             in_sync: status.in_sync && !has_ceded,
@@ -122,11 +138,7 @@ impl Replica {
             fenced: status.fenced.is_some(),
             serving_reads: status.serving_reads,
             copying: self.up.is_none() || status.catching_up.is_some() || self.is_settling(now),
-            why: match self.has_complete_state() {
-                true if has_ceded => RANGE_CEDED.to_owned(),
-                true => status.why,
-                false => STATE_INCOMPLETE.to_owned(),
-            },
+            why,
             data_range: rows.filter(|rows| *rows != chain.range || self.is_orphan()),
             copied_bytes: Some(status.copied.state_bytes + status.copied.log_bytes),
             is_merging: self.is_merging(),
@@ -148,13 +160,13 @@ impl Replica {
         let Some(chain) = self.chain() else {
             return "no config for this shard yet".into();
         };
-        if let Some(evidence) = self.meta.newest().and_then(|m| m.fenced.as_ref()) {
+        if let Some(evidence) = self.meta.newest().and_then(|meta| meta.fenced.as_ref()) {
             return format!("fenced: {evidence}");
         }
         if let Some(other) = chain
             .members
             .iter()
-            .find(|m| m.node == self.id.node && m.disk != self.id.disk)
+            .find(|member| member.node == self.id.node && member.disk != self.id.disk)
         {
             return format!(
                 "the chain names disk {} for this node, but its data directory is disk {} \

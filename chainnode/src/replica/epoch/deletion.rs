@@ -125,11 +125,8 @@ impl Replica {
             return;
         }
         self.deletion = Deletion::Done;
-        if let Some(mut meta) = self
-            .meta
-            .newest()
-            .cloned()
-            .filter(|_| self.must_start_empty())
+        if self.must_start_empty()
+            && let Some(mut meta) = self.meta.newest().cloned()
         {
             self.deletion = Deletion::None;
             self.sync.set_barrier(Some(Seq::ZERO));
@@ -159,7 +156,7 @@ impl Replica {
         if recovered
             .meta
             .as_ref()
-            .is_none_or(|m| m.descent() != Descent::Deleted)
+            .is_none_or(|meta| meta.descent() != Descent::Deleted)
         {
             return Deletion::None;
         }

@@ -43,7 +43,7 @@ impl Replica {
         };
         // A config that is still being persisted counts as held, so later offers are compared with
         // it.
-        let held = self.meta.newest().map(|m| &m.chain);
+        let held = self.meta.newest().map(|meta| &meta.chain);
         let verdict = match accept_chain(held, &chain) {
             Err(ConfigError::StaleEpoch { .. }) if self.has_mutant(Mutant::OlderConfigAccepted) => {
                 Ok(Acceptance::Newer)
@@ -109,7 +109,7 @@ impl Replica {
 
     /// Returns this replica's entry if `chain` is a recovery that chooses it (M3).
     pub(in crate::replica) fn chosen_in(&self, chain: &ChainConfig) -> Option<Member> {
-        let is_own = |m: &Member| m.node == self.id.node && m.disk == self.id.disk;
+        let is_own = |member: &Member| member.node == self.id.node && member.disk == self.id.disk;
         chain.recovered_member().copied().filter(is_own)
     }
 
@@ -127,7 +127,7 @@ impl Replica {
             && self
                 .meta
                 .newest()
-                .is_none_or(|m| !matches!(m.descent(), Descent::AwaitsFork | Descent::Merged))
+                .is_none_or(|meta| !matches!(meta.descent(), Descent::AwaitsFork | Descent::Merged))
             && state.scan.is_none()
             && state.merge_until <= self.log.last()
             && !(self.state.is_invalid() && lacks_origin)
@@ -136,7 +136,7 @@ impl Replica {
     /// Records, after a complete state transfer, that log and state now belong to the history of
     /// the chain's latest operator recovery (M3).
     pub(in crate::replica) fn adopt_recovery(&mut self, out: &mut Outputs) {
-        if let Some(recovered) = self.chain().map(|c| c.recovered) {
+        if let Some(recovered) = self.chain().map(|chain| chain.recovered) {
             let end = self.chain().and_then(|chain| chain.range.end.clone());
             self.meta.change(out, |meta| {
                 meta.set_descent(Descent::Recovery(recovered));
@@ -166,7 +166,10 @@ impl Replica {
 
     /// C1: enters the epoch of a config once that config is durable.
     pub(in crate::replica) fn enter_persisted_epoch(&mut self, now: Mono, out: &mut Outputs) {
-        let Some(durable) = self.meta.durable().filter(|_| !self.is_orphan()) else {
+        if self.is_orphan() {
+            return;
+        }
+        let Some(durable) = self.meta.durable() else {
             return;
         };
         let newer = durable.chain.epoch > self.epoch()
@@ -181,7 +184,7 @@ impl Replica {
     fn enter_epoch(&mut self, now: Mono, chain: ChainConfig, out: &mut Outputs) {
         let was_head = self.is_head();
         let epoch = chain.epoch;
-        let is_split = self.chain().is_some_and(|c| c.range != chain.range);
+        let is_split = self.chain().is_some_and(|old| old.range != chain.range);
         if is_split && self.has_mutant(Mutant::LeaseOutlivesSplit) {
             self.promises.break_except(None);
         }
@@ -235,7 +238,10 @@ impl Replica {
             self.sync.set_barrier(Some(self.log.last()));
             self.record_activity(now, out);
         }
-        let paid = self.meta.newest().is_some_and(|m| m.paid == chain.epoch);
+        let paid = self
+            .meta
+            .newest()
+            .is_some_and(|meta| meta.paid == chain.epoch);
         if let Some(until) = self.promises.forgotten_until(chain.epoch)
             && !paid
             && !self.has_mutant(Mutant::DebtForgottenByRestart)
@@ -256,10 +262,10 @@ impl Replica {
     /// may a replica be in sync and empty (C4).
     fn create(&mut self, chain: &ChainConfig, out: &mut Outputs) {
         let empty = self.log.last() == Seq::ZERO && self.commit() == Seq::ZERO;
-        let Some(member) = self
-            .membership()
-            .filter(|_| empty && !self.state.is_invalid())
-        else {
+        if !empty || self.state.is_invalid() {
+            return;
+        }
+        let Some(member) = self.membership() else {
             return;
         };
         self.meta.change(out, |meta| {
@@ -274,7 +280,7 @@ impl Replica {
     /// Announces our persisted epoch to every peer that has not confirmed it (C5).
     pub(in crate::replica) fn announce(&self, out: &mut Outputs) {
         for &peer in self.announcements.unconfirmed() {
-            let reply_wanted = self.lease_waits.peers().any(|f| f == peer);
+            let reply_wanted = self.lease_waits.peers().any(|awaited| awaited == peer);
             self.send(peer, Body::Announce { reply_wanted }, out);
         }
     }
@@ -346,8 +352,14 @@ impl Replica {
         }
         let epoch = self.epoch();
         // Only for the current epoch: a newer one that is being persisted has its own lease waits.
-        let pending = self.meta.newest().is_some_and(|m| m.chain.epoch != epoch);
-        if epoch > Epoch::ZERO && !pending && self.meta.newest().is_some_and(|m| m.paid != epoch) {
+        let pending = self
+            .meta
+            .newest()
+            .is_some_and(|meta| meta.chain.epoch != epoch);
+        if epoch > Epoch::ZERO
+            && !pending
+            && self.meta.newest().is_some_and(|meta| meta.paid != epoch)
+        {
             self.meta.change(out, |meta| meta.paid = epoch);
             out.events.push(Event::DebtsPaid { epoch });
         }

@@ -115,7 +115,7 @@ impl Lease {
         self.until = self.until.max(at.plus(limits::shortened(lease_of(round))));
         let newer = self
             .completed
-            .is_none_or(|c| c.incarnation != round.incarnation || c.no < round.no);
+            .is_none_or(|last| last.incarnation != round.incarnation || last.no < round.no);
         if newer {
             self.completed = Some(round);
         }

@@ -150,7 +150,11 @@ impl CatchUp {
             _ => None,
         };
         // The first moments are too short for an estimate.
-        let left_ms = left_ms.filter(|_| now.since(run.began) >= ESTIMATE_AFTER);
+        let left_ms = if now.since(run.began) >= ESTIMATE_AFTER {
+            left_ms
+        } else {
+            None
+        };
         let saturate = |n: u128| u64::try_from(n).unwrap_or(u64::MAX);
         Some(CatchUpProgress {
             bytes: run.bytes,

@@ -20,7 +20,7 @@ impl Replica {
         }
         let successor = self
             .chain()
-            .and_then(|c| c.successor(self.id.node))
+            .and_then(|chain| chain.successor(self.id.node))
             .copied();
         if let Some(member) = successor {
             self.down.open_to_successor(self.id.incarnation, member);
@@ -146,7 +146,9 @@ impl Replica {
         disk: DiskId,
         out: &mut Outputs,
     ) {
-        let is_member = self.chain().is_some_and(|c| c.position(from).is_some());
+        let is_member = self
+            .chain()
+            .is_some_and(|chain| chain.position(from).is_some());
 
         // J6: a learner would seem to have caught up before the merge record.
         let is_source = self.may_replicate() && !self.is_paused_by_merge();

@@ -53,7 +53,7 @@ impl Replica {
                 !hello.learner
                     && chain
                         .predecessor(self.id.node)
-                        .is_some_and(|m| m.node == from)
+                        .is_some_and(|member| member.node == from)
             }
             Some(Role::Head | Role::Solo) => false,
             None => hello.learner && self.learner.is_wanted(),

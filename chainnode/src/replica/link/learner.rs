@@ -97,7 +97,9 @@ impl Replica {
     pub(in crate::replica) fn is_settling(&self, now: Mono) -> bool {
         let learner = &self.learner;
         let has_copies = self.chain().is_some_and(|chain| chain.members.len() > 1);
-        let has_time = (learner.caught_up_at).is_none_or(|at| now.since(at) < SETTLE_MAX);
+        let has_time = learner
+            .caught_up_at
+            .is_none_or(|at| now.since(at) < SETTLE_MAX);
         self.follows_source()
             && (has_copies || self.has_mutant(Mutant::EngineAwaitedByLastCopy))
             && (learner.was_slow || learner.is_slow(now))

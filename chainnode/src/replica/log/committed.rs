@@ -17,7 +17,12 @@ impl Replica {
 
     /// Returns true if the state has every record of the log from before `epoch`.
     pub(crate) fn has_applied_before(&self, epoch: Epoch) -> bool {
-        let is_since = |seq| (self.log.origins.at(seq)).is_some_and(|origin| origin.epoch >= epoch);
+        let is_since = |seq| {
+            self.log
+                .origins
+                .at(seq)
+                .is_some_and(|origin| origin.epoch >= epoch)
+        };
         let (applied, next) = (self.applied(), self.applied().next());
         if next <= self.log.last() {
             return self.log.origins.at(next).is_none() || is_since(next);
@@ -55,7 +60,9 @@ impl Replica {
             .at(self.commit())
             .map(|origin| origin.epoch);
         let descent = self.meta.newest().map(|meta| meta.descent());
-        let recovered = (self.last_chain()).map(|chain| Descent::Recovery(chain.recovered));
+        let recovered = self
+            .last_chain()
+            .map(|chain| Descent::Recovery(chain.recovered));
         descent.is_some()
             && descent == recovered
             && written.unwrap_or_default() >= forced_thaw
@@ -66,8 +73,10 @@ impl Replica {
 
     /// Returns the config in force, or the last one of a shard that has ended.
     pub(crate) fn last_chain(&self) -> Option<&ChainConfig> {
-        let ended = || self.newest_config().filter(|_| self.is_orphan());
-        self.chain().or_else(ended)
+        match self.chain() {
+            None if self.is_orphan() => self.newest_config(),
+            chain => chain,
+        }
     }
 
     /// Returns the records after the commit point, which are all in memory.
@@ -97,7 +106,9 @@ impl Replica {
 
 /// Returns the records of `groups` that are in (`after`, `to`].
 pub(crate) fn records_between(groups: &[Group], after: Seq, to: Seq) -> Vec<Group> {
-    let parts = groups.iter().filter_map(|it| log::slice(it, after, to));
+    let parts = groups
+        .iter()
+        .filter_map(|group| log::slice(group, after, to));
     parts.collect()
 }
 

@@ -151,9 +151,10 @@ impl<T> KeyIndex<T> {
             let (hash, newest) = (self.links[at].hash, self.first + at as u32);
             let bucket = self.bucket_of(hash);
             let before = std::mem::replace(&mut self.buckets[bucket], Bucket { newest, hash });
-            let other = match before.hash == hash {
-                true => self.link_at(before.newest).map_or(0, |link| link.other),
-                false => before.newest,
+            let other = if before.hash == hash {
+                self.link_at(before.newest).map_or(0, |link| link.other)
+            } else {
+                before.newest
             };
             let link = &mut self.links[at];
             (link.earlier, link.other) = (before.newest, other);

@@ -225,14 +225,17 @@ impl Replica {
             mut damage,
             ..
         } = recovered;
-        let known = (self.state.progress().applied_origin)
+        let known = self
+            .state
+            .progress()
+            .applied_origin
             .or((applied == Seq::ZERO).then_some(ORIGIN_NONE));
         // If a truncation entry was corrupted, the truncated records reappear. The state holds only
         // committed records, so its origin is authoritative.
-        let logged = origins.iter().rev().find(|s| s.first <= applied);
-        let is_other = logged.is_some_and(|s| known.is_some_and(|known| known != s.origin));
+        let logged = origins.iter().rev().find(|span| span.first <= applied);
+        let is_other = logged.is_some_and(|span| known.is_some_and(|known| known != span.origin));
         if log_start <= applied && applied <= log_end && !is_other {
-            origins.retain(|s| s.first <= applied);
+            origins.retain(|span| span.first <= applied);
             if let Some(origin) = known
                 && origins.is_empty()
                 && applied > Seq::ZERO
@@ -246,7 +249,7 @@ impl Replica {
             self.log = LogWindow::new(log_start, applied, origins, generation);
             for group in &groups {
                 let intact = log::slice(group, self.log.last(), log_end)
-                    .filter(|g| g.first == self.log.last().next() && g.check().is_ok());
+                    .filter(|group| group.first == self.log.last().next() && group.check().is_ok());
                 match intact {
                     Some(group) => self.push_group(group),
                     None => break,
@@ -263,9 +266,12 @@ impl Replica {
                 self.truncate_log(end, out);
             }
         } else {
-            damage.get_or_insert_with(|| match is_other {
-                true => format!("the log and the state hold different records at {applied}"),
-                false => format!("the log holds {log_start}..{log_end}, the state is at {applied}"),
+            damage.get_or_insert_with(|| {
+                if is_other {
+                    format!("the log and the state hold different records at {applied}")
+                } else {
+                    format!("the log holds {log_start}..{log_end}, the state is at {applied}")
+                }
             });
             match known {
                 Some(origin) if !self.state.is_partial() => self.reset_log(applied, origin, out),
@@ -278,7 +284,9 @@ impl Replica {
         }
         // S1: a crash must not leave the shorter log without the metadata that marks it unsynced.
         let repair = out.persist.split_off(first_write);
-        if let Some(what) = damage.filter(|_| !self.has_mutant(Mutant::DamageCutOff)) {
+        if let Some(what) = damage
+            && !self.has_mutant(Mutant::DamageCutOff)
+        {
             out.events.push(Event::Damaged { what });
             self.lose_sync(out);
             // P5: the metadata that recorded a fork may be lost, and a fork must not happen twice.

@@ -37,8 +37,8 @@ pub(in crate::replica) enum ForkPoint {
 impl Origins {
     /// Builds the list from spans in order; an empty list is a log that begins at 0.
     pub(in crate::replica) fn new(mut spans: Vec<OriginSpan>, start: Seq) -> Self {
-        spans.retain(|s| s.first > Seq::ZERO);
-        if start == Seq::ZERO && spans.first().is_none_or(|s| s.first > Seq::ZERO) {
+        spans.retain(|span| span.first > Seq::ZERO);
+        if start == Seq::ZERO && spans.first().is_none_or(|span| span.first > Seq::ZERO) {
             spans.insert(
                 0,
                 OriginSpan {
@@ -53,7 +53,7 @@ impl Origins {
 
     /// Returns the lowest position whose origin is known.
     pub(in crate::replica) fn base(&self) -> Seq {
-        self.spans.first().map_or(Seq::ZERO, |s| s.first)
+        self.spans.first().map_or(Seq::ZERO, |span| span.first)
     }
 
     pub(in crate::replica) fn is_empty(&self) -> bool {
@@ -62,24 +62,24 @@ impl Origins {
 
     /// Returns the origin of the record at `seq`. Positions beyond the end have the last origin.
     pub(in crate::replica) fn at(&self, seq: Seq) -> Option<Origin> {
-        let after = self.spans.partition_point(|s| s.first <= seq);
+        let after = self.spans.partition_point(|span| span.first <= seq);
         Some(self.spans[after.checked_sub(1)?].origin)
     }
 
     fn push(&mut self, origin: Origin, first: Seq) {
-        if self.spans.last().is_none_or(|s| s.origin != origin) {
+        if self.spans.last().is_none_or(|span| span.origin != origin) {
             self.spans.push(OriginSpan { origin, first });
         }
     }
 
     fn truncate(&mut self, after: Seq) {
-        self.spans.retain(|s| s.first <= after);
+        self.spans.retain(|span| span.first <= after);
     }
 
     fn trim(&mut self, start: Seq) {
         let keep = self
             .spans
-            .partition_point(|s| s.first <= start)
+            .partition_point(|span| span.first <= start)
             .saturating_sub(1);
         self.spans.drain(..keep);
     }
@@ -88,13 +88,13 @@ impl Origins {
     pub(in crate::replica) fn from(&self, from: Seq) -> Vec<OriginSpan> {
         let keep = self
             .spans
-            .partition_point(|s| s.first <= from)
+            .partition_point(|span| span.first <= from)
             .saturating_sub(1);
         self.spans[keep..]
             .iter()
-            .map(|s| OriginSpan {
-                origin: s.origin,
-                first: s.first.max(from),
+            .map(|span| OriginSpan {
+                origin: span.origin,
+                first: span.first.max(from),
             })
             .collect()
     }
@@ -124,7 +124,7 @@ impl Origins {
             .spans
             .iter()
             .chain(&theirs.spans)
-            .map(|s| s.first)
+            .map(|span| span.first)
             .filter(|first| *first > low && *first <= high)
             .collect();
         ends.sort();
@@ -200,7 +200,9 @@ impl LogWindow {
 
     /// Returns the cumulative size of the released and the cached groups, in bytes.
     fn weight(&self) -> u64 {
-        self.groups.back().map_or(self.released, |k| k.weight)
+        self.groups
+            .back()
+            .map_or(self.released, |cached| cached.weight)
     }
 
     pub(in crate::replica) const fn last(&self) -> Seq {
@@ -276,7 +278,11 @@ impl LogWindow {
 
     /// Drops everything after `after` (rule L2) and raises the generation (rule L3).
     pub(in crate::replica) fn truncate(&mut self, after: Seq) {
-        while self.groups.back().is_some_and(|k| k.group.last > after) {
+        while self
+            .groups
+            .back()
+            .is_some_and(|cached| cached.group.last > after)
+        {
             let cut = self
                 .groups
                 .pop_back()
@@ -328,7 +334,12 @@ impl LogWindow {
 
     /// Releases groups at or below `applied`, except for the newest `kept` bytes.
     pub(in crate::replica) fn release(&mut self, applied: Seq, kept: usize) {
-        while self.bytes() > kept && self.groups.front().is_some_and(|k| k.group.last <= applied) {
+        while self.bytes() > kept
+            && self
+                .groups
+                .front()
+                .is_some_and(|cached| cached.group.last <= applied)
+        {
             if let Some(kept) = self.groups.pop_front() {
                 self.released = kept.weight;
             }
@@ -351,7 +362,7 @@ impl LogWindow {
         if self
             .groups
             .get(from)
-            .is_none_or(|k| k.group.first > after.next())
+            .is_none_or(|cached| cached.group.first > after.next())
         {
             return None;
         }

@@ -87,9 +87,10 @@ impl Recovered {
         let merge = meta.merged.as_ref()?;
         let right = all.get(&merge.right).filter(|right| right.has_data())?;
         let is_pending = !merge.is_flushed && self.state.applied < merge.at;
-        let taken = match is_pending {
-            true => Taken::Committed,
-            false => Taken::Finished,
+        let taken = if is_pending {
+            Taken::Committed
+        } else {
+            Taken::Finished
         };
         // A later split may have given the keys back to the same shard, in a later epoch. Until
         // then its replica is the merged one, even if this replica has ceded those keys.

@@ -59,11 +59,15 @@ impl Left {
     /// Returns true if the log has a merge record that the engine has not applied.
     #[inline]
     pub(super) fn awaits_engine(&self) -> bool {
-        (self.record.as_ref()).is_some_and(|record| record.stage != Stage::Applied)
+        self.record
+            .as_ref()
+            .is_some_and(|record| record.stage != Stage::Applied)
     }
 
     fn uncommitted(&self) -> Option<&Logged> {
-        (self.record.as_ref()).filter(|record| record.stage == Stage::Logged)
+        self.record
+            .as_ref()
+            .filter(|record| record.stage == Stage::Logged)
     }
 
     pub(super) fn uncommitted_at(&self) -> Option<Seq> {
@@ -109,7 +113,10 @@ impl Replica {
     /// Returns true from the merged config until the engine has flushed the merge record.
     pub(crate) fn is_taking_over(&self) -> bool {
         self.merges.left.record.is_some()
-            || (self.meta.newest()).is_some_and(|meta| self.usable_offer(meta).is_some())
+            || self
+                .meta
+                .newest()
+                .is_some_and(|meta| self.usable_offer(meta).is_some())
     }
 
     /// Returns true from the commit of a merge record until the engine has flushed it. Both
@@ -137,22 +144,23 @@ impl Replica {
     /// from before the merge is sure to have the seal that was committed (J3).
     fn usable_offer(&self, meta: &Meta) -> Option<&Offer> {
         let mut offers = self.merges.left.offers.values();
-        let offer = offers.find(|it| Some(&it.seal.plan.start) == meta.data_end.as_ref())?;
+        let offer = offers.find(|offer| Some(&offer.seal.plan.start) == meta.data_end.as_ref())?;
         let (chain, merged) = (&meta.chain, &offer.seal.plan.merged);
         let logged = self.merges.left.uncommitted();
         let fits = meta.lacks_keys()
             && chain.epoch >= merged.epoch
             && chain.range == merged.range
-            && (chain.member(self.id.node, self.id.disk))
-                .is_some_and(|it| merged.members.contains(it))
+            && chain
+                .member(self.id.node, self.id.disk)
+                .is_some_and(|member| merged.members.contains(member))
             && logged.is_none_or(|record| record.merge.seal == offer.seal.position);
         fits.then_some(offer)
     }
 
     /// Returns the position of a merge record that this replica cannot complete under `meta`.
     pub(in crate::replica) fn undone_merge(&self, meta: &Meta) -> Option<Seq> {
-        let at = self.merges.left.uncommitted_at();
-        at.filter(|_| self.usable_offer(meta).is_none())
+        let at = self.merges.left.uncommitted_at()?;
+        self.usable_offer(meta).is_none().then_some(at)
     }
 
     /// J2: returns true if this head could take over the keys as soon as they are sealed.
@@ -169,7 +177,10 @@ impl Replica {
     pub(super) fn on_offer(&mut self, right: ShardId, offer: Option<Offer>, out: &mut Outputs) {
         let was_taking_over = self.is_taking_over();
         self.merges.left.set_offer(right, offer);
-        let Some(meta) = self.meta.newest().filter(|_| was_taking_over) else {
+        if !was_taking_over {
+            return;
+        }
+        let Some(meta) = self.meta.newest() else {
             return;
         };
         if self.lacks_rows(meta) || self.undone_merge(meta).is_some() {
@@ -249,7 +260,12 @@ impl Replica {
 
     /// Continues the take-over that the metadata lists, at a start.
     pub(in crate::replica) fn resume_take_over(&mut self, out: &mut Outputs) {
-        let Some(at) = (self.meta.newest().and_then(Meta::unflushed_merge)).map(|it| it.at) else {
+        let Some(at) = self
+            .meta
+            .newest()
+            .and_then(Meta::unflushed_merge)
+            .map(|merge| merge.at)
+        else {
             return;
         };
         let written = self.meta.last_no();
@@ -280,9 +296,12 @@ impl Replica {
         if !self.is_paused_by_merge() || self.log_refusal().is_some() {
             return None;
         }
-        let meta = (self.meta.newest()).filter(|meta| meta.chain.epoch == self.epoch())?;
-        let offer = self.usable_offer(meta).filter(|_| self.state.is_complete());
-        offer.map(|offer| offer.seal.clone())
+        let meta = self
+            .meta
+            .newest()
+            .filter(|meta| meta.chain.epoch == self.epoch())?;
+        let offer = self.usable_offer(meta)?;
+        self.state.is_complete().then(|| offer.seal.clone())
     }
 
     /// J4: skips past the right log, so that no version of its keys falls, and logs the merge.
@@ -384,7 +403,9 @@ impl Replica {
             Stage::Logged if !self.state.is_complete() => return false,
             Stage::Logged => false,
             Stage::Recorded(written) => {
-                let has_rows = (left.offer_for(&record.merge)).is_some_and(|it| it.is_applied);
+                let has_rows = left
+                    .offer_for(&record.merge)
+                    .is_some_and(|offer| offer.is_applied);
                 self.meta.is_durable(written)
                     && (has_rows || self.has_mutant(Mutant::TakeOverBeforeSeal))
             }
@@ -392,8 +413,8 @@ impl Replica {
         let (group, merge) = (record.group.clone(), Box::new(record.merge.clone()));
         let last = self.commit().min(group.last.prev());
         self.apply_up_to(last, Some(merge.range.start.clone()), out);
-        let start = (self.newest_config()).map(|chain| chain.range.start.clone());
-        if let Some(record) = self.merges.left.record.as_mut().filter(|_| is_ready) {
+        let start = self.newest_config().map(|chain| chain.range.start.clone());
+        if is_ready && let Some(record) = &mut self.merges.left.record {
             record.stage = Stage::Sent;
             self.positions.on_sent(group.last);
             out.apply.push(Apply::Merge {
@@ -409,7 +430,9 @@ impl Replica {
     fn finish_take_over(&mut self, out: &mut Outputs) {
         self.release_right(out);
         self.meta.change(out, |meta| {
-            meta.merged.iter_mut().for_each(|it| it.is_flushed = true);
+            if let Some(merge) = &mut meta.merged {
+                merge.is_flushed = true;
+            }
             // No start can replay the log from before the merge.
             meta.forks.clear();
         });

@@ -43,7 +43,8 @@ impl Recovered {
             return by_left;
         }
         // An older fork is a repetition from before the merge. A newer one undoes the merge.
-        self.fork.take_if(|it| it.child.epoch <= meta.chain.epoch);
+        self.fork
+            .take_if(|fork| fork.child.epoch <= meta.chain.epoch);
         (self.state, self.sessions, self.transactions) = Default::default();
         if self.fork.is_none() {
             return Some(Taken::Finished);
@@ -107,9 +108,11 @@ impl Replica {
         let (start, end) = (found.log_start, found.log_end);
         let origins = Origins::new(found.origins, start);
         self.log = LogWindow::new(start, end, origins, found.generation);
-        let recovered = self.newest_config().map_or(Epoch::ZERO, |it| it.recovered);
+        let recovered = self
+            .newest_config()
+            .map_or(Epoch::ZERO, |chain| chain.recovered);
         let last = found.groups.last();
-        self.merges.right.seal = last.and_then(|it| seal_in(it, self.id.shard, recovered));
+        self.merges.right.seal = last.and_then(|group| seal_in(group, self.id.shard, recovered));
         if found.damage.is_some() {
             self.reset_log(Seq::ZERO, ORIGIN_NONE, out);
             self.meta.repeat(out);
@@ -136,13 +139,16 @@ impl Replica {
         if !self.is_merged()
             || self
                 .newest_config()
-                .is_some_and(|it| it.epoch >= chain.epoch)
+                .is_some_and(|held| held.epoch >= chain.epoch)
         {
             return Some(chain);
         }
         if !self.is_retired() {
             let held = self.merges.right.relisted.take();
-            self.merges.right.relisted = held.into_iter().chain([chain]).max_by_key(|it| it.epoch);
+            self.merges.right.relisted = held
+                .into_iter()
+                .chain([chain])
+                .max_by_key(|config| config.epoch);
             return None;
         }
         // First, so that no start finds a placeholder with a log.

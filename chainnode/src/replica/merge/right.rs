@@ -44,7 +44,11 @@ pub(in crate::replica) struct Right {
 
 impl Right {
     pub(super) fn truncate(&mut self, after: Seq) {
-        if self.seal.take_if(|it| it.position.seq > after).is_some() {
+        if self
+            .seal
+            .take_if(|seal| seal.position.seq > after)
+            .is_some()
+        {
             self.is_hurried = false;
             self.taken.take_if(|taken| *taken == Taken::Logged);
         }
@@ -72,7 +76,7 @@ impl Recovered {
         let chain = &self
             .meta
             .as_ref()
-            .filter(|it| it.has_chain_history())?
+            .filter(|meta| meta.has_chain_history())?
             .chain;
         let seal = seal_in(self.groups.last()?, chain.shard, chain.recovered)?;
         let is_applied = false;
@@ -93,7 +97,9 @@ impl Replica {
     }
 
     pub(super) fn push_seal(&mut self, group: &Group) {
-        let recovered = self.newest_config().map_or(Epoch::ZERO, |it| it.recovered);
+        let recovered = self
+            .newest_config()
+            .map_or(Epoch::ZERO, |chain| chain.recovered);
         if let Some(seal) = seal_in(group, self.id.shard, recovered) {
             self.merges.right.seal = Some(seal);
         }
@@ -110,7 +116,7 @@ impl Replica {
     /// Returns the plan, if this head could log its seal now, but for open transactions.
     fn sealable_plan(&self) -> Option<&MergePlan> {
         let plan = self.merges.right.plan.as_ref()?;
-        let is_current = (self.newest_config()).is_some_and(|chain| {
+        let is_current = self.newest_config().is_some_and(|chain| {
             chain.epoch == plan.right_epoch && chain.range == plan.right_range()
         });
         let is_ready = is_current
@@ -158,10 +164,17 @@ impl Replica {
 
     /// J2: logs the seal once no transaction is open.
     fn try_to_seal(&mut self, now: Mono, out: &mut Outputs) {
-        let is_in_time = (self.merges.right.drained_at).is_some_and(|at| now.since(at) < DRAIN_MAX);
-        let Some(plan) = self.sealable_plan().filter(|_| is_in_time).cloned() else {
-            self.merges.right.is_draining = false;
-            return;
+        let is_in_time = self
+            .merges
+            .right
+            .drained_at
+            .is_some_and(|at| now.since(at) < DRAIN_MAX);
+        let plan = match self.sealable_plan() {
+            Some(plan) if is_in_time => plan.clone(),
+            _ => {
+                self.merges.right.is_draining = false;
+                return;
+            }
         };
         if !self.drain_transactions(now, out) && !self.has_mutant(Mutant::SealIgnoresLocks) {
             return;
@@ -187,7 +200,7 @@ impl Replica {
             let left = offer
                 .as_ref()
                 .or(old.as_ref())
-                .map(|it| it.seal.plan.left());
+                .map(|offer| offer.seal.plan.left());
             out.handovers
                 .extend(left.map(|left| MergeRequest::Offer(left, offer).into()));
         }
@@ -227,7 +240,8 @@ impl Replica {
     /// Returns the last position that may be applied.
     #[inline]
     pub(in crate::replica) fn before_seal(&self, last: Seq) -> Seq {
-        (self.seal()).map_or(last, |seal| last.min(seal.position.seq.prev()))
+        self.seal()
+            .map_or(last, |seal| last.min(seal.position.seq.prev()))
     }
 
     /// Asks the engine not to delay the last records, because both shards wait for them.

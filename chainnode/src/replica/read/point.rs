@@ -83,9 +83,10 @@ impl ReadView {
     /// # Errors
     /// [`ReadRefusal::NotWhole`]: an unsynced replica serves no reads, not even stale ones (S1).
     pub const fn admit_stale(&self) -> Result<(), ReadRefusal> {
-        match self.whole {
-            true => Ok(()),
-            false => Err(ReadRefusal::NotWhole),
+        if self.whole {
+            Ok(())
+        } else {
+            Err(ReadRefusal::NotWhole)
         }
     }
 

@@ -53,7 +53,10 @@ pub fn merge(
     limit: PageLimit,
     reverse: bool,
 ) -> Result<ReadPage, MissingBase> {
-    let covered = rows.last().map(|(key, _)| key.clone()).filter(|_| more);
+    let covered = match rows.last() {
+        Some((key, _)) if more => Some(key.clone()),
+        _ => None,
+    };
     merge_through(rows, covered, overlay, limit, reverse)
 }
 

@@ -22,7 +22,9 @@ impl Replica {
         }
         // Writes to the shard's other keys move the overlay on within milliseconds.
         let touches = |group: &Group| {
-            (group.views()).any(|record| record.keys().any(|(key, _)| range.contains(key)))
+            group
+                .views()
+                .any(|record| record.keys().any(|(key, _)| range.contains(key)))
         };
         let groups = self.log.read(since, self.last(), usize::MAX);
         groups.is_some_and(|groups| !groups.iter().any(touches))

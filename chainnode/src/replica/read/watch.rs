@@ -149,9 +149,10 @@ impl Watch {
         let is_final = replica.is_merged();
         if replica.is_paused_by_merge() && !is_final {
             self.fresh_at.get_or_insert(now);
-            return match self.is_stale_too_long(now) {
-                true => WatchStep::End(WatchEnd::Behind),
-                false => WatchStep::Wait(now.plus(POLL_INTERVAL)),
+            return if self.is_stale_too_long(now) {
+                WatchStep::End(WatchEnd::Behind)
+            } else {
+                WatchStep::Wait(now.plus(POLL_INTERVAL))
             };
         }
         let view = replica.read_view();
@@ -172,20 +173,22 @@ impl Watch {
             Err(end) => return WatchStep::End(end),
         };
         let (last, oldest) = (replica.last(), replica.log.start());
-        let commit = match is_final || replica.has_mutant(Mutant::WatchShowsUncommitted) {
-            true => last,
-            false => view.commit,
+        let commit = if is_final || replica.has_mutant(Mutant::WatchShowsUncommitted) {
+            last
+        } else {
+            view.commit
         };
         self.commit = commit;
         if at.seq > commit {
             // Another member was ahead. Under a lease, the record is either here and about to
             // commit, or does not exist.
-            return match fresh && at.seq > last {
-                true => WatchStep::End(WatchEnd::Beyond {
+            return if fresh && at.seq > last {
+                WatchStep::End(WatchEnd::Beyond {
                     asked: at.seq,
                     last,
-                }),
-                false => WatchStep::Wait(now.plus(POLL_INTERVAL)),
+                })
+            } else {
+                WatchStep::Wait(now.plus(POLL_INTERVAL))
             };
         }
         if at.seq < oldest {
@@ -193,14 +196,17 @@ impl Watch {
         }
         // Without a lease, the commit point may still be before the split record.
         if self.has_moved_keys && fresh && at.seq >= *self.split_by.get_or_insert(commit) {
-            return WatchStep::End(match replica.is_past_split_records() {
-                true => WatchEnd::Uncovered,
-                false => WatchEnd::Behind,
+            return WatchStep::End(if replica.is_past_split_records() {
+                WatchEnd::Uncovered
+            } else {
+                WatchEnd::Behind
             });
         }
         // An early mark would confirm a position that may turn out to be invalid.
         let held_since = (self.doubt.is_some() || self.has_moved_keys).then_some(began_at);
-        let mark_at = (self.sent_at.or(held_since))
+        let mark_at = self
+            .sent_at
+            .or(held_since)
             .map_or(now, |since| since.plus(limits::WATCH_PROGRESS_INTERVAL));
         if fresh && now >= mark_at {
             self.sent_at = Some(now);

@@ -72,7 +72,7 @@ impl Trail {
             WatchEnd::Split { child, .. } => {
                 let lead = has_log(child.shard).then(|| Lead::to(child.shard));
                 return lead
-                    .filter(|it| !self.tried.contains(it))
+                    .filter(|child| !self.tried.contains(child))
                     .ok_or(WatchEnd::NotWhole);
             }
             WatchEnd::BeforeMerge { right, .. } => self.leads.push(Lead::to(*right)),
@@ -88,7 +88,10 @@ impl Trail {
             | WatchEnd::Unreadable(_)
             | WatchEnd::Misrouted => return Err(end),
         }
-        let failure = self.failure.take().filter(|it| weight(it) >= weight(&end));
+        let failure = self
+            .failure
+            .take()
+            .filter(|earlier| weight(earlier) >= weight(&end));
         let failure = failure.unwrap_or(end);
         while let Some(lead) = self.leads.pop() {
             if !self.tried.contains(&lead) && has_log(lead.shard) {
@@ -134,7 +137,9 @@ mod tests {
     fn follow(ends: Vec<(u64, WatchEnd)>, logs: &[ShardId]) -> Result<String, WatchEnd> {
         let (mut trail, mut lead, mut path) = (Trail::new(LEFT), Lead::to(LEFT), Vec::new());
         for (seq, end) in ends {
-            lead = trail.next((lead, None), (Seq::new(seq), end), |it| logs.contains(&it))?;
+            lead = trail.next((lead, None), (Seq::new(seq), end), |shard| {
+                logs.contains(&shard)
+            })?;
             let sign = if lead.may_search { "+" } else { "" };
             path.push(format!("{}{sign}", lead.shard));
         }

@@ -60,7 +60,10 @@ impl Submission {
             }
             Command::Turn(turn) => {
                 let locks = turn.locks.keys.iter().map(|(key, _)| key);
-                let bounds = (turn.locks.ranges.iter())
+                let bounds = turn
+                    .locks
+                    .ranges
+                    .iter()
                     .flat_map(|range| range.end.iter().chain([&range.start]));
                 let keys = locks.chain(&turn.reads).chain(bounds);
                 fixed
@@ -103,8 +106,11 @@ impl Replica {
         session: SessionId,
         caller: Option<SessionOwner>,
     ) -> bool {
-        caller.is_some_and(|caller| self.sessions.owner(session).is_some_and(|o| o != caller))
-            && !self.has_mutant(Mutant::OwnerIgnored)
+        caller.is_some_and(|caller| {
+            self.sessions
+                .owner(session)
+                .is_some_and(|owner| owner != caller)
+        }) && !self.has_mutant(Mutant::OwnerIgnored)
     }
 
     /// Checks that `session` exists and that `caller` may close it.
@@ -116,9 +122,10 @@ impl Replica {
         if !self.sessions.contains(session) {
             return Err(Refusal::UnknownSession);
         }
-        match self.is_foreign(session, caller) {
-            true => Err(Refusal::ForeignSession),
-            false => Ok(()),
+        if self.is_foreign(session, caller) {
+            Err(Refusal::ForeignSession)
+        } else {
+            Ok(())
         }
     }
 }

@@ -120,23 +120,23 @@ impl Sessions {
     pub(in crate::replica) fn new(states: Vec<SessionState>) -> Self {
         let open: BTreeMap<SessionId, Session> = states
             .into_iter()
-            .map(|s| {
+            .map(|session| {
                 let mut slots = Slots::default();
-                for state in s.slots {
+                for state in session.slots {
                     slots.set(state);
                 }
                 (
-                    s.session,
+                    session.session,
                     Session {
-                        owner: s.owner,
-                        used: s.used,
+                        owner: session.owner,
+                        used: session.used,
                         slots,
                     },
                 )
             })
             .collect();
         Self {
-            slots_used: open.values().map(|s| s.slots.len()).sum(),
+            slots_used: open.values().map(|session| session.slots.len()).sum(),
             open,
             undo: VecDeque::new(),
         }
@@ -172,7 +172,7 @@ impl Sessions {
     pub(in crate::replica) fn lacks_slot_for(&self, request: RequestId, max: usize) -> bool {
         let held = |table: &Self| {
             let session = table.open.get(&request.session);
-            session.is_some_and(|s| s.slots.get(request.slot).is_some())
+            session.is_some_and(|session| session.slots.get(request.slot).is_some())
         };
         // Only a shard at its limit pays for the lookup.
         self.slots_used >= max && !held(self)
@@ -236,7 +236,8 @@ impl Sessions {
     /// Closes all sessions, for the merge record at `seq` (J4).
     pub(in crate::replica) fn close_all(&mut self, seq: Seq) {
         let closed = std::mem::take(&mut self.open).into_iter();
-        (self.undo).extend(closed.map(|(id, session)| (seq, Undo::Closed(id, session))));
+        self.undo
+            .extend(closed.map(|(id, session)| (seq, Undo::Closed(id, session))));
         self.slots_used = 0;
     }
 
@@ -307,12 +308,16 @@ impl Sessions {
         });
         candidates
             .filter(is_eligible)
-            .min_by_key(|s| (Reverse(s.share), s.used))
+            .min_by_key(|session| (Reverse(session.share), session.used))
     }
 
     /// Returns the position of a session's newest write; zero if it has none.
     pub(in crate::replica) fn last_write(&self, session: SessionId) -> Seq {
-        let slots = self.open.get(&session).into_iter().flat_map(|s| &s.slots.0);
+        let slots = self
+            .open
+            .get(&session)
+            .into_iter()
+            .flat_map(|session| &session.slots.0);
         slots.map(|slot| slot.seq).max().unwrap_or(Seq::ZERO)
     }
 

@@ -90,7 +90,7 @@ impl Recovered {
         let is_new = self
             .meta
             .as_ref()
-            .is_none_or(|m| m.descent() == Descent::AwaitsFork);
+            .is_none_or(|meta| meta.descent() == Descent::AwaitsFork);
         !is_new || self.log_end > Seq::ZERO || self.state != StateProgress::default()
     }
 
@@ -112,10 +112,13 @@ impl Recovered {
     pub(in crate::replica) fn take_new_fork(&mut self) -> Option<Box<Fork>> {
         // A crash can fall between the child's metadata and the reset of its log.
         let is_half_started = self.log_end == Seq::ZERO
-            && self.meta.as_ref().is_some_and(|m| m.inherited > Seq::ZERO);
+            && self
+                .meta
+                .as_ref()
+                .is_some_and(|meta| meta.inherited > Seq::ZERO);
         let is_new = !self.has_history() || (is_half_started && self.damage.is_none());
-        if let Some(fork) = self.fork.take_if(|_| is_new) {
-            return Some(fork);
+        if is_new && self.fork.is_some() {
+            return self.fork.take();
         }
         if self.fork.as_ref().is_some_and(|fork| !self.is_within(fork)) {
             self.fork = None;
@@ -137,7 +140,7 @@ impl Recovered {
         if let Some(meta) = self
             .meta
             .as_mut()
-            .filter(|m| m.descent() == Descent::AwaitsFork)
+            .filter(|meta| meta.descent() == Descent::AwaitsFork)
             && has_state
             && self.damage.is_some()
         {
@@ -154,7 +157,7 @@ impl Replica {
             && self
                 .meta
                 .newest()
-                .is_some_and(|m| m.descent() == Descent::AwaitsFork)
+                .is_some_and(|meta| meta.descent() == Descent::AwaitsFork)
     }
 
     /// Returns true if a new replica of `chain` may find rows in its range that are not its own: a
@@ -213,10 +216,17 @@ impl Replica {
     /// Sends the config to the other members while the fork is awaited. A member that has not heard
     /// from the masters learns of the child in no other way, and its parent may be the head.
     pub(in crate::replica) fn spread_config(&self, out: &mut Outputs) {
-        let Some(chain) = self.chain().filter(|_| self.is_spreading_config()) else {
+        if !self.is_spreading_config() {
+            return;
+        }
+        let Some(chain) = self.chain() else {
             return;
         };
-        for member in chain.members.iter().filter(|m| m.node != self.id.node) {
+        for member in chain
+            .members
+            .iter()
+            .filter(|member| member.node != self.id.node)
+        {
             self.send(member.node, Body::Refuse(Box::new(chain.clone())), out);
         }
     }
@@ -242,13 +252,16 @@ impl Replica {
     /// split in the middle of a write takes its session along. Only the first shard cannot have
     /// been split off, so only its IDs are plain positions.
     pub(in crate::replica) fn session_id(&self, seq: Seq) -> SessionId {
-        let is_first = self.chain().is_none_or(|c| c.range.start.is_empty());
+        let is_first = self
+            .chain()
+            .is_none_or(|chain| chain.range.start.is_empty());
         let is_plain = is_first
             || self.level() < Level::RELEASE_0_3
             || self.has_mutant(Mutant::SessionIdsCollide);
-        match is_plain {
-            true => SessionId::new(seq.get()),
-            false => SessionId::new(seq.get() ^ (self.id.shard.get() << SESSION_SHARD_SHIFT)),
+        if is_plain {
+            SessionId::new(seq.get())
+        } else {
+            SessionId::new(seq.get() ^ (self.id.shard.get() << SESSION_SHARD_SHIFT))
         }
     }
 }

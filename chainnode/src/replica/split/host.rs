@@ -52,8 +52,9 @@ pub(crate) trait Host {
         let mut order: BTreeSet<_> = recovered.iter().filter_map(first_key).collect();
         let restarted = recovered.values().filter_map(Recovered::restarted_range);
         let restarted: Vec<KeyRange> = restarted.collect();
-        let is_engine_empty =
-            (recovered.values()).all(|found| found.state == StateProgress::default());
+        let is_engine_empty = recovered
+            .values()
+            .all(|found| found.state == StateProgress::default());
         let log_starts = recovered
             .iter()
             .map(|(shard, found)| (*shard, found.log_start));
@@ -145,7 +146,7 @@ pub(crate) trait Host {
         let has_rows = |shard, replica: &Replica| {
             let is_merged = replica
                 .newest_config()
-                .is_some_and(|it| chain.supersedes(it));
+                .is_some_and(|held| chain.supersedes(held));
             (replica.covers(&chain.range.start) || (is_merged && !replica.is_void()))
                 .then_some(shard)
         };
@@ -206,11 +207,12 @@ pub(crate) trait Host {
             }
             Handover::Probe(start) => {
                 let range = self.query_one(shard, |replica| {
-                    let chain = replica.newest_config().filter(|_| !replica.is_orphan());
-                    chain.map(|chain| chain.range.clone())
+                    replica.current_config().map(|chain| chain.range.clone())
                 });
                 let range = range.flatten();
-                let orphans = (range.as_ref()).map_or_else(Vec::new, |it| orphans_in(self, it));
+                let orphans = range
+                    .as_ref()
+                    .map_or_else(Vec::new, |keys| orphans_in(self, keys));
                 for &orphan in &orphans {
                     self.step_replica(orphan, Input::Evict);
                 }
@@ -252,12 +254,7 @@ impl Configs {
     }
 
     fn of(host: &(impl Host + ?Sized)) -> Self {
-        Self::new(host.query(|_, replica| {
-            replica
-                .newest_config()
-                .filter(|_| !replica.is_orphan())
-                .cloned()
-        }))
+        Self::new(host.query(|_, replica| replica.current_config().cloned()))
     }
 
     /// Returns the epoch of a config that supersedes `chain`: a listed one, or one of these.
@@ -283,7 +280,7 @@ fn find_child(host: &(impl Host + ?Sized), parent: ShardId, start: &Bytes) -> Op
     let known = held.chains.iter().rev().chain(&listed);
     // J7: an outdated cluster config can still list the shard that the parent has taken over.
     let merged_in = host
-        .query_one(parent.shard, |it| Some(it.last_merge()?.epoch))
+        .query_one(parent.shard, |replica| Some(replica.last_merge()?.epoch))
         .flatten();
     let mut children =
         known.filter(|chain| chain.range.start == *start && Some(chain.epoch) > merged_in);
@@ -292,7 +289,9 @@ fn find_child(host: &(impl Host + ?Sized), parent: ShardId, start: &Bytes) -> Op
     // the cluster config then shows whether an older child is an orphan.
     let is_outdated = |listed: ChainConfig| listed.epoch < parent.recovered;
     let may_be_orphan = child.epoch < parent.recovered
-        && (host.listed_chain(&parent.range.start)).is_some_and(is_outdated);
+        && host
+            .listed_chain(&parent.range.start)
+            .is_some_and(is_outdated);
     (!may_be_orphan).then(|| child.clone())
 }
 

@@ -8,7 +8,7 @@
 //! A merge makes orphans in the same way, of the right shard's replicas (J3). Those that have the
 //! seal give their rows to the left replica.
 
-use catena_proto::config::KeyRange;
+use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, Seq};
 
 use super::parent::is_wider;
@@ -32,6 +32,15 @@ impl Replica {
         self.ancestry.is_orphan()
     }
 
+    /// Returns the newest config, unless another shard has superseded it.
+    pub(super) fn current_config(&self) -> Option<&ChainConfig> {
+        if self.is_orphan() {
+            None
+        } else {
+            self.newest_config()
+        }
+    }
+
     /// Returns the keys of an orphan that still has data.
     pub(in crate::replica) fn orphaned_rows(&self) -> Option<KeyRange> {
         let has_data = match self.deletion {
@@ -39,8 +48,11 @@ impl Replica {
             Deletion::Recorded | Deletion::Flushing => true,
             Deletion::Done => false,
         };
-        self.data_range()
-            .filter(|_| self.is_orphan() && has_data && !self.is_merged())
+        if self.is_orphan() && has_data && !self.is_merged() {
+            self.data_range()
+        } else {
+            None
+        }
     }
 
     /// Returns true for an orphan without data, which the rest of the node ignores.

@@ -80,7 +80,10 @@ impl Replica {
     /// begins (P5).
     #[must_use]
     pub fn covers(&self, start: &[u8]) -> bool {
-        let Some(meta) = self.meta.newest().filter(|_| !self.is_void()) else {
+        if self.is_void() {
+            return false;
+        }
+        let Some(meta) = self.meta.newest() else {
             return false;
         };
         let mut ends = self.splits.released_ends().chain([&meta.data_end]);
@@ -106,9 +109,10 @@ impl Replica {
             out.handovers.push(Handover::FindChild(key.clone()));
         }
         let is_salvaged = self.splits.is_salvaging() && self.commit_salvaged();
-        let commit = match self.has_mutant(Mutant::ForkBeforeCommit) {
-            true => self.log.durable(),
-            false => self.commit(),
+        let commit = if self.has_mutant(Mutant::ForkBeforeCommit) {
+            self.log.durable()
+        } else {
+            self.commit()
         };
         while let Some(logged) = self.splits.pop_committed(commit) {
             self.on_split_committed(logged, is_salvaged, out);
@@ -245,7 +249,7 @@ impl Replica {
             }
         }
         // The children have their parts. A copy of them at each generation would multiply the log.
-        if let Some(range) = self.data_range().filter(|_| has_forked) {
+        if has_forked && let Some(range) = self.data_range() {
             self.overlay = self.overlay.part(&range, last);
         }
         // A record that the log has lost leaves the child without its data.
@@ -314,14 +318,20 @@ impl Replica {
             return self.cede(start, out);
         }
         // The config may be outdated. A peer with a newer one sends it in response (C3).
-        for member in chain.members.iter().filter(|m| m.node != self.id.node) {
+        for member in chain
+            .members
+            .iter()
+            .filter(|member| member.node != self.id.node)
+        {
             let reply_wanted = false;
             self.send(member.node, Body::Announce { reply_wanted }, out);
         }
     }
 
     fn is_synced_for_any_period(&self) -> bool {
-        self.meta.newest().is_some_and(|m| m.synced_for.is_some())
+        self.meta
+            .newest()
+            .is_some_and(|meta| meta.synced_for.is_some())
     }
 
     /// P5: gives up the keys from `start` on. Later records no longer change their rows.
@@ -335,8 +345,11 @@ impl Replica {
         // M3: the chain's history starts with the data of the member that a recovery chooses, so
         // no other member could fork, and the masters could never remove this one.
         let chosen = self.newest_config().and_then(|chain| self.chosen_in(chain));
-        let chosen = chosen.filter(|_| !self.has_mutant(Mutant::ChosenMemberUnsynced));
-        let period = chosen.map_or(self.newest_period(), |_| Epoch::ZERO);
+        let period = if chosen.is_some() && !self.has_mutant(Mutant::ChosenMemberUnsynced) {
+            Epoch::ZERO
+        } else {
+            self.newest_period()
+        };
         self.meta.change(out, |meta| {
             (meta.data_end, meta.ceded_for) = (Some(start.clone()), period);
         });
@@ -367,7 +380,10 @@ impl Replica {
     /// that has ceded them, or started without them, has not seen that record; only the head then
     /// knows that it is not missing.
     pub(in crate::replica) fn is_past_split_records(&self) -> bool {
-        let has_forked = self.meta.newest().is_some_and(|m| !m.forks.is_empty());
+        let has_forked = self
+            .meta
+            .newest()
+            .is_some_and(|meta| !meta.forks.is_empty());
         let is_solo = self.chain().is_some_and(|chain| chain.members.len() == 1);
         if self.has_ceded_as_member() && !is_solo {
             return false;
@@ -377,7 +393,10 @@ impl Replica {
 
     /// P5: gives up the keys beyond the config's range.
     pub(in crate::replica) fn cede_to_config(&mut self, out: &mut Outputs) {
-        if let Some(end) = self.newest_config().and_then(|c| c.range.end.clone()) {
+        if let Some(end) = self
+            .newest_config()
+            .and_then(|chain| chain.range.end.clone())
+        {
             self.cede(&end, out);
         }
     }
@@ -389,7 +408,9 @@ impl Replica {
             return false;
         }
         self.cede_to_config(out);
-        if let Some(chain) = self.newest_config().filter(|_| self.ancestry.is_covered()) {
+        if self.ancestry.is_covered()
+            && let Some(chain) = self.newest_config()
+        {
             // P8: the parent may have the last copy of the rows.
             let is_recovery = self.awaits_fork() && self.chosen_in(chain).is_some();
             out.handovers.push(if is_recovery {

@@ -98,7 +98,10 @@ impl Recovered {
                 continue;
             };
             let end = child.range.end.clone();
-            let has_rows = (self.fork.as_ref()).is_none_or(|fork| !is_wider(&end, &fork.data_end));
+            let has_rows = self
+                .fork
+                .as_ref()
+                .is_none_or(|fork| !is_wider(&end, &fork.data_end));
             if has_rows && log_starts.get(&child.shard) == Some(&group.last) {
                 past_forks::push(&mut forks, (group.last, &child), end, level);
             } else {

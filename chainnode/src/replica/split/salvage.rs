@@ -56,8 +56,11 @@ impl Replica {
     ) {
         let start = &child.range.start;
         // The child repeats its request.
-        let is_settled = self.meta.is_settled() && !self.has_unflushed_merge();
-        let Some(meta) = self.meta.newest().filter(|_| is_settled) else {
+
+        if !self.meta.is_settled() || self.has_unflushed_merge() {
+            return;
+        }
+        let Some(meta) = self.meta.newest() else {
             return;
         };
         if meta.chain.range.contains(start) || !is_before(start, meta.data_end.as_ref()) {

@@ -96,14 +96,20 @@ impl Splits {
 
     /// Removes and returns the split records at these positions.
     pub(in crate::replica) fn take_logged(&mut self, at: RangeInclusive<Seq>) -> Vec<Logged> {
-        let from = self.logged.partition_point(|l| l.group.last < *at.start());
-        let to = self.logged.partition_point(|l| l.group.last <= *at.end());
+        let from = self
+            .logged
+            .partition_point(|logged| logged.group.last < *at.start());
+        let to = self
+            .logged
+            .partition_point(|logged| logged.group.last <= *at.end());
         self.logged.drain(from..to.max(from)).collect()
     }
 
     /// Returns true if an uncommitted split record takes `key` away.
     pub(in crate::replica) fn has_logged_up_to(&self, key: &Bytes) -> bool {
-        self.logged.iter().any(|l| l.child.range.start <= *key)
+        self.logged
+            .iter()
+            .any(|logged| logged.child.range.start <= *key)
     }
 
     /// Returns the position of the first uncommitted split record after `seq`.
@@ -115,8 +121,8 @@ impl Splits {
     /// Returns the position of the first uncommitted split record whose key is in `range`.
     pub(in crate::replica) fn first_logged_in(&self, range: &KeyRange) -> Option<Seq> {
         let mut logged = self.logged.iter();
-        let first = logged.find(|l| range.contains(&l.child.range.start));
-        first.map(|l| l.group.last)
+        let first = logged.find(|logged| range.contains(&logged.child.range.start));
+        first.map(|logged| logged.group.last)
     }
 
     pub(in crate::replica) fn is_foreign(&self, key: &[u8]) -> bool {

@@ -216,7 +216,7 @@ impl Attempt {
             return unavailable(&home);
         }
         let is_late = now.since(self.sent_at) >= LATE_AFTER;
-        let late = self.silent_part().filter(|_| is_late);
+        let late = if is_late { self.silent_part() } else { None };
         match (&self.unreachable, &self.conflict) {
             (Some(key), _) => unavailable(key),
             (None, Some((key, locked))) if late.is_none_or(|late| late == key) => locked.clone(),

@@ -98,7 +98,10 @@ impl<'a> Conflicts<'a> {
         let older = queue.claims.conflicts(locks);
         let older =
             older.filter(|other| *other < rank && !is_passed(*other) && !is_ignored(*other));
-        (older.max().map(Blocker::Waiter)).or_else(|| self.held_lock(locks))
+        older
+            .max()
+            .map(Blocker::Waiter)
+            .or_else(|| self.held_lock(locks))
     }
 
     /// Returns a prepare that conflicts with `locks`. It stops blocking once its resolve is in the
@@ -122,7 +125,8 @@ impl<'a> Conflicts<'a> {
         let prepares = table.claims.conflicts_by_key(&waiter.locks);
         let turns = queue.claims.conflicts_by_key(&waiter.locks);
         let turns = turns.filter(|(_, rank)| !self.passes_turn(waiter, *rank));
-        (prepares.map(|(key, seq)| (key, Blocker::Prepare(seq))))
+        prepares
+            .map(|(key, seq)| (key, Blocker::Prepare(seq)))
             .chain(turns.map(|(key, rank)| (key, Blocker::Waiter(rank))))
             .find(|(_, blocker)| queue.is_stalled(*blocker))
     }

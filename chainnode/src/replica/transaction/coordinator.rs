@@ -381,7 +381,9 @@ impl Coordinator {
             }
             _ => {}
         }
-        if let Some(probed) = attempt.obstacle.take().filter(|_| has_passed) {
+        if let Some(probed) = attempt.obstacle.take()
+            && has_passed
+        {
             self.obstacles.remove(&probed);
             // T5: its lock is out of key order, so the other parts must not wait.
             attempt.is_ordered = false;
@@ -449,7 +451,10 @@ impl Coordinator {
                 continue;
             };
             attempt.may_probe = attempt.parts.is_empty()
-                && (attempt.obstacle.as_ref()).is_some_and(|it| self.obstacles.contains(it));
+                && attempt
+                    .obstacle
+                    .as_ref()
+                    .is_some_and(|obstacle| self.obstacles.contains(obstacle));
             if attempt.timeout_at <= now {
                 for part in attempt.parts_in(Progress::Sent) {
                     self.obstacles.add_silent(part.shard, attempt.sent_at, now);
@@ -458,7 +463,7 @@ impl Coordinator {
             // The last wait of a request for a lock does not make that shard unreachable.
             let is_last_wait =
                 attempt.is_ordered && attempt.give_up_at <= now && now < attempt.timeout_at;
-            if let Some(key) = attempt.silent_part().cloned().filter(|_| !is_last_wait) {
+            if !is_last_wait && let Some(key) = attempt.silent_part().cloned() {
                 attempt.vote_timeout = (attempt.vote_timeout * 2).min(VOTE_TIMEOUT_MAX);
                 self.abort(term, ranks, &mut attempt, Some(key), out);
             }

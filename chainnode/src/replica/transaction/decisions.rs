@@ -104,11 +104,12 @@ impl Replica {
             home: attempt.transaction.home_key(),
             branch,
             parts: Vec::from_iter(
-                prepared(&attempt).map(|(it, vote)| (it.span.clone(), vote.position)),
+                prepared(&attempt).map(|(part, vote)| (part.span.clone(), vote.position)),
             ),
         });
-        let bytes =
-            (decision.clone()).map(|decision| TransactionRecord::Decision(decision).encode());
+        let bytes = decision
+            .clone()
+            .map(|decision| TransactionRecord::Decision(decision).encode());
         match self.admit_outcome(batch, &attempt, bytes.as_ref(), out) {
             Ok(true) => {}
             Ok(false) => return attempt.release(out),
@@ -147,10 +148,8 @@ impl Replica {
         out: &mut Outputs,
     ) -> Result<bool, Refusal> {
         let (shard, request) = (self.id.shard, &attempt.submission.request);
-        let checked = request
-            .id
-            .filter(|_| !self.has_mutant(Mutant::RetryRunsAgain));
-        if let Some(id) = checked
+        if let Some(id) = request.id
+            && !self.has_mutant(Mutant::RetryRunsAgain)
             && self.reply_to_retry(id, request.reply_to, out)?
         {
             return Ok(false);

@@ -183,8 +183,11 @@ impl Obstacles {
 
     /// Returns true if no attempt has probed the obstacle for a tick, so that the caller may.
     pub(super) fn begin_probe(&mut self, obstacle: &Obstacle, now: Mono) -> bool {
-        let is_due = (self.probed_at.get(obstacle)).is_none_or(|at| now.since(*at) >= TICK);
-        if let Some(at) = self.probed_at.get_mut(obstacle).filter(|_| is_due) {
+        let is_due = self
+            .probed_at
+            .get(obstacle)
+            .is_none_or(|at| now.since(*at) >= TICK);
+        if is_due && let Some(at) = self.probed_at.get_mut(obstacle) {
             *at = now;
         }
         is_due

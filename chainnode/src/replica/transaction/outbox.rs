@@ -42,7 +42,9 @@ impl Outbox {
     /// Asserts the invariants that hold between steps. `last` is the end of the log.
     pub(super) fn check_invariants(&self, last: Seq) {
         assert!(
-            (self.messages.back()).map_or(self.bytes == 0, |(seq, _)| *seq <= last),
+            self.messages
+                .back()
+                .map_or(self.bytes == 0, |(seq, _)| *seq <= last),
             "T3, T7, T8: a message waits for a record that is in the log"
         );
     }

@@ -226,8 +226,10 @@ impl Replica {
                 self.refuse_waiter(work, Refusal::Locked { shard, awaited }, out);
             }
         }
-        let range = self.chain().map(|chain| chain.range.clone());
-        let Some(range) = range.filter(|_| !self.has_unlogged_split()) else {
+        if self.has_unlogged_split() {
+            return;
+        }
+        let Some(range) = self.chain().map(|chain| chain.range.clone()) else {
             return;
         };
         let has_resolved = self.resolve(batch, attempt, verdict);

@@ -145,7 +145,10 @@ impl Waiter {
     }
 
     pub(super) fn only_reads(&self) -> bool {
-        (self.locks.keys.iter()).all(|(_, mode)| *mode == LockMode::Shared)
+        self.locks
+            .keys
+            .iter()
+            .all(|(_, mode)| *mode == LockMode::Shared)
     }
 }
 
@@ -213,7 +216,8 @@ impl Queue {
 
     /// Returns the waiter of this rank if it is a granted turn.
     pub(super) fn granted(&self, rank: Rank) -> Option<&Waiter> {
-        (self.get(rank)).filter(|waiter| matches!(waiter.work, Work::Held(_)))
+        self.get(rank)
+            .filter(|waiter| matches!(waiter.work, Work::Held(_)))
     }
 
     /// Returns the stalled turn that a request older than `rank` is parked behind, if that turn
@@ -341,7 +345,8 @@ impl Queue {
     pub(super) fn stall(&mut self, holder: Blocker, locks: &LockSet) {
         if self.stalled.insert(holder) {
             let waiting = self.claims.conflicts(locks);
-            (self.woken).extend(waiting.filter(|rank| Blocker::Waiter(*rank) != holder));
+            self.woken
+                .extend(waiting.filter(|rank| Blocker::Waiter(*rank) != holder));
         }
     }
 

@@ -61,7 +61,7 @@ impl Resolution {
             start: Bytes::new(),
             end: Some(range.start.clone()),
         };
-        let after = (range.end.clone()).map(|start| KeyRange { start, end: None });
+        let after = range.end.clone().map(|start| KeyRange { start, end: None });
         let outside = |span: &KeyRange| {
             [
                 span.overlap(&before),

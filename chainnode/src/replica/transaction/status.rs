@@ -74,8 +74,10 @@ impl Replica {
     ///
     /// A later prepare does not count: its vote leaves only after every member knows its commit.
     pub(crate) fn page_obstacle(&self, range: &KeyRange, reverse: bool) -> Option<&Bytes> {
-        let locked = self.locked_key(range, self.commit(), reverse);
-        locked.filter(|_| !self.has_mutant(Mutant::PageIgnoresLock))
+        if self.has_mutant(Mutant::PageIgnoresLock) {
+            return None;
+        }
+        self.locked_key(range, self.commit(), reverse)
     }
 
     /// Returns the shard that must act to release the exclusive lock on `key`.
@@ -101,7 +103,9 @@ impl Replica {
     /// Returns true if the log has the resolve of one of [`Self::open_prepares`].
     pub(crate) fn has_logged_resolve(&self, prepare: &Prepare) -> bool {
         let table = &self.transactions.table;
-        (table.prepare(prepare.attempt)).is_none_or(|(seq, _)| !table.is_open(seq))
+        table
+            .prepare(prepare.attempt)
+            .is_none_or(|(seq, _)| !table.is_open(seq))
     }
 
     /// Returns the keys of this shard that a prepare may change.

@@ -36,7 +36,10 @@ pub(super) const fn holder_of(submission: &Submission) -> Holder {
 }
 
 fn memory_of_locks(locks: &LockSet) -> usize {
-    let bounds = (locks.ranges.iter()).flat_map(|range| range.end.iter().chain([&range.start]));
+    let bounds = locks
+        .ranges
+        .iter()
+        .flat_map(|range| range.end.iter().chain([&range.start]));
     let keys = locks.keys.iter().map(|(key, _)| key).chain(bounds);
     keys.map(|key| key.len() + OPERATION_BYTES).sum()
 }
@@ -193,7 +196,7 @@ impl Replica {
             |term| term != self.term().id() && !self.has_mutant(Mutant::TurnTrustsLostRows);
         let lost = Vec::from_iter(turns.filter(|turn| is_lost(turn.token.term)));
         // One comparison for each condition: the lowest commit point stands for all turns.
-        let own = (lost.iter()).filter(|turn| self.overlaps(&turn.span));
+        let own = lost.iter().filter(|turn| self.overlaps(&turn.span));
         let Some(committed) = own.map(|turn| turn.token.committed).min() else {
             return;
         };
@@ -205,6 +208,7 @@ impl Replica {
     }
 
     fn overlaps(&self, span: &KeyRange) -> bool {
-        (self.chain()).is_some_and(|chain| chain.range.overlap(span).is_some())
+        self.chain()
+            .is_some_and(|chain| chain.range.overlap(span).is_some())
     }
 }

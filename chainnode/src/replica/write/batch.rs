@@ -123,9 +123,10 @@ pub(in crate::replica) fn change_all<'a>(
     let mut effects = Effects::with_capacity(changes.len());
     let mut bytes = batch_overhead_bytes(changes.len());
     for change in changes {
-        let found = match change.op.needs_prior() {
-            true => current(&change.key)?,
-            false => None,
+        let found = if change.op.needs_prior() {
+            current(&change.key)?
+        } else {
+            None
         };
         match effect(change, found.as_ref(), context)? {
             Ok(Some(effect)) => {
@@ -151,7 +152,7 @@ fn effect(
         at, full_value_max, ..
     }: RecordContext,
 ) -> Result<Changed<Option<Effect>>, Refusal> {
-    let kept = found.and_then(|p| p.expires);
+    let kept = found.and_then(|row| row.expires);
     let until = |ttl: Option<std::time::Duration>| {
         ttl.map(|ttl| at.plus_ms(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)))
     };

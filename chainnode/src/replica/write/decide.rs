@@ -109,13 +109,14 @@ pub(in crate::replica) fn decide(
             };
             (deleted, existed.then_some(NewValue::Gone))
         }
-        WriteOp::Cas { expect, value } => match condition_holds(expect, current)? {
-            true => (written, Some(NewValue::Whole(value.clone()))),
-            false => {
-                let actual = current.map(|p| p.version);
+        WriteOp::Cas { expect, value } => {
+            if condition_holds(expect, current)? {
+                (written, Some(NewValue::Whole(value.clone())))
+            } else {
+                let actual = current.map(|row| row.version);
                 (Outcome::CasFailed { actual }, None)
             }
-        },
+        }
         WriteOp::Incr { by } => match increment(*by, current)? {
             Ok(value) => {
                 let version = seq;
@@ -139,7 +140,7 @@ pub(in crate::replica) fn expires_after(
     current: Option<&CurrentRow<'_>>,
 ) -> Option<LogTime> {
     match op {
-        WriteOp::Incr { .. } | WriteOp::Append { .. } => current.and_then(|p| p.expires),
+        WriteOp::Incr { .. } | WriteOp::Append { .. } => current.and_then(|row| row.expires),
         WriteOp::Put { .. } | WriteOp::Cas { .. } | WriteOp::Delete => None,
     }
 }

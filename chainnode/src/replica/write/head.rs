@@ -77,7 +77,8 @@ impl Replica {
     pub(in crate::replica) fn head_refusal(&self) -> Option<Refusal> {
         let (shard, why) = (self.id.shard, "the shard is being merged");
         let is_paused = self.is_paused_by_merge();
-        (self.log_refusal()).or(is_paused.then_some(Refusal::NotReady { shard, why }))
+        self.log_refusal()
+            .or(is_paused.then_some(Refusal::NotReady { shard, why }))
     }
 
     /// Returns the reason why this replica cannot append any record now, if any.
@@ -108,7 +109,11 @@ impl Replica {
 
     pub(in crate::replica) fn batch(&self, at: LogTime) -> Batch {
         let mut builder = GroupBuilder::new(self.origin(), self.log.last().next());
-        builder.set_wall_ms(self.wall_ms.filter(|_| self.level() >= Level::RELEASE_0_3));
+        builder.set_wall_ms(if self.level() >= Level::RELEASE_0_3 {
+            self.wall_ms
+        } else {
+            None
+        });
         Batch {
             at,
             next: self.log.last().next(),
@@ -182,9 +187,10 @@ impl Replica {
                 }
                 let prior = request.prior.as_ref();
                 let current = |key: &Bytes| self.current(key, prior);
-                let from = match self.has_mutant(Mutant::TtlByUptime) {
-                    true => LogTime::new(now.as_millis()),
-                    false => batch.at,
+                let from = if self.has_mutant(Mutant::TtlByUptime) {
+                    LogTime::new(now.as_millis())
+                } else {
+                    batch.at
                 };
                 let context = RecordContext {
                     at: from,
@@ -262,9 +268,10 @@ impl Replica {
     /// Returns the longest value that is logged in full after an append. Release 0.1 cannot apply
     /// deltas.
     pub(crate) fn full_value_max(&self) -> usize {
-        match self.level() >= Level::RELEASE_0_2 {
-            true => self.settings.whole_bytes,
-            false => usize::MAX,
+        if self.level() >= Level::RELEASE_0_2 {
+            self.settings.whole_bytes
+        } else {
+            usize::MAX
         }
     }
 
@@ -277,9 +284,10 @@ impl Replica {
         prior: Option<&PrereadRows>,
         seq: Seq,
     ) -> Result<Record, Refusal> {
-        let current = match op.needs_prior() {
-            true => self.current(&key, prior)?,
-            false => None,
+        let current = if op.needs_prior() {
+            self.current(&key, prior)?
+        } else {
+            None
         };
         let (outcome, change) = decide(op, current.as_ref(), seq, self.full_value_max())?;
         let expires = expires_after(op, current.as_ref());
@@ -309,7 +317,7 @@ impl Replica {
     ) -> Result<Option<CurrentRow<'a>>, Refusal> {
         // The preread row is usable only if it is at least as new as the entries that the overlay
         // has dropped.
-        let prior = prior.filter(|p| p.as_of >= self.overlay.floor());
+        let prior = prior.filter(|rows| rows.as_of >= self.overlay.floor());
         if let Some(entry) = self.overlay.newest(key) {
             let version = entry.value.version(entry.seq);
             let value = match entry.value {
@@ -355,9 +363,10 @@ impl Replica {
         let shard = self.id.shard;
         let (mut inside, mut outside) = (false, false);
         for key in keys {
-            match self.accepts_key(key) {
-                true => inside = true,
-                false => outside = true,
+            if self.accepts_key(key) {
+                inside = true;
+            } else {
+                outside = true;
             }
         }
         match (inside, outside) {
@@ -391,7 +400,9 @@ impl Replica {
         batch.next = seq.next();
         self.sessions.add(seq, &record);
         for effect in record.effects {
-            if let Some(expires) = effect.expires.filter(|_| !effect.value.is_gone()) {
+            if let Some(expires) = effect.expires
+                && !effect.value.is_gone()
+            {
                 self.expiry.note(seq, record.at, expires);
             }
             self.overlay.add(seq, effect);

@@ -105,8 +105,9 @@ impl Replica {
     fn is_due(&self, key: &Bytes, expires: LogTime) -> bool {
         let any_deadline = self.has_mutant(Mutant::ExpireIgnoresVersion);
         let written = self.overlay.newest(key);
-        written.is_none_or(|e| !e.value.is_gone() && (e.expires == Some(expires) || any_deadline))
-            && self.accepts_key(key)
+        written.is_none_or(|entry| {
+            !entry.value.is_gone() && (entry.expires == Some(expires) || any_deadline)
+        }) && self.accepts_key(key)
     }
 
     /// Removes a key that a search at `as_of` has found, and that has been locked since.

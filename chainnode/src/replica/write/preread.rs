@@ -147,7 +147,10 @@ fn required_keys(command: &Command, full_value_max: usize) -> BTreeMap<&Bytes, u
             }
         }
         Command::LoadRows(rows) => rows.iter().for_each(|row| need(&row.key, 0)),
-        Command::Turn(turn) => (turn.delivered().iter()).for_each(|key| need(key, ROW_BYTES_MAX)),
+        Command::Turn(turn) => turn
+            .delivered()
+            .iter()
+            .for_each(|key| need(key, ROW_BYTES_MAX)),
         Command::OpenSession | Command::CloseSession(_) | Command::RaiseVersions(_) => {}
     }
     keys

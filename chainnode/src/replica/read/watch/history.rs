@@ -58,7 +58,9 @@ impl Watch {
         let is_final = replica.is_merged();
         let chain = replica.chain().or(replica.newest_config());
         self.recovered = chain.map_or(Epoch::ZERO, |chain| chain.recovered);
-        self.has_moved_keys = (replica.data_range()).is_some_and(|it| self.extends_past(&it));
+        self.has_moved_keys = replica
+            .data_range()
+            .is_some_and(|keys| self.extends_past(&keys));
         let mut at = match self.at {
             None if self.has_moved_keys || is_final => return Err(WatchEnd::Misrouted),
             None => WatchPosition {
@@ -73,9 +75,10 @@ impl Watch {
             Some(at) => at,
         };
         // A retired replica has forgotten its own merges.
-        let merged_at = match is_final {
-            true => replica.last(),
-            false => replica.last_merge().map_or(Seq::ZERO, |merge| merge.at),
+        let merged_at = if is_final {
+            replica.last()
+        } else {
+            replica.last_merge().map_or(Seq::ZERO, |merge| merge.at)
         };
         if !std::mem::replace(&mut self.has_begun, true) {
             if at.seq < merged_at {
@@ -99,7 +102,9 @@ impl Watch {
     fn begin_before(&mut self, merged_at: Seq, replica: &Replica, at: &mut WatchPosition) {
         let (since, oldest) = (*at, replica.log.start());
         let merge = replica.last_merge();
-        if merge.is_some_and(|it| it.right == self.came_from && it.start <= self.range.start) {
+        if merge
+            .is_some_and(|merge| merge.right == self.came_from && merge.start <= self.range.start)
+        {
             at.seq = merged_at.prev();
         }
         if self.may_search && oldest < merged_at {
@@ -135,7 +140,7 @@ impl Watch {
             return Err(WatchEnd::Sealed { left });
         }
         let child = group.split();
-        let Some(child) = child.filter(|it| self.range.overlap(&it.range).is_some()) else {
+        let Some(child) = child.filter(|child| self.range.overlap(&child.range).is_some()) else {
             return Ok(());
         };
         if self.extends_past(&child.range) {
@@ -160,8 +165,10 @@ impl Watch {
         if self.range.end.as_ref() == Some(&right.start) {
             self.confirm(at)?;
         } else if self.range.overlap(right).is_some() {
-            let doubt = self.doubt.filter(|_| right.contains(&self.range.start));
-            let mut since = doubt.ok_or(WatchEnd::Uncovered)?.since;
+            let mut since = match self.doubt {
+                Some(doubt) if right.contains(&self.range.start) => doubt.since,
+                _ => return Err(WatchEnd::Uncovered),
+            };
             if since.seq.next() < seal.seq {
                 let right = seal.shard;
                 return Err(WatchEnd::BeforeMerge { right, at: seq });

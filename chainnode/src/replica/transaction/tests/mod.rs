@@ -190,7 +190,11 @@ fn a_holder_goes_before_another_holder_that_has_waited_for_its_turn() {
         panic!("not a transaction");
     };
     let span = KeyRange::all();
-    (wider.queueing.get_or_insert_default().turns).push(Turn { span, token });
+    wider
+        .queueing
+        .get_or_insert_default()
+        .turns
+        .push(Turn { span, token });
     world.submit(1, None, Command::Transaction(wider));
     play(&mut world, "at 1 use 1; stabilize; written 4; written 3");
 }

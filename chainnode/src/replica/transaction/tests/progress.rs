@@ -53,7 +53,10 @@ fn submit(world: &mut World, request: &str) -> u64 {
 }
 
 fn has_finished(world: &World, request: u64) -> bool {
-    (world.replies.iter()).any(|(number, reply)| *number == request && reply.is_ok())
+    world
+        .replies
+        .iter()
+        .any(|(number, reply)| *number == request && reply.is_ok())
 }
 
 /// Returns two shards with two slow clients on each busy key. No two keys change hands together.
@@ -96,7 +99,9 @@ fn every_kind_of_request_finishes_between_long_turns() {
         "at 2 transaction del x + del y + del a + del b",
         "at 1 transaction read a + read b + read x + read y",
     ];
-    let starved = requests.into_iter().filter(|it| !finishes_in_time(it, &[]));
+    let starved = requests
+        .into_iter()
+        .filter(|request| !finishes_in_time(request, &[]));
     assert_eq!(Vec::from_iter(starved), Vec::<&str>::new());
 }
 
