@@ -69,12 +69,30 @@ impl Replica {
                 .is_none_or(|seal| seal.position.seq == self.log.last()),
             "J2: no record follows a seal"
         );
-        self.transactions
-            .check_invariants(self.is_head(), self.log.last());
+        self.check_transaction_invariants();
         if self.down.has_successor() {
             assert!(
                 self.sync.is_in_sync(),
                 "S1, R3: only an in-sync member replicates to a successor"
+            );
+        }
+    }
+
+    fn check_transaction_invariants(&self) {
+        let transactions = &self.transactions;
+        transactions.check_invariants(self.origin(), self.log.last());
+        if transactions.has_head_state() {
+            // A fence or a new epoch ends the term in the same step, in `advance_transactions`.
+            assert!(
+                self.is_head() && !self.is_fenced(),
+                "T2: attempts, waiters and their messages end with the head's term"
+            );
+        }
+        if transactions.has_requests() {
+            // Each of them could log a record, and none may follow the seal.
+            assert!(
+                self.seal().is_none(),
+                "J2: a sealed head has no attempts or waiters"
             );
         }
     }

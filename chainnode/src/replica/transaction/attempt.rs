@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_proto::ids::Origin;
 use catena_proto::internal::transaction::{
     AttemptId, PreparePart, Transaction, TransactionBody, Verdict, Vote,
 };
@@ -107,8 +108,14 @@ impl Attempts {
         Some(attempt)
     }
 
-    /// Asserts that the index and the size fit the attempts, in constant time.
-    pub(super) fn check_invariants(&self) {
+    /// Asserts that the index and the size fit the attempts, and that the oldest attempt has this
+    /// head's `origin`. It visits no other attempt.
+    pub(super) fn check_invariants(&self, origin: Origin) {
+        let oldest = self.by_no.first_key_value();
+        assert!(
+            oldest.is_none_or(|(_, attempt)| attempt.id.origin == origin),
+            "T2: an attempt is active only in the epoch in which it began"
+        );
         assert!(
             self.by_request.len() <= self.by_no.len() && (!self.is_empty() || self.bytes == 0),
             "T2: a request has at most one active attempt"

@@ -228,10 +228,6 @@ impl Replica {
         }
         while let Some((attempt, resolves)) = self.transactions.head.resolutions.pop_complete() {
             if let Some((opened, _)) = self.transactions.table.decision(attempt) {
-                self.mutant.require(
-                    || self.transactions.table.is_open(opened),
-                    "T9: a decision is forgotten once",
-                );
                 let (record, forget) = (
                     empty_record(batch),
                     TransactionRecord::Forget { attempt, resolves },

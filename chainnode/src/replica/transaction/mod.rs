@@ -43,7 +43,7 @@ mod waiting;
 
 use std::time::Duration;
 
-use catena_proto::ids::{Epoch, NodeId, Seq};
+use catena_proto::ids::{Epoch, NodeId, Origin, Seq};
 use catena_proto::internal::transaction::{
     LogPosition, OpenRecord, Transaction, TransactionBody, TransactionMessage, TransactionPayload,
     TransactionRecord, Vote,
@@ -119,18 +119,24 @@ impl Transactions {
 
     #[inline]
     fn is_idle(&self) -> bool {
-        self.table.is_empty() && !self.has_requests() && self.head.outbox.is_empty()
+        self.table.is_empty() && !self.has_head_state()
     }
 
-    /// Asserts the invariants that hold between steps, in constant time. `last` is the log's end.
+    /// Returns true if there are attempts, waiters, or messages that wait for a commit.
     #[inline]
-    pub(super) fn check_invariants(&self, is_head: bool, last: Seq) {
+    pub(super) fn has_head_state(&self) -> bool {
+        self.has_requests() || !self.head.outbox.is_empty()
+    }
+
+    /// Asserts the invariants that hold between steps, in constant time. `origin` is that of a record created now, and `last` is the log's end.
+    #[inline]
+    pub(super) fn check_invariants(&self, origin: Origin, last: Seq) {
         assert!(
-            is_head || (!self.has_requests() && self.head.outbox.is_empty()),
-            "T2: attempts, waiters and their messages end with the head's term"
+            self.epoch == origin.epoch,
+            "T2: a term ends in the step that ends its epoch"
         );
-        self.table.check_invariants();
-        self.coordinator.attempts().check_invariants();
+        self.table.check_invariants(last);
+        self.coordinator.attempts().check_invariants(origin);
         self.head.queue.check_invariants();
         self.head.outbox.check_invariants(last);
     }
@@ -439,6 +445,10 @@ impl Replica {
         opened: Seq,
         closing: &TransactionRecord,
     ) -> Seq {
+        self.mutant.require(
+            || self.transactions.table.is_open(opened),
+            "T10: a record is closed once, and after it was opened",
+        );
         let (closes, bytes) = (Some(opened), &closing.encode()[..]);
         self.add_with(batch, record, Some(TransactionPayload { closes, bytes }))
     }

@@ -143,8 +143,12 @@ impl Table {
         self.bytes
     }
 
-    /// Asserts that the indexes fit the records, in constant time.
-    pub(super) fn check_invariants(&self) {
+    /// Asserts that the indexes fit the records, in constant time. `last` is the log's end.
+    pub(super) fn check_invariants(&self, last: Seq) {
+        assert!(
+            self.closings.back().is_none_or(|(seq, _)| *seq <= last),
+            "T10: a resolve or forget is truncated with the log"
+        );
         assert!(
             self.prepares.len() + self.decisions.len() <= self.entries.len(),
             "T10: each indexed prepare or decision is an open record"
