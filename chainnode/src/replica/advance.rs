@@ -13,6 +13,8 @@ impl Replica {
     /// Does all work that the current state allows: committing, sending, replying, applying and
     /// arming timers. Idempotent.
     pub(super) fn advance(&mut self, now: Mono, out: &mut Outputs) {
+        // The order lets one input take effect in one step: an expired lease wait can bring the
+        // replica in sync, which can commit records, which can fork a child and release replies.
         self.update_pause();
         self.advance_deletion(out);
         self.advance_lease_waits(now, out);
@@ -20,8 +22,11 @@ impl Replica {
         self.advance_commit();
         self.advance_splits(out);
         self.advance_take_over(now, out);
+        // T10: this drops the records that a commit has closed, so it must follow the forks. A
+        // child inherits those that were open at its split record.
         self.advance_transactions(now, out);
         self.advance_seal(now, out);
+        // The steps above may have appended records, which leave in the same step.
         self.open_links(now, out);
         self.flush_down(out);
         self.flush_up(out);
@@ -72,6 +77,8 @@ impl Replica {
         if !barrier_met {
             return;
         }
+        // S1: the mark must be durable before anything relies on it. The completion of this write
+        // is another input, which brings the replica in sync.
         if !self.is_synced() {
             let period = (member.disk, member.joined_epoch);
             self.meta.change(out, |meta| meta.synced_for = Some(period));
@@ -91,9 +98,13 @@ impl Replica {
     /// the watermark; a follower adopts its upstream peer's commit point.
     fn advance_commit(&mut self) {
         let durable = self.log.durable();
+        // What is committed upstream is committed everywhere, and the handshake has made this log a
+        // prefix of the peer's (L2). A log that a state transfer will replace has no such proof.
         if let Some(up) = self.up.as_ref().filter(|up| !up.is_transferring()) {
             self.positions.commit_to(up.known_commit().min(durable));
         }
+        // R3: a former member may still serve reads under an old lease, and would miss a write that
+        // committed now. S1: an unsynced log may lack committed records.
         if !self.sync.is_in_sync() || !self.lease_waits.is_empty() {
             return;
         }
@@ -104,7 +115,10 @@ impl Replica {
         };
         let reached = match (self.role(), &self.up) {
             (Some(Role::Solo), _) => durable,
+            // Members sync in parallel, so the tail's own sync proves nothing about its
+            // predecessors. The watermark does.
             (Some(Role::Tail), Some(up)) => own.min(up.watermark()),
+            // The head and the middle members learn of commits from their successors.
             _ => Seq::ZERO,
         };
         // M4: a transferred row proves that its record was committed. After a restart this may be
@@ -148,12 +162,16 @@ impl Replica {
         if self.commit() <= self.positions.applying() {
             return;
         }
+        // L2: committed records are never truncated, so their undo entries can go.
         self.sessions.commit(self.commit());
+        // P4, J5: the engine must get a split or merge record between the records around it, and
+        // nothing from a child before it has applied the fork.
         if self.ancestry.is_forking() || !self.apply_forks(out) || !self.apply_merge(out) {
             return;
         }
         if self.state.is_complete() {
             let end = self.meta.newest().and_then(|meta| meta.data_end.clone());
+            // J7: a seal can become void even after its commit, so the engine never gets it.
             self.apply_up_to(self.before_seal(self.commit()), end, out);
         }
     }

@@ -100,7 +100,8 @@ impl Expiry {
         })
     }
 
-    /// Ends the search in flight. Returns false if its keys cannot be used, and will be searched again.
+    /// Ends the search in flight. Returns false if its keys cannot be used, and will be searched
+    /// again.
     pub(super) fn finish_search(&mut self, found: &mut ExpiryResponse, can_remove: bool) -> bool {
         if found.failed || !(can_remove || found.keys.is_empty()) {
             // The same search would most likely fail again, so it waits for the round timer.

@@ -299,7 +299,7 @@ impl MemoryBudget {
 pub enum Timer {
     /// The head starts the next lease round.
     Round,
-    /// Unanswered messages are resent: `Hello`, `Announce`, `Follow`.
+    /// Messages without a response are resent: `Hello`, `Announce`, `Follow`.
     Retry,
     /// A wait for an old lease ends (rule R3).
     Debt,

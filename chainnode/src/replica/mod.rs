@@ -211,6 +211,8 @@ impl Replica {
             Input::Asked => self.record_activity(now, out),
             Input::Timer(timer) => self.on_timer(now, timer, out),
         }
+        // A handler records what its input means, and leaves the consequences to `advance`. No
+        // handler can therefore forget one.
         self.advance(now, out);
         self.check_invariants();
     }
@@ -231,6 +233,8 @@ impl Replica {
 
     fn on_message(&mut self, now: Mono, from: NodeId, message: Message, out: &mut Outputs) {
         let Message { epoch, body, .. } = message;
+        // The sender may head another shard, whose epochs are unrelated to ours, so C3 does not
+        // apply.
         if let Body::Transaction(message) = body {
             let message = *message;
             return self.on_transactions(
@@ -241,6 +245,7 @@ impl Replica {
         }
         // The sender has persisted the message's epoch, so it counts as an announcement (C5).
         self.record_peer_epoch(now, from, epoch, out);
+        // C3: a refusal is how a config crosses epochs, so it must pass the check below.
         if let Body::Refuse(chain) = body {
             return self.on_refuse(now, from, *chain, out);
         }
@@ -251,6 +256,8 @@ impl Replica {
         if let Body::Announce { reply_wanted } = body {
             return self.on_announce(from, reply_wanted, out);
         }
+        // C2, L2: the log is evidence now, and must neither change nor spread. Announcements still
+        // work, so that no peer waits for this replica's lease in vain.
         if self.is_fenced() {
             return;
         }
@@ -286,17 +293,19 @@ impl Replica {
     }
 
     fn on_applied(&mut self, applied: Seq, flushed: Seq, out: &mut Outputs) {
+        // J8: the rows belong to the left replica now, and this one has no state.
         if self.is_retired() {
             return;
         }
         // Lags by one input, so that a row read before this input is still covered (see `overlay`).
         let floor = match self.transactions.oldest_search() {
-            // T3: the search of a range must still see the keys that changed after it began. If that takes
-            // too much memory, the search is repeated instead.
+            // T3: the search of a range must still see the keys that changed after it began. If
+            // that takes too much memory, the search is repeated instead.
             Some(search) if self.overlay.bytes() <= self.memory.pending => search,
             _ => self.applied(),
         };
         self.overlay.drop_to(floor);
+        // P4: the engine now has the child's own position, so the child may send it records.
         if self.ancestry.is_forking() && applied >= self.state.applied() {
             self.ancestry.finish_fork();
             self.meta.change(out, |meta| meta.inherited = Seq::ZERO);
@@ -305,6 +314,8 @@ impl Replica {
         self.state
             .on_applied(committed, |seq| self.log.origins.at(seq));
         self.positions.on_flushed(flushed.min(self.state.applied()));
+        // Some applied groups stay in memory, so that a follower or a watch that lags a little
+        // needs no disk read.
         self.log.release(self.state.applied(), self.memory.kept);
     }
 
@@ -359,6 +370,7 @@ impl Replica {
     /// Returns true if the replica is fenced (C2, L2): from the detection of the conflict until the
     /// recovery that clears the fence is durable (M3).
     fn is_fenced(&self) -> bool {
+        // Both versions count: stopping must not wait for the disk, and resuming must.
         let metas = [self.meta.newest(), self.meta.durable()];
         metas
             .into_iter()
@@ -416,12 +428,18 @@ impl Replica {
             epoch: self.epoch(),
             incarnation: self.id.incarnation,
             lease_until: self.lease.until(),
+            // A lease keeps a chain from committing without the reader. A solo member commits by
+            // itself, and M2 never removes it, so it needs none.
             solo: self.role() == Some(Role::Solo),
+            // S2: before the barrier, the commit point may be below a write that an earlier epoch
+            // has acknowledged.
             barrier_passed: (self.sync.has_passed(self.commit()) || skips_barrier)
                 && !self.is_paused_by_merge(),
             commit: self.commit(),
             applied: self.applied(),
             log_time: self.clock.newest(),
+            // S1: a stale read may be old, but must be a state that the shard has had. An unsynced
+            // replica may have gaps.
             whole: self.is_synced()
                 && !self.is_fenced()
                 && self.state.is_complete()
@@ -472,6 +490,8 @@ impl Replica {
         if self.is_retired() {
             return self.commit();
         }
+        // L5: a start replays the log from what the engine has flushed, not from what it had
+        // applied.
         let floor = self.commit().min(self.positions.flushed());
         match self.log_pins.oldest() {
             Some(pinned) if self.own_shortage().is_none() => floor.min(pinned),

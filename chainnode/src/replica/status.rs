@@ -60,6 +60,8 @@ impl Replica {
         let readable = view.admit(now).is_ok();
         Status {
             standing,
+            // C4: the masters begin the serving epoch only once every member reports that it is in
+            // sync.
             in_sync: self.sync.is_in_sync() || (self.is_synced() && !self.serving_phase()),
             synced: self.is_synced(),
             serving_reads: readable,
@@ -129,6 +131,8 @@ impl Replica {
                 .member(self.id.node, self.id.disk)
                 .map_or(Epoch::ZERO, |member| member.joined_epoch),
             standing: status.standing,
+            // P5: if this member counted, the masters could remove every member that can still
+            // fork.
             synced: status.synced && !has_ceded,
             in_sync: status.in_sync && !has_ceded,
             last: status.last,
@@ -137,8 +141,10 @@ impl Replica {
             applied: status.applied,
             fenced: status.fenced.is_some(),
             serving_reads: status.serving_reads,
+            // M4: the masters append a learner only once this is false.
             copying: self.up.is_none() || status.catching_up.is_some() || self.is_settling(now),
             why,
+            // P8: the masters need this to find a node that can recover the other half of a split.
             data_range: rows.filter(|rows| *rows != chain.range || self.is_orphan()),
             copied_bytes: Some(status.copied.state_bytes + status.copied.log_bytes),
             is_merging: self.is_merging(),

@@ -14,7 +14,7 @@ const REFUSE_EVERY: Duration = Duration::from_millis(20);
 pub(in crate::replica) struct Announcements {
     /// The newest epoch that each peer is known to have persisted. It never decreases.
     peer_epochs: BTreeMap<NodeId, Epoch>,
-    /// The peers that have sent no news of our epoch since we entered it: sorted, distinct, and
+    /// The peers that have not confirmed our epoch since we entered it: sorted, distinct, and
     /// without this node.
     unconfirmed: Vec<NodeId>,
     /// The time after which all leases of older epochs are over, so that no peer needs ours.
@@ -46,8 +46,8 @@ impl Announcements {
         !self.unconfirmed.is_empty() && now < self.until
     }
 
-    /// Records that `peer` has persisted `epoch`. Returns true if that is news, and confirms the
-    /// epoch `own`.
+    /// Records that `peer` has persisted `epoch`. Returns true if that was unknown, and `epoch` is
+    /// at least our epoch `own`.
     pub(in crate::replica) fn record(&mut self, peer: NodeId, epoch: Epoch, own: Epoch) -> bool {
         let known = self.peer_epochs.entry(peer).or_insert(Epoch::ZERO);
         let confirms = epoch > *known && epoch >= own;

@@ -45,13 +45,16 @@ impl Replica {
         if self.is_orphan() && chain.epoch == epoch {
             return self.on_evict(out);
         }
+        // M5: the master has seen a full set of copies only in that epoch. In a later one, this
+        // replica may have the last.
         let is_current = (chain.epoch, self.epoch()) == (epoch, epoch)
             || self.has_mutant(Mutant::DeletionOfAnyEpoch);
         let is_outside = chain.position(self.id.node).is_none() && !self.learner.is_wanted();
+        // A fenced replica is evidence, and a member or learner would catch up from its own log.
         if !is_current || !is_outside || self.is_fenced() || self.deletion != Deletion::None {
             return;
         }
-        // The master repeats its permission.
+        // If the wipe must wait, nothing is recorded: the master repeats its permission.
         if self.prepare_wipe(out) {
             self.record_deletion(out);
             out.events.push(Event::Deleting);
@@ -73,11 +76,15 @@ impl Replica {
 
     /// Runs the next step of a deletion, once the metadata is durable.
     pub(in crate::replica) fn advance_deletion(&mut self, out: &mut Outputs) {
+        // M5: the record must be durable first. Otherwise a crash could leave half of the data with
+        // metadata that calls it complete.
         if !self.meta.is_settled() {
             return;
         }
         if self.deletion == Deletion::Recorded && self.prepare_wipe(out) {
             self.drop_data(out);
+            // P9: another replica is about to write these keys, and waits until no crash can bring
+            // the old rows back.
             if self.is_orphan() {
                 self.flush_wipe(out);
             }
@@ -129,6 +136,7 @@ impl Replica {
             && let Some(mut meta) = self.meta.newest().cloned()
         {
             self.deletion = Deletion::None;
+            // S2: the barrier of this epoch was set for the log that has just been discarded.
             self.sync.set_barrier(Some(Seq::ZERO));
             // It has none of the rows that were split off since its deletion.
             meta.data_end.clone_from(&meta.chain.range.end);

@@ -62,6 +62,8 @@ impl Replica {
                 self.ancestry.relist();
                 let mut meta = match self.meta.newest().cloned() {
                     Some(meta) => Meta { chain, ..meta },
+                    // P5: the replica must not take the rows that it finds in its range for its
+                    // own.
                     None if self.may_find_foreign_rows(&chain) => Meta {
                         descends: Descent::AwaitsFork.encode(),
                         ..Meta::new(chain)
@@ -71,6 +73,8 @@ impl Replica {
                 self.diverge_if_unsplit(&mut meta);
                 self.apply_recovery(&mut meta, out);
                 self.invalidate_superseded_data(&mut meta);
+                // C1: the config comes into force only once this write is durable. Otherwise a
+                // restart could return to an epoch after the replica has announced a newer one.
                 self.meta.persist(meta, out);
                 if self.has_mutant(Mutant::ConfigBeforePersist) {
                     self.enter_persisted_epoch(now, out);
@@ -78,6 +82,8 @@ impl Replica {
             }
             Err(error) => {
                 out.events.push(Event::ConfigRefused(error.clone()));
+                // C2: two chains may each be committing in this epoch. Neither config can be
+                // trusted, so the replica stops and keeps its data for an operator.
                 if matches!(error, ConfigError::Conflict { .. }) {
                     self.fence(error.to_string(), out);
                 }
@@ -97,6 +103,8 @@ impl Replica {
             && !self.lacks_rows(meta)
             && self.has_consistent_state()
         {
+            // P9: a split or merge record that the config contradicts must not commit after the
+            // recovery.
             self.drop_undone_records(meta, out);
             self.state.accept();
             meta.synced_for = Some((member.disk, member.joined_epoch));
@@ -157,6 +165,8 @@ impl Replica {
     /// M3: invalidates log and state from before a recovery that chose another member.
     pub(in crate::replica) fn invalidate_superseded_data(&mut self, meta: &mut Meta) {
         if !meta.has_chain_history() {
+            // M3: the same positions may hold other records in the recovered history, so this log
+            // cannot be continued, however long it is.
             meta.synced_for = None;
             // The evidence for the fence concerns data that is now abandoned.
             meta.fenced = None;
@@ -166,6 +176,7 @@ impl Replica {
 
     /// C1: enters the epoch of a config once that config is durable.
     pub(in crate::replica) fn enter_persisted_epoch(&mut self, now: Mono, out: &mut Outputs) {
+        // P9: the metadata still has the last config, which must not come into force again.
         if self.is_orphan() {
             return;
         }
@@ -201,12 +212,15 @@ impl Replica {
         if descent.is_some_and(|own| own != Descent::Recovery(chain.recovered)) {
             self.state.invalidate();
         }
-        // The members of the old config, and the holders of old leases, must hear of the epoch too.
+        // The members of the old config, and the holders of old leases, must learn of the epoch
+        // too.
         let members = self.chain().into_iter().flat_map(|old| &old.members);
         let nodes = members.map(|member| member.node);
         let former_peers = nodes.chain(self.lease_waits.peers()).collect();
         self.put_in_force(chain);
         self.drop_void_seal(out);
+        // The new head may commit or truncate these records, and this replica cannot know which. A
+        // head that keeps its role keeps its log, so its clients continue to wait.
         if was_head && !self.is_head() {
             self.interrupt_waiters(out);
         }
@@ -226,6 +240,8 @@ impl Replica {
         mut peers: Vec<NodeId>,
         out: &mut Outputs,
     ) {
+        // Links, lease and barrier each prove something about the members of one epoch (L3, R2,
+        // S2), and so prove nothing in the next.
         self.up = None;
         self.down.clear();
         self.lease = Lease::default();
@@ -238,6 +254,7 @@ impl Replica {
             self.sync.set_barrier(Some(self.log.last()));
             self.record_activity(now, out);
         }
+        // R4: without this mark, every restart would stop the chain for `L_max`.
         let paid = self
             .meta
             .newest()
@@ -253,6 +270,7 @@ impl Replica {
             self.create(&chain, out);
         }
         peers.extend(chain.members.iter().map(|member| member.node));
+        // C5: the responses end the lease waits after one round trip, instead of a full lease.
         self.announcements.begin(now, self.id.node, peers);
         self.announce(out);
         self.spread_config(out);
@@ -262,6 +280,8 @@ impl Replica {
     /// may a replica be in sync and empty (C4).
     fn create(&mut self, chain: &ChainConfig, out: &mut Outputs) {
         let empty = self.log.last() == Seq::ZERO && self.commit() == Seq::ZERO;
+        // C4: nothing commits in a creating epoch, so an empty replica lacks nothing. One with data
+        // has it from another history.
         if !empty || self.state.is_invalid() {
             return;
         }
@@ -280,6 +300,7 @@ impl Replica {
     /// Announces our persisted epoch to every peer that has not confirmed it (C5).
     pub(in crate::replica) fn announce(&self, out: &mut Outputs) {
         for &peer in self.announcements.unconfirmed() {
+            // Only a response that ends a lease wait is worth a message.
             let reply_wanted = self.lease_waits.peers().any(|awaited| awaited == peer);
             self.send(peer, Body::Announce { reply_wanted }, out);
         }
@@ -311,6 +332,8 @@ impl Replica {
         out: &mut Outputs,
     ) {
         if self.announcements.record(from, epoch, self.epoch()) {
+            // R3: the peer has dropped its old lease on entering this epoch, and C1 keeps it from
+            // returning to the old one.
             self.lease_waits.clear_peer(from);
             self.resend_hello(now, from, out);
         }
@@ -321,6 +344,7 @@ impl Replica {
         let Some(chain) = self.chain().cloned() else {
             return;
         };
+        // A peer in another epoch may have many frames in flight, and one config serves for all.
         if self.announcements.admit_refusal(now, to, chain.epoch) {
             self.send(to, Body::Refuse(Box::new(chain)), out);
         }
@@ -334,6 +358,7 @@ impl Replica {
         chain: ChainConfig,
         out: &mut Outputs,
     ) {
+        // An equal epoch is checked too, because different contents would be a conflict (C2).
         if chain.epoch >= self.epoch() {
             self.on_config(now, chain, out);
         } else {
@@ -360,6 +385,7 @@ impl Replica {
             && !pending
             && self.meta.newest().is_some_and(|meta| meta.paid != epoch)
         {
+            // R4: a restart in this epoch then needs no lease wait.
             self.meta.change(out, |meta| meta.paid = epoch);
             out.events.push(Event::DebtsPaid { epoch });
         }
@@ -371,6 +397,7 @@ impl Replica {
         if self.is_fenced() {
             return;
         }
+        // C2, L2: the fence is in the metadata, so that a restart does not clear it.
         self.meta
             .change(out, |meta| meta.fenced = Some(evidence.clone()));
         self.up = None;

@@ -1,4 +1,4 @@
-//! The chain config in force, and the replica's place in it (rule C4).
+//! The chain config in force, and the replica's position in it (rule C4).
 
 use catena_proto::config::{ChainConfig, Member, Role};
 
@@ -14,7 +14,7 @@ pub(in crate::replica) struct InForce {
 }
 
 impl InForce {
-    /// An entry is ours only if it names our disk too, unless the mutant `ignores_disk`.
+    /// Finds our entry in `chain`. It must name our disk too, unless a mutant sets `ignores_disk`.
     pub(in crate::replica) fn new(chain: ChainConfig, id: &Identity, ignores_disk: bool) -> Self {
         let member = if ignores_disk {
             chain.members.iter().find(|member| member.node == id.node)

@@ -60,8 +60,8 @@ impl Lease {
 
     /// Starts a round at the head (R1).
     ///
-    /// Once no round has returned for a whole lease, rounds have a length of zero. The promises to a
-    /// silent member then expire while the masters detect it, and not after its removal (R3).
+    /// Once no round has returned for a whole lease, rounds have a length of zero. The promises to
+    /// a silent member then expire while the masters detect it, and not after its removal (R3).
     pub(in crate::replica) fn start(
         &mut self,
         now: Mono,
@@ -87,6 +87,8 @@ impl Lease {
     /// Records a round from upstream. Returns true if the round is new here and must be forwarded
     /// (R1).
     pub(in crate::replica) fn on_down(&mut self, now: Mono, round: Round, via: LinkId) -> bool {
+        // R2: the lease counts from the first sighting. A later time could outlast a peer's
+        // promise.
         if self.find(round).is_some() {
             return false;
         }
@@ -109,9 +111,13 @@ impl Lease {
         if self.completed == Some(round) {
             return;
         }
+        // R2: a member that has not seen the round, as after a restart, cannot know when the
+        // promises began, and gets no lease from it.
         let Some(at) = self.find(round).map(|seen| seen.at) else {
             return;
         };
+        // R2: no peer's promise ends before L has passed from this sighting, since each peer sees
+        // the round afterward, on its way down or up. Shortening L covers the drift of the clocks.
         self.until = self.until.max(at.plus(limits::shortened(lease_of(round))));
         let newer = self
             .completed
@@ -148,6 +154,8 @@ impl Lease {
     /// plus `renewal`, the interval between rounds. Any L up to `L_max` is safe, because the round
     /// carries it (R1).
     pub(in crate::replica) fn length_ms(&self, configured_ms: u32, renewal: Duration) -> u32 {
+        // The fastest of the samples counts. A longer lease delays the next failover (R3), so one
+        // stall must not cause it.
         let round_time = self.round_times.into_iter().min().unwrap_or_default();
         if round_time < SLOW_ROUND_MIN {
             return configured_ms;
@@ -175,6 +183,8 @@ pub(in crate::replica) fn lease_of(round: Round) -> Duration {
 
 /// Returns the end of the promise that a member makes by seeing `round` at `now` (R1).
 pub(in crate::replica) fn promise_until(now: Mono, round: Round) -> Mono {
+    // The promise is stretched and the lease shortened, so the promise ends later even if this
+    // clock runs fast and the holder's runs slow.
     now.plus(limits::stretched(lease_of(round)))
 }
 

@@ -39,6 +39,8 @@ impl LeaseWaits {
         let removed_only = mutant.is(Mutant::DebtToRemovedOnly);
         if !mutant.is(Mutant::NoDebt) {
             for (peer, until) in promises.before(chain.epoch) {
+                // R3: a peer that stays a member counts too. It may not know the new epoch yet, and
+                // would serve reads from a log that no longer gets every write.
                 if peer != me && (!removed_only || chain.position(peer).is_none()) {
                     self.add(peer, until);
                 }

@@ -39,6 +39,8 @@ pub(in crate::replica) struct Promises {
 impl Promises {
     /// Starts at `started`, when no earlier process could make a promise any more.
     pub(in crate::replica) fn new(started: Mono, on_disk: Option<&ChainConfig>) -> Self {
+        // R4: promises are not persisted, which would cost a sync in each round. A start assumes
+        // the longest one instead.
         let until = started.plus(limits::LEASE_MAX);
         Self {
             made: Vec::new(),
@@ -58,6 +60,8 @@ impl Promises {
             .last_mut()
             .filter(|last| last.epoch == chain.epoch)
         {
+            // R1: rounds differ in length, and a short one must not end the promise of an earlier
+            // one.
             Some(last) => last.until = last.until.max(until),
             None => self.made.push(Promise::new(chain, until)),
         }

@@ -1,4 +1,4 @@
-//! The way of a lease round from the head to the tail and back, and the timer that starts it (rule
+//! The path of a lease round from the head to the tail and back, and the timer that starts it (rule
 //! R1). `lease` and `promises` have the state that a round changes.
 
 use catena_proto::config::Role;
@@ -52,6 +52,8 @@ impl Replica {
 
     /// R1: the head starts a lease round on the current link.
     pub(in crate::replica) fn start_round(&mut self, now: Mono) {
+        // A solo member needs no lease. Without a link, a round could not complete, and its promise
+        // would only delay the next epoch (R3).
         if self.role() != Some(Role::Head) || self.down.live_successor().is_none() {
             return;
         }
@@ -73,14 +75,19 @@ impl Replica {
 
     /// Handles a round that returns from the successor.
     pub(in crate::replica) fn on_round_up(&mut self, now: Mono, round: Round) {
+        // R4: a restarted member assumes that it has promised at most `L_max`.
         if lease_of(round) > limits::LEASE_MAX {
             return;
         }
+        // R2: the members downstream count their leases from their own sightings, which were later
+        // than ours on the way down. This second promise covers them.
         self.promise(now, round);
         match self.lease.source_of(round) {
             // This head started the round, so every member has seen it.
             Some(Source::ThisHead) => {
                 self.lease.on_return(now, round);
+                // The chain responds again, but its last round granted no lease. Reads need not
+                // wait for the timer.
                 if self.lease.is_probing() {
                     self.start_round(now);
                 }
@@ -96,6 +103,8 @@ impl Replica {
         if lease_of(round) > limits::LEASE_MAX {
             return;
         }
+        // R1: the promise comes before the round moves on, so a complete round proves that every
+        // member has promised.
         self.promise(now, round);
         if !self.lease.on_down(now, round, via) {
             return;

@@ -1,4 +1,4 @@
-//! A member's way to being in sync in one epoch (rule S2), and the age of its data.
+//! A member's progress toward being in sync in one epoch (rule S2), and the age of its data.
 
 use catena_proto::ids::Seq;
 use catena_proto::time::Mono;
@@ -52,6 +52,8 @@ impl SyncState {
 
     /// Leaves an epoch at `now`. Peers that learn of the next one stop waiting for our old lease.
     pub(in crate::replica) fn end_epoch(&mut self, now: Mono) {
+        // R3: the next epoch may commit without this replica before its lease would have ended, so
+        // the age of a stale read counts from now.
         self.fresh_until = self.fresh_until.map(|until| until.min(now));
         self.is_in_sync = false;
         self.barrier = None;

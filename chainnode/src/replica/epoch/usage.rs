@@ -54,7 +54,8 @@ impl Usage {
         }
     }
 
-    /// Begins the interval until the next round, and returns the activity of the one that has ended.
+    /// Begins the interval until the next round, and returns the activity of the one that has
+    /// ended.
     pub(super) fn begin_interval(&mut self, now: Mono, commit: Seq, last: Seq) -> Activity {
         let activity = self.activity(now, commit, last);
         if activity == Activity::Busy {

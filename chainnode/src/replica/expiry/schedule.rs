@@ -92,8 +92,12 @@ impl Schedule {
         let Some(ttl_ms) = expires.get().checked_sub(now.get()) else {
             return;
         };
+        // No search looks behind the frontier again before the next sweep, so it must not pass this
+        // deadline until the engine has the row.
         self.frontier = self.frontier.min(expires);
         self.in_log = Some(self.in_log.map_or(expires, |at| at.min(expires)));
+        // Only the earliest unapplied deadline matters. An older record with a later deadline is
+        // applied first, and so can never be that one.
         while self
             .unapplied
             .pop_back_if(|(_, at)| *at >= expires)
@@ -170,6 +174,7 @@ impl Schedule {
             .into_iter()
             .chain(self.in_log)
             .any(|at| at < end);
+        // Most rounds end here, without a read of the engine.
         if end <= self.frontier || (self.knows_earliest && !is_due) {
             return None;
         }

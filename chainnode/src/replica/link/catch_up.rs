@@ -149,7 +149,7 @@ impl CatchUp {
             }
             _ => None,
         };
-        // The first moments are too short for an estimate.
+        // The rate of the first second is too noisy for an estimate.
         let left_ms = if now.since(run.began) >= ESTIMATE_AFTER {
             left_ms
         } else {

@@ -15,6 +15,9 @@ impl Replica {
     /// Opens the link to the successor as soon as that is allowed (S1, R3).
     pub(in crate::replica) fn open_links(&mut self, now: Mono, out: &mut Outputs) {
         let is_last = matches!(self.role(), Some(Role::Tail | Role::Solo));
+        // S1, R3: a `Hello` makes the successor truncate its log and set its barrier, so only a
+        // member that has every committed record may send one. The chain thus gets in sync from
+        // head to tail.
         if is_last || !self.may_replicate() || self.down.has_successor() {
             return;
         }
@@ -56,7 +59,8 @@ impl Replica {
             .arm(Timer::Retry, now.plus(limits::RETRY_INTERVAL), out);
     }
 
-    /// Repeats an unanswered `Hello` at once, because the peer has just reached our epoch.
+    /// Repeats a `Hello` that has had no response at once, because the peer has just reached our
+    /// epoch.
     pub(in crate::replica) fn resend_hello(&mut self, now: Mono, to: NodeId, out: &mut Outputs) {
         if self.down.awaiting_welcome().any(|peer| peer == to) {
             self.send_hello(now, to, out);
@@ -88,6 +92,8 @@ impl Replica {
                 return out.events.push(Event::PeerRefused { from, why });
             }
         };
+        // M4: commits do not wait for a learner, so only a pin keeps the records that it needs
+        // next. A successor needs none: only committed records are trimmed, and it has those.
         if !welcome.scan_wanted {
             if learner {
                 self.log_pins.begin(now, from, welcome.resume_after);
@@ -122,7 +128,8 @@ impl Replica {
                     .chain()
                     .is_some_and(|chain| chain.position(from).is_none())
                 {
-                    // M4: the learner uses a link that no longer exists here, and must request a new one.
+                    // M4: the learner uses a link that no longer exists here, and must request a
+                    // new one.
                     self.send(from, Body::Unlink { link: commit.link }, out);
                 }
                 return;
@@ -172,6 +179,8 @@ impl Replica {
         evidence: String,
         out: &mut Outputs,
     ) {
+        // L2: the logs do not show which of them is wrong, so both ends stop. L3: a report on an
+        // older link does not count.
         if self.down.contains(from, link) {
             self.fence(evidence, out);
         }
@@ -180,6 +189,8 @@ impl Replica {
     /// Handles possible message loss to a peer: restarts the downstream link to that peer, and
     /// resends our status if the peer is upstream.
     pub(in crate::replica) fn on_link_lost(&mut self, to: NodeId) {
+        // L3: the lost frames are unknown, and a log must have no gap. A new handshake finds the
+        // position from which to continue.
         self.down.restart(self.id.incarnation, to);
         if let Some(up) = &mut self.up {
             up.on_link_lost(to);
@@ -281,6 +292,7 @@ impl Replica {
         match (&self.up, self.role()) {
             (_, Some(Role::Head | Role::Solo)) => own,
             (Some(up), _) => own.min(up.watermark()),
+            // Without a link, nothing is known about the disks upstream.
             (None, _) => Seq::ZERO,
         }
     }

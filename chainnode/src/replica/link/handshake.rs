@@ -39,6 +39,8 @@ impl Replica {
             false
         };
         let any_disk = self.has_mutant(Mutant::DiskIdIgnored);
+        // C4: a node that has lost its disk keeps its ID, but has none of the records that the
+        // member had acknowledged.
         if hello.to_disk != self.id.disk && !any_disk {
             return refused("Hello is addressed to another disk of this node (C4)", out);
         }
@@ -48,6 +50,8 @@ impl Replica {
         if hello.last < hello.retained_after || hello.origins.is_empty() {
             return refused("Hello has an inconsistent log range", out);
         }
+        // A member takes records only from its predecessor, whose watermark covers every member
+        // upstream.
         match self.role() {
             Some(Role::Middle | Role::Tail) => {
                 !hello.learner
@@ -62,6 +66,7 @@ impl Replica {
 
     /// Compares the local log with the sender's (L2), without changing any state.
     pub(super) fn compare_logs(&self, hello: &Hello) -> LogMatch {
+        // L2: clients may have seen the records up to here, so no truncation may remove them.
         let kept = self.commit().max(self.state.applied());
         // A synced member has all committed records, so only other replicas may need a transfer.
         let may_transfer = !self.is_synced();
@@ -91,6 +96,9 @@ impl Replica {
                         self.fork_evidence(at, hello, "below the local commit point"),
                     );
                 }
+                // S2: every member upstream was in sync when our record passed it, so it had
+                // durably dropped any older one at that position. If it has one again, it has lost
+                // synced data.
                 if let (Some(mine), Some(theirs)) = (mine, theirs)
                     && theirs.epoch < mine.epoch
                     && self.is_synced()
@@ -104,6 +112,8 @@ impl Replica {
                         ),
                     );
                 }
+                // M4: the log cannot be applied to a part of the rows, so the transfer must finish
+                // first.
                 if self.state.is_partial() {
                     if at < self.state.applied() || self.is_synced() {
                         return LogMatch::Wait;
@@ -118,10 +128,13 @@ impl Replica {
                 }
                 LogMatch::Resume(at)
             }
+            // The logs differ at a committed position, wherever the difference began.
             ForkPoint::Below { known } if known <= kept => LogMatch::Fork(
                 known,
                 self.fork_evidence(known, hello, "at or below the local commit point"),
             ),
+            // No common prefix is known. Replacing the state loses nothing if the sender has
+            // reached all that was committed here.
             ForkPoint::Below { .. } | ForkPoint::Apart if may_transfer && hello.last >= kept => {
                 LogMatch::Transfer
             }

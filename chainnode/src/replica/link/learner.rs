@@ -93,7 +93,8 @@ impl Learner {
 
 impl Replica {
     /// Returns true for a learner that should work off its engine's backlog before it joins. A
-    /// chain with one copy needs the second more than it needs speed.
+    /// chain with only one member does not wait for that, because a second copy matters more than
+    /// speed.
     pub(in crate::replica) fn is_settling(&self, now: Mono) -> bool {
         let learner = &self.learner;
         let has_copies = self.chain().is_some_and(|chain| chain.members.len() > 1);

@@ -127,7 +127,8 @@ impl UpLink {
         if !has_update && self.unacked_bytes < ACK_EVERY_BYTES {
             return None;
         }
-        // Backpressure: the sender's window stays closed while the engine lags, which bounds memory.
+        // Backpressure: the sender's window stays closed while the engine lags, which bounds
+        // memory.
         let received = if is_engine_lagging() {
             self.sent_received
         } else {

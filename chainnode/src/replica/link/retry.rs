@@ -1,4 +1,4 @@
-//! The timer that repeats a replica's unanswered messages.
+//! The timer that repeats a replica's messages until they have a response.
 
 use catena_proto::limits;
 use catena_proto::message::Body;
@@ -8,9 +8,11 @@ use super::receiver::UpLink;
 use crate::replica::{Outputs, Replica, Timer};
 
 impl Replica {
-    /// Resends unanswered messages: announcements, `Hello`, chunk requests, keepalives and
+    /// Resends what has had no response: announcements, `Hello`, chunk requests, keepalives and
     /// `Follow`.
     pub(in crate::replica) fn on_retry_timer(&mut self, now: Mono, out: &mut Outputs) {
+        // C5: after `L_max` no peer holds an old lease, so a dead peer does not get announcements
+        // forever.
         if self.announcements.is_due(now) || !self.lease_waits.is_empty() {
             self.announce(out);
         }
@@ -64,6 +66,7 @@ impl Replica {
         let transferring = self.up.as_ref().is_some_and(UpLink::is_transferring);
         let following = self.follows_source();
         let seeking = self.seeks_source();
+        // Otherwise the timer rests, so that thousands of idle replicas cost no wake-ups.
         if announcing
             || transferring
             || following

@@ -37,6 +37,8 @@ impl Replica {
         if !self.may_follow(from, &hello, out) {
             return;
         }
+        // L3: a delayed `Hello` describes an older log, and could truncate records of the newer
+        // link.
         if self
             .up
             .as_ref()
@@ -46,6 +48,8 @@ impl Replica {
         }
         match self.compare_logs(&hello) {
             LogMatch::Resume(at) => {
+                // L2: the rest came from a head that has lost it, or was replaced. It cannot be
+                // committed, because the in-sync sender would have it.
                 if at < self.log.last() {
                     self.truncate_log(at, out);
                     if !self.has_mutant(Mutant::CutKeepsLinkDown) {
@@ -125,6 +129,8 @@ impl Replica {
                 continue;
             }
             let (first, last) = (group.first, self.log.last());
+            // Everything after this point trusts the log's groups, so a malformed one ends the link
+            // here instead of the process later.
             let refused = match group.check() {
                 Ok(()) if first == last.next() => None,
                 Ok(()) => Some(format!(
@@ -154,6 +160,7 @@ impl Replica {
         if let Some(round) = forward.round {
             self.on_round_down(now, round, forward.link);
         }
+        // R2: only the head sees a round return. The others learn from this that all have promised.
         if let Some(round) = forward.completed {
             self.lease.complete(round);
         }
@@ -162,7 +169,6 @@ impl Replica {
     /// Sends any new commit point, received and durable positions, and lease round upstream.
     pub(in crate::replica) fn flush_up(&mut self, out: &mut Outputs) {
         let commit = self.commit().min(self.log.last());
-
         let shortage = self.shortage();
         let Some(up) = &mut self.up else { return };
         // Uncommitted records do not count as lag. All of them may be needed to reach the barrier,
@@ -172,115 +178,119 @@ impl Replica {
         if let Some(body) = up.next_commit(&self.log, commit, shortage, is_engine_lagging) {
             let peer = up.peer();
             self.send(peer, Body::Commit(body), out);
+        }
+    }
 
-            /// Requests the next chunk from the source.
-            pub(super) fn request_chunk(&mut self, now: Mono, out: &mut Outputs) {
-                let Some(up) = &mut self.up else { return };
-                let (peer, link) = (up.peer(), up.link());
-                if let Some(transfer) = up.transfer_mut() {
-                    let request = transfer.request(now, link);
-                    self.send(peer, Body::PullPage(request), out);
-                }
+    /// Requests the next chunk from the source.
+    pub(super) fn request_chunk(&mut self, now: Mono, out: &mut Outputs) {
+        let Some(up) = &mut self.up else { return };
+        let (peer, link) = (up.peer(), up.link());
+        if let Some(transfer) = up.transfer_mut() {
+            let request = transfer.request(now, link);
+            self.send(peer, Body::PullPage(request), out);
+        }
+    }
+
+    /// Passes a chunk of a state transfer to the engine.
+    pub(in crate::replica) fn on_state_page(
+        &mut self,
+        now: Mono,
+        from: NodeId,
+        mut page: StatePage,
+        out: &mut Outputs,
+    ) {
+        let up = self.up.as_mut().filter(|up| up.is(from, page.link));
+        let Some(transfer) = up.and_then(UpLink::transfer_mut) else {
+            return;
+        };
+        let (cursor, is_first) = match transfer.on_chunk(&page, self.state.applied()) {
+            Chunk::Accepted { cursor, is_first } => (cursor, is_first),
+            Chunk::Ignored => return,
+            Chunk::OutOfOrder => {
+                let why = "state transfer chunk is out of order".into();
+                out.events.push(Event::PeerRefused { from, why });
+                self.up = None;
+                return self.send(from, Body::Unlink { link: page.link }, out);
             }
+        };
+        let bytes = page.rows.iter().map(|row| row.key.len() + row.value.len());
+        self.catch_up.on_chunk(bytes.sum(), page.state_bytes);
+        // T10: the log is replayed from the first chunk's position, so only that chunk's open
+        // records and sessions fit it.
+        if !is_first || self.has_mutant(Mutant::TransferLosesLocks) {
+            page.transactions.clear();
+        }
+        if is_first {
+            self.reset_for_transfer(now, &page, out);
+        }
+        self.state.on_chunk(page.applied, cursor);
+        // The engine stores the cursor with the rows, so that a restart resumes the transfer. A
+        // state without one counts as complete.
+        let mut progress = Box::new(self.state.progress().clone());
+        if page.last {
+            progress.scan = None;
+        }
+        out.apply.push(Apply::Page {
+            rows: page.rows,
+            sessions: is_first.then_some(page.sessions),
+            transactions: page.transactions,
+            dependencies: page.dependencies,
+            progress,
+            page_no: page.page_no,
+        });
+    }
 
-            /// Passes a chunk of a state transfer to the engine.
-            pub(in crate::replica) fn on_state_page(
-                &mut self,
-                now: Mono,
-                from: NodeId,
-                mut page: StatePage,
-                out: &mut Outputs,
-            ) {
-                let up = self.up.as_mut().filter(|up| up.is(from, page.link));
-                let Some(transfer) = up.and_then(UpLink::transfer_mut) else {
-                    return;
-                };
-                let (cursor, is_first) = match transfer.on_chunk(&page, self.state.applied()) {
-                    Chunk::Accepted { cursor, is_first } => (cursor, is_first),
-                    Chunk::Ignored => return,
-                    Chunk::OutOfOrder => {
-                        let why = "state transfer chunk is out of order".into();
-                        out.events.push(Event::PeerRefused { from, why });
-                        self.up = None;
-                        return self.send(from, Body::Unlink { link: page.link }, out);
-                    }
-                };
-                let bytes = page.rows.iter().map(|row| row.key.len() + row.value.len());
-                self.catch_up.on_chunk(bytes.sum(), page.state_bytes);
-                // T10: the log is replayed from the first chunk's position, so only that chunk's open
-                // records and sessions fit it.
-                if !is_first || self.has_mutant(Mutant::TransferLosesLocks) {
-                    page.transactions.clear();
-                }
-                if is_first {
-                    self.reset_for_transfer(now, &page, out);
-                }
-                self.state.on_chunk(page.applied, cursor);
-                // The engine stores the cursor with the rows, so that a restart resumes the transfer. A
-                // state without one counts as complete.
-                let mut progress = Box::new(self.state.progress().clone());
-                if page.last {
-                    progress.scan = None;
-                }
-                out.apply.push(Apply::Page {
-                    rows: page.rows,
-                    sessions: is_first.then_some(page.sessions),
-                    transactions: page.transactions,
-                    dependencies: page.dependencies,
-                    progress,
-                    page_no: page.page_no,
-                });
-            }
+    /// Discards log and state for the first chunk. Both restart at the chunk's position.
+    fn reset_for_transfer(&mut self, now: Mono, page: &StatePage, out: &mut Outputs) {
+        // S1: the metadata is written before the reset, so no crash leaves an emptied log marked
+        // synced.
+        self.lose_sync(out);
+        self.learner.on_transfer();
+        // The positions of the new log may belong to other records.
+        self.meta
+            .change(out, |meta| (meta.forks, meta.merged) = Default::default());
+        self.deletion = Deletion::None;
+        self.reset_log(page.applied, page.applied_origin, out);
+        out.apply.push(Apply::Wipe);
+        // M4: the chunks bypass the log, so they survive a crash only after the engine's
+        // next flush.
+        self.positions = Positions::unflushed_at(page.applied);
+        self.sessions = Sessions::new(page.sessions.clone());
+        self.transactions.table = Table::new(&page.transactions);
+        self.clock = LogClock::new(page.log_time, now);
+        let progress = StateProgress {
+            applied: page.applied,
+            applied_origin: Some(page.applied_origin),
+            log_time: page.log_time,
+            merge_until: page.applied,
+            scan: None,
+        };
+        self.state = EngineState::new(progress, false);
+    }
 
-            /// Discards log and state for the first chunk. Both restart at the chunk's position.
-            fn reset_for_transfer(&mut self, now: Mono, page: &StatePage, out: &mut Outputs) {
-                self.lose_sync(out);
-                self.learner.on_transfer();
-                // The positions of the new log may belong to other records.
-                self.meta
-                    .change(out, |meta| (meta.forks, meta.merged) = Default::default());
-                self.deletion = Deletion::None;
-                self.reset_log(page.applied, page.applied_origin, out);
-                out.apply.push(Apply::Wipe);
-                self.positions = Positions::unflushed_at(page.applied);
-                self.sessions = Sessions::new(page.sessions.clone());
-                self.transactions.table = Table::new(&page.transactions);
-                self.clock = LogClock::new(page.log_time, now);
-                let progress = StateProgress {
-                    applied: page.applied,
-                    applied_origin: Some(page.applied_origin),
-                    log_time: page.log_time,
-                    merge_until: page.applied,
-                    scan: None,
-                };
-                self.state = EngineState::new(progress, false);
-            }
-
-            /// Continues or ends a state transfer, after the engine has written a chunk.
-            pub(in crate::replica) fn on_page_applied(
-                &mut self,
-                now: Mono,
-                page_no: u64,
-                out: &mut Outputs,
-            ) {
-                let Some(up) = &mut self.up else { return };
-                let (peer, link) = (up.peer(), up.link());
-                match up
-                    .transfer_mut()
-                    .and_then(|transfer| transfer.on_written(page_no))
-                {
-                    None => {}
-                    // Backpressure: one chunk at a time is in memory, however slow the engine is.
-                    Some(Written::NotLast) => self.request_chunk(now, out),
-                    Some(Written::Last) => {
-                        // The rest comes from the log, which needs a new handshake with the source.
-                        self.state.finish_transfer();
-                        self.up = None;
-                        self.adopt_recovery(out);
-                        self.send(peer, Body::Unlink { link }, out);
-                        out.events.push(Event::Scan { done: true });
-                    }
-                }
+    /// Continues or ends a state transfer, after the engine has written a chunk.
+    pub(in crate::replica) fn on_page_applied(
+        &mut self,
+        now: Mono,
+        page_no: u64,
+        out: &mut Outputs,
+    ) {
+        let Some(up) = &mut self.up else { return };
+        let (peer, link) = (up.peer(), up.link());
+        match up
+            .transfer_mut()
+            .and_then(|transfer| transfer.on_written(page_no))
+        {
+            None => {}
+            // Backpressure: one chunk at a time is in memory, however slow the engine is.
+            Some(Written::NotLast) => self.request_chunk(now, out),
+            Some(Written::Last) => {
+                // The rest comes from the log, which needs a new handshake with the source.
+                self.state.finish_transfer();
+                self.up = None;
+                self.adopt_recovery(out);
+                self.send(peer, Body::Unlink { link }, out);
+                out.events.push(Event::Scan { done: true });
             }
         }
     }

@@ -39,6 +39,8 @@ impl LogClock {
 
     /// Advances the clock to the time of an appended record.
     pub(in crate::replica) fn observe(&mut self, at: LogTime) {
+        // Every member follows the records' times, so a new head continues where the last one
+        // stopped.
         self.newest = self.newest.max(at);
     }
 
@@ -85,8 +87,8 @@ impl LogClock {
         std::mem::replace(&mut self.commit, commit) < commit
     }
 
-    /// Lets the clock run while the chain is ready for writes and has none to commit. The head's next
-    /// step is due within `round`.
+    /// Lets the clock run while the chain is ready for writes and has none to commit. The head's
+    /// next step is due within `round`.
     pub(in crate::replica) fn run_while_ready(&mut self, now: Mono, round: Duration) {
         // If the round is later than that, the process was paused, and could renew no TTL.
         self.run_for(now, round + STOPS_AFTER);
@@ -104,6 +106,7 @@ impl LogClock {
 
     /// Lets the clock run for `span` from `now`. If it has stopped, the gap does not count.
     fn run_for(&mut self, now: Mono, span: Duration) {
+        // X1: moving the start past the gap takes the gap out of the time that has passed.
         self.since = self.since.plus(now.since(self.until));
         self.until = now.plus(span);
     }

@@ -64,6 +64,7 @@ impl<T> KeyIndex<T> {
 
     /// Adds the newest entry.
     pub(in crate::replica) fn push(&mut self, key: &[u8], entry: T) {
+        // Entry numbers only rise, so they are renumbered long before they could overflow.
         if self.len() == self.buckets.len() || self.first > u32::MAX / 2 {
             self.rebuild();
         }
@@ -144,6 +145,8 @@ impl<T> KeyIndex<T> {
     /// Links the unchained entries into their buckets.
     fn chain(&mut self) {
         let unchained = self.len() - std::mem::take(&mut self.unchained)..self.len();
+        // These loads do not depend on each other, so their cache misses overlap. The next loop
+        // then finds its buckets in the cache.
         for link in self.links.range(unchained.clone()) {
             std::hint::black_box(self.buckets[self.bucket_of(link.hash)].newest);
         }

@@ -26,8 +26,8 @@ pub struct Meta {
     /// state are invalid if the chain names another recovery. A deletion (rule M5) sets this to an
     /// epoch that no chain has, and so does a split that the chain's history lacks (P7 to P9).
     pub descends: Epoch,
-    /// The end of the keys whose rows belong to this replica (rules P3, P5). It differs from the end
-    /// of the chain's range while a split is in progress.
+    /// The end of the keys whose rows belong to this replica (rules P3, P5). It differs from the
+    /// end of the chain's range while a split is in progress.
     pub data_end: Option<Bytes>,
     /// The forks that a start repeats if the engine lacks them, oldest first (rule P4).
     pub forks: Vec<PastFork>,
@@ -86,6 +86,8 @@ impl Meta {
             || self.ceded_for > Epoch::ZERO
             || self.merged.is_some();
         let has_runs = self.merged.is_some() || self.forks.iter().any(|fork| fork.run.is_some());
+        // The oldest format that can hold the metadata is used, so that an earlier release can read
+        // it until the cluster uses a newer feature.
         out.put_u8(if self.merged.is_some() {
             FORMAT_MERGED
         } else if has_runs {

@@ -72,8 +72,8 @@ impl MetaWrites {
         }
     }
 
-    /// Persists the metadata again, unchanged. The log is written in order, so the completion of this
-    /// write proves that all earlier writes are durable.
+    /// Persists the metadata again, unchanged. The log is written in order, so the completion of
+    /// this write proves that all earlier writes are durable.
     pub(in crate::replica) fn repeat(&mut self, out: &mut Outputs) {
         if let Some(meta) = self.newest.clone() {
             self.persist(meta, out);
@@ -109,8 +109,8 @@ impl MetaWrites {
         self.durable.clone_from(&self.newest);
     }
 
-    /// S1: stops counting as synced at once, before the write that says so is durable. An earlier
-    /// write that completes meanwhile must not bring the mark back.
+    /// S1: stops counting as synced at once, before the write that records this is durable. An
+    /// earlier write that completes meanwhile must not bring the mark back.
     pub(in crate::replica) fn revoke_sync(&mut self) {
         let in_flight = self.in_flight.iter_mut().map(|(_, meta)| meta);
         for meta in self.durable.iter_mut().chain(in_flight) {

@@ -131,6 +131,8 @@ impl Overlay {
             .pop_front_if(|group| group.last <= floor)
             .is_some()
         {}
+        // A row that was read from the engine before this position may lack the dropped effects, so
+        // readers compare with it.
         self.floor = self.floor.max(floor);
     }
 
@@ -176,6 +178,9 @@ impl Overlay {
         let mut index = self.index.candidates(key);
         match index.find(|effect_ref| self.key_of(effect_ref) == key) {
             None => KeyState::InEngine,
+            // CRAQ: the tail may have committed this write and served it already, so the older
+            // value could be stale. The newer one could still be truncated. Only waiting is
+            // linearizable.
             Some(effect_ref) if effect_ref.seq > commit => KeyState::WaitFor(effect_ref.seq),
             Some(_) => self.committed(key, commit, now),
         }

@@ -43,6 +43,7 @@ impl LogPins {
 
     /// Removes pins that have timed out.
     pub(in crate::replica) fn expire(&mut self, now: Mono) {
+        // A learner that has died must not keep the log from being trimmed.
         self.0.retain(|_, pin| pin.until > now);
     }
 

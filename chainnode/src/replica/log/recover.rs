@@ -97,7 +97,8 @@ impl Replica {
             && recovered.state == StateProgress::default()
             && recovered.log_start > Seq::ZERO;
         let has_leftovers = (has_leftovers || recovered.has_lost_merge()) && taken.is_none();
-        // Corruption may hide that the engine has applied a merge record, which would never come again.
+        // Corruption may hide that the engine has applied a merge record, which would never come
+        // again.
         let trusts_offers = recovered.damage.is_none();
         let Recovered {
             meta,
@@ -197,6 +198,8 @@ impl Replica {
         if taken.is_none() {
             replica.drop_void_seal(out);
         }
+        // S2: no replica is in sync after a start, even in the same epoch. Its log may have lost
+        // records that were not yet durable, and that its successor has.
         replica.start_epoch(now, Vec::new(), out);
         if let Some(fork) = new_fork {
             replica.on_inherit(now, *fork, out);
@@ -257,6 +260,8 @@ impl Replica {
             }
             // L5: the recovered log was synced before this replica was made.
             self.log.all_durable();
+            // S1: the replica may have acknowledged the missing records. It must not treat the
+            // shorter log as complete, or the chain could lose committed writes.
             let end = self.log.last();
             if end < log_end {
                 damage.get_or_insert_with(|| format!("the log is incomplete after seq {end}"));
@@ -273,6 +278,8 @@ impl Replica {
                     format!("the log holds {log_start}..{log_end}, the state is at {applied}")
                 }
             });
+            // The state holds only committed records, so it remains a valid start for catching up,
+            // provided that a handshake can identify its position (L2).
             match known {
                 Some(origin) if !self.state.is_partial() => self.reset_log(applied, origin, out),
                 _ => self.state.invalidate(),
@@ -297,6 +304,8 @@ impl Replica {
         }
         out.persist.extend(repair);
         if self.has_mutant(Mutant::CommitIsDurableOnStart) {
+            // This breaks L5: a durable record may not have reached the tail, and can still be
+            // truncated.
             self.positions.commit_to(self.log.last());
         }
     }
@@ -318,6 +327,8 @@ impl Replica {
     /// Truncates the log after `after`, together with all that is derived from it (rules L2, L3).
     pub(in crate::replica) fn truncate_log(&mut self, after: Seq, out: &mut Outputs) {
         let from = self.log.last();
+        // L2: all that `push_group` derives from a record is undone with it. L3: the log gets a new
+        // generation, so the sync of a truncated record does not count for its replacement.
         self.log.truncate(after);
         self.overlay.truncate(after);
         self.sessions.truncate(after);

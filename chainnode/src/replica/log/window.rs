@@ -77,6 +77,8 @@ impl Origins {
     }
 
     fn trim(&mut self, start: Seq) {
+        // The span of `start` itself stays. A follower that resumes there must compare its origin
+        // (L2).
         let keep = self
             .spans
             .partition_point(|span| span.first <= start)
@@ -116,6 +118,8 @@ impl Origins {
             (Some(a), Some(b)) => same(a, b),
             _ => false,
         };
+        // L1: no two records share an origin and a `seq`, and a log grows only from a matching
+        // prefix. Logs that agree at one position therefore agree at all earlier ones.
         if !agree(low) {
             return ForkPoint::Below { known: low };
         }
@@ -294,6 +298,7 @@ impl LogWindow {
         }
         self.origins.truncate(after);
         self.last = self.last.min(after);
+        // L3: other records will take these positions, and each needs its own sync.
         self.durable = self.durable.min(after);
         self.generation = self.generation.next();
     }
@@ -334,6 +339,7 @@ impl LogWindow {
 
     /// Releases groups at or below `applied`, except for the newest `kept` bytes.
     pub(in crate::replica) fn release(&mut self, applied: Seq, kept: usize) {
+        // Unapplied groups stay whatever their size, because the engine is fed from memory.
         while self.bytes() > kept
             && self
                 .groups

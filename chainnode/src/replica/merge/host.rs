@@ -1,5 +1,5 @@
 //! A node's part of a merge: it carries the requests between the left and the right replica, and at
-//! a start tells each what the other's disk shows.
+//! a start gives each what the other's disk shows.
 
 use std::collections::BTreeMap;
 

@@ -45,7 +45,7 @@ enum Stage {
     /// The record is committed. The engine may have it once this metadata write is durable: a start
     /// that found the merged state without it would have two owners of the rows.
     Recorded(MetaNo),
-    /// The engine has been told to merge.
+    /// The engine has been sent the merge record.
     Sent,
     /// The replica serves both ranges.
     Applied,
@@ -170,7 +170,8 @@ impl Replica {
                 && chain.members == plan.merged.members
                 && chain.epoch < plan.merged.epoch
         });
-        // It would apply the effects of an inherited prepare to those keys a second time (T10).
+        // T10: after a split, this shard may still have a copy of a prepare that the right one has
+        // resolved. With the keys back, it would apply those effects a second time.
         fits && self.is_settled_head() && !self.transactions.table.has_records_from(&plan.start)
     }
 
@@ -308,6 +309,8 @@ impl Replica {
     fn append_merge_record(&mut self, now: Mono, seal: &Seal, out: &mut Outputs) {
         let at = self.clock.tick(now);
         let mut batch = self.batch(at);
+        // J4: a version is a log position. Without the skip, a right key could get a version that
+        // it has had before, and an old condition would hold again.
         if seal.position.seq >= batch.next && !self.has_mutant(Mutant::MergeWithoutSkip) {
             batch.skip_to(seal.position.seq);
         }
@@ -328,13 +331,16 @@ impl Replica {
         if self.has_mutant(Mutant::MergeIgnoresClocks) {
             (left.max(right), left.max(right))
         } else if left.get().abs_diff(right.get()) <= CLOCK_GAP_MS_MAX {
+            // The earlier clock only delays the other side's deadlines. The later one would expire
+            // keys early.
             (left.min(right), left.min(right))
         } else {
+            // The engine shifts the right shard's deadlines by the difference as it reads them.
             (left, right)
         }
     }
 
-    /// J5.
+    /// J5: moves the merge record to its next stage, and reports that to the right replica.
     fn advance_merge_record(&mut self, now: Mono, out: &mut Outputs) {
         let left = &self.merges.left;
         let Some(record) = &left.record else {
@@ -345,6 +351,8 @@ impl Replica {
         let has_offer = left.offer_for(&merge).is_some();
         let stage = match record.stage {
             Stage::Logged if !has_offer || !self.state.is_complete() => return,
+            // J5: from this write on, the rows are this replica's, and a start repeats the
+            // take-over.
             Stage::Logged if self.commit() >= at => {
                 self.meta.change(out, |meta| {
                     meta.data_end.clone_from(&merge.range.end);
@@ -364,6 +372,8 @@ impl Replica {
                 self.overlay.drop_to(at);
                 self.follow_merged_clock();
                 self.clock.restart(now);
+                // The schedule knows none of the right shard's deadlines, and the clock may have
+                // moved.
                 self.expiry = Expiry::default();
                 let right = merge.seal.shard;
                 out.events.push(Event::Merged { right, at });
@@ -373,6 +383,7 @@ impl Replica {
         };
         let is_flushed =
             self.positions.flushed() >= at || self.has_mutant(Mutant::RightLogDroppedEarly);
+        // J5: until the flush, a crash would leave the right shard's last records only in its log.
         if stage == Stage::Applied && is_flushed {
             self.finish_take_over(out);
         } else if let Some(record) = &mut self.merges.left.record {
@@ -403,6 +414,8 @@ impl Replica {
             Stage::Logged if !self.state.is_complete() => return false,
             Stage::Logged => false,
             Stage::Recorded(written) => {
+                // J5: the right replica's last records must reach the engine first, or they would
+                // overwrite later writes of this shard.
                 let has_rows = left
                     .offer_for(&record.merge)
                     .is_some_and(|offer| offer.is_applied);

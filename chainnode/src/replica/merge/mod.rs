@@ -90,7 +90,7 @@ pub enum MergeRequest {
     Adopt(ChainConfig),
     /// The right replica makes, updates or withdraws its offer to this left shard.
     Offer(ShardId, Option<Offer>),
-    /// The left replica has come this far in taking the rows of this right shard.
+    /// The left replica reports its progress in taking over the rows of this right shard.
     Take(ShardId, Taken),
 }
 
@@ -101,7 +101,7 @@ pub enum Taken {
     Logged,
     /// The rows belong to the left replica. The right one still applies the rest of its log.
     Committed,
-    /// The left replica needs the right one no more.
+    /// The engine has flushed the merge, so the left replica no longer needs the right one.
     Finished,
 }
 
@@ -167,6 +167,8 @@ impl Replica {
     #[inline]
     pub(super) fn update_pause(&mut self) {
         let both = self.chain().zip(self.meta.newest());
+        // J5: the merged config comes into force before the right shard's rows are taken over, and
+        // a read would find those keys missing or outdated.
         let lacks_keys =
             both.is_some_and(|(chain, meta)| is_wider(&chain.range.end, &meta.data_end));
         let is_sealed = self.seal().is_some() && !self.has_mutant(Mutant::SealedMemberServes);

@@ -79,6 +79,7 @@ impl Replica {
     }
 
     pub(in crate::replica) fn on_take(&mut self, now: Mono, taken: Taken, out: &mut Outputs) {
+        // J3: only a replica that the merged config has stopped may give its rows away.
         if Some(taken) <= self.merges.right.taken || !self.is_orphan() {
             return;
         }
@@ -94,6 +95,7 @@ impl Replica {
     /// Marks the replica as retired, and drops all but its log.
     fn retire(&mut self, out: &mut Outputs) {
         self.meta.change(out, Meta::retire);
+        // J8: the state is forgotten without a wipe, because the rows are now the left replica's.
         self.state.invalidate();
         self.state.replace(StateProgress::default());
         self.positions = Positions::unflushed_at(self.log.durable());
@@ -129,8 +131,8 @@ impl Replica {
     }
 
     /// Handles a config that lists a merged shard again, after a recovery or a restore of the
-    /// masters. The replica becomes a placeholder, which gets its rows back by a split (P4). Returns
-    /// the config unless that must wait for the end of the take-over.
+    /// masters. The replica becomes a placeholder, which gets its rows back by a split (P4).
+    /// Returns the config unless that must wait for the end of the take-over.
     pub(in crate::replica) fn relist_merged(
         &mut self,
         chain: ChainConfig,

@@ -1,5 +1,5 @@
-//! The right shard's part of a merge: the seal (rule J2), the merged config (J3), and a seal that has
-//! become void (J7).
+//! The right shard's part of a merge: the seal (rule J2), the merged config (J3), and a seal that
+//! has become void (J7).
 //!
 //! The replica never applies its seal. The seal thus stays in the log, where each start finds it,
 //! and a truncation is all that it takes to undo it.
@@ -113,9 +113,11 @@ impl Replica {
         }
     }
 
-    /// Returns the plan, if this head could log its seal now, but for open transactions.
+    /// Returns the plan, if only open transactions could keep this head from logging the seal now.
     fn sealable_plan(&self) -> Option<&MergePlan> {
         let plan = self.merges.right.plan.as_ref()?;
+        // J2: only in the plan's epoch. Once the chain is in sync in a later one without a seal,
+        // the masters know that none can come, and may cancel the plan (J7).
         let is_current = self.newest_config().is_some_and(|chain| {
             chain.epoch == plan.right_epoch && chain.range == plan.right_range()
         });
@@ -137,6 +139,7 @@ impl Replica {
     /// Repeats the head's requests to the left replica, which may have been refused. Runs once per
     /// lease round.
     pub(in crate::replica) fn poll_merge(&mut self, now: Mono, out: &mut Outputs) {
+        // J3: the node may have dropped the request, as under a restore fence, so it is made again.
         self.merges.right.adopted_in = Epoch::ZERO;
         let is_due = |at: Mono| now.since(at) >= DRAIN_MAX + DRAIN_PAUSE;
         if self.merges.right.drained_at.is_none_or(is_due)
@@ -176,6 +179,7 @@ impl Replica {
                 return;
             }
         };
+        // J2: no record follows the seal, so a prepare that is open now could never be resolved.
         if !self.drain_transactions(now, out) && !self.has_mutant(Mutant::SealIgnoresLocks) {
             return;
         }
@@ -191,6 +195,8 @@ impl Replica {
     }
 
     fn advance_sealed(&mut self, out: &mut Outputs) {
+        // The left log has the merge record, which proves that the seal is committed. This
+        // replica's own chain has stopped, and will not report that.
         if self.merges.right.taken.is_some() && self.seal().is_some() {
             self.positions.commit_to(self.log.durable());
         }

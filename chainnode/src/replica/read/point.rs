@@ -67,6 +67,8 @@ impl ReadView {
     /// # Errors
     /// [`ReadRefusal`]. Another member or a retry may succeed.
     pub fn admit(&self, now: Mono) -> Result<(), ReadRefusal> {
+        // S2: a lease alone is not enough. The commit point must also cover all that earlier epochs
+        // have acknowledged.
         if !self.barrier_passed {
             return Err(ReadRefusal::NotInSync);
         }
@@ -109,6 +111,7 @@ impl ReadView {
         if after.epoch != self.epoch || after.incarnation != self.incarnation {
             return Err(ReadRefusal::Changed);
         }
+        // R2: the process may have been paused during the read, for longer than its lease.
         after.admit(now)
     }
 }
@@ -123,8 +126,8 @@ pub enum KeyState {
     /// Like `Committed`, for a long value given as append deltas. The base may be in the engine.
     Pieces(AppendDeltas),
     /// An uncommitted write or a lock is pending: wait until this position is committed and no
-    /// prepare up to it locks the key (T11), then look again. If the write is truncated instead, the
-    /// view's epoch or the overlay shows that.
+    /// prepare up to it locks the key (T11), then look again. If the write is truncated instead,
+    /// the view's epoch or the overlay shows that.
     WaitFor(Seq),
 }
 
@@ -132,6 +135,8 @@ impl Replica {
     /// Looks `key` up in the overlay, for a linearizable read.
     #[must_use]
     pub fn key_state(&self, key: &[u8]) -> KeyState {
+        // T11: the transaction may be decided and its client may have the reply, although this
+        // shard has not seen the resolve.
         if self.is_locked(key, self.last()) {
             return KeyState::WaitFor(self.last());
         }
@@ -171,7 +176,7 @@ impl Replica {
     }
 
     /// Returns the first key in scan order that an uncommitted record touches. A page that ends
-    /// before it need not wait, because it says nothing about the later keys.
+    /// before it need not wait, because it implies nothing about the later keys.
     pub(crate) fn first_pending(&self, range: &KeyRange, reverse: bool) -> Option<Bytes> {
         let mut keys = self.overlay.pending_keys(range, self.commit());
         let first = if self.has_mutant(Mutant::PageChecksNewestPending) {

@@ -156,6 +156,7 @@ impl Watch {
             };
         }
         let view = replica.read_view();
+        // S1: an unsynced log may have gaps, and a watch must never skip a change.
         if !view.whole && !is_final {
             return WatchStep::End(WatchEnd::NotWhole);
         }
@@ -208,6 +209,8 @@ impl Watch {
             .sent_at
             .or(held_since)
             .map_or(now, |since| since.plus(limits::WATCH_PROGRESS_INTERVAL));
+        // R2: a mark means that the client is up to date, which only a replica with a lease can
+        // know. Changes need no lease, because they are committed.
         if fresh && now >= mark_at {
             self.sent_at = Some(now);
             return WatchStep::Mark(WatchBatch {
@@ -299,6 +302,8 @@ impl Watch {
             self.sent_at = Some(now);
         }
         if at.seq >= self.commit {
+            // Each poll takes the replica's lock, so a watch that has caught up does not poll for
+            // every commit.
             self.coalesce_until = now.plus(COALESCE_INTERVAL);
         }
         Ok(batches)

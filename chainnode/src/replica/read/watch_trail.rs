@@ -31,7 +31,7 @@ pub(crate) struct Trail {
 }
 
 impl Lead {
-    /// Returns the lead to the log of `shard`, from the position on.
+    /// Returns the candidate that reads the log of `shard` from the watch's position.
     pub(crate) const fn to(shard: ShardId) -> Self {
         let may_search = false;
         Self { shard, may_search }

@@ -1,8 +1,8 @@
 //! Session ownership (rule E2): only the caller that opened a session can use or close it.
 //!
-//! Session ids follow from log positions, so they are easy to guess and are reused after a recovery.
-//! Without this rule, one user could read the outcome in another's slot, or fill the slot, so that
-//! the other's write is acknowledged and never executed.
+//! Session ids follow from log positions, so they are easy to guess and are reused after a
+//! recovery. Without this rule, one user could read the outcome in another's slot, or fill the
+//! slot, so that the other's write is acknowledged and never executed.
 //!
 //! The owner is part of the opening record, and therefore of the session table from the moment at
 //! which that record is appended. The runtime authenticates callers; this module only compares

@@ -163,6 +163,8 @@ impl Sessions {
         };
         match session.slots.get(request.slot) {
             Some(done) if done.no == request.no => RequestStatus::Done(*done),
+            // A client reuses a slot only after it is done with the earlier request, so this one is
+            // a delayed duplicate.
             Some(done) if done.no > request.no => RequestStatus::Superseded,
             _ => RequestStatus::New,
         }
@@ -190,6 +192,8 @@ impl Sessions {
     /// Applies the record at the end of the log.
     pub(in crate::replica) fn add(&mut self, seq: Seq, record: impl Into<Header>) {
         let record: Header = record.into();
+        // The table follows the log's end, not the commit point, so that a retry finds a first
+        // attempt that is still in flight. The undo entry is for a truncation (L2).
         if let Some(request) = record.request
             && let Some(session) = self.open.get_mut(&request.session)
         {

@@ -194,10 +194,15 @@ impl Replica {
         self.positions = Positions::flushed_at(fork.at);
         self.sessions = Sessions::new(fork.sessions);
         self.transactions.table = Table::new(&fork.transactions);
+        // The inherited deadlines are in the parent's log time, so the child's clock continues it.
         self.clock = LogClock::new(fork.log_time, now);
         self.expiry = Expiry::default();
+        // P4: with the parent's unapplied effects, the child can serve at once, however far the
+        // engine lags.
         self.overlay = fork.overlay;
         self.ancestry.begin_fork(fork.applied);
+        // S2: the barrier of a head is the end of its log. The other members get theirs from a
+        // `Hello`.
         self.sync.set_barrier(self.is_head().then_some(fork.at));
         self.up = None;
         // The log must be at the split record when a recovery checks it, and the metadata must be
@@ -213,8 +218,8 @@ impl Replica {
         out.persist.append(&mut reset.persist);
     }
 
-    /// Sends the config to the other members while the fork is awaited. A member that has not heard
-    /// from the masters learns of the child in no other way, and its parent may be the head.
+    /// Sends the config to the other members while the fork is awaited. A member that has had no
+    /// config from the masters learns of the child in no other way, and its parent may be the head.
     pub(in crate::replica) fn spread_config(&self, out: &mut Outputs) {
         if !self.is_spreading_config() {
             return;

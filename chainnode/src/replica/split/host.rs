@@ -92,6 +92,7 @@ pub(crate) trait Host {
                 startup.foreign = later.cloned().collect();
             }
             covering.retain(|other| covers(self, *other, &start));
+            // P5: this replica has its own rows, which an ancestor's replay must not overwrite.
             if found.fork.is_none() && found.has_data() && !has_ended {
                 ask_to_cede(self, &covering, &start, true);
                 covering.retain(|other| covers(self, *other, &start));

@@ -26,7 +26,8 @@ impl Meta {
 }
 
 impl Replica {
-    /// Returns true if the shard was merged, or restored masters have lost the split that created it.
+    /// Returns true if the shard was merged, or restored masters have lost the split that created
+    /// it.
     #[must_use]
     pub const fn is_orphan(&self) -> bool {
         self.ancestry.is_orphan()
@@ -67,6 +68,8 @@ impl Replica {
             return;
         }
         self.ancestry.orphan(epoch);
+        // P9: without a config in force the replica has no role, so it serves and logs nothing. Its
+        // data stays, because a recovery may still need it.
         self.config = InForce::default();
         self.up = None;
         self.sync.leave();
@@ -79,9 +82,10 @@ impl Replica {
         out.events.push(Event::Orphaned);
     }
 
-    /// Notes that an orphan has rows among this replica's keys. A crash can bring back an orphan that
-    /// was deleted before this replica began. If this one is still empty, it becomes a placeholder,
-    /// so that it builds on none of those rows, and their deletion does not wait for it.
+    /// Notes that an orphan has rows among this replica's keys. A crash can bring back an orphan
+    /// that was deleted before this replica began. If this one is still empty, it becomes a
+    /// placeholder, so that it builds on none of those rows, and their deletion does not wait for
+    /// it.
     pub(in crate::replica) fn on_covered(&mut self, out: &mut Outputs) {
         self.ancestry.set_covered(true);
         let is_new = |meta: &Meta| meta.has_chain_history() && meta.synced_for.is_none();

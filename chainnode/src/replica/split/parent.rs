@@ -2,8 +2,9 @@
 //! without one (P5). The child's part is in `child`.
 //!
 //! A node stores the rows of all its replicas in one key space, so at most one of them may write a
-//! key. A replica's *data range* says which keys are its own. It starts as the range of the first
-//! config, and only its end moves, downward. Only a wipe (P9) or a merge (J5) lets it grow.
+//! key. A replica's *data range* is the set of keys that it may write. It starts as the range of
+//! the first config, and only its end moves, downward. Only a wipe (P9) or a merge (J5) lets it
+//! grow.
 
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, KeyRange};
@@ -30,14 +31,15 @@ pub enum Handover {
     /// [`Recovered::inherit`](crate::replica::Recovered::inherit).
     Fork(Box<Fork>),
     /// The replica must replace the rows from this key on. Send
-    /// [`Input::Cede`](crate::replica::Input::Cede) to each replica that [covers](Replica::covers) the key,
-    /// or [`Input::Uncovered`](crate::replica::Input::Uncovered) to this one if there is none.
+    /// [`Input::Cede`](crate::replica::Input::Cede) to each replica that [covers](Replica::covers)
+    /// the key, or [`Input::Uncovered`](crate::replica::Input::Uncovered) to this one if there is
+    /// none.
     Claim(Bytes),
     /// Like [`Handover::Claim`], but no replica is asked to cede.
     Probe(Bytes),
     /// A recovery has chosen this replica, which has no data. Pass its config as
-    /// [`Input::Salvage`](crate::replica::Input::Salvage) to each replica that covers its first key, and
-    /// continue as for [`Handover::Probe`].
+    /// [`Input::Salvage`](crate::replica::Input::Salvage) to each replica that covers its first
+    /// key, and continue as for [`Handover::Probe`].
     Salvage(Box<ChainConfig>),
     /// The replica has accepted its first config, or one with another range. Send
     /// [`Input::Orphan`](crate::replica::Input::Orphan) to each replica that is superseded now.
@@ -105,6 +107,8 @@ impl Replica {
     /// Runs the next steps of any split.
     #[inline]
     pub(in crate::replica) fn advance_splits(&mut self, out: &mut Outputs) {
+        // P3: the need for a split record follows from the ranges alone, so a new head finishes a
+        // split that its predecessor never began.
         if let Some(key) = self.pending_split_key() {
             out.handovers.push(Handover::FindChild(key.clone()));
         }
@@ -114,6 +118,7 @@ impl Replica {
         } else {
             self.commit()
         };
+        // P4: a fork cannot be undone, so it waits until no truncation can remove its record.
         while let Some(logged) = self.splits.pop_committed(commit) {
             self.on_split_committed(logged, is_salvaged, out);
         }
@@ -172,6 +177,7 @@ impl Replica {
         let Some(meta) = self.meta.newest() else {
             return;
         };
+        // P5: these keys were ceded, or never were this replica's, so it has no rows for the child.
         if !is_before(&key, meta.data_end.as_ref()) {
             return;
         }
@@ -183,6 +189,8 @@ impl Replica {
         let end = meta.data_end.clone();
         let (log_start, flushed, level) =
             (self.log.start(), self.positions.flushed(), self.level());
+        // P4: this write precedes the child's. It proves to a later start that the record is
+        // committed, so that the start can repeat the fork.
         self.meta.change(out, |meta| {
             meta.data_end = Some(key);
             let record = (logged.group.last, &logged.child);
@@ -200,11 +208,14 @@ impl Replica {
             end: end.clone(),
         };
         let (mut sessions, overlay) = (self.sessions.clone(), self.overlay.part(&keys, at));
+        // P6: the child gets the results up to the split record, so either half recognizes a retry
+        // from before the split.
         sessions.truncate(at);
         let mut sessions = sessions.into_states();
         if self.has_mutant(Mutant::SplitLosesSessions) {
             sessions.iter_mut().for_each(|state| state.slots.clear());
         }
+        // T10: the child gets all open records, and later acts only on its own keys.
         let mut transactions = self.transactions.table.open_at(at);
         if self.has_mutant(Mutant::SplitLosesLocks) {
             transactions.clear();
@@ -280,6 +291,8 @@ impl Replica {
         {
             let Logged { group, child } = record;
             self.apply_up_to(group.last.prev(), end.clone(), out);
+            // The engine copies the parent's sessions at the split record, so it must get no later
+            // record before that one.
             if !is_ready || self.positions.applying().next() != group.last {
                 return false;
             }
@@ -317,7 +330,8 @@ impl Replica {
         if may_have_forked || self.is_orphan() || !(will_fork || chain.range.contains(start)) {
             return self.cede(start, out);
         }
-        // The config may be outdated. A peer with a newer one sends it in response (C3).
+        // The claim contradicts our config, which may be outdated. A peer with a newer one sends it
+        // in response (C3).
         for member in chain
             .members
             .iter()
@@ -404,9 +418,11 @@ impl Replica {
     /// P5: returns true if the replica may replace its log and its rows now. Otherwise it begins
     /// what that needs: no child may depend on its log, and no other replica may write its rows.
     pub(in crate::replica) fn prepare_wipe(&mut self, out: &mut Outputs) -> bool {
+        // P8, J5: another replica's rows depend on this log until the engine has flushed them.
         if self.splits.is_salvaging() || self.has_unflushed_merge() {
             return false;
         }
+        // P5: a wiped log can no longer fork, so the child's keys are given up first.
         self.cede_to_config(out);
         if self.ancestry.is_covered()
             && let Some(chain) = self.newest_config()

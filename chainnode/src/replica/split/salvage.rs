@@ -70,6 +70,7 @@ impl Replica {
         if self.role().is_some() && (has_rows || self.awaits_fork()) {
             return;
         }
+        // M3: there is nothing to fork, so the child starts empty once these keys are ceded.
         if !has_rows || self.log.last() == Seq::ZERO {
             return self.cede(start, out);
         }
@@ -92,6 +93,8 @@ impl Replica {
 
     /// P8: commits the log up to the split record once that is durable. Returns true if it did.
     pub(in crate::replica) fn commit_salvaged(&mut self) -> bool {
+        // P8: the replica must have left its chain's history durably. Otherwise a restart could
+        // rejoin the chain with a committed record that no member has.
         if !self.meta.is_settled() {
             return false;
         }

@@ -161,7 +161,8 @@ impl Splits {
         });
     }
 
-    /// Records that the keys up to `end` were ceded, after the engine was sent the records up to `at`.
+    /// Records that the keys up to `end` were ceded, after the engine was sent the records up to
+    /// `at`.
     pub(super) fn on_ceded(&mut self, end: Option<Bytes>, at: Seq, meta: MetaNo) {
         self.released.push(Released {
             end,

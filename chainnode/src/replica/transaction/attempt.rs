@@ -22,7 +22,8 @@ use super::participant::PREPARE_WAIT;
 use super::parts::Part;
 use crate::replica::{Outputs, Refusal, Reply, Submission};
 
-/// Delay of a vote or a timer, from which a refusal names that as its cause.
+/// Delay after which a vote or a timer counts as late. A refusal then blames the late shard instead
+/// of a lock.
 const LATE_AFTER: Duration = Duration::from_millis(200);
 /// The longest part of a key that a refusal shows, in bytes.
 const KEY_SHOWN_BYTES_MAX: usize = 64;
@@ -53,7 +54,8 @@ pub(super) struct Attempt {
     pub(super) is_ordered: bool,
     /// The obstacle that the attempt probes with its only prepare, or waits for without parts (Q7).
     pub(super) obstacle: Option<Obstacle>,
-    /// True if a tick has chosen it for the next probe, which new attempts then cannot take away.
+    /// True if a tick has chosen this attempt to probe its obstacle. It then does so even if a new
+    /// attempt has just probed.
     pub(super) may_probe: bool,
     /// The start of the part that the last attempt could not reach; `None` after a conflict.
     pub(super) unreachable: Option<Bytes>,
@@ -139,7 +141,8 @@ impl Attempt {
     pub(super) fn release(&mut self, out: &mut Outputs) {
         self.found_bytes = 0;
         for (part, progress) in self.parts.drain(..) {
-            // A head that lost its epoch votes so for a prepare that it has logged.
+            // A head whose epoch has ended votes `Unavailable` even for a prepare that it has
+            // logged.
             if let Progress::Sent | Progress::Voted(Vote::Prepared(_) | Vote::Unavailable) =
                 progress
             {
@@ -172,13 +175,19 @@ impl Attempt {
             .skip(first)
             .filter(|(_, (_, progress))| *progress == Progress::Unsent);
         for (part_no, (part, progress)) in unsent.take(count) {
+            // T4: a second copy could arrive after the resolve and lock the keys again, with other
+            // effects than those that the home has decided on.
             *progress = Progress::Sent;
             let prepare = PreparePart {
                 attempt: self.id,
                 home: self.transaction.home_key(),
                 part_no,
                 part: std::mem::take(&mut part.transaction),
+                // Q1: an age, unlike a time, means the same on another node's clock. T5: without
+                // one, the prepare does not wait.
                 age: self.is_ordered.then(|| now.since(self.since)),
+                // T3: a failed condition then decides the outcome, and no other part has a result
+                // to add.
                 stops_at_failure: whole.otherwise.is_empty() && whole.reads.is_empty(),
             };
             out.transactions.push(TransactionOutput::Send {
@@ -207,7 +216,7 @@ impl Attempt {
     }
 
     /// Returns the start of a part whose vote is outstanding. The home's own comes first, because
-    /// all parts seem silent to a head that is cut off.
+    /// all parts seem silent to a partitioned head.
     pub(super) fn silent_part(&self) -> Option<&Bytes> {
         let home = self.transaction.home_key();
         let silent = self.parts_in(Progress::Sent);

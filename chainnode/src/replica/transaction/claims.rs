@@ -77,6 +77,7 @@ impl<Owner: Copy + Eq> Claims<Owner> {
     ) -> impl Iterator<Item = (&'a Bytes, Owner)> {
         let on_keys = locks.keys.iter().flat_map(|(key, mode)| {
             let owners = self.keys.get(key).into_iter().flatten();
+            // Two locks on a key conflict unless both are shared. `Exclusive` is the lower mode.
             let conflicting =
                 owners.filter(move |(_, held)| held.min(mode) == &LockMode::Exclusive);
             conflicting.map(move |(owner, _)| (key, *owner))

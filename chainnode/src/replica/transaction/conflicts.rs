@@ -28,6 +28,7 @@ impl<'a> Conflicts<'a> {
     #[inline]
     pub(super) fn meets_lock(self, command: &Command) -> bool {
         let Self { table, queue, .. } = self;
+        // Without transactions or turns, this is all that a write pays for them.
         if (table.is_empty() && queue.is_empty()) || self.mutant.is(Mutant::WriteIgnoresLock) {
             return false;
         }
@@ -50,6 +51,8 @@ impl<'a> Conflicts<'a> {
     /// Returns what a waiter of this rank must wait for.
     pub(super) fn blocker(self, rank: Rank, waiter: &Waiter) -> Option<Blocker> {
         let (queue, locks) = (self.queue, &waiter.locks);
+        // Q6: a stalled blocker comes first. Behind a nearer one, the request would keep claiming
+        // its other keys for as long as the outage lasts.
         let stalled = self.stalled_blocker(waiter).map(|(_, blocker)| blocker);
         let nearest = || self.nearest_blocker(rank, locks, |other| self.passes_turn(waiter, other));
         stalled.or_else(|| match waiter.work {
@@ -84,8 +87,9 @@ impl<'a> Conflicts<'a> {
                 && !self.mutant.is(Mutant::TurnBlocksOlder))
     }
 
-    /// Returns the nearest older waiter that is not passed, before any lock, so that a release
-    /// wakes one request, not all.
+    /// Returns the youngest of the older waiters that conflict with `locks`, except those for which
+    /// `is_passed` holds. Without one, returns a conflicting prepare. Each waiter thus waits for
+    /// the one before it, and a release wakes one request, not all.
     fn nearest_blocker(
         self,
         rank: Rank,
@@ -95,6 +99,8 @@ impl<'a> Conflicts<'a> {
         let queue = self.queue;
         let is_ignored =
             |other| self.mutant.is(Mutant::WriteIgnoresTurn) && queue.granted(other).is_some();
+        // Q1: waiters block too, not only locks. Otherwise a stream of small requests could starve
+        // one that needs several keys at once.
         let older = queue.claims.conflicts(locks);
         let older =
             older.filter(|other| *other < rank && !is_passed(*other) && !is_ignored(*other));
@@ -141,8 +147,8 @@ impl<'a> Conflicts<'a> {
             // once.
             Work::Prepare(..) => !is_stalled || self.level < Level::RELEASE_0_5,
             Work::Pause(..) => !is_stalled,
-            // Its turns in other shards run out by themselves, and so does the turn that it waits
-            // for.
+            // Q6: a request for a turn may wait for a stalled turn, which runs out by itself, as do
+            // the client's turns in other shards. A stalled lock has no such bound.
             Work::Turn(turn) => {
                 !is_stalled || (matches!(blocker, Blocker::Waiter(_)) && !turn.is_no_wait())
             }

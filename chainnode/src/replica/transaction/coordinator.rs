@@ -79,6 +79,8 @@ impl Coordinator {
         out: &mut Outputs,
     ) -> Result<(), Refusal> {
         let give_up_at = give_up_at(now, submission.request.deadline);
+        // T2: the session has no result until the decision, so only this check keeps a retry from
+        // competing with its own first attempt for the locks.
         if !term.mutant.is(Mutant::RetryRunsAgain)
             && self.join_attempt(&submission.request, give_up_at, out)
         {
@@ -120,6 +122,7 @@ impl Coordinator {
             return false;
         };
         let request = &mut attempt.submission.request;
+        // The transaction may still commit, so the earlier call ends with an unknown outcome.
         out.replies
             .push(Reply::refused(request.reply_to, Refusal::Interrupted));
         (request.reply_to, request.deadline) = (retry.reply_to, retry.deadline);
@@ -141,7 +144,9 @@ impl Coordinator {
         self.attempts.insert(attempt);
     }
 
-    /// Aborts an attempt that has left the active ones, and gives its request the next ID.
+    /// Releases the locks of an attempt that has been removed from the active ones, and gives it a
+    /// new ID. `unreachable` is a key of the shard that it could not reach; `None` after a
+    /// conflict.
     fn abort(
         &mut self,
         term: Term,
@@ -154,6 +159,8 @@ impl Coordinator {
         let locate = unreachable.clone().map(TransactionOutput::Locate);
         out.transactions.extend(locate);
         attempt.obstacle = None;
+        // T2: the old ID never becomes active again, so late votes for it are ignored, and a query
+        // finds no decision. T5: after a conflict, the parts wait for their locks in key order.
         (attempt.id, attempt.is_ordered) = (new_attempt_id(term, ranks), unreachable.is_none());
         attempt.unreachable = unreachable;
         self.aborted_attempts += 1;
@@ -203,6 +210,7 @@ impl Coordinator {
         parts: Result<Vec<Part>, DivideError>,
         out: &mut Outputs,
     ) {
+        // The attempt has timed out, or its term has ended, while the node divided it.
         let Some(mut attempt) = self.attempts.remove(attempt_no) else {
             return;
         };
@@ -218,6 +226,8 @@ impl Coordinator {
         let is_serial = attempt.is_ordered && !term.mutant.is(Mutant::UnorderedWaits);
         let (first, count) = match obstructed {
             Some((index, obstacle)) => {
+                // Q7: one attempt tests the obstacle with that part alone. The others hold no locks
+                // meanwhile, so the outage does not spread to their healthy keys.
                 if !self.obstacles.begin_probe(&obstacle, now) && !may_probe {
                     return self.park(now, term, ranks, attempt, (&parts[index], obstacle), out);
                 }
@@ -232,7 +242,11 @@ impl Coordinator {
                 attempt.obstacle = Some(obstacle);
                 (index, 1)
             }
+            // T5: an attempt that waits holds locks only on lower keys, so no cycle of waits can
+            // form.
             None if is_serial => (0, 1),
+            // T5: conflicts are rare, so a first attempt prepares all parts at once, and never
+            // waits.
             None => (0, usize::MAX),
         };
         attempt.parts = Vec::from_iter(parts.into_iter().map(|part| (part, Progress::Unsent)));
@@ -263,19 +277,20 @@ impl Coordinator {
             let mut of_part = obstacles.of(part, attempt.since, has_met_lock);
             Some((index, of_part.find(is_remembered)?))
         };
-        // All shards seem silent to a head that is cut off, so its own comes first.
+        // All shards seem silent to a head that is partitioned, so its own comes first.
         let obstructed = parts.enumerate().filter_map(obstacle_of);
         obstructed.min_by_key(|(_, obstacle)| *obstacle != Obstacle::Shard(term.shard))
     }
 
-    /// Q7: returns true if an obstacle has shown while an earlier part waited for its locks.
+    /// Q7: returns true if a part that is still unsent has an obstacle. It may have been found
+    /// while an earlier part waited for its locks.
     fn has_obstacle_ahead(&self, term: Term, attempt: &Attempt) -> bool {
         let unsent = attempt.parts_in(Progress::Unsent);
         self.first_obstructed(term, attempt, unsent).is_some()
     }
 
-    /// Q7: takes the attempts with a new obstacle ahead out of the queues in which they wait. Each
-    /// would otherwise lock a healthy key in its turn, for a commit and a round trip.
+    /// Q7: restarts the attempts that have yet to send a part to a newly found obstacle. Otherwise
+    /// each would first lock a healthy key in vain, for a commit and a round trip.
     fn recall_obstructed(&mut self, now: Mono, term: Term, ranks: &mut Ranks, out: &mut Outputs) {
         if !self.obstacles.take_news() {
             return;
@@ -309,6 +324,8 @@ impl Coordinator {
             None => (Some(start), None),
         };
         (attempt.timeout_at, attempt.obstacle) = (attempt.give_up_at, Some(obstacle));
+        // Q7: waiting attempts get half of each limit, which leaves room for those that need only
+        // healthy shards.
         if attempt.transaction.is_no_wait()
             || attempt.submission.is_no_wait()
             || self.attempts.len() >= ATTEMPTS_MAX / 2
@@ -330,6 +347,8 @@ impl Coordinator {
         (shard, vote): (ShardId, Vote),
         out: &mut Outputs,
     ) -> Option<Attempt> {
+        // Q7: only these votes follow a commit, and so prove that the shard's chain works. That is
+        // worth knowing even if the attempt has been aborted.
         let has_passed = matches!(vote, Vote::Prepared(_) | Vote::Failed(_));
         self.obstacles.on_vote(shard, id.no);
         if has_passed {
@@ -341,6 +360,8 @@ impl Coordinator {
             .get(&id.no)
             .filter(|attempt| attempt.id == id);
         let part = active.and_then(|attempt| attempt.parts.get(usize::from(part_no)));
+        // T2, T4: each prepare of an active attempt counts once. The locks behind any other vote
+        // are released by a `Resolve` or a query (T8).
         if !part.is_some_and(|(_, progress)| *progress == Progress::Sent) {
             return None;
         }
@@ -360,17 +381,20 @@ impl Coordinator {
             Vote::DiskFull(node) => Some(Refusal::ReadOnly { node: *node }),
             Vote::LogFull(node) => Some(Refusal::LogFull { node: *node }),
         };
+        // The size of the rows that the parts read was unknown when the attempt was admitted.
         if attempt.found_bytes > 0 && self.attempts.bytes > 2 * term.pending_bytes_max {
             refusal.get_or_insert(Refusal::Overloaded { shard: term.shard });
         }
         let (part, progress) = &mut attempt.parts[usize::from(part_no)];
         let start = part.span.start.clone();
         match &vote {
+            // Q7: the next attempts would fail in this shard too, after locking keys in others.
             Vote::Unavailable | Vote::Overloaded | Vote::LogFull(_) => {
                 self.obstacles.add_shard(part.shard, now);
             }
             Vote::Stalled { awaited, key } => {
-                // A prepare that may not wait has age zero at its head.
+                // Q8: a prepare that may not wait carries no age, so its shard has ranked it by its
+                // arrival.
                 let since = if attempt.is_ordered {
                     attempt.since
                 } else {
@@ -399,6 +423,8 @@ impl Coordinator {
             attempt.refuse(refusal, out);
             return None;
         }
+        // The shard has no working head, or the route is outdated. A new attempt at once would only
+        // fail again.
         if is_unavailable {
             self.postpone(now, term, ranks, attempt, start, out);
             return None;
@@ -406,26 +432,33 @@ impl Coordinator {
         if let Some(awaited) = awaited {
             attempt.conflict = Some((start, Refusal::Locked { shard, awaited }));
         }
+        // T5: the attempt releases all its locks before it waits for any.
         if awaited.is_some() || (is_prepared && self.has_obstacle_ahead(term, &attempt)) {
             self.restart(now, term, ranks, attempt, out);
             return None;
         }
+        // After `Failed`, the outcome is known, so the remaining parts are never prepared (T3).
         if is_prepared {
             let count = if attempt.is_ordered { 1 } else { usize::MAX };
             attempt.send_prepares(now, 0, count, out);
         }
         if attempt.awaits_vote() {
+            // T6: the attempt stays active until its last vote, so that no query aborts it
+            // meanwhile (T8).
             self.attempts.insert(attempt);
             return None;
         }
         Some(attempt)
     }
 
-    /// Returns the attempts that are over, or that may stop waiting for an obstacle.
+    /// Returns the numbers of the attempts that have timed out, or that may stop waiting for an
+    /// obstacle.
     fn due_attempts(&self, now: Mono) -> Vec<u64> {
         let mut probed = BTreeSet::new();
         let is_due = |attempt: &&Attempt| match &attempt.obstacle {
             _ if attempt.due_at() <= now => true,
+            // Q7: all that waited for an obstacle continue once it has gone. Until then, each tick
+            // wakes one of them to probe it.
             Some(obstacle) if attempt.parts.is_empty() => {
                 !self.obstacles.contains(obstacle) || probed.insert(obstacle.clone())
             }
@@ -460,17 +493,20 @@ impl Coordinator {
                     self.obstacles.add_silent(part.shard, attempt.sent_at, now);
                 }
             }
-            // The last wait of a request for a lock does not make that shard unreachable.
+            // If the request's deadline ends a wait for a lock, the shard has not missed its own
+            // timeout, and does not count as unreachable.
             let is_last_wait =
                 attempt.is_ordered && attempt.give_up_at <= now && now < attempt.timeout_at;
             if !is_last_wait && let Some(key) = attempt.silent_part().cloned() {
+                // T4: the prepare is not sent again, so the attempt is aborted. The shard may only
+                // be slow, and a fixed timeout would then abort every attempt.
                 attempt.vote_timeout = (attempt.vote_timeout * 2).min(VOTE_TIMEOUT_MAX);
                 self.abort(term, ranks, &mut attempt, Some(key), out);
             }
             if attempt.give_up_at <= now {
                 give_up(now, ranks, attempt, out);
             } else {
-                // A division that is still to come must not meet the new attempt.
+                // The node may still return the parts for the old ID. They must be ignored.
                 attempt.id = new_attempt_id(term, ranks);
                 self.begin_attempt(now, term, attempt, out);
             }

@@ -45,6 +45,7 @@ fn tally(attempt: &Attempt) -> (Outcome, Option<Branch>) {
         Some((no.copied().unwrap_or_default(), failed.actual))
     });
     let version = Seq::ZERO;
+    // The first failed condition in the request's order is reported, as by a batch in one shard.
     let (outcome, branch) = match failures.min() {
         None => (Outcome::Written { version }, Branch::Changes),
         Some((condition, actual)) if attempt.transaction.batch.otherwise.is_empty() => {
@@ -59,6 +60,7 @@ fn tally(attempt: &Attempt) -> (Outcome, Option<Branch>) {
             (outcome, Branch::Otherwise)
         }
     };
+    // A change that fails in one part, such as an overflow, discards the effects of all parts.
     let mut results = prepared(attempt).map(|(_, vote)| vote.branches[branch as usize]);
     match results.try_fold(false, |any, has_effects| Ok(any | has_effects?)) {
         Ok(has_effects) => (outcome, has_effects.then_some(branch)),
@@ -124,14 +126,16 @@ impl Replica {
         let seq = batch.next;
         self.transactions.counts.decided += 1;
         if let Some((decision, bytes)) = decision.zip(bytes) {
+            // T6: the commit of this record commits the transaction. It also holds the session's
+            // result, so no failover can leave one without the other.
             self.add_opening(batch, record, &bytes);
             self.begin_resolution(now, batch, &decision, seq);
         } else if self.has_mutant(Mutant::ReadOnlySkipsDecision) {
             attempt.release(out);
             return out.replies.push(Reply::done(to, outcome, found));
         } else {
-            // All locks were held at once if this record commits: no other head has answered a
-            // query before it. They have nothing to apply, and need not wait for that.
+            // T6: if this record commits, no other head has responded to a query before it, so all
+            // locks were held at once. The parts have nothing to apply, and can release them now.
             self.add(batch, record);
             attempt.release(out);
         }
@@ -148,6 +152,8 @@ impl Replica {
         out: &mut Outputs,
     ) -> Result<bool, Refusal> {
         let (shard, request) = (self.id.shard, &attempt.submission.request);
+        // T6: the session is checked again, because it may have been closed, or have got a result,
+        // while the votes were outstanding.
         if let Some(id) = request.id
             && !self.has_mutant(Mutant::RetryRunsAgain)
             && self.reply_to_retry(id, request.reply_to, out)?
@@ -171,7 +177,7 @@ impl Replica {
     }
 
     /// T7: resolves the home's own part at once, since its record follows the decision in one log.
-    /// The other parts hear of the decision after its commit.
+    /// The other parts get the decision after its commit.
     fn begin_resolution(&mut self, now: Mono, batch: &mut Batch, decision: &Decision, seq: Seq) {
         let attempt = decision.attempt;
         let repeat_at = now.plus(REPEAT_EVERY);
@@ -183,6 +189,8 @@ impl Replica {
             resolution.acknowledge(&chain.range, self.position_at(batch.next.prev()));
         }
         let head = &mut self.transactions.head;
+        // T7: a failover could still truncate the decision, after which no shard may have applied
+        // it.
         for message in resolution.messages(attempt) {
             head.outbox.push(batch.next.prev(), message);
         }
@@ -191,6 +199,8 @@ impl Replica {
 
     /// T9: takes up the decisions that this head has inherited, and repeats overdue resolves.
     pub(super) fn resume_resolutions(&mut self, now: Mono, out: &mut Outputs) {
+        // T7: only a committed decision may be delivered, and a new head knows which ones are
+        // committed only after its barrier (S2).
         let Some(committed) = self.acknowledgeable() else {
             return;
         };
@@ -222,7 +232,7 @@ impl Replica {
 
     /// T9: closes the decisions that no shard can ask for any more.
     pub(super) fn forget_resolved(&mut self, batch: &mut Batch) {
-        // The child of a split must inherit the decisions whose home key it takes.
+        // T10: the child of a split must inherit the decisions whose home key it takes.
         if self.has_unlogged_split() {
             return;
         }
@@ -250,11 +260,15 @@ impl Replica {
             && !self.has_mutant(Mutant::ActiveReportedAborted)
             && (attempt.origin == self.origin()
                 || !self.has_mutant(Mutant::DecideAfterEpochChange));
+        // T8: an active attempt may still commit, and only the shard with the home key can have its
+        // decision. The participant asks again.
         if is_active || !self.accepts_key(home) || self.is_outbox_full() {
             return;
         }
         let verdict = match self.transactions.table.decision(attempt) {
             Some((seq, decision)) => committed(decision, self.position_at(seq)),
+            // Presumed abort: an attempt that is not active never gets a decision (T2), and a
+            // decision is forgotten only after every shard has resolved it (T9).
             None => Verdict::Undecided {
                 at: self.named_proof_of_term(batch),
             },
@@ -263,6 +277,8 @@ impl Replica {
         if self.has_mutant(Mutant::StatusBeforeCommit) {
             return out.transactions.push(response);
         }
+        // T8: this replica may have been replaced by a head that has logged the decision. The
+        // response waits for a new commit, which a replaced head cannot achieve.
         let seq = self.proof_of_term(batch);
         self.transactions.head.outbox.push(seq, response);
     }

@@ -42,6 +42,8 @@ impl Replica {
             Some((no, actual)) => Some(FailedCondition { no, actual }),
             None => self.first_failed_range(part, rows)?,
         };
+        // A condition in another shard can still fail, so the second branch is always needed. The
+        // first one is needed only if all conditions here hold.
         let changes = match failed {
             None => change_all(&batch.changes, context, current)?,
             Some(_) => Ok(Effects::new()),
@@ -74,6 +76,8 @@ impl Replica {
         if part.ranges.is_empty() {
             return Ok(None);
         }
+        // The search saw the engine at `as_of`. Only the overlay shows the keys that were created
+        // since.
         let rows = rows.filter(|rows| self.overlay_covers(rows.as_of));
         let stored = &rows.ok_or(Refusal::ReadAgain)?.other_keys;
         let numbers = part.batch.conditions.len() as u16..;

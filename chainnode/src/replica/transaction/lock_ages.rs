@@ -49,6 +49,8 @@ impl LockAges {
             let Some(prepare) = table.prepare_at(seq) else {
                 continue;
             };
+            // The age counts from the first tick that sees the lock, so a new head handles the
+            // prepares that it inherits like its own.
             let age = self.0.entry(seq).or_insert(LockAge {
                 since: now,
                 query_at: now.plus(QUERY_AFTER),
@@ -56,10 +58,13 @@ impl LockAges {
             if now.since(age.since) >= STALLED_AFTER && may_stall {
                 queue.stall(Blocker::Prepare(seq), &prepare.locks);
             }
+            // T8: a participant that has voted must not release its locks by a timeout, because the
+            // home may have committed. It can only keep asking.
             if now < age.query_at {
                 continue;
             }
             let (attempt, home) = (prepare.attempt, prepare.home.clone());
+            // An earlier query got no verdict, so the home may have another head by now.
             if now.since(age.since) > REPEAT_EVERY {
                 out.transactions
                     .push(TransactionOutput::Locate(home.clone()));

@@ -128,7 +128,8 @@ impl Transactions {
         self.has_requests() || !self.head.outbox.is_empty()
     }
 
-    /// Asserts the invariants that hold between steps, in constant time. `origin` is that of a record created now, and `last` is the log's end.
+    /// Asserts the invariants that hold between steps, in constant time. `origin` is that of a
+    /// record created now, and `last` is the log's end.
     #[inline]
     pub(super) fn check_invariants(&self, origin: Origin, last: Seq) {
         assert!(
@@ -151,6 +152,8 @@ fn memory_of(transaction: &Transaction) -> usize {
 /// refusal, without which the outcome would be unknown.
 pub(crate) fn give_up_at(now: Mono, deadline: Mono) -> Mono {
     let left = deadline.since(now);
+    // A timeout is noticed at the next tick, so the margin is a few ticks. A short deadline keeps
+    // three quarters of its time.
     now.plus((left - (left / 4).min(3 * TICK)).min(REQUEST_WAIT_MAX))
 }
 
@@ -235,6 +238,8 @@ impl Replica {
             return Err(Refusal::CrossShard { shard });
         };
         let transaction = std::mem::take(transaction);
+        // T1: participants send their queries to the shard of the home key. If another shard
+        // decided, the queries would find no decision, and the participants would abort.
         if !self.accepts_key(&transaction.home_key()) && !self.has_mutant(Mutant::AnyShardIsHome) {
             return Err(Refusal::OutOfRange { shard });
         }
@@ -258,6 +263,8 @@ impl Replica {
         inputs: Vec<TransactionInput>,
         out: &mut Outputs,
     ) {
+        // T3: a vote needs a record, so a replica that cannot log refuses the prepare. The home
+        // then need not wait for its timeout.
         if let Some(refusal) = self.head_refusal() {
             for input in inputs {
                 match input {
@@ -287,9 +294,12 @@ impl Replica {
                     self.transactions.head.queue.on_rows(waiter, rows);
                 }
             }
+            // Q1: the waiters that this input has unblocked run before the next input, which is
+            // younger.
             self.run_waiters(now, &mut batch, out);
         }
-        // A forget that went alone would make the next request wait for its sync.
+        // T9: forgets share the sync of other records, or wait for the timer. Logged alone, they
+        // would make the next request wait for their sync.
         if batch.next > self.log.last().next() {
             self.forget_resolved(&mut batch);
         }
@@ -372,7 +382,8 @@ impl Replica {
         }
     }
 
-    /// Runs after every step, and after any fork in it, which needs the table as of its record.
+    /// Ends a term that is over, and sends the messages whose records are committed. Runs after
+    /// every step.
     #[inline]
     pub(super) fn advance_transactions(&mut self, now: Mono, out: &mut Outputs) {
         let epoch = self.epoch();
@@ -384,11 +395,15 @@ impl Replica {
 
     fn advance_open_transactions(&mut self, now: Mono, is_new_epoch: bool, out: &mut Outputs) {
         let is_leading = self.is_head() && !self.is_fenced();
+        // T2: this holds for a head that stays the head, too. A split may have taken an attempt's
+        // home key, and the child would report the attempt as aborted (T8).
         if is_new_epoch || !is_leading {
             self.end_term(now, out);
         }
         let commit = self.commit();
         self.transactions.table.commit(commit);
+        // T3, T7, T8: a vote, an acknowledgment or a verdict is a promise that the next head must
+        // keep, so it leaves only after its record is committed.
         if let Some(last) = self.acknowledgeable() {
             self.transactions.head.outbox.send_up_to(last, out);
         }
@@ -397,8 +412,8 @@ impl Replica {
         }
     }
 
-    /// T2: ends all that this replica did as the head. No request has had an effect yet, so each
-    /// starts again, or is refused like a new one.
+    /// T2: drops this head's attempts, waiters and unsent messages. None of their requests has had
+    /// an effect yet, so each is submitted again like a new one.
     pub(super) fn end_term(&mut self, now: Mono, out: &mut Outputs) {
         let head = std::mem::take(&mut self.transactions.head);
         head.outbox.withdraw(out);
@@ -453,9 +468,12 @@ impl Replica {
         self.add_with(batch, record, Some(TransactionPayload { closes, bytes }))
     }
 
-    /// Returns the position of a record of this step, which it adds if there is none. Its commit
-    /// proves that this replica was still the head, and had every committed record.
+    /// Returns the position of a record created in this step, and adds an empty one if there is
+    /// none. Its commit proves that this replica was still the head, and had every committed
+    /// record.
     fn proof_of_term(&mut self, batch: &mut Batch) -> Seq {
+        // Any record of this step will do, because it is newer than the request that needs the
+        // proof.
         if batch.next == self.log.last().next() {
             let record = empty_record(batch);
             self.add(batch, record);

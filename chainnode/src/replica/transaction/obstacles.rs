@@ -16,7 +16,8 @@ use super::parts::Part;
 
 /// Maximum number of stalled keys that are remembered. Forgetting one costs one attempt.
 const KEYS_MAX: usize = 1024;
-/// Maximum number of votes for aborted attempts that are awaited. One of them finds a silent shard.
+/// Maximum number of awaited votes for aborted attempts. One is enough to find a silent shard, so
+/// further ones can be dropped.
 const OWED_VOTES_MAX: usize = 4096;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -81,8 +82,8 @@ impl Obstacles {
         shard.into_iter().chain(key.map(Obstacle::Key))
     }
 
-    /// Returns a stalled key of a part. Until its request `has_met_lock`, a part with a turn passes
-    /// those, because that turn may be what has stalled.
+    /// Returns a stalled key of a part. A part that has a turn ignores stalled keys until its
+    /// request has met a lock, because the stalled turn may be its own.
     fn stalled_key<'a>(
         &'a self,
         part: &'a Part,
@@ -136,7 +137,7 @@ impl Obstacles {
     }
 
     /// Records a vote that may have needed no commit. The head of a blocked chain still reports
-    /// conflicts, so this says nothing about the votes that it owes to other attempts.
+    /// conflicts, so this proves nothing about the votes that it owes to other attempts.
     pub(super) fn on_vote(&mut self, shard: ShardId, attempt_no: u64) {
         self.owed_votes.remove(&(shard, attempt_no));
     }

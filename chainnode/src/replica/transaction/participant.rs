@@ -28,7 +28,7 @@ use crate::replica::{Mutant, Outputs, Refusal, Replica};
 /// Time for which a prepare waits for its locks and rows. Its coordinator then releases the locks
 /// that it holds elsewhere, and tries again with the same age.
 pub(super) const PREPARE_WAIT: Duration = Duration::from_secs(1);
-/// Interval at which an unanswered query or resolve is repeated.
+/// Interval at which a query or `Resolve` without a response is repeated.
 pub(super) const REPEAT_EVERY: Duration = Duration::from_millis(400);
 
 impl Replica {
@@ -47,6 +47,9 @@ impl Replica {
             own.is_some_and(|(chain, span)| chain.range.overlap(span).as_ref() == Some(span));
         // The child of a split may have inherited another part of the same attempt.
         let is_repeated = self.transactions.table.prepare(prepare.attempt).is_some();
+        // The home's route may be outdated, so the range is checked here. T10: no prepare may fall
+        // between a split's epoch and its record. J2: a head that is about to seal takes no new
+        // locks.
         if !is_own || is_repeated || self.has_unlogged_split() || self.is_draining() {
             self.transactions.head.queue.end_turns(&prepare.part);
             return out
@@ -128,6 +131,8 @@ impl Replica {
                 let record = self.encode_prepare(prepare, locks, &evaluation, || {
                     self.evaluate(&prepare.part, as_suffixes, rows)
                 })?;
+                // T3: the effects are logged with the locks, so that any later head can resolve the
+                // part without the request or the rows.
                 let prepared = self.log_prepare(batch, &record, evaluation)?;
                 (prepared.position.seq, Vote::Prepared(prepared))
             }
@@ -190,6 +195,8 @@ impl Replica {
             Ok(effects) => Ok(!effects.is_empty()),
             Err(outcome) => Err(*outcome),
         });
+        // T10: every member keeps the open records in memory, and a state transfer sends them all
+        // in its first chunk.
         if !self.transactions.table.has_room_for(bytes.len()) {
             return Err(Refusal::Overloaded { shard });
         }
@@ -220,12 +227,16 @@ impl Replica {
         if is_aborted {
             let is_its_own =
                 |work: &Work| matches!(work, Work::Prepare(_, part) if part.attempt == attempt);
+            // A prepare that still waits for its locks would otherwise take them for an attempt
+            // that has ended, and keep them until its first query (T8).
             for work in self.transactions.head.queue.cancel_where(is_its_own) {
                 // Q7: without a vote, the home would take this shard for silent.
                 let (shard, awaited) = (self.id.shard, self.id.shard);
                 self.refuse_waiter(work, Refusal::Locked { shard, awaited }, out);
             }
         }
+        // T10: the child must inherit the prepare unresolved. The sender repeats its message, or
+        // the lock's next query brings the verdict again.
         if self.has_unlogged_split() {
             return;
         }
@@ -233,10 +244,13 @@ impl Replica {
             return;
         };
         let has_resolved = self.resolve(batch, attempt, verdict);
+        // Presumed abort: the home keeps nothing for an aborted attempt, so it needs no
+        // acknowledgment.
         if is_aborted || (!has_resolved && self.is_outbox_full()) {
             return;
         }
-        // Without the locks, this may be a deposed head that has missed the prepare.
+        // T7: a head without the prepare may have been replaced, and have missed it. It commits a
+        // new record first, which a replaced head cannot do.
         let position = if has_resolved {
             self.position_at(batch.next.prev())
         } else if self.has_mutant(Mutant::AckWithoutCommit) {
@@ -270,6 +284,8 @@ impl Replica {
             "T10: a resolve follows the record of a split",
         );
         let table = &self.transactions.table;
+        // A `Resolve` can arrive twice, and a second record would write the effects over later
+        // writes.
         let Some((opened, prepare)) = table
             .prepare(attempt)
             .filter(|(seq, _)| table.is_open(*seq))
@@ -301,6 +317,8 @@ impl Replica {
             opened,
             &TransactionRecord::Resolve { attempt, verdict },
         );
+        // Writes need not wait for the commit, because their records follow this one. Reads do
+        // (T11).
         self.transactions.head.queue.wake(Blocker::Prepare(opened));
         self.transactions.head.lock_ages.remove(opened);
         true

@@ -30,9 +30,9 @@ pub struct Part {
     pub(super) transaction: Transaction,
     /// True if neither branch changes a key of this shard.
     pub(super) only_reads: bool,
-    /// The index in the whole transaction of each condition, with the ranges last.
+    /// The index in the undivided transaction of each condition, with the ranges last.
     pub(super) conditions: Vec<u16>,
-    /// The index in the whole transaction of each read.
+    /// The index in the undivided transaction of each read.
     pub(super) reads: Vec<u16>,
 }
 
@@ -146,7 +146,7 @@ fn divide(whole: &Transaction, shards: &Shards) -> Vec<Part> {
     parts.into_iter().filter_map(with_span).collect()
 }
 
-/// Returns the options of a part: the turns that the whole has in its shard.
+/// Returns the queueing options of a part: those of the transaction's turns that lie in `shard`.
 fn turns_within(whole: &Transaction, shard: &KeyRange) -> Option<Box<Queueing>> {
     let is_within = |turn: &&Turn| turn.span.overlap(shard).is_some();
     let queueing = Queueing {
@@ -168,8 +168,9 @@ impl Part {
         }
     }
 
-    /// Returns the time that a stalled turn must precede to block this part of a request that began
-    /// at `since` (Q8). No turn blocks a part that only reads (Q2).
+    /// Returns the start time by which this part is compared with a stalled turn, which blocks only
+    /// later ones (Q8). That is `since`, the start of its request, or zero if the part only reads,
+    /// because no turn blocks it then (Q2).
     pub(super) const fn seniority(&self, since: Mono) -> Mono {
         if self.only_reads { Mono::ZERO } else { since }
     }

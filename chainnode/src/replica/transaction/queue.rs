@@ -44,7 +44,7 @@ impl Rank {
     /// Returns the rank of a request that has had the given age at `now`.
     pub(super) fn aged(now: Mono, age: Duration, no: u64) -> Self {
         let age = age.as_nanos().try_into().unwrap_or(u64::MAX);
-        // Zero is for those that go first.
+        // Zero is reserved for the ranks of `Self::first`.
         let since = Mono::from_nanos(now.as_nanos().saturating_sub(age).max(1));
         Self { since, no }
     }
@@ -164,7 +164,8 @@ pub(super) struct Queue {
     searches: BTreeSet<(Seq, Rank)>,
     /// The granted turns, by their IDs.
     turns: BTreeMap<u64, Rank>,
-    /// The locks and turns that have outlasted any ordinary transaction.
+    /// The locks and turns that have been held for so long that their holders count as blocked
+    /// (Q6).
     stalled: BTreeSet<Blocker>,
     bytes: usize,
 }
@@ -328,6 +329,7 @@ impl Queue {
             std::mem::replace(&mut waiter.is_parked, is_parked),
             is_parked,
         ) {
+            // Q6: the waiter gives up its claims, so those that waited only for it may run now.
             (false, true) => {
                 self.claims.remove(rank, &waiter.locks);
                 self.parked.insert(rank, &waiter.locks);
@@ -343,6 +345,7 @@ impl Queue {
 
     /// Marks the holder of `locks` as stalled until it has gone, and wakes all who wait for those.
     pub(super) fn stall(&mut self, holder: Blocker, locks: &LockSet) {
+        // Q6: each waiter is examined again, and is then parked or refused.
         if self.stalled.insert(holder) {
             let waiting = self.claims.conflicts(locks);
             self.woken

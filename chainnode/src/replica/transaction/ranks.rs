@@ -1,7 +1,8 @@
 //! The order of requests at a head: their numbers, and their ages (rules Q1, Q8).
 //!
-//! A write that is refused after a wait keeps its age. The SDK gives each try of a write 2 s. If the next try had age zero, it would be younger than
-//! every turn that has waited as long, and never have its keys.
+//! A write that is refused after a wait keeps its age. The SDK gives each try of a write 2 s. If
+//! the next try had age zero, it would be younger than every turn that has waited as long, and
+//! never have its keys.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -49,8 +49,8 @@ impl Resolution {
         }
     }
 
-    /// Records an acknowledgment. Returns what it leaves of the ranges that it covers in part: a
-    /// split has moved those keys to a shard that has not been asked yet.
+    /// Records an acknowledgment. If it covers only a part of a range, returns the rest. A split
+    /// has moved those keys to a shard that has not been sent the `Resolve` yet.
     pub(super) fn acknowledge(&mut self, range: &KeyRange, position: LogPosition) -> Vec<KeyRange> {
         let covered = self
             .remaining
@@ -111,7 +111,8 @@ impl Resolutions {
         self.complete.insert(attempt, Vec::new());
     }
 
-    /// Removes a decision whose keys are all acknowledged, and returns the positions of its resolves.
+    /// Removes a decision whose keys are all acknowledged, and returns the positions of its
+    /// resolves.
     pub(super) fn pop_complete(&mut self) -> Option<(AttemptId, Vec<LogPosition>)> {
         self.complete.pop_first()
     }
@@ -128,6 +129,8 @@ impl Resolutions {
         let Some(mut resolution) = self.pending.remove(&attempt) else {
             return;
         };
+        // T9: keys are counted, not shards. After a split, the parent's acknowledgment does not
+        // cover the child, which has its own copy of the locks.
         for left in resolution.acknowledge(range, position) {
             if mutant.is(Mutant::ForgetBeforeCovered) {
                 resolution.remaining.retain(|range| *range != left);
@@ -146,6 +149,7 @@ impl Resolutions {
             if is_committed && resolution.repeat_at <= now {
                 resolution.repeat_at = now.plus(REPEAT_EVERY);
                 for range in &resolution.remaining {
+                    // The silence may mean that the shard has another head by now.
                     out.transactions
                         .push(TransactionOutput::Locate(range.start.clone()));
                     out.transactions.push(resolution.message(*attempt, range));

@@ -1,7 +1,7 @@
 //! The open prepares and decisions as of the log's end, which every member keeps (rule T10).
 //!
 //! A record stays until the one that closes it is *committed*. Reads wait for that (T11), and a
-//! truncation only has to take the mark off again.
+//! truncation of the closing record only has to mark it open again.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -62,10 +62,11 @@ impl Table {
     /// Applies the record at the end of the log.
     pub(in crate::replica) fn add(&mut self, seq: Seq, payload: TransactionPayload<'_>) {
         let Some(opened) = payload.closes else {
-            // A slice would keep the record's whole group in memory.
+            // A slice would keep the record's entire group in memory.
             return self.open(seq, Bytes::copy_from_slice(payload.bytes));
         };
         if let Some(entry) = self.entries.get_mut(&opened) {
+            // T11: the entry and its locks stay until this record is committed.
             entry.closed_at = Some(seq);
             self.closings.push_back((seq, opened));
         }
@@ -115,6 +116,8 @@ impl Table {
 
     /// Undoes the records above `after` (rule L2).
     pub(in crate::replica) fn truncate(&mut self, after: Seq) {
+        // T10: a prepare whose resolve is truncated holds its locks again, until the next head has
+        // learned the verdict (T8).
         while let Some((_, opened)) = self.closings.pop_back_if(|(seq, _)| *seq > after) {
             if let Some(entry) = self.entries.get_mut(&opened) {
                 entry.closed_at = None;

@@ -111,7 +111,8 @@ impl Queue {
         ended.map(|turn| turn.since).min()
     }
 
-    /// Q6: lets requests pass the waiters behind a long turn. Q8: lets older ones pass the turn.
+    /// Q6: marks each turn older than [`TURN_STALLED_AFTER`] as stalled. Other requests then pass
+    /// its waiters, and older ones pass the turn itself (Q8).
     pub(super) fn age_turns(&mut self, now: Mono) {
         let is_long = |waiter: &Waiter| match waiter.work {
             Work::Held(held) => now.since(held.granted_at) >= TURN_STALLED_AFTER,
@@ -125,8 +126,8 @@ impl Queue {
         self.wake_parked_turns();
     }
 
-    /// Q2: refuses a holder's other requests for turns on `locks`, after its turn has run out. If its
-    /// process has stopped, each of them would run out too. If not, it asks again.
+    /// Q2: refuses a holder's other requests for turns on `locks`, after its turn has run out. If
+    /// its process has stopped, each of them would run out too. If not, it asks again.
     pub(super) fn refuse_turns_of(
         &mut self,
         holder: Holder,
@@ -183,7 +184,7 @@ impl Replica {
         read(keys, at, |key| self.current(key, preread))
     }
 
-    /// Q4: makes the conditions fail that may rest on a lost row.
+    /// Q4: makes the conditions fail whose version may be that of a row which a failover has lost.
     ///
     /// An earlier head may have delivered a row that it had logged at position 7, and that never
     /// committed. This head can have logged another value at 7, which would pass for it.
@@ -202,6 +203,8 @@ impl Replica {
         };
         for condition in &mut transaction.batch.conditions {
             if matches!(condition.expect, Expect::Version(version) if version > committed) {
+                // Q4: the batch fails like any other conflict, which its client already handles.
+                // Versions up to the grant's commit point mean the same at every head.
                 condition.expect = Expect::Version(NO_VERSION);
             }
         }

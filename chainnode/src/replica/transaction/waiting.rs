@@ -23,7 +23,8 @@ use super::{REQUEST_WAIT_MAX, give_up_at};
 use crate::replica::write::head::{Arrival, Batch};
 use crate::replica::{Mutant, Outputs, PrereadRows, Refusal, Replica, Reply, Submission};
 
-/// Reads of one waiter, after which its rows change too fast for the engine.
+/// Maximum reads of the engine for one waiter. If its rows are outdated this often, it is refused
+/// as overloaded.
 const READS_MAX: usize = 16;
 /// Time for which an expiration waits. The next search then finds its key again.
 const EXPIRY_WAIT: Duration = Duration::from_millis(300);
@@ -92,7 +93,8 @@ impl Replica {
         true
     }
 
-    /// T12: delays the writes to `range`, unless a lock in it shows no sign of ending.
+    /// T12: holds back the writes to `range` for a reader. The pause is refused if the range has a
+    /// stalled lock.
     pub(super) fn on_pause(
         &mut self,
         now: Mono,
@@ -139,6 +141,7 @@ impl Replica {
         if blocker.is_some_and(|blocker| !self.conflicts().may_wait(&waiter.work, blocker)) {
             return self.refuse_locked(now, waiter, out);
         }
+        // Q6: the longer a request is likely to wait, the less of the queue its kind may fill.
         let share = match blocker {
             Some(blocker) if self.transactions.head.queue.is_stalled(blocker) => 4,
             Some(_) => 2,
@@ -186,13 +189,14 @@ impl Replica {
                 Some(_) => self.enqueue(now, rank, waiter, blocker, out),
             }
             let queue = &mut self.transactions.head.queue;
+            // Q1: a request that is back in the queue, as for a read, still blocks those behind it.
             if queue.get(rank).is_none() {
                 queue.wake(Blocker::Waiter(rank));
             }
         }
     }
 
-    /// Runs a request that nothing blocks. One that needs rows keeps its place until they arrive.
+    /// Runs a request that nothing blocks. One that needs rows keeps its rank until they arrive.
     fn run(
         &mut self,
         now: Mono,
@@ -210,6 +214,8 @@ impl Replica {
         let shard = self.id.shard;
         match done {
             Ok(()) if let Work::Pause(from, id) = waiter.work => {
+                // T12: the reader takes its snapshot at a commit point, so the writes before the
+                // pause must be committed first.
                 let paused = from.respond(TransactionBody::Paused(id));
                 self.transactions
                     .head
@@ -220,6 +226,8 @@ impl Replica {
                 self.enqueue(now, Rank::first(rank.no), waiter, None, out);
             }
             Ok(()) => {}
+            // Q1: the request keeps its rank while the node reads, so no younger write changes its
+            // rows meanwhile.
             Err(Refusal::ReadAgain) => match self.row_read(rank, &waiter) {
                 Some(mut read) if waiter.reads < READS_MAX => {
                     if !read.ranges.is_empty() {
@@ -250,6 +258,8 @@ impl Replica {
         out: &mut Outputs,
     ) -> Result<(), Refusal> {
         match &waiter.work {
+            // The write takes the usual path, with all its checks: its deadline may have passed, or
+            // a retry may have been executed, while it waited.
             Work::Write(submission) => {
                 let mut submission = submission.clone();
                 if let Some(rows) = rows {
@@ -340,7 +350,7 @@ impl Replica {
         })
     }
 
-    /// Refuses the waiters whose time is up, and ends such pauses and turns.
+    /// Refuses the waiters that have timed out, and ends the pauses and turns that have.
     pub(super) fn expire_waiters(&mut self, now: Mono, out: &mut Outputs) {
         let queue = &self.transactions.head.queue;
         for rank in queue.find(|waiter| waiter.until <= now) {
@@ -358,8 +368,10 @@ impl Replica {
         }
     }
 
-    /// Refuses a request that cannot have its locks, and names the shard that the oldest awaits.
+    /// Refuses a request that cannot have its locks, and names the shard that must act to release
+    /// the oldest conflicting lock.
     fn refuse_locked(&mut self, now: Mono, waiter: Waiter, out: &mut Outputs) {
+        // Q8: with age zero, the retry would again be younger than the turn that has blocked it.
         if let Work::Write(write) = &waiter.work {
             let ranks = &mut self.transactions.ranks;
             ranks.keep_age(write.request.id, waiter.since, now);
@@ -371,6 +383,7 @@ impl Replica {
             && self.level() >= Level::RELEASE_0_5
             && let Some((key, _)) = self.conflicts().stalled_blocker(&waiter)
         {
+            // Q7: with the key, the home holds back only the attempts that need it.
             let key = key.clone();
             let vote = from.vote(prepare, Vote::Stalled { awaited, key });
             return out.transactions.push(vote);
@@ -394,6 +407,8 @@ impl Replica {
                 out.transactions
                     .push(from.vote(&prepare, Vote::from(&refusal)));
             }
+            // The schedule counts this deadline as searched, and would not return to it before its
+            // sweep.
             Work::Expiry { expires, .. } => self.search_expiry_again(expires),
             Work::Pause(..) | Work::Held(_) => {}
         }

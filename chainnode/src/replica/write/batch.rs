@@ -58,6 +58,8 @@ pub(in crate::replica) fn decide_batch<'a>(
             (otherwise, &batch.otherwise)
         }
     };
+    // Atomicity: one change that fails, such as an overflow, discards the effects of all. The
+    // outcome is still logged, so that a retry gets the same one.
     let (outcome, effects) = match change_all(changes, context, current)? {
         Ok(effects) => (outcome, effects),
         Err(why) => (why, Effects::new()),
@@ -152,6 +154,8 @@ fn effect(
         at, full_value_max, ..
     }: RecordContext,
 ) -> Result<Changed<Option<Effect>>, Refusal> {
+    // The record has the deadline and the final value, not the TTL and the operation. Members thus
+    // apply it without a clock, and all get the same row.
     let kept = found.and_then(|row| row.expires);
     let until = |ttl: Option<std::time::Duration>| {
         ttl.map(|ttl| at.plus_ms(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)))

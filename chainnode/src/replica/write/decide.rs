@@ -194,6 +194,7 @@ pub(in crate::replica) fn append_value(
     if bytes > limits::VALUE_BYTES_MAX {
         return Ok(Err(Outcome::ValueTooLarge));
     }
+    // Logging the full value each time would make a series of appends quadratic in size.
     if bytes > full_value_max {
         return Ok(Ok(NewValue::Longer(AppendDelta {
             base: old.version,

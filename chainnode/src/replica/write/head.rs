@@ -45,6 +45,7 @@ impl Replica {
         }
         self.renew_expiry(now);
         let at = self.clock.tick(now);
+        // Group commit: the requests of one step share their groups, and so their frames and syncs.
         let mut batch = self.batch(at);
         let bytes: usize = requests.iter().map(estimated_record_bytes).sum();
         batch.builder.reserve(bytes.min(limits::GROUP_BYTES_TARGET));
@@ -57,6 +58,7 @@ impl Replica {
                 Err(refusal) => out.replies.push(Reply::refused(to, refusal)),
             }
         }
+        // Q2: a batch among the requests may have ended a turn that others wait for.
         self.run_waiters(now, &mut batch, out);
         self.finish(batch, out);
     }
@@ -65,6 +67,8 @@ impl Replica {
     pub(in crate::replica) fn write_refusal(&self) -> Option<Refusal> {
         self.head_refusal().or_else(|| {
             let (last, pending) = (self.last(), self.memory.pending);
+            // Backpressure: records stay in memory until they are applied, so a chain that does not
+            // commit, or an engine that lags, must stop new writes.
             let is_overloaded = self.log.exceeds(self.commit(), last, pending)
                 || self.log.exceeds(self.state.applied(), last, 2 * pending)
                 || self.waiters.len() > limits::PENDING_RECORDS_MAX;
@@ -97,6 +101,8 @@ impl Replica {
         if self.awaits_fork() {
             return not_ready("the shard is being split off");
         }
+        // S1: this log may lack committed records, whose positions a new record would take. A head
+        // that is synced but not yet in sync may log: its records only wait for their commit.
         if !self.is_synced() {
             return not_ready("the head is not synced");
         }
@@ -132,6 +138,8 @@ impl Replica {
         arrival: Arrival,
         out: &mut Outputs,
     ) -> Result<Option<Decision>, Refusal> {
+        // The client has stopped waiting. Under overload, work on such requests would keep the
+        // others late too.
         if now >= request.deadline {
             return Err(Refusal::DeadlinePassed);
         }
@@ -142,6 +150,8 @@ impl Replica {
         {
             return Err(Refusal::UnknownSession);
         }
+        // A retry is recognized before the checks below, because it must get its first outcome even
+        // if the disk has filled or its key has been locked since.
         if let Some(id) = request.id
             && self.reply_to_retry(id, request.reply_to, out)?
         {
@@ -153,6 +163,8 @@ impl Replica {
         }
         self.check_space(&request.command)?;
         if let Some(id) = request.id {
+            // E1: a write is executed only if its result has a slot. Otherwise its retry would look
+            // new.
             self.evict_for_result(batch, id)?;
         }
         if matches!(request.command, Command::OpenSession) {
@@ -162,6 +174,8 @@ impl Replica {
         let mut found = None;
         let record = match request.command {
             Command::Write { key, op } => {
+                // P2: the config decides, not the data range. Writes to the child's keys stop
+                // before the split record, so that the fork has all of them.
                 if !self.accepts_key(&key) {
                     return Err(Refusal::OutOfRange {
                         shard: self.id.shard,
@@ -225,6 +239,7 @@ impl Replica {
             }
             Command::RaiseVersions(floor) => {
                 let committed_at = self.raise_versions(batch, floor)?;
+                // V1: a raise has no record of its own, and repeating it changes nothing.
                 let outcome = Outcome::Written { version: floor };
                 return Ok(Some((committed_at, outcome, None)));
             }
@@ -253,11 +268,15 @@ impl Replica {
             RequestStatus::UnknownSession if self.has_mutant(Mutant::EvictedSessionWrites) => {
                 Ok(false)
             }
+            // E1: the session may have been evicted with this request's result, so executing the
+            // request could apply it twice.
             RequestStatus::UnknownSession => Err(Refusal::UnknownSession),
             RequestStatus::Done(done) if self.acknowledgeable() >= Some(done.seq) => {
                 out.replies.push(Reply::done(to, done.outcome, None));
                 Ok(true)
             }
+            // The first attempt is in the log, but a failover could still truncate it. The retry
+            // waits for the same commit.
             RequestStatus::Done(done) => {
                 self.waiters.push(to, (done.seq, done.outcome, None));
                 Ok(true)
@@ -284,6 +303,7 @@ impl Replica {
         prior: Option<&PrereadRows>,
         seq: Seq,
     ) -> Result<Record, Refusal> {
+        // A put does not depend on the old row, so it never waits for the engine.
         let current = if op.needs_prior() {
             self.current(&key, prior)?
         } else {
@@ -318,6 +338,8 @@ impl Replica {
         // The preread row is usable only if it is at least as new as the entries that the overlay
         // has dropped.
         let prior = prior.filter(|rows| rows.as_of >= self.overlay.floor());
+        // Uncommitted effects count. The new record follows them in the log, so it commits only if
+        // they do, and writes to one key need not wait for each other's commit.
         if let Some(entry) = self.overlay.newest(key) {
             let version = entry.value.version(entry.seq);
             let value = match entry.value {
@@ -338,6 +360,7 @@ impl Replica {
                 expires: entry.expires,
             }));
         }
+        // The head must not block on the engine, so the caller reads the row and submits again.
         let row = prior.ok_or(Refusal::ReadAgain)?.row(key);
         Ok(row.map(|row| CurrentRow {
             value: row.value_ref(),
@@ -371,6 +394,8 @@ impl Replica {
         }
         match (inside, outside) {
             (_, false) => Ok(()),
+            // No route helps this batch: it needs a transaction. One without any key here was only
+            // sent to the wrong shard.
             (true, true) => Err(Refusal::CrossShard { shard }),
             (false, true) => Err(Refusal::OutOfRange { shard }),
         }
@@ -398,6 +423,8 @@ impl Replica {
         };
         debug_assert_eq!(seq, batch.next, "positions have no gaps");
         batch.next = seq.next();
+        // The result is part of the record. Every member derives the same session table from its
+        // log, so the next head recognizes the retry.
         self.sessions.add(seq, &record);
         for effect in record.effects {
             if let Some(expires) = effect.expires
@@ -407,6 +434,7 @@ impl Replica {
             }
             self.overlay.add(seq, effect);
         }
+        // A group is sent and written in one piece, so its size bounds frames and buffers.
         if batch.builder.len() >= limits::GROUP_BYTES_TARGET {
             batch.groups.extend(batch.builder.take());
         }
@@ -430,6 +458,8 @@ impl Replica {
         if self.has_mutant(Mutant::AckBeforeSync) {
             return Some(Seq::new(u64::MAX));
         }
+        // S2: before the barrier, a new head's commit point may be below what its predecessor has
+        // acknowledged.
         Some(self.commit()).filter(|commit| self.sync.has_passed(*commit))
     }
 

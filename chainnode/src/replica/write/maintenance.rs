@@ -57,7 +57,8 @@ impl Replica {
     }
 
     fn search_expiry_index(&mut self, now: Mono, out: &mut Outputs) {
-        // P4: until the engine has applied the fork, this shard's entries are in the parent's index.
+        // P4: until the engine has applied the fork, this shard's entries are in the parent's
+        // index.
         if !self.ancestry.is_forking() {
             let search = self
                 .expiry
@@ -196,7 +197,8 @@ impl Replica {
         let Some(victim) = victim else {
             return false;
         };
-        // E1: the client of a stalled write is about to retry it, and only its session can return the outcome.
+        // E1: the client of a stalled write is about to retry it, and only its session can return
+        // the outcome.
         let is_stalled = self.sessions.has_stalled_write(
             &victim,
             self.commit(),

@@ -44,6 +44,8 @@ impl Replica {
         for row in rows {
             let expires = row.ttl_ms().map(|ms| batch.at.plus_ms(ms));
             let (key, value, version) = (row.key, row.value, row.version);
+            // V2: a version is a log position. One that is still to come would be given to a later
+            // write, and a condition could not tell the two apart.
             if version == Seq::ZERO || version >= batch.next {
                 return Err(Refusal::VersionOutOfRange {
                     version,
@@ -51,6 +53,7 @@ impl Replica {
                     last: batch.next.prev(),
                 });
             }
+            // V2: an existing row stays, because replacing it could lower its version.
             if self.current(&key, prior)?.is_none() || self.has_mutant(Mutant::RestoreOverwrites) {
                 effects.push(Effect {
                     key,

@@ -65,7 +65,7 @@ impl Waiters {
         }
     }
 
-    /// Tells all clients that their outcome is unknown.
+    /// Reports to all clients that their outcome is unknown.
     pub(super) fn interrupt(&mut self, replies: &mut Vec<Reply>) {
         self.found_bytes = 0;
         let waiters = self.queue.drain(..);

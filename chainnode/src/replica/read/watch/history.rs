@@ -3,8 +3,8 @@
 //! The positions of one key rise through all the shards that it passes, so a `seq` has a meaning
 //! without its shard. A log that has the keys now need not have had them at that `seq`, however.
 //! The first record that concerns them shows it: a change or a split if it had, and otherwise the
-//! merge record that brought them. Until then the watch is *in doubt*, and its marks do not
-//! advance.
+//! merge record that brought them. Until then the start position is *unverified*, and the watch's
+//! marks do not advance.
 
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Epoch, Seq, ShardId};
@@ -114,7 +114,8 @@ impl Watch {
         self.doubt = Some(Doubt { since, skipped_to });
     }
 
-    /// Ends the doubt, because the watch has met a record which shows that this log has its keys.
+    /// Marks the start position as verified, because the watch has met a record which shows that
+    /// this log has its keys.
     pub(super) fn confirm(&mut self, at: &mut WatchPosition) -> Result<(), WatchEnd> {
         if let Some(doubt) = self.doubt {
             if let Some(oldest) = doubt.skipped_to {
