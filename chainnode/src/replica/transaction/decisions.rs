@@ -18,7 +18,7 @@ use super::io::Sender;
 use super::participant::REPEAT_EVERY;
 use super::parts::Part;
 use super::resolutions::{Resolution, committed};
-use crate::replica::write::head::Batch;
+use crate::replica::write::record_batch::Batch;
 use crate::replica::{Mutant, Outputs, Refusal, Replica, Reply};
 
 /// Returns the parts that hold locks.

@@ -66,7 +66,7 @@ use self::outbox::Outbox;
 use self::queue::Queue;
 use self::status::TransactionCounts;
 use self::table::Table;
-use super::write::head::{Batch, session_record};
+use super::write::record_batch::{Batch, session_record};
 use super::{Mutant, Outputs, Refusal, Replica, Reply, Submission, Timer};
 
 /// Interval at which a head with transactions checks their timeouts, and repeats an attempt that

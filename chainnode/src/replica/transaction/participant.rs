@@ -21,7 +21,7 @@ use super::queue::{Blocker, RANGE_LOCKS_MAX, Waiter, Work};
 
 use super::{empty_record, memory_of};
 use crate::replica::write::batch::RecordContext;
-use crate::replica::write::head::Batch;
+use crate::replica::write::record_batch::Batch;
 use crate::replica::write::shortage::batch_adds_data;
 use crate::replica::{Mutant, Outputs, Refusal, Replica};
 

@@ -20,7 +20,8 @@ use super::io::{RowRead, Rows, Sender, TransactionOutput};
 use super::queue::{Blocker, Queue, Rank, Waiter, Work};
 use super::turns::holder_of;
 use super::{REQUEST_WAIT_MAX, give_up_at};
-use crate::replica::write::head::{Arrival, Batch};
+use crate::replica::write::head::Arrival;
+use crate::replica::write::record_batch::Batch;
 use crate::replica::{Mutant, Outputs, PrereadRows, Refusal, Replica, Reply, Submission};
 
 /// Maximum reads of the engine for one waiter. If its rows are outdated this often, it is refused

@@ -8,11 +8,12 @@ use catena_proto::internal::transaction::{Transaction, TransactionPayload};
 use catena_proto::level::Level;
 use catena_proto::limits;
 use catena_proto::op::{Command, Outcome, RequestId, WriteOp};
-use catena_proto::record::{Effect, Effects, Group, GroupBuilder, NewValue, Record, SessionChange};
+use catena_proto::record::{Effect, NewValue, Record, SessionChange};
 use catena_proto::time::Mono;
 
 use super::batch::{RecordContext, decide_batch};
 use super::decide::{CurrentRow, ValueRef, decide, expires_after};
+use super::record_batch::{Batch, session_record};
 use super::waiters::Decision;
 use crate::replica::session::sessions::RequestStatus;
 use crate::replica::{
@@ -48,7 +49,7 @@ impl Replica {
         // Group commit: the requests of one step share their groups, and so their frames and syncs.
         let mut batch = self.batch(at);
         let bytes: usize = requests.iter().map(estimated_record_bytes).sum();
-        batch.builder.reserve(bytes.min(limits::GROUP_BYTES_TARGET));
+        batch.reserve(bytes);
         self.overlay.reserve(requests.len());
         for submission in requests {
             let to = submission.request.reply_to;
@@ -113,19 +114,14 @@ impl Replica {
         None
     }
 
+    /// Begins the records of a step, at the log time `at`. [`Self::append_batch`] must follow.
     pub(in crate::replica) fn batch(&self, at: LogTime) -> Batch {
-        let mut builder = GroupBuilder::new(self.origin(), self.log.last().next());
-        builder.set_wall_ms(if self.level() >= Level::RELEASE_0_3 {
+        let wall_ms = if self.level() >= Level::RELEASE_0_3 {
             self.wall_ms
         } else {
             None
-        });
-        Batch {
-            at,
-            next: self.log.last().next(),
-            builder,
-            groups: Vec::new(),
-        }
+        };
+        Batch::new(self.origin(), self.log.last().next(), at, wall_ms)
     }
 
     /// Evaluates one request. Returns `None` for a retry, which gets the earlier attempt's outcome,
@@ -414,15 +410,10 @@ impl Replica {
         record: Record,
         payload: Option<TransactionPayload<'_>>,
     ) -> Seq {
-        let seq = match payload {
-            None => batch.builder.push(&record),
-            Some(payload) => {
-                self.transactions.table.add(batch.next, payload);
-                batch.builder.push_transaction(&record, payload)
-            }
-        };
-        debug_assert_eq!(seq, batch.next, "positions have no gaps");
-        batch.next = seq.next();
+        if let Some(payload) = payload {
+            self.transactions.table.add(batch.next, payload);
+        }
+        let seq = batch.push(&record, payload);
         // The result is part of the record. Every member derives the same session table from its
         // log, so the next head recognizes the retry.
         self.sessions.add(seq, &record);
@@ -434,17 +425,15 @@ impl Replica {
             }
             self.overlay.add(seq, effect);
         }
-        // A group is sent and written in one piece, so its size bounds frames and buffers.
-        if batch.builder.len() >= limits::GROUP_BYTES_TARGET {
-            batch.groups.extend(batch.builder.take());
-        }
+
         seq
     }
 
-    pub(in crate::replica) fn finish(&mut self, mut batch: Batch, out: &mut Outputs) {
-        batch.groups.extend(batch.builder.take());
-        self.overlay.logged(&batch.groups);
-        for group in batch.groups {
+    /// Appends a step's records to the log, and requests their write.
+    pub(in crate::replica) fn finish(&mut self, batch: Batch, out: &mut Outputs) {
+        let groups = batch.into_groups();
+        self.overlay.logged(&groups);
+        for group in groups {
             self.log.append(group.clone());
             out.persist.push(Persist::Append(group));
         }
@@ -485,33 +474,6 @@ impl Replica {
     }
 }
 
-/// The records that the head creates in one step.
-pub(in crate::replica) struct Batch {
-    pub(in crate::replica) at: LogTime,
-    pub(in crate::replica) next: Seq,
-    builder: GroupBuilder,
-    groups: Vec<Group>,
-}
-
-impl Batch {
-    /// Adds a skip that ends at `last`, which must be a new position (V1).
-    pub(in crate::replica) fn skip_to(&mut self, last: Seq) {
-        self.groups.extend(self.builder.take());
-        self.groups.push(self.builder.skip_to(last, self.at));
-        self.next = last.next();
-    }
-
-    /// Adds the split record, seal or merge record that `build` returns, and returns it.
-    pub(in crate::replica) fn change_range(
-        &mut self,
-        build: impl FnOnce(&mut GroupBuilder) -> Group,
-    ) -> &Group {
-        self.groups.extend(self.builder.take());
-        self.next = self.next.next();
-        self.groups.push_mut(build(&mut self.builder))
-    }
-}
-
 /// Estimates the size of a request's record before it is evaluated.
 fn estimated_record_bytes(submission: &Submission) -> usize {
     const HEADER_BYTES: usize = 32;
@@ -521,20 +483,6 @@ fn estimated_record_bytes(submission: &Submission) -> usize {
             op: WriteOp::Put { value },
         } => HEADER_BYTES + key.len() + value.len(),
         _ => HEADER_BYTES,
-    }
-}
-
-pub(in crate::replica) const fn session_record(
-    at: LogTime,
-    outcome: Outcome,
-    session: SessionChange,
-) -> Record {
-    Record {
-        at,
-        request: None,
-        outcome,
-        effects: Effects::new_const(),
-        session,
     }
 }
 

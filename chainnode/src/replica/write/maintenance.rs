@@ -12,7 +12,7 @@ use catena_proto::op::{Outcome, RequestId};
 use catena_proto::record::{Effect, Effects, NewValue, Record, SessionChange};
 use catena_proto::time::Mono;
 
-use super::head::{Batch, session_record};
+use super::record_batch::{Batch, session_record};
 use crate::replica::session::sessions::Candidate;
 use crate::replica::{ExpiryResponse, Mutant, Outputs, Refusal, Replica};
 

@@ -6,6 +6,7 @@ pub(super) mod decide;
 pub(super) mod head;
 mod maintenance;
 pub(super) mod preread;
+pub(super) mod record_batch;
 pub(super) mod refusal;
 pub(super) mod restore;
 pub(super) mod shortage;

@@ -7,7 +7,7 @@ use catena_proto::op::{Outcome, RequestId};
 use catena_proto::record::{Effect, Effects, NewValue, Record, SessionChange};
 use catena_proto::restore::RestoredRow;
 
-use super::head::Batch;
+use super::record_batch::Batch;
 use crate::replica::{Mutant, PrereadRows, Refusal, Replica};
 
 impl Replica {

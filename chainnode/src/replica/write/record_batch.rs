@@ -1,0 +1,91 @@
+//! The records that a head creates in one step, packed into the groups that it logs and forwards.
+
+use catena_proto::ids::{LogTime, Origin, Seq};
+use catena_proto::internal::transaction::TransactionPayload;
+use catena_proto::limits;
+use catena_proto::op::Outcome;
+use catena_proto::record::{Effects, Group, GroupBuilder, Record, SessionChange};
+
+/// The records that the head creates in one step.
+pub(in crate::replica) struct Batch {
+    /// The log time of all records.
+    pub(in crate::replica) at: LogTime,
+    /// The position of the next record.
+    pub(in crate::replica) next: Seq,
+    builder: GroupBuilder,
+    groups: Vec<Group>,
+}
+
+impl Batch {
+    /// Begins records at the position `next` and the log time `at`. `wall_ms` is their stamp, if any.
+    #[inline]
+    pub(super) fn new(origin: Origin, next: Seq, at: LogTime, wall_ms: Option<u64>) -> Self {
+        let mut builder = GroupBuilder::new(origin, next);
+        builder.set_wall_ms(wall_ms);
+        Self {
+            at,
+            next,
+            builder,
+            groups: Vec::new(),
+        }
+    }
+
+    /// Reserves memory for records of about this many bytes.
+    pub(super) fn reserve(&mut self, bytes: usize) {
+        self.builder.reserve(bytes.min(limits::GROUP_BYTES_TARGET));
+    }
+
+    /// Adds a record, and returns its position.
+    #[inline]
+    pub(super) fn push(&mut self, record: &Record, payload: Option<TransactionPayload<'_>>) -> Seq {
+        let seq = match payload {
+            None => self.builder.push(record),
+            Some(payload) => self.builder.push_transaction(record, payload),
+        };
+        debug_assert_eq!(seq, self.next, "positions have no gaps");
+        self.next = seq.next();
+        // A group is sent and written in one piece, so its size bounds frames and buffers.
+        if self.builder.len() >= limits::GROUP_BYTES_TARGET {
+            self.groups.extend(self.builder.take());
+        }
+        seq
+    }
+
+    #[inline]
+    pub(super) fn into_groups(mut self) -> Vec<Group> {
+        self.groups.extend(self.builder.take());
+        self.groups
+    }
+
+    /// Adds a skip that ends at `last`, which must be a new position (V1).
+    pub(in crate::replica) fn skip_to(&mut self, last: Seq) {
+        self.groups.extend(self.builder.take());
+        self.groups.push(self.builder.skip_to(last, self.at));
+        self.next = last.next();
+    }
+
+    /// Adds the split record, seal or merge record that `build` returns, and returns it.
+    pub(in crate::replica) fn change_range(
+        &mut self,
+        build: impl FnOnce(&mut GroupBuilder) -> Group,
+    ) -> &Group {
+        self.groups.extend(self.builder.take());
+        self.next = self.next.next();
+        self.groups.push_mut(build(&mut self.builder))
+    }
+}
+
+/// Returns a record without a request or effects.
+pub(in crate::replica) const fn session_record(
+    at: LogTime,
+    outcome: Outcome,
+    session: SessionChange,
+) -> Record {
+    Record {
+        at,
+        request: None,
+        outcome,
+        effects: Effects::new_const(),
+        session,
+    }
+}
