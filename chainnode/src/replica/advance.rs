@@ -32,7 +32,7 @@ impl Replica {
         self.flush_up(out);
         self.reply_committed(out);
         self.apply_committed(out);
-        self.hurry_last_records(out);
+        self.expedite_last_records(out);
         self.advance_clock(now);
         self.continue_expiry(now, out);
         self.update_freshness(now);

@@ -96,7 +96,7 @@ pub use self::read::point::{KeyState, ReadRefusal, ReadView};
 pub use self::read::scan_page::{PageLimit, ReadPage, merge, merge_through, rows_to_read};
 pub use self::read::watch::{WATCH_READ_BYTES, Watch, WatchEnd, WatchStep};
 pub(crate) use self::read::watch_gap::WatchGap;
-pub(crate) use self::read::watch_trail::{Lead, Trail};
+pub(crate) use self::read::watch_search::{LogCandidate, LogSearch};
 pub use self::session::ownership::Submission;
 pub use self::split::child::Fork;
 pub(crate) use self::split::host::Host;

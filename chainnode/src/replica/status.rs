@@ -142,7 +142,9 @@ impl Replica {
             fenced: status.fenced.is_some(),
             serving_reads: status.serving_reads,
             // M4: the masters append a learner only once this is false.
-            copying: self.up.is_none() || status.catching_up.is_some() || self.is_settling(now),
+            copying: self.up.is_none()
+                || status.catching_up.is_some()
+                || self.waits_for_engine(now),
             why,
             // P8: the masters need this to find a node that can recover the other half of a split.
             data_range: rows.filter(|rows| *rows != chain.range || self.is_orphan()),

@@ -78,7 +78,7 @@ impl Replica {
     pub(in crate::replica) fn advance_deletion(&mut self, out: &mut Outputs) {
         // M5: the record must be durable first. Otherwise a crash could leave half of the data with
         // metadata that calls it complete.
-        if !self.meta.is_settled() {
+        if !self.meta.is_all_durable() {
             return;
         }
         if self.deletion == Deletion::Recorded && self.prepare_wipe(out) {

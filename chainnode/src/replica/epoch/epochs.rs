@@ -70,7 +70,7 @@ impl Replica {
                     },
                     None => Meta::new(chain),
                 };
-                self.diverge_if_unsplit(&mut meta);
+                self.diverge_if_range_undone(&mut meta);
                 self.apply_recovery(&mut meta, out);
                 self.invalidate_superseded_data(&mut meta);
                 // C1: the config comes into force only once this write is durable. Otherwise a
@@ -273,7 +273,7 @@ impl Replica {
         // C5: the responses end the lease waits after one round trip, instead of a full lease.
         self.announcements.begin(now, self.id.node, peers);
         self.announce(out);
-        self.spread_config(out);
+        self.broadcast_config(out);
     }
 
     /// Marks an empty member of a newly created chain as synced. Only in a chain's creating epoch

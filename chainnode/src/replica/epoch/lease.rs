@@ -42,7 +42,7 @@ pub(in crate::replica) struct Lease {
     /// At the head: the time that each of the last rounds took to return, newest last.
     round_times: [Duration; ROUND_TIME_SAMPLES],
     /// At the head: the start of the first round after the last return.
-    unanswered_since: Option<Mono>,
+    waiting_since: Option<Mono>,
     /// At the head: true if the newest round grants no lease.
     is_probing: bool,
 }
@@ -69,7 +69,7 @@ impl Lease {
         lease_ms: u32,
     ) -> Round {
         self.last_no = self.last_no.next();
-        let waited = now.since(*self.unanswered_since.get_or_insert(now));
+        let waited = now.since(*self.waiting_since.get_or_insert(now));
         self.is_probing = waited >= Duration::from_millis(lease_ms.into());
         let round = Round {
             incarnation: head,
@@ -129,7 +129,7 @@ impl Lease {
 
     /// Records at the head that its successor has responded, so the next round has its full length.
     pub(in crate::replica) const fn on_response(&mut self) {
-        self.unanswered_since = None;
+        self.waiting_since = None;
     }
 
     /// Returns true if the newest round grants no lease.

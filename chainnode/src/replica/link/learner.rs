@@ -18,7 +18,7 @@ const ATTEMPTS_PER_SOURCE: usize = 4;
 const ENGINE_LAG_MAX: Duration = Duration::from_secs(1);
 /// The longest wait for the engine after the log has caught up, so that a move ends even if the
 /// engine always lags.
-const SETTLE_MAX: Duration = Duration::from_secs(30);
+const ENGINE_WAIT_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::replica) struct Learner {
@@ -95,12 +95,12 @@ impl Replica {
     /// Returns true for a learner that should work off its engine's backlog before it joins. A
     /// chain with only one member does not wait for that, because a second copy matters more than
     /// speed.
-    pub(in crate::replica) fn is_settling(&self, now: Mono) -> bool {
+    pub(in crate::replica) fn waits_for_engine(&self, now: Mono) -> bool {
         let learner = &self.learner;
         let has_copies = self.chain().is_some_and(|chain| chain.members.len() > 1);
         let has_time = learner
             .caught_up_at
-            .is_none_or(|at| now.since(at) < SETTLE_MAX);
+            .is_none_or(|at| now.since(at) < ENGINE_WAIT_MAX);
         self.follows_source()
             && (has_copies || self.has_mutant(Mutant::EngineAwaitedByLastCopy))
             && (learner.was_slow || learner.is_slow(now))

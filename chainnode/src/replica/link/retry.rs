@@ -17,10 +17,10 @@ impl Replica {
             self.announce(out);
         }
         for peer in self.down.awaiting_welcome().collect::<Vec<_>>() {
-            self.introduce_chain(peer, out);
+            self.send_config_to_new_peer(peer, out);
             self.send_hello(now, peer, out);
         }
-        self.spread_config(out);
+        self.broadcast_config(out);
         self.poll_uplink(now, out);
         self.follow(now, out);
         self.log_pins.expire(now);
@@ -71,7 +71,7 @@ impl Replica {
             || transferring
             || following
             || seeking
-            || self.is_spreading_config()
+            || self.is_broadcasting_config()
             || !self.lease_waits.is_empty()
             || !self.log_pins.is_empty()
             || self.down.awaiting_welcome().next().is_some()

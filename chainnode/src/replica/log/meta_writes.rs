@@ -46,7 +46,7 @@ impl MetaWrites {
     }
 
     /// Returns true if no write is in flight.
-    pub(in crate::replica) fn is_settled(&self) -> bool {
+    pub(in crate::replica) fn is_all_durable(&self) -> bool {
         self.in_flight.is_empty()
     }
 

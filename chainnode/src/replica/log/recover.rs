@@ -90,13 +90,14 @@ impl Replica {
         let fork = recovered.fork.take();
         let is_continued = fork.as_ref().is_none_or(|fork| recovered.continues(fork));
         // A child that has lost its state may still have the rows that an ancestor's log wrote.
-        let has_leftovers = recovered.first_key().is_some_and(|key| !key.is_empty())
+        let has_ancestor_rows = recovered.first_key().is_some_and(|key| !key.is_empty())
             && startup.level >= Level::RELEASE_0_3
             && new_fork.is_none()
             && startup.orphaned_in.is_none()
             && recovered.state == StateProgress::default()
             && recovered.log_start > Seq::ZERO;
-        let has_leftovers = (has_leftovers || recovered.has_lost_merge()) && taken.is_none();
+        let has_ancestor_rows =
+            (has_ancestor_rows || recovered.has_lost_merge()) && taken.is_none();
         // Corruption may hide that the engine has applied a merge record, which would never come
         // again.
         let trusts_offers = recovered.damage.is_none();
@@ -174,7 +175,7 @@ impl Replica {
         if is_retired {
             replica.deletion = Deletion::None;
             replica.open_retired_log(recovered, out);
-        } else if has_leftovers && replica.deletion == Deletion::None {
+        } else if has_ancestor_rows && replica.deletion == Deletion::None {
             let (start, end, applied) = (recovered.log_start, recovered.log_end, replica.applied());
             let what = format!("the log holds {start}..{end}, the state is at {applied}");
             out.events.push(Event::Damaged { what });
@@ -189,7 +190,7 @@ impl Replica {
             replica.merges.expect_offers(&startup.merges);
         }
         if let Some(mut meta) = replica.meta.newest().cloned() {
-            replica.diverge_if_unsplit(&mut meta);
+            replica.diverge_if_range_undone(&mut meta);
             replica.invalidate_superseded_data(&mut meta);
             replica.meta.stage(meta);
             replica.meta.assume_durable();

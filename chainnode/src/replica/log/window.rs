@@ -287,12 +287,12 @@ impl LogWindow {
             .back()
             .is_some_and(|cached| cached.group.last > after)
         {
-            let cut = self
+            let last = self
                 .groups
                 .pop_back()
                 .expect("the queue is not empty")
                 .group;
-            if let Ok(Some(kept)) = cut.prefix_to(after) {
+            if let Ok(Some(kept)) = last.prefix_to(after) {
                 self.keep(kept);
             }
         }

@@ -172,7 +172,7 @@ impl Replica {
         });
         // T10: after a split, this shard may still have a copy of a prepare that the right one has
         // resolved. With the keys back, it would apply those effects a second time.
-        fits && self.is_settled_head() && !self.transactions.table.has_records_from(&plan.start)
+        fits && self.is_stable_head() && !self.transactions.table.has_records_from(&plan.start)
     }
 
     pub(super) fn on_offer(&mut self, right: ShardId, offer: Option<Offer>, out: &mut Outputs) {
@@ -308,7 +308,7 @@ impl Replica {
     /// J4: skips past the right log, so that no version of its keys falls, and logs the merge.
     fn append_merge_record(&mut self, now: Mono, seal: &Seal, out: &mut Outputs) {
         let at = self.clock.tick(now);
-        let mut batch = self.batch(at);
+        let mut batch = self.begin_batch(at);
         // J4: a version is a log position. Without the skip, a right key could get a version that
         // it has had before, and an old condition would hold again.
         if seal.position.seq >= batch.next && !self.has_mutant(Mutant::MergeWithoutSkip) {
@@ -322,7 +322,7 @@ impl Replica {
             shifted_from,
         };
         self.push_merge_record(batch.change_range(|builder| builder.merge(&merge, at)));
-        self.finish(batch, out);
+        self.append_batch(batch, out);
     }
 
     /// J4: returns the log time after the merge, and the time on the right clock that corresponds

@@ -74,7 +74,7 @@ impl Replica {
             && self.log.last() == Seq::ZERO
             && *self.state.progress() == StateProgress::default();
         self.level() >= Level::RELEASE_0_5
-            && self.meta.is_settled()
+            && self.meta.is_all_durable()
             && (is_blank || self.is_retired() || (self.is_void() && !self.is_merged()))
     }
 

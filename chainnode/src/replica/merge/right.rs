@@ -35,7 +35,7 @@ pub(in crate::replica) struct Right {
     /// The offer that the left replica knows.
     pub(super) offer: Option<Offer>,
     /// True once the engine has been asked not to delay the last records.
-    is_hurried: bool,
+    is_expedited: bool,
     /// The progress of the left replica, once it has a merge record.
     pub(super) taken: Option<Taken>,
     /// A config that lists the shard again, and has to wait until the take-over is finished.
@@ -49,7 +49,7 @@ impl Right {
             .take_if(|seal| seal.position.seq > after)
             .is_some()
         {
-            self.is_hurried = false;
+            self.is_expedited = false;
             self.taken.take_if(|taken| *taken == Taken::Logged);
         }
     }
@@ -124,12 +124,12 @@ impl Replica {
         let is_ready = is_current
             && self.epoch() == plan.right_epoch
             && self.level() >= Level::RELEASE_0_5
-            && self.is_settled_head();
+            && self.is_stable_head();
         is_ready.then_some(plan)
     }
 
     /// Returns true for a head that serves, and has no unfinished split or merge.
-    pub(super) fn is_settled_head(&self) -> bool {
+    pub(super) fn is_stable_head(&self) -> bool {
         self.head_refusal().is_none()
             && self.acknowledgeable().is_some()
             && self.is_past_splits()
@@ -185,9 +185,9 @@ impl Replica {
         }
         self.merges.right.is_draining = false;
         let at = self.clock.tick(now);
-        let mut batch = self.batch(at);
+        let mut batch = self.begin_batch(at);
         self.push_seal(batch.change_range(|builder| builder.seal(&plan, at)));
-        self.finish(batch, out);
+        self.append_batch(batch, out);
         self.update_pause();
         // Its waiting requests are refused, and go to the left shard.
         self.end_term(now, out);
@@ -252,10 +252,10 @@ impl Replica {
 
     /// Asks the engine not to delay the last records, because both shards wait for them.
     #[inline]
-    pub(in crate::replica) fn hurry_last_records(&mut self, out: &mut Outputs) {
+    pub(in crate::replica) fn expedite_last_records(&mut self, out: &mut Outputs) {
         let is_sent = |seal: &Seal| self.positions.applying().next() == seal.position.seq;
         if self.seal().is_some_and(is_sent)
-            && !std::mem::replace(&mut self.merges.right.is_hurried, true)
+            && !std::mem::replace(&mut self.merges.right.is_expedited, true)
         {
             out.apply.push(Apply::Hurry);
         }

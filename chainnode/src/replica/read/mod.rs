@@ -5,4 +5,4 @@ pub(super) mod scan_page;
 mod unchanged;
 pub(super) mod watch;
 pub(super) mod watch_gap;
-pub(super) mod watch_trail;
+pub(super) mod watch_search;

@@ -23,7 +23,7 @@ use catena_proto::time::Mono;
 use catena_proto::watch::{KeyChange, WatchBatch, WatchChange, WatchPosition};
 
 pub use self::end::WatchEnd;
-use self::history::Doubt;
+use self::history::UnverifiedStart;
 use crate::replica::{Mutant, Replica, records_between};
 
 /// Bytes of records that a watch reads at once, but at least one group. Small, because writers may
@@ -46,7 +46,7 @@ pub struct Watch {
     /// one that the client has named, which need not be the replica's.
     at: Option<WatchPosition>,
     /// Set while the log has not shown that it had the watched keys at the start position.
-    doubt: Option<Doubt>,
+    unverified: Option<UnverifiedStart>,
     /// The shard whose log the watch has read last, or else the one that its position names.
     came_from: ShardId,
     /// True if the start position has been compared with this replica's history.
@@ -116,7 +116,7 @@ impl Watch {
             shard,
             range,
             at,
-            doubt: None,
+            unverified: None,
             came_from: shard,
             has_begun: false,
             may_search: false,
@@ -204,7 +204,7 @@ impl Watch {
             });
         }
         // An early mark would confirm a position that may turn out to be invalid.
-        let held_since = (self.doubt.is_some() || self.has_moved_keys).then_some(began_at);
+        let held_since = (self.unverified.is_some() || self.has_moved_keys).then_some(began_at);
         let mark_at = self
             .sent_at
             .or(held_since)

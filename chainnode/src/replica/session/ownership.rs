@@ -33,7 +33,7 @@ impl Submission {
     /// shard.
     pub(crate) fn is_no_wait(&self) -> bool {
         let has_flag = match &self.request.command {
-            Command::Transaction(whole) => whole.is_no_wait(),
+            Command::Transaction(transaction) => transaction.is_no_wait(),
             Command::Turn(turn) => turn.no_wait,
             _ => false,
         };
@@ -55,8 +55,11 @@ impl Submission {
                 fixed + key.len() + value
             }
             Command::Batch(batch) => fixed + batch.count() * size_of::<Change>() + batch.bytes(),
-            Command::Transaction(whole) => {
-                fixed + whole.count() * size_of::<Change>() + whole.bytes() + whole.turn_bytes()
+            Command::Transaction(transaction) => {
+                fixed
+                    + transaction.count() * size_of::<Change>()
+                    + transaction.bytes()
+                    + transaction.turn_bytes()
             }
             Command::Turn(turn) => {
                 let locks = turn.locks.keys.iter().map(|(key, _)| key);

@@ -211,7 +211,7 @@ impl Replica {
         self.reset_log(fork.at, fork.origin, &mut reset);
         self.meta.stage(meta.clone());
         self.deletion = Deletion::None;
-        self.diverge_if_unsplit(&mut meta);
+        self.diverge_if_range_undone(&mut meta);
         self.apply_recovery(&mut meta, out);
         self.invalidate_superseded_data(&mut meta);
         self.meta.persist(meta, out);
@@ -220,8 +220,8 @@ impl Replica {
 
     /// Sends the config to the other members while the fork is awaited. A member that has had no
     /// config from the masters learns of the child in no other way, and its parent may be the head.
-    pub(in crate::replica) fn spread_config(&self, out: &mut Outputs) {
-        if !self.is_spreading_config() {
+    pub(in crate::replica) fn broadcast_config(&self, out: &mut Outputs) {
+        if !self.is_broadcasting_config() {
             return;
         }
         let Some(chain) = self.chain() else {
@@ -238,7 +238,7 @@ impl Replica {
 
     /// Sends the config to a successor that has not responded in this epoch. If it missed the split
     /// that created this shard, it has no replica that could ask for the config (C3).
-    pub(in crate::replica) fn introduce_chain(&self, peer: NodeId, out: &mut Outputs) {
+    pub(in crate::replica) fn send_config_to_new_peer(&self, peer: NodeId, out: &mut Outputs) {
         let may_be_child = |chain: &&ChainConfig| !chain.range.start.is_empty();
         if let Some(chain) = self.chain().filter(may_be_child)
             && self.announcements.unconfirmed().contains(&peer)
@@ -247,7 +247,7 @@ impl Replica {
         }
     }
 
-    pub(in crate::replica) fn is_spreading_config(&self) -> bool {
+    pub(in crate::replica) fn is_broadcasting_config(&self) -> bool {
         self.awaits_fork() && self.role().is_some()
     }
 

@@ -107,7 +107,7 @@ impl Replica {
 
     /// Invalidates log and state if `meta`'s config undoes a split or a merge that they have begun,
     /// or shows a merge that they have missed (J6).
-    pub(in crate::replica) fn diverge_if_unsplit(&self, meta: &mut Meta) {
+    pub(in crate::replica) fn diverge_if_range_undone(&self, meta: &mut Meta) {
         let is_undone = self.lacks_rows(meta) || self.first_undone(meta).is_some();
         if is_undone
             && !matches!(

@@ -166,10 +166,10 @@ impl Replica {
         out: &mut Outputs,
     ) {
         let at = self.clock.tick(now);
-        let mut batch = self.batch(at);
+        let mut batch = self.begin_batch(at);
         self.splits
             .push(batch.change_range(|builder| builder.split(child, at)));
-        self.finish(batch, out);
+        self.append_batch(batch, out);
     }
 
     fn on_split_committed(&mut self, logged: Logged, is_salvaged: bool, out: &mut Outputs) {

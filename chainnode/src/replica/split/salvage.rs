@@ -57,7 +57,7 @@ impl Replica {
         let start = &child.range.start;
         // The child repeats its request.
 
-        if !self.meta.is_settled() || self.has_unflushed_merge() {
+        if !self.meta.is_all_durable() || self.has_unflushed_merge() {
             return;
         }
         let Some(meta) = self.meta.newest() else {
@@ -95,7 +95,7 @@ impl Replica {
     pub(in crate::replica) fn commit_salvaged(&mut self) -> bool {
         // P8: the replica must have left its chain's history durably. Otherwise a restart could
         // rejoin the chain with a committed record that no member has.
-        if !self.meta.is_settled() {
+        if !self.meta.is_all_durable() {
             return false;
         }
         let salvaged = self.splits.finish_salvage(self.log.durable());

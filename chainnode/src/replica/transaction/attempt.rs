@@ -169,7 +169,7 @@ impl Attempt {
         count: usize,
         out: &mut Outputs,
     ) {
-        let whole = &self.transaction.batch;
+        let batch = &self.transaction.batch;
         let unsent = (0..)
             .zip(&mut self.parts)
             .skip(first)
@@ -188,7 +188,7 @@ impl Attempt {
                 age: self.is_ordered.then(|| now.since(self.since)),
                 // T3: a failed condition then decides the outcome, and no other part has a result
                 // to add.
-                stops_at_failure: whole.otherwise.is_empty() && whole.reads.is_empty(),
+                stops_at_failure: batch.otherwise.is_empty() && batch.reads.is_empty(),
             };
             out.transactions.push(TransactionOutput::Send {
                 key: part.span.start.clone(),

@@ -8,7 +8,7 @@ use catena_proto::level::Level;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
 
-use super::claims::locks_of;
+use super::lock_index::locks_of;
 use super::queue::{Blocker, Queue, Rank, Waiter, Work};
 use super::table::Table;
 use crate::replica::Mutant;
@@ -26,7 +26,7 @@ pub(super) struct Conflicts<'a> {
 impl<'a> Conflicts<'a> {
     /// Returns true if a write within this shard conflicts with a lock or a waiter.
     #[inline]
-    pub(super) fn meets_lock(self, command: &Command) -> bool {
+    pub(super) fn has_conflict(self, command: &Command) -> bool {
         let Self { table, queue, .. } = self;
         // Without transactions or turns, this is all that a write pays for them.
         if (table.is_empty() && queue.is_empty()) || self.mutant.is(Mutant::WriteIgnoresLock) {
@@ -45,7 +45,7 @@ impl<'a> Conflicts<'a> {
     /// Returns true if a prepare holds a lock on `key`, or a waiter asks for one.
     pub(super) fn is_claimed(self, key: &[u8]) -> bool {
         let Self { table, queue, .. } = self;
-        table.claims.covers(key) || queue.claims.covers(key)
+        table.locks.covers(key) || queue.claims.covers(key)
     }
 
     /// Returns what a waiter of this rank must wait for.
@@ -114,10 +114,7 @@ impl<'a> Conflicts<'a> {
     /// log, since later records follow that.
     pub(super) fn held_lock(self, locks: &LockSet) -> Option<Blocker> {
         let table = self.table;
-        let open = table
-            .claims
-            .conflicts(locks)
-            .find(|seq| table.is_open(*seq));
+        let open = table.locks.conflicts(locks).find(|seq| table.is_open(*seq));
         open.map(Blocker::Prepare)
     }
 
@@ -128,7 +125,7 @@ impl<'a> Conflicts<'a> {
         if !queue.has_stalled() {
             return None;
         }
-        let prepares = table.claims.conflicts_by_key(&waiter.locks);
+        let prepares = table.locks.conflicts_by_key(&waiter.locks);
         let turns = queue.claims.conflicts_by_key(&waiter.locks);
         let turns = turns.filter(|(_, rank)| !self.passes_turn(waiter, *rank));
         prepares

@@ -291,8 +291,8 @@ impl Coordinator {
 
     /// Q7: restarts the attempts that have yet to send a part to a newly found obstacle. Otherwise
     /// each would first lock a healthy key in vain, for a commit and a round trip.
-    fn recall_obstructed(&mut self, now: Mono, term: Term, ranks: &mut Ranks, out: &mut Outputs) {
-        if !self.obstacles.take_news() {
+    fn restart_obstructed(&mut self, now: Mono, term: Term, ranks: &mut Ranks, out: &mut Outputs) {
+        if !self.obstacles.take_has_new_obstacle() {
             return;
         }
         let attempts = self.attempts.by_no.values();
@@ -511,7 +511,7 @@ impl Coordinator {
                 self.begin_attempt(now, term, attempt, out);
             }
         }
-        self.recall_obstructed(now, term, ranks, out);
+        self.restart_obstructed(now, term, ranks, out);
     }
 }
 

@@ -18,7 +18,7 @@ use super::io::Sender;
 use super::participant::REPEAT_EVERY;
 use super::parts::Part;
 use super::resolutions::{Resolution, committed};
-use crate::replica::write::record_batch::Batch;
+use crate::replica::write::record_batch::RecordBatch;
 use crate::replica::{Mutant, Outputs, Refusal, Replica, Reply};
 
 /// Returns the parts that hold locks.
@@ -84,7 +84,7 @@ impl Replica {
     pub(super) fn decide(
         &mut self,
         now: Mono,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         mut attempt: Attempt,
         out: &mut Outputs,
     ) {
@@ -146,7 +146,7 @@ impl Replica {
     /// already.
     fn admit_outcome(
         &mut self,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         attempt: &Attempt,
         decision: Option<&Bytes>,
         out: &mut Outputs,
@@ -178,7 +178,13 @@ impl Replica {
 
     /// T7: resolves the home's own part at once, since its record follows the decision in one log.
     /// The other parts get the decision after its commit.
-    fn begin_resolution(&mut self, now: Mono, batch: &mut Batch, decision: &Decision, seq: Seq) {
+    fn begin_resolution(
+        &mut self,
+        now: Mono,
+        batch: &mut RecordBatch,
+        decision: &Decision,
+        seq: Seq,
+    ) {
         let attempt = decision.attempt;
         let repeat_at = now.plus(REPEAT_EVERY);
         let mut resolution = Resolution::new(decision, self.position_at(seq), repeat_at);
@@ -231,7 +237,7 @@ impl Replica {
     }
 
     /// T9: closes the decisions that no shard can ask for any more.
-    pub(super) fn forget_resolved(&mut self, batch: &mut Batch) {
+    pub(super) fn forget_resolved(&mut self, batch: &mut RecordBatch) {
         // T10: the child of a split must inherit the decisions whose home key it takes.
         if self.has_unlogged_split() {
             return;
@@ -250,7 +256,7 @@ impl Replica {
     /// T8: sends the verdict of an attempt that is not active, once a new record is committed.
     pub(super) fn on_query(
         &mut self,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         from: Sender,
         attempt: AttemptId,
         home: &Bytes,
@@ -270,7 +276,7 @@ impl Replica {
             // Presumed abort: an attempt that is not active never gets a decision (T2), and a
             // decision is forgotten only after every shard has resolved it (T9).
             None => Verdict::Undecided {
-                at: self.named_proof_of_term(batch),
+                at: self.prove_epoch_with_new_record(batch),
             },
         };
         let response = from.respond(TransactionBody::Resolve { attempt, verdict });
@@ -279,7 +285,7 @@ impl Replica {
         }
         // T8: this replica may have been replaced by a head that has logged the decision. The
         // response waits for a new commit, which a replaced head cannot achieve.
-        let seq = self.proof_of_term(batch);
+        let seq = self.prove_epoch(batch);
         self.transactions.head.outbox.push(seq, response);
     }
 }

@@ -4,7 +4,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `io` | what a replica asks of its node, and the responses |
-//! | `table`, `claims` | the open prepares and decisions of every member, and their locks (T10) |
+//! | `table`, `lock_index` | the open prepares and decisions of every member, and their locks (T10) |
 //! | `parts` | the home's division of a transaction |
 //! | `attempt`, `coordinator` | the home's attempts to commit it (T2, T4, T5) |
 //! | `decisions`, `resolutions` | the home's records, and their delivery (T6 to T9) |
@@ -19,13 +19,13 @@
 //! | `status` | the locks as reads and operators see them (T11, T12) |
 
 mod attempt;
-mod claims;
 mod conflicts;
 mod coordinator;
 mod decisions;
 mod evaluate;
 pub(super) mod io;
 mod lock_ages;
+mod lock_index;
 mod obstacles;
 mod outbox;
 mod participant;
@@ -66,7 +66,7 @@ use self::outbox::Outbox;
 use self::queue::Queue;
 use self::status::TransactionCounts;
 use self::table::Table;
-use super::write::record_batch::{Batch, session_record};
+use super::write::record_batch::{RecordBatch, session_record};
 use super::{Mutant, Outputs, Refusal, Replica, Reply, Submission, Timer};
 
 /// Interval at which a head with transactions checks their timeouts, and repeats an attempt that
@@ -187,18 +187,21 @@ impl Replica {
         !transaction.ranges.is_empty() || transaction.batch.keys().any(|key| !self.accepts_key(key))
     }
 
-    /// Returns true if a request cannot be evaluated at once, and [`Self::divert`] must take it.
+    /// Returns true if a request cannot be evaluated at once, and [`Self::queue_or_coordinate`]
+    /// must take it.
     #[inline]
-    pub(super) fn must_divert(&self, command: &Command) -> bool {
-        concerns_turn(command) || self.spans_shards(command) || self.conflicts().meets_lock(command)
+    pub(super) fn needs_queue_or_coordinator(&self, command: &Command) -> bool {
+        concerns_turn(command)
+            || self.spans_shards(command)
+            || self.conflicts().has_conflict(command)
     }
 
     /// Starts to coordinate a transaction, or passes a request through the queue.
     /// [`Self::run_waiters`] must follow.
-    pub(super) fn divert(
+    pub(super) fn queue_or_coordinate(
         &mut self,
         now: Mono,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         mut submission: Submission,
         out: &mut Outputs,
     ) -> Result<(), Refusal> {
@@ -217,7 +220,7 @@ impl Replica {
                     return Ok(());
                 }
             }
-            Command::Transaction(transaction) => self.distrust_lost_rows(transaction),
+            Command::Transaction(transaction) => self.fail_conditions_on_lost_rows(transaction),
             _ => {}
         }
         self.admit_request(now, batch, submission, out);
@@ -309,7 +312,7 @@ impl Replica {
     fn on_transaction_message(
         &mut self,
         now: Mono,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         node: NodeId,
         message: TransactionMessage,
         out: &mut Outputs,
@@ -372,7 +375,7 @@ impl Replica {
         coordinator.poll(now, term, ranks, out);
         head.lock_ages
             .poll(now, table, &mut head.queue, self.mutant, out);
-        head.queue.age_turns(now);
+        head.queue.stall_long_turns(now);
         if self.head_refusal().is_none() {
             self.resume_resolutions(now, out);
             let mut batch = self.begin_records(now);
@@ -434,20 +437,20 @@ impl Replica {
         self.transactions.table.is_empty()
     }
 
-    fn begin_records(&mut self, now: Mono) -> Batch {
+    fn begin_records(&mut self, now: Mono) -> RecordBatch {
         self.renew_expiry(now);
-        self.batch(self.clock.at(now))
+        self.begin_batch(self.clock.at(now))
     }
 
-    fn finish_records(&mut self, now: Mono, batch: Batch, out: &mut Outputs) {
+    fn finish_records(&mut self, now: Mono, batch: RecordBatch, out: &mut Outputs) {
         if batch.next > self.log.last().next() {
             self.clock.tick(now);
-            self.finish(batch, out);
+            self.append_batch(batch, out);
         }
     }
 
     /// Adds a prepare or a decision, whose encoding is `bytes`, and returns its position.
-    fn add_opening(&mut self, batch: &mut Batch, record: Record, bytes: &[u8]) -> Seq {
+    fn add_opening(&mut self, batch: &mut RecordBatch, record: Record, bytes: &[u8]) -> Seq {
         let closes = None;
         self.add_with(batch, record, Some(TransactionPayload { closes, bytes }))
     }
@@ -455,7 +458,7 @@ impl Replica {
     /// Adds a record that closes the one at `opened`, and returns its position.
     fn add_closing(
         &mut self,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         record: Record,
         opened: Seq,
         closing: &TransactionRecord,
@@ -471,7 +474,7 @@ impl Replica {
     /// Returns the position of a record created in this step, and adds an empty one if there is
     /// none. Its commit proves that this replica was still the head, and had every committed
     /// record.
-    fn proof_of_term(&mut self, batch: &mut Batch) -> Seq {
+    fn prove_epoch(&mut self, batch: &mut RecordBatch) -> Seq {
         // Any record of this step will do, because it is newer than the request that needs the
         // proof.
         if batch.next == self.log.last().next() {
@@ -481,9 +484,9 @@ impl Replica {
         batch.next.prev()
     }
 
-    /// Like [`Self::proof_of_term`], for a position that other shards log. It adds a record in any
+    /// Like [`Self::prove_epoch`], for a position that other shards log. It adds a record in any
     /// case, because a backup leaves out some others, and a restore would wait for them (T13).
-    fn named_proof_of_term(&mut self, batch: &mut Batch) -> LogPosition {
+    fn prove_epoch_with_new_record(&mut self, batch: &mut RecordBatch) -> LogPosition {
         let record = empty_record(batch);
         self.add(batch, record);
         self.position_at(batch.next.prev())
@@ -501,7 +504,7 @@ impl Replica {
 }
 
 /// Returns the next record of `batch`, without a request or effects.
-const fn empty_record(batch: &Batch) -> Record {
+const fn empty_record(batch: &RecordBatch) -> Record {
     let outcome = Outcome::Written {
         version: batch.next,
     };

@@ -18,7 +18,7 @@ use super::parts::Part;
 const KEYS_MAX: usize = 1024;
 /// Maximum number of awaited votes for aborted attempts. One is enough to find a silent shard, so
 /// further ones can be dropped.
-const OWED_VOTES_MAX: usize = 4096;
+const AWAITED_VOTES_MAX: usize = 4096;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Obstacle {
@@ -47,9 +47,9 @@ pub(super) struct Obstacles {
     /// The time of each shard's last vote that has followed a commit.
     voted_at: BTreeMap<ShardId, Mono>,
     /// The votes that shards owe to aborted attempts, with the time at which each is overdue.
-    owed_votes: BTreeMap<(ShardId, u64), Mono>,
-    /// True if an obstacle has been found since the last call of [`Self::take_news`].
-    has_news: bool,
+    awaited_votes: BTreeMap<(ShardId, u64), Mono>,
+    /// True if an obstacle has been found since the last call of [`Self::take_has_new_obstacle`].
+    has_new_obstacle: bool,
 }
 
 impl Obstacles {
@@ -106,13 +106,13 @@ impl Obstacles {
     }
 
     fn add(&mut self, obstacle: Obstacle, now: Mono) {
-        self.has_news |= !self.contains(&obstacle);
+        self.has_new_obstacle |= !self.contains(&obstacle);
         self.probed_at.entry(obstacle).or_insert(now);
     }
 
     /// Returns true if an obstacle has been found since the last call.
-    pub(super) fn take_news(&mut self) -> bool {
-        std::mem::take(&mut self.has_news)
+    pub(super) fn take_has_new_obstacle(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_obstacle)
     }
 
     pub(super) fn add_shard(&mut self, shard: ShardId, now: Mono) {
@@ -131,19 +131,21 @@ impl Obstacles {
     /// Otherwise each home would find a silent shard only once it has the contended key, one after
     /// the other.
     pub(super) fn expect_vote(&mut self, shard: ShardId, attempt_no: u64, due_at: Mono) {
-        if self.owed_votes.len() < OWED_VOTES_MAX {
-            self.owed_votes.insert((shard, attempt_no), due_at);
+        if self.awaited_votes.len() < AWAITED_VOTES_MAX {
+            self.awaited_votes.insert((shard, attempt_no), due_at);
         }
     }
 
     /// Records a vote that may have needed no commit. The head of a blocked chain still reports
     /// conflicts, so this proves nothing about the votes that it owes to other attempts.
     pub(super) fn on_vote(&mut self, shard: ShardId, attempt_no: u64) {
-        self.owed_votes.remove(&(shard, attempt_no));
+        self.awaited_votes.remove(&(shard, attempt_no));
     }
 
     pub(super) fn add_overdue(&mut self, now: Mono) {
-        let overdue = self.owed_votes.extract_if(.., |_, due_at| *due_at <= now);
+        let overdue = self
+            .awaited_votes
+            .extract_if(.., |_, due_at| *due_at <= now);
         for ((shard, _), _) in Vec::from_iter(overdue) {
             self.add_shard(shard, now);
         }
@@ -153,7 +155,7 @@ impl Obstacles {
     pub(super) fn add_key(&mut self, key: &[u8], awaited: ShardId, seniority: Mono, now: Mono) {
         let known = self.keys.get(key).map(|stalled| stalled.refused);
         let refused = known.map_or(seniority, |known| known.min(seniority));
-        self.has_news |= known != Some(refused);
+        self.has_new_obstacle |= known != Some(refused);
         if self.keys.len() >= KEYS_MAX
             && known.is_none()
             && let Some((first, _)) = self.keys.pop_first()
@@ -171,7 +173,9 @@ impl Obstacles {
     pub(super) fn on_commit(&mut self, shard: ShardId, now: Mono) {
         self.voted_at.insert(shard, now);
         let owed = (shard, 0)..=(shard, u64::MAX);
-        self.owed_votes.extract_if(owed, |_, _| true).for_each(drop);
+        self.awaited_votes
+            .extract_if(owed, |_, _| true)
+            .for_each(drop);
         self.remove(&Obstacle::Shard(shard));
     }
 

@@ -13,15 +13,15 @@ use catena_proto::level::Level;
 use catena_proto::record::{Effects, Record};
 use catena_proto::time::Mono;
 
-use super::claims::locks_of_batch;
 use super::evaluate::Evaluation;
 use super::io::{Rows, Sender};
+use super::lock_index::locks_of_batch;
 use super::parts::span_of;
 use super::queue::{Blocker, RANGE_LOCKS_MAX, Waiter, Work};
 
 use super::{empty_record, memory_of};
 use crate::replica::write::batch::RecordContext;
-use crate::replica::write::record_batch::Batch;
+use crate::replica::write::record_batch::RecordBatch;
 use crate::replica::write::shortage::batch_adds_data;
 use crate::replica::{Mutant, Outputs, Refusal, Replica};
 
@@ -35,12 +35,12 @@ impl Replica {
     pub(super) fn on_prepare(
         &mut self,
         now: Mono,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         from: Sender,
         mut prepare: PreparePart,
         out: &mut Outputs,
     ) {
-        self.distrust_lost_rows(&mut prepare.part);
+        self.fail_conditions_on_lost_rows(&mut prepare.part);
         let span = span_of(&prepare.part);
         let own = self.chain().zip(span.as_ref());
         let is_own =
@@ -91,7 +91,7 @@ impl Replica {
     /// T3: evaluates and logs a part whose locks are free. The vote follows the commit.
     pub(super) fn prepare(
         &mut self,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         from: Sender,
         prepare: &PreparePart,
         locks: &LockSet,
@@ -107,7 +107,7 @@ impl Replica {
             return Err(Refusal::OutOfRange { shard });
         }
         self.check_space_for(batch_adds_data(&prepare.part.batch))?;
-        let ranges = self.transactions.table.claims.range_count() + locks.ranges.len();
+        let ranges = self.transactions.table.locks.range_count() + locks.ranges.len();
         if self.is_outbox_full() || ranges > RANGE_LOCKS_MAX {
             return Err(Refusal::Overloaded { shard });
         }
@@ -121,7 +121,7 @@ impl Replica {
             // The failure holds at this position whatever the other parts find, and changes
             // nothing.
             Some(failed) if prepare.stops_at_failure => {
-                (self.proof_of_term(batch), Vote::Failed(failed))
+                (self.prove_epoch(batch), Vote::Failed(failed))
             }
             _ => {
                 let as_suffixes = RecordContext {
@@ -186,7 +186,7 @@ impl Replica {
 
     fn log_prepare(
         &mut self,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         bytes: &Bytes,
         evaluation: Evaluation,
     ) -> Result<Prepared, Refusal> {
@@ -218,7 +218,7 @@ impl Replica {
     /// T7: ends an attempt in this shard, and acknowledges a commit for the shard's keys.
     pub(super) fn on_resolve(
         &mut self,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         from: Sender,
         (attempt, verdict): (AttemptId, Verdict),
         out: &mut Outputs,
@@ -256,7 +256,7 @@ impl Replica {
         } else if self.has_mutant(Mutant::AckWithoutCommit) {
             self.position_at(self.commit())
         } else {
-            self.named_proof_of_term(batch)
+            self.prove_epoch_with_new_record(batch)
         };
         let resolved = TransactionBody::Resolved {
             attempt,
@@ -275,7 +275,7 @@ impl Replica {
     /// split that the config shows. The child then resolves its own copy of the prepare.
     pub(super) fn resolve(
         &mut self,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         attempt: AttemptId,
         verdict: Verdict,
     ) -> bool {

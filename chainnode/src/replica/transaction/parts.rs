@@ -96,11 +96,11 @@ fn find_shards(
 }
 
 /// Divides a transaction among `shards`, which cover all its keys.
-fn divide(whole: &Transaction, shards: &Shards) -> Vec<Part> {
+fn divide(transaction: &Transaction, shards: &Shards) -> Vec<Part> {
     let starts = Vec::from_iter(shards.keys().cloned());
     let mut parts = Vec::from_iter(shards.values().map(|(shard, _)| Part::empty(*shard)));
     let of = |key: &Bytes| starts.partition_point(|start| start <= key) - 1;
-    let batch = &whole.batch;
+    let batch = &transaction.batch;
     // A valid transaction has fewer than 2^16 operations.
     for (no, condition) in (0..).zip(&batch.conditions) {
         let part = &mut parts[of(&condition.key)];
@@ -126,7 +126,7 @@ fn divide(whole: &Transaction, shards: &Shards) -> Vec<Part> {
             end: starts.get(at + 1).cloned(),
         };
         let mut ranges = Vec::new();
-        for (no, range) in (batch.conditions.len() as u16..).zip(&whole.ranges) {
+        for (no, range) in (batch.conditions.len() as u16..).zip(&transaction.ranges) {
             if let Some(piece) = range.overlap(&shard) {
                 ranges.push(piece);
                 part.conditions.push(no);
@@ -138,7 +138,7 @@ fn divide(whole: &Transaction, shards: &Shards) -> Vec<Part> {
         let span = span_of(&part.transaction)?;
         let start = starts[of(&span.start)].clone();
         let end = shards[&start].1.clone();
-        part.transaction.queueing = turns_within(whole, &KeyRange { start, end });
+        part.transaction.queueing = turns_within(transaction, &KeyRange { start, end });
         let batch = &part.transaction.batch;
         part.only_reads = batch.changes.is_empty() && batch.otherwise.is_empty();
         Some(Part { span, ..part })
@@ -147,10 +147,15 @@ fn divide(whole: &Transaction, shards: &Shards) -> Vec<Part> {
 }
 
 /// Returns the queueing options of a part: those of the transaction's turns that lie in `shard`.
-fn turns_within(whole: &Transaction, shard: &KeyRange) -> Option<Box<Queueing>> {
+fn turns_within(transaction: &Transaction, shard: &KeyRange) -> Option<Box<Queueing>> {
     let is_within = |turn: &&Turn| turn.span.overlap(shard).is_some();
     let queueing = Queueing {
-        turns: whole.turns().iter().filter(is_within).cloned().collect(),
+        turns: transaction
+            .turns()
+            .iter()
+            .filter(is_within)
+            .cloned()
+            .collect(),
         ..Queueing::default()
     };
     (!queueing.turns.is_empty()).then(|| Box::new(queueing))

@@ -13,8 +13,8 @@ use catena_proto::ids::{LogTime, Seq};
 use catena_proto::internal::transaction::{LockMode, LockSet, PreparePart};
 use catena_proto::time::Mono;
 
-use super::claims::{Claims, exclusive_locks};
 use super::io::{Rows, Sender};
+use super::lock_index::{LockIndex, exclusive_locks};
 use crate::replica::{Refusal, Submission};
 
 /// Maximum waiters of a shard. Those that wait for a lock get half of each limit, and those behind
@@ -155,9 +155,9 @@ impl Waiter {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queue {
     waiters: BTreeMap<Rank, Waiter>,
-    pub(super) claims: Claims<Rank>,
+    pub(super) claims: LockIndex<Rank>,
     /// The locks of the parked waiters, which are not in `claims`.
-    pub(super) parked: Claims<Rank>,
+    pub(super) parked: LockIndex<Rank>,
     blocked: BTreeSet<(Blocker, Rank)>,
     /// The waiters whose blocker has gone, or whose rows have arrived.
     woken: BTreeSet<Rank>,

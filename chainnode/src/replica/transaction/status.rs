@@ -51,14 +51,14 @@ impl Replica {
         let table = &self.transactions.table;
         !table.is_empty()
             && table
-                .claims
+                .locks
                 .exclusive_on(key)
                 .any(|seq| self.blocks_reads(seq, up_to))
     }
 
     /// Like [`Self::is_locked`], for a range. Returns its first such key, or its last if `reverse`.
     pub(crate) fn locked_key(&self, range: &KeyRange, up_to: Seq, reverse: bool) -> Option<&Bytes> {
-        let locks = self.transactions.table.claims.exclusive_in(range);
+        let locks = self.transactions.table.locks.exclusive_in(range);
         let mut keys = locks
             .filter(|(_, seq)| self.blocks_reads(*seq, up_to))
             .map(|(key, _)| key);
@@ -82,7 +82,7 @@ impl Replica {
 
     /// Returns the shard that must act to release the exclusive lock on `key`.
     pub(crate) fn awaited_for_key(&self, key: &[u8]) -> ShardId {
-        self.awaited_shard(self.transactions.table.claims.exclusive_on(key).min())
+        self.awaited_shard(self.transactions.table.locks.exclusive_on(key).min())
     }
 
     /// Returns the shard that must act to release the locks of the prepare at `holder`: its home,

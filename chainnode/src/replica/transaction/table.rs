@@ -13,7 +13,7 @@ use catena_proto::internal::transaction::{
     TransactionRecord,
 };
 
-use super::claims::Claims;
+use super::lock_index::LockIndex;
 
 const CHECKED: &str = "records are checked before they enter the log or the state";
 
@@ -32,7 +32,7 @@ pub(in crate::replica) struct Table {
     prepares: BTreeMap<AttemptId, Seq>,
     decisions: BTreeMap<AttemptId, Seq>,
     /// The locks of the prepares, by their positions.
-    pub(super) claims: Claims<Seq>,
+    pub(super) locks: LockIndex<Seq>,
     /// The positions of the uncommitted closing records, in order, each with the one it closes.
     closings: VecDeque<(Seq, Seq)>,
     bytes: usize,
@@ -76,7 +76,7 @@ impl Table {
         let record = TransactionRecord::decode(bytes.clone()).expect(CHECKED);
         match &record {
             TransactionRecord::Prepare(prepare) => {
-                self.claims.insert(seq, &prepare.locks);
+                self.locks.insert(seq, &prepare.locks);
                 self.prepares.insert(prepare.attempt, seq);
             }
             TransactionRecord::Decision(decision) => {
@@ -102,7 +102,7 @@ impl Table {
         self.bytes -= entry.bytes.len();
         let (index, attempt) = match &entry.record {
             TransactionRecord::Prepare(prepare) => {
-                self.claims.remove(seq, &prepare.locks);
+                self.locks.remove(seq, &prepare.locks);
                 (&mut self.prepares, prepare.attempt)
             }
             TransactionRecord::Decision(decision) => (&mut self.decisions, decision.attempt),
@@ -157,7 +157,7 @@ impl Table {
             "T10: each indexed prepare or decision is an open record"
         );
         assert!(
-            !self.is_empty() || (self.claims.is_empty() && self.bytes == 0),
+            !self.is_empty() || (self.locks.is_empty() && self.bytes == 0),
             "T7: no lock outlasts its prepare"
         );
     }

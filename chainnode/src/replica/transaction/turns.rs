@@ -113,7 +113,7 @@ impl Queue {
 
     /// Q6: marks each turn older than [`TURN_STALLED_AFTER`] as stalled. Other requests then pass
     /// its waiters, and older ones pass the turn itself (Q8).
-    pub(super) fn age_turns(&mut self, now: Mono) {
+    pub(super) fn stall_long_turns(&mut self, now: Mono) {
         let is_long = |waiter: &Waiter| match waiter.work {
             Work::Held(held) => now.since(held.granted_at) >= TURN_STALLED_AFTER,
             _ => false,
@@ -188,7 +188,7 @@ impl Replica {
     ///
     /// An earlier head may have delivered a row that it had logged at position 7, and that never
     /// committed. This head can have logged another value at 7, which would pass for it.
-    pub(super) fn distrust_lost_rows(&self, transaction: &mut Transaction) {
+    pub(super) fn fail_conditions_on_lost_rows(&self, transaction: &mut Transaction) {
         let turns = transaction
             .queueing
             .iter()

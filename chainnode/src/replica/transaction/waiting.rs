@@ -14,14 +14,14 @@ use catena_proto::level::Level;
 use catena_proto::op::{Command, Outcome};
 use catena_proto::time::Mono;
 
-use super::claims::{exclusive_locks, locks_of};
 use super::coordinator::VOTE_TIMEOUT_MAX;
 use super::io::{RowRead, Rows, Sender, TransactionOutput};
+use super::lock_index::{exclusive_locks, locks_of};
 use super::queue::{Blocker, Queue, Rank, Waiter, Work};
 use super::turns::holder_of;
 use super::{REQUEST_WAIT_MAX, give_up_at};
 use crate::replica::write::head::Arrival;
-use crate::replica::write::record_batch::Batch;
+use crate::replica::write::record_batch::RecordBatch;
 use crate::replica::{Mutant, Outputs, PrereadRows, Refusal, Replica, Reply, Submission};
 
 /// Maximum reads of the engine for one waiter. If its rows are outdated this often, it is refused
@@ -39,7 +39,7 @@ impl Replica {
     pub(super) fn admit_request(
         &mut self,
         now: Mono,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         submission: Submission,
         out: &mut Outputs,
     ) {
@@ -99,7 +99,7 @@ impl Replica {
     pub(super) fn on_pause(
         &mut self,
         now: Mono,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         from: Sender,
         id: u64,
         range: KeyRange,
@@ -118,7 +118,7 @@ impl Replica {
     pub(super) fn admit(
         &mut self,
         now: Mono,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         rank: Rank,
         waiter: Waiter,
         out: &mut Outputs,
@@ -163,7 +163,7 @@ impl Replica {
     pub(in crate::replica) fn run_waiters(
         &mut self,
         now: Mono,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         out: &mut Outputs,
     ) {
         while let Some(rank) = self.transactions.head.queue.next_woken() {
@@ -201,7 +201,7 @@ impl Replica {
     fn run(
         &mut self,
         now: Mono,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         rank: Rank,
         mut waiter: Waiter,
         out: &mut Outputs,
@@ -253,7 +253,7 @@ impl Replica {
     fn try_work(
         &mut self,
         now: Mono,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         waiter: &Waiter,
         rows: Option<Rows>,
         out: &mut Outputs,
@@ -296,7 +296,7 @@ impl Replica {
     fn grant_turn(
         &mut self,
         now: Mono,
-        batch: &Batch,
+        batch: &RecordBatch,
         (submission, since): (&Submission, Mono),
         preread: Option<&PrereadRows>,
         out: &mut Outputs,
@@ -378,7 +378,7 @@ impl Replica {
             ranks.keep_age(write.request.id, waiter.since, now);
         }
         let table = &self.transactions.table;
-        let holders = table.claims.conflicts(&waiter.locks);
+        let holders = table.locks.conflicts(&waiter.locks);
         let awaited = self.awaited_shard(holders.filter(|seq| table.is_open(*seq)).min());
         if let Work::Prepare(from, prepare) = &waiter.work
             && self.level() >= Level::RELEASE_0_5

@@ -84,7 +84,7 @@ impl CurrentRow<'_> {
 }
 
 /// The outcome of a write, and the key's new value if it changes.
-pub(in crate::replica) type Decision = (Outcome, Option<NewValue>);
+pub(in crate::replica) type WriteResult = (Outcome, Option<NewValue>);
 /// The result of changing one key, or the outcome that explains why nothing changes.
 pub(in crate::replica) type Changed<T> = Result<T, Outcome>;
 
@@ -97,7 +97,7 @@ pub(in crate::replica) fn decide(
     current: Option<&CurrentRow<'_>>,
     seq: Seq,
     full_value_max: usize,
-) -> Result<Decision, Refusal> {
+) -> Result<WriteResult, Refusal> {
     let written = Outcome::Written { version: seq };
     Ok(match op {
         WriteOp::Put { value } => (written, Some(NewValue::Whole(value.clone()))),
@@ -234,7 +234,7 @@ mod tests {
 
     const SEQ: Seq = Seq::new(9);
 
-    fn run(op: WriteOp, current: Option<&'static str>) -> Decision {
+    fn run(op: WriteOp, current: Option<&'static str>) -> WriteResult {
         let value = current.map(Bytes::from_static_str);
         let current = value.as_ref().map(|value| CurrentRow {
             value: ValueRef::Full(Cow::Borrowed(value)),

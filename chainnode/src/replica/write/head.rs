@@ -13,8 +13,8 @@ use catena_proto::time::Mono;
 
 use super::batch::{RecordContext, decide_batch};
 use super::decide::{CurrentRow, ValueRef, decide, expires_after};
-use super::record_batch::{Batch, session_record};
-use super::waiters::Decision;
+use super::record_batch::{RecordBatch, session_record};
+use super::waiters::PendingReply;
 use crate::replica::session::sessions::RequestStatus;
 use crate::replica::{
     Mutant, Outputs, Persist, PrereadRows, Refusal, Replica, Reply, ReplyTo, Submission,
@@ -47,21 +47,21 @@ impl Replica {
         self.renew_expiry(now);
         let at = self.clock.tick(now);
         // Group commit: the requests of one step share their groups, and so their frames and syncs.
-        let mut batch = self.batch(at);
+        let mut batch = self.begin_batch(at);
         let bytes: usize = requests.iter().map(estimated_record_bytes).sum();
         batch.reserve(bytes);
         self.overlay.reserve(requests.len());
         for submission in requests {
             let to = submission.request.reply_to;
             match self.execute(now, &mut batch, submission, Arrival::New, out) {
-                Ok(Some(decision)) => self.waiters.push(to, decision),
+                Ok(Some(reply)) => self.waiters.push(to, reply),
                 Ok(None) => {}
                 Err(refusal) => out.replies.push(Reply::refused(to, refusal)),
             }
         }
         // Q2: a batch among the requests may have ended a turn that others wait for.
         self.run_waiters(now, &mut batch, out);
-        self.finish(batch, out);
+        self.append_batch(batch, out);
     }
 
     /// Returns the reason why no write can be accepted now, if any.
@@ -115,13 +115,13 @@ impl Replica {
     }
 
     /// Begins the records of a step, at the log time `at`. [`Self::append_batch`] must follow.
-    pub(in crate::replica) fn batch(&self, at: LogTime) -> Batch {
+    pub(in crate::replica) fn begin_batch(&self, at: LogTime) -> RecordBatch {
         let wall_ms = if self.level() >= Level::RELEASE_0_3 {
             self.wall_ms
         } else {
             None
         };
-        Batch::new(self.origin(), self.log.last().next(), at, wall_ms)
+        RecordBatch::new(self.origin(), self.log.last().next(), at, wall_ms)
     }
 
     /// Evaluates one request. Returns `None` for a retry, which gets the earlier attempt's outcome,
@@ -129,11 +129,11 @@ impl Replica {
     pub(in crate::replica) fn execute(
         &mut self,
         now: Mono,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         Submission { request, caller }: Submission,
         arrival: Arrival,
         out: &mut Outputs,
-    ) -> Result<Option<Decision>, Refusal> {
+    ) -> Result<Option<PendingReply>, Refusal> {
         // The client has stopped waiting. Under overload, work on such requests would keep the
         // others late too.
         if now >= request.deadline {
@@ -153,8 +153,8 @@ impl Replica {
         {
             return Ok(None);
         }
-        if arrival == Arrival::New && self.must_divert(&request.command) {
-            self.divert(now, batch, Submission { request, caller }, out)?;
+        if arrival == Arrival::New && self.needs_queue_or_coordinator(&request.command) {
+            self.queue_or_coordinate(now, batch, Submission { request, caller }, out)?;
             return Ok(None);
         }
         self.check_space(&request.command)?;
@@ -398,7 +398,7 @@ impl Replica {
     }
 
     /// Assigns the record its `seq`, and makes it visible to later requests of the batch.
-    pub(in crate::replica) fn add(&mut self, batch: &mut Batch, record: Record) {
+    pub(in crate::replica) fn add(&mut self, batch: &mut RecordBatch, record: Record) {
         self.add_with(batch, record, None);
     }
 
@@ -406,7 +406,7 @@ impl Replica {
     #[inline]
     pub(in crate::replica) fn add_with(
         &mut self,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         record: Record,
         payload: Option<TransactionPayload<'_>>,
     ) -> Seq {
@@ -430,7 +430,7 @@ impl Replica {
     }
 
     /// Appends a step's records to the log, and requests their write.
-    pub(in crate::replica) fn finish(&mut self, batch: Batch, out: &mut Outputs) {
+    pub(in crate::replica) fn append_batch(&mut self, batch: RecordBatch, out: &mut Outputs) {
         let groups = batch.into_groups();
         self.overlay.logged(&groups);
         for group in groups {

@@ -12,7 +12,7 @@ use catena_proto::op::{Outcome, RequestId};
 use catena_proto::record::{Effect, Effects, NewValue, Record, SessionChange};
 use catena_proto::time::Mono;
 
-use super::record_batch::{Batch, session_record};
+use super::record_batch::{RecordBatch, session_record};
 use crate::replica::session::sessions::Candidate;
 use crate::replica::{ExpiryResponse, Mutant, Outputs, Refusal, Replica};
 
@@ -114,7 +114,7 @@ impl Replica {
     /// Removes a key that a search at `as_of` has found, and that has been locked since.
     pub(in crate::replica) fn expire_unlocked(
         &mut self,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         key: &Bytes,
         expires: LogTime,
         as_of: Seq,
@@ -136,12 +136,12 @@ impl Replica {
     /// Logs one record with all expirations. A record without any only advances log time.
     fn log_expirations(&mut self, now: Mono, effects: Effects, out: &mut Outputs) {
         let at = self.clock.tick(now);
-        let mut batch = self.batch(at);
+        let mut batch = self.begin_batch(at);
         self.add_expirations(&mut batch, effects);
-        self.finish(batch, out);
+        self.append_batch(batch, out);
     }
 
-    fn add_expirations(&mut self, batch: &mut Batch, effects: Effects) {
+    fn add_expirations(&mut self, batch: &mut RecordBatch, effects: Effects) {
         let outcome = Outcome::Deleted {
             version: batch.next,
             existed: !effects.is_empty(),
@@ -165,7 +165,7 @@ impl Replica {
     /// Evicts sessions until one more can be opened for `owner`.
     pub(in crate::replica) fn evict_for_session(
         &mut self,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         owner: Option<SessionOwner>,
     ) -> Result<(), Refusal> {
         let (shard, max) = (self.id.shard, self.session_limits.sessions_max);
@@ -180,7 +180,7 @@ impl Replica {
     /// Evicts other sessions until the result of `request` has a slot.
     pub(in crate::replica) fn evict_for_result(
         &mut self,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         request: RequestId,
     ) -> Result<(), Refusal> {
         let (shard, max) = (self.id.shard, self.session_limits.slots_max);
@@ -193,7 +193,7 @@ impl Replica {
     }
 
     /// Closes `victim`. Returns false if there is none, or if it has a stalled write.
-    fn evict(&mut self, batch: &mut Batch, victim: Option<Candidate>) -> bool {
+    fn evict(&mut self, batch: &mut RecordBatch, victim: Option<Candidate>) -> bool {
         let Some(victim) = victim else {
             return false;
         };
@@ -219,14 +219,14 @@ impl Replica {
             return;
         }
         let at = self.clock.tick(now);
-        let mut batch = self.batch(at);
+        let mut batch = self.begin_batch(at);
         for session in idle {
             self.close_session(&mut batch, session);
         }
-        self.finish(batch, out);
+        self.append_batch(batch, out);
     }
 
-    fn close_session(&mut self, batch: &mut Batch, session: SessionId) {
+    fn close_session(&mut self, batch: &mut RecordBatch, session: SessionId) {
         let change = SessionChange::Close(session);
         let record = session_record(batch.at, Outcome::SessionClosed, change);
         self.add(batch, record);

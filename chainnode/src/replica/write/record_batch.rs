@@ -7,7 +7,7 @@ use catena_proto::op::Outcome;
 use catena_proto::record::{Effects, Group, GroupBuilder, Record, SessionChange};
 
 /// The records that the head creates in one step.
-pub(in crate::replica) struct Batch {
+pub(in crate::replica) struct RecordBatch {
     /// The log time of all records.
     pub(in crate::replica) at: LogTime,
     /// The position of the next record.
@@ -16,8 +16,9 @@ pub(in crate::replica) struct Batch {
     groups: Vec<Group>,
 }
 
-impl Batch {
-    /// Begins records at the position `next` and the log time `at`. `wall_ms` is their stamp, if any.
+impl RecordBatch {
+    /// Begins records at the position `next` and the log time `at`. `wall_ms` is their stamp, if
+    /// any.
     #[inline]
     pub(super) fn new(origin: Origin, next: Seq, at: LogTime, wall_ms: Option<u64>) -> Self {
         let mut builder = GroupBuilder::new(origin, next);

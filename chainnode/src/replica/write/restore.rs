@@ -7,7 +7,7 @@ use catena_proto::op::{Outcome, RequestId};
 use catena_proto::record::{Effect, Effects, NewValue, Record, SessionChange};
 use catena_proto::restore::RestoredRow;
 
-use super::record_batch::Batch;
+use super::record_batch::RecordBatch;
 use crate::replica::{Mutant, PrereadRows, Refusal, Replica};
 
 impl Replica {
@@ -15,7 +15,7 @@ impl Replica {
     /// committed before the reply: a log that has reached the floor can still be truncated.
     pub(in crate::replica) fn raise_versions(
         &self,
-        batch: &mut Batch,
+        batch: &mut RecordBatch,
         floor: Seq,
     ) -> Result<Seq, Refusal> {
         self.check_restore_level()?;
@@ -33,7 +33,7 @@ impl Replica {
     /// V2: returns the record that writes those of the rows whose keys do not exist.
     pub(in crate::replica) fn load_record(
         &self,
-        batch: &Batch,
+        batch: &RecordBatch,
         request: Option<RequestId>,
         rows: Vec<RestoredRow>,
         prior: Option<&PrereadRows>,

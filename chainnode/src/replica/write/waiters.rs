@@ -9,7 +9,7 @@ use catena_proto::op::{Found, Outcome};
 use crate::replica::{Refusal, Reply, ReplyTo};
 
 /// An evaluated request: its record's position, its outcome and the rows it read.
-pub(in crate::replica) type Decision = (Seq, Outcome, Found);
+pub(in crate::replica) type PendingReply = (Seq, Outcome, Found);
 
 #[derive(Clone, Debug)]
 struct Waiter {
@@ -40,7 +40,7 @@ impl Waiters {
         self.found_bytes
     }
 
-    pub(in crate::replica) fn push(&mut self, to: ReplyTo, (seq, outcome, found): Decision) {
+    pub(in crate::replica) fn push(&mut self, to: ReplyTo, (seq, outcome, found): PendingReply) {
         self.found_bytes += size_of_rows(&found);
         let waiter = Waiter {
             seq,

@@ -17,7 +17,7 @@ use crate::replica::Replica;
 
 /// A start position for which another log may have the next changes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Doubt {
+pub(super) struct UnverifiedStart {
     pub(super) since: WatchPosition,
     /// The start of the log, if the watch has skipped to it. Only a merge record can then show that
     /// no change is missing.
@@ -37,7 +37,9 @@ fn check_recovery(at: &mut WatchPosition, recovered: Epoch) -> Result<(), WatchE
 impl Watch {
     /// Returns the position up to which all changes have been returned.
     pub(crate) fn position(&self) -> Option<WatchPosition> {
-        self.doubt.map(|doubt| doubt.since).or(self.at)
+        self.unverified
+            .map(|unverified| unverified.since)
+            .or(self.at)
     }
 
     /// Returns the watch that continues at `at` in another log, after it has read that of `from`.
@@ -86,10 +88,12 @@ impl Watch {
             } else {
                 check_recovery(&mut at, self.recovered)?;
                 let (since, skipped_to) = (at, None);
-                self.doubt = self.has_moved_keys.then_some(Doubt { since, skipped_to });
+                self.unverified = self
+                    .has_moved_keys
+                    .then_some(UnverifiedStart { since, skipped_to });
             }
         }
-        if self.doubt.is_none() || (at.seq >= merged_at && !self.has_moved_keys) {
+        if self.unverified.is_none() || (at.seq >= merged_at && !self.has_moved_keys) {
             self.confirm(&mut at)?;
             check_recovery(&mut at, self.recovered)?;
         }
@@ -111,18 +115,18 @@ impl Watch {
             at.seq = at.seq.max(oldest);
         }
         let skipped_to = (at.seq > since.seq).then_some(oldest.max(since.seq));
-        self.doubt = Some(Doubt { since, skipped_to });
+        self.unverified = Some(UnverifiedStart { since, skipped_to });
     }
 
     /// Marks the start position as verified, because the watch has met a record which shows that
     /// this log has its keys.
     pub(super) fn confirm(&mut self, at: &mut WatchPosition) -> Result<(), WatchEnd> {
-        if let Some(doubt) = self.doubt {
-            if let Some(oldest) = doubt.skipped_to {
+        if let Some(unverified) = self.unverified {
+            if let Some(oldest) = unverified.skipped_to {
                 return Err(WatchEnd::Compacted { oldest });
             }
             check_recovery(at, self.recovered)?;
-            self.doubt = None;
+            self.unverified = None;
         }
         Ok(())
     }
@@ -166,8 +170,8 @@ impl Watch {
         if self.range.end.as_ref() == Some(&right.start) {
             self.confirm(at)?;
         } else if self.range.overlap(right).is_some() {
-            let mut since = match self.doubt {
-                Some(doubt) if right.contains(&self.range.start) => doubt.since,
+            let mut since = match self.unverified {
+                Some(unverified) if right.contains(&self.range.start) => unverified.since,
                 _ => return Err(WatchEnd::Uncovered),
             };
             if since.seq.next() < seal.seq {
@@ -182,7 +186,7 @@ impl Watch {
                 let recovered = seal.recovered;
                 return Err(WatchEnd::TakenBack { recovered });
             }
-            (self.doubt, at.recovered) = (None, Some(self.recovered));
+            (self.unverified, at.recovered) = (None, Some(self.recovered));
         } else {
             return Ok(());
         }

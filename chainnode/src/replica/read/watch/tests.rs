@@ -165,8 +165,11 @@ fn merge_of(start: &'static str, seal: u64) -> [Group; 2] {
 /// Returns a watch that reads after 4, and has seen all changes up to `since`.
 fn in_doubt(since: WatchPosition) -> Watch {
     let skipped_to = (since.seq.get() < 4).then_some(Seq::new(4));
-    let doubt = Some(Doubt { since, skipped_to });
-    Watch { doubt, ..watch(4) }
+    let unverified = Some(UnverifiedStart { since, skipped_to });
+    Watch {
+        unverified,
+        ..watch(4)
+    }
 }
 
 #[test]

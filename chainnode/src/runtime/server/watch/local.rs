@@ -12,7 +12,7 @@ use catena_proto::watch::{KeyChange, WatchBatch, WatchCall, WatchChange, WatchPo
 use catena_proto::{limits, wire};
 
 use super::{ShardWatch, Subscriber, body};
-use crate::replica::{Lead, Replica, Trail, Watch, WatchEnd, WatchStep};
+use crate::replica::{LogCandidate, LogSearch, Replica, Watch, WatchEnd, WatchStep};
 use crate::runtime::base::clock;
 use crate::runtime::server::response_size::add_previous;
 use crate::runtime::server::unary::kv::KvService;
@@ -39,7 +39,7 @@ impl KvService {
             |own: &Arc<Shard>| (subscriber.at).is_some_and(|at| at.seq < own.replica.read().last());
         let own = self.readable_log(named).filter(is_before_seal);
         let mut log = own.unwrap_or_else(|| Arc::clone(holder));
-        let (mut lead, mut trail) = (Lead::to(log.id), Trail::new(holder.id));
+        let (mut lead, mut trail) = (LogCandidate::to(log.id), LogSearch::new(holder.id));
         let mut watch = Watch::new(named, range.clone(), subscriber.at);
         loop {
             let end = match self.read_log(call, &log, &mut watch, subscriber).await {
@@ -75,7 +75,7 @@ impl KvService {
                 Ok(None) => {}
                 Ok(after_gap) => {
                     (subscriber.at, log, lead) =
-                        (after_gap, Arc::clone(holder), Lead::to(holder.id));
+                        (after_gap, Arc::clone(holder), LogCandidate::to(holder.id));
                     watch = watch.moved(holder.id, after_gap, false);
                     continue;
                 }

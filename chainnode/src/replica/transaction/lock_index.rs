@@ -13,13 +13,13 @@ use catena_proto::op::Command;
 
 /// The locks of several owners.
 #[derive(Clone, Debug)]
-pub(super) struct Claims<Owner> {
+pub(super) struct LockIndex<Owner> {
     keys: BTreeMap<Bytes, Vec<(Owner, LockMode)>>,
     /// Shared locks. Every search for an exclusive lock visits all of them.
     ranges: Vec<(Owner, KeyRange)>,
 }
 
-impl<Owner> Default for Claims<Owner> {
+impl<Owner> Default for LockIndex<Owner> {
     fn default() -> Self {
         Self {
             keys: BTreeMap::new(),
@@ -28,7 +28,7 @@ impl<Owner> Default for Claims<Owner> {
     }
 }
 
-impl<Owner: Copy + Eq> Claims<Owner> {
+impl<Owner: Copy + Eq> LockIndex<Owner> {
     pub(super) fn insert(&mut self, owner: Owner, locks: &LockSet) {
         for (key, mode) in &locks.keys {
             let owners = self.keys.entry(key.clone()).or_default();
@@ -212,7 +212,7 @@ mod tests {
             wanted in lock_set(),
             released in lock_set(),
         ) {
-            let mut claims = Claims::default();
+            let mut claims = LockIndex::default();
             claims.insert(1, &held);
             claims.insert(2, &released);
             claims.remove(2, &released);

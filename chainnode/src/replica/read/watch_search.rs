@@ -11,7 +11,7 @@ use super::watch::WatchEnd;
 
 /// A log to try.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Lead {
+pub(crate) struct LogCandidate {
     pub(crate) shard: ShardId,
     /// True to look for a merge record even if the position has left the log.
     pub(crate) may_search: bool,
@@ -19,18 +19,18 @@ pub(crate) struct Lead {
 
 /// The search of one watch.
 #[derive(Debug)]
-pub(crate) struct Trail {
+pub(crate) struct LogSearch {
     /// The shard that serves the watch's shard now, which is tried last.
     holder: ShardId,
     /// The position that the other fields are about.
     seq: Seq,
     /// The logs to try, the next one last.
-    leads: Vec<Lead>,
-    tried: BTreeSet<Lead>,
+    candidates: Vec<LogCandidate>,
+    tried: BTreeSet<LogCandidate>,
     failure: Option<WatchEnd>,
 }
 
-impl Lead {
+impl LogCandidate {
     /// Returns the candidate that reads the log of `shard` from the watch's position.
     pub(crate) const fn to(shard: ShardId) -> Self {
         let may_search = false;
@@ -38,13 +38,13 @@ impl Lead {
     }
 }
 
-impl Trail {
+impl LogSearch {
     /// Creates the search of a watch whose shard is served by `holder`.
     pub(crate) fn new(holder: ShardId) -> Self {
         Self {
             holder,
             seq: Seq::ZERO,
-            leads: vec![Lead::to(holder)],
+            candidates: vec![LogCandidate::to(holder)],
             tried: BTreeSet::new(),
             failure: None,
         }
@@ -58,28 +58,28 @@ impl Trail {
     /// The reason why the watch cannot continue on this node.
     pub(crate) fn next(
         &mut self,
-        (from, parent): (Lead, Option<ShardId>),
+        (from, parent): (LogCandidate, Option<ShardId>),
         (seq, end): (Seq, WatchEnd),
         has_log: impl Fn(ShardId) -> bool,
-    ) -> Result<Lead, WatchEnd> {
+    ) -> Result<LogCandidate, WatchEnd> {
         if seq != self.seq {
             *self = Self::new(self.holder);
             self.seq = seq;
         }
         self.tried.insert(from);
         match &end {
-            WatchEnd::Sealed { left } => self.leads.extend(left.map(Lead::to)),
+            WatchEnd::Sealed { left } => self.candidates.extend(left.map(LogCandidate::to)),
             WatchEnd::Split { child, .. } => {
-                let lead = has_log(child.shard).then(|| Lead::to(child.shard));
-                return lead
+                let candidate = has_log(child.shard).then(|| LogCandidate::to(child.shard));
+                return candidate
                     .filter(|child| !self.tried.contains(child))
                     .ok_or(WatchEnd::NotWhole);
             }
-            WatchEnd::BeforeMerge { right, .. } => self.leads.push(Lead::to(*right)),
+            WatchEnd::BeforeMerge { right, .. } => self.candidates.push(LogCandidate::to(*right)),
             WatchEnd::Compacted { .. } => {
                 let may_search = true;
-                self.leads.push(Lead { may_search, ..from });
-                self.leads.extend(parent.map(Lead::to));
+                self.candidates.push(LogCandidate { may_search, ..from });
+                self.candidates.extend(parent.map(LogCandidate::to));
             }
             WatchEnd::Beyond { .. } | WatchEnd::TakenBack { .. } | WatchEnd::Uncovered => {}
             WatchEnd::NotWhole
@@ -93,10 +93,10 @@ impl Trail {
             .take()
             .filter(|earlier| weight(earlier) >= weight(&end));
         let failure = failure.unwrap_or(end);
-        while let Some(lead) = self.leads.pop() {
-            if !self.tried.contains(&lead) && has_log(lead.shard) {
+        while let Some(candidate) = self.candidates.pop() {
+            if !self.tried.contains(&candidate) && has_log(candidate.shard) {
                 self.failure = Some(failure);
-                return Ok(lead);
+                return Ok(candidate);
             }
         }
         Err(failure)
@@ -135,13 +135,14 @@ mod tests {
     /// Starts in the left log, and ends each log with the next of `ends`. Returns the logs after
     /// the first, with a `+` if they are searched, or the error.
     fn follow(ends: Vec<(u64, WatchEnd)>, logs: &[ShardId]) -> Result<String, WatchEnd> {
-        let (mut trail, mut lead, mut path) = (Trail::new(LEFT), Lead::to(LEFT), Vec::new());
+        let (mut search, mut candidate, mut path) =
+            (LogSearch::new(LEFT), LogCandidate::to(LEFT), Vec::new());
         for (seq, end) in ends {
-            lead = trail.next((lead, None), (Seq::new(seq), end), |shard| {
+            candidate = search.next((candidate, None), (Seq::new(seq), end), |shard| {
                 logs.contains(&shard)
             })?;
-            let sign = if lead.may_search { "+" } else { "" };
-            path.push(format!("{}{sign}", lead.shard));
+            let sign = if candidate.may_search { "+" } else { "" };
+            path.push(format!("{}{sign}", candidate.shard));
         }
         Ok(path.join(" "))
     }
