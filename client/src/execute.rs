@@ -220,8 +220,10 @@ impl ClientContext {
                 }
                 Err(failure) => failure,
             };
-            let is_blocked =
-                matches!(&failure, AttemptError::Refused(it) if it.reason == Reason::Deadline);
+            let is_blocked = matches!(
+                &failure,
+                AttemptError::Refused(refusal) if refusal.reason == Reason::Deadline
+            );
             declined_to_wait(command, &op, &failure).map_or(Ok(()), Err)?;
             let step = self
                 .handle_failure(&mut op, failure, key, chain, node.id())

@@ -122,8 +122,8 @@ fn impl_type(tokens: &[TokenTree]) -> Option<String> {
     for token in &tokens[..item_length(tokens)] {
         depth += i32::from(is_punct(Some(token), '<')) - i32::from(is_punct(Some(token), '>'));
         match word(Some(token)) {
-            Some(it) if it == "where" => break,
-            Some(it) if depth <= 0 => last = Some(it),
+            Some(name) if name == "where" => break,
+            Some(name) if depth <= 0 => last = Some(name),
             _ => {}
         }
     }

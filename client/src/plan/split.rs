@@ -24,7 +24,9 @@ use crate::limits::{SPLIT_GRACE, SPLIT_PAUSE};
 pub fn pause(failure: &AttemptError, since_split: Option<Duration>) -> Option<Duration> {
     let is_rerouted = match failure {
         AttemptError::NotSent(_) => true,
-        AttemptError::Refused(it) => matches!(it.reason, Reason::WrongChain | Reason::NotReady),
+        AttemptError::Refused(refusal) => {
+            matches!(refusal.reason, Reason::WrongChain | Reason::NotReady)
+        }
         AttemptError::Full(_) | AttemptError::Lost(_) | AttemptError::Silent => false,
     };
     (is_rerouted && since_split? < SPLIT_GRACE).then_some(SPLIT_PAUSE)
@@ -33,8 +35,10 @@ pub fn pause(failure: &AttemptError, since_split: Option<Duration>) -> Option<Du
 /// Returns the backoff for an attempt that a shard has refused while it is being merged, in an
 /// operation that has taken `elapsed` so far. Such a retry is not charged to the budget either.
 pub(crate) fn merge_pause(failure: &AttemptError, elapsed: Duration) -> Option<Duration> {
-    let is_merging =
-        matches!(failure, AttemptError::Refused(it) if it.retry_after == Some(MERGE_RETRY_AFTER));
+    let is_merging = matches!(
+        failure,
+        AttemptError::Refused(refusal) if refusal.retry_after == Some(MERGE_RETRY_AFTER)
+    );
     pause(failure, is_merging.then_some(elapsed))
 }
 

@@ -62,8 +62,10 @@ pub(super) fn unready_member(
                 "does not have the current config in effect"
             }
             (_, None) => "is not in sync",
-            (_, Some(it)) if it.is_merging => "has not flushed its last merge yet",
-            (_, Some(it)) if it.data_range.is_some() => "has not completed its last split yet",
+            (_, Some(replica)) if replica.is_merging => "has not flushed its last merge yet",
+            (_, Some(replica)) if replica.data_range.is_some() => {
+                "has not completed its last split yet"
+            }
             _ => return None,
         };
         Some((member.node, obstacle))

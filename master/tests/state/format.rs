@@ -68,7 +68,9 @@ pub(crate) fn format_item(item: &DeltaItem) -> String {
             plan.merged.epoch
         ),
         DeltaItem::Merge(right, None) => format!("no plan for shard {right}"),
-        DeltaItem::Retired(shard, Some(it)) => format!("shard {shard} retired into {}", it.into),
+        DeltaItem::Retired(shard, Some(retired)) => {
+            format!("shard {shard} retired into {}", retired.into)
+        }
         DeltaItem::Retired(shard, None) => format!("shard {shard} forgotten"),
         DeltaItem::Candidate(None) => "nothing rolled out".into(),
         DeltaItem::Candidate(Some(candidate)) => {

@@ -162,8 +162,11 @@ async fn supervise(
         // A process of another user cannot be killed, and must not hold the lock for ever.
         let is_stuck = killed_at.is_some_and(|at| now - at > nanos(KILL_TIMEOUT));
         match family::reap() {
-            Reaped::Child { pid, status: it } if pid == command && status.is_none() => {
-                status = Some(it);
+            Reaped::Child {
+                pid,
+                status: reaped,
+            } if pid == command && status.is_none() => {
+                status = Some(reaped);
                 schedule.on_command_exit(now);
                 continue;
             }

@@ -60,8 +60,8 @@ impl Background {
         serde_json::from_str(&self.line()).expect("JSON")
     }
 
-    fn signal(&self, it: Signal) {
-        signal(self.child.id(), it);
+    fn signal(&self, kind: Signal) {
+        signal(self.child.id(), kind);
     }
 
     /// Asserts the exit status, and returns stderr.

@@ -36,7 +36,11 @@ fn listed(cluster: &Cluster) -> Vec<ShardUsage> {
 fn reported(cluster: &Cluster) -> Vec<ShardUsage> {
     let status = catena_client::status_at(&cluster.master(1).addr, WAIT_TIMEOUT);
     match with_client(cluster, async |_| status.await) {
-        Ok(ProcessStatus::Master(it)) => it.chains.iter().filter_map(|chain| chain.usage).collect(),
+        Ok(ProcessStatus::Master(master)) => master
+            .chains
+            .iter()
+            .filter_map(|chain| chain.usage)
+            .collect(),
         other => panic!("not a master's status: {other:?}"),
     }
 }

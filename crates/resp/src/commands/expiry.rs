@@ -24,23 +24,23 @@ struct Conditions {
 
 impl Conditions {
     fn parse(options: &[Bytes]) -> Result<Self, Reply> {
-        let mut it = Self::default();
+        let mut flags = Self::default();
         for option in options {
             match word(option).as_str() {
-                "nx" => it.nx = true,
-                "xx" => it.xx = true,
-                "gt" => it.gt = true,
-                "lt" => it.lt = true,
+                "nx" => flags.nx = true,
+                "xx" => flags.xx = true,
+                "gt" => flags.gt = true,
+                "lt" => flags.lt = true,
                 _ => {
                     let why = format!("ERR Unsupported option {}", quoted(option));
                     return Err(Reply::error(why.trim_end_matches(['\r', '\n'])));
                 }
             }
         }
-        let clash = match it {
-            _ if it.nx && (it.xx || it.gt || it.lt) => "NX and XX, GT or LT",
-            _ if it.gt && it.lt => "GT and LT",
-            _ => return Ok(it),
+        let clash = match flags {
+            _ if flags.nx && (flags.xx || flags.gt || flags.lt) => "NX and XX, GT or LT",
+            _ if flags.gt && flags.lt => "GT and LT",
+            _ => return Ok(flags),
         };
         let why = format!("ERR {clash} options at the same time are not compatible");
         Err(Reply::error(why))

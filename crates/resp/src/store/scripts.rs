@@ -155,14 +155,14 @@ impl Executor {
         }
         let (client, own) = (self.resources.internal.client().await?, row(sha, owner));
         let (key, source, version, ttl) = match client.get(own.clone()).await? {
-            Some(it) => (own.clone(), it.value, it.version, it.ttl),
+            Some(stored) => (own.clone(), stored.value, stored.version, stored.ttl),
             None => {
                 let mut copies = ScanRange::prefix(row(sha, None));
                 copies.limit = Some(1);
-                let Some(it) = client.scan(copies).next().await? else {
+                let Some(stored) = client.scan(copies).next().await? else {
                     return Ok(None);
                 };
-                (it.key, it.value, it.version, it.ttl)
+                (stored.key, stored.value, stored.version, stored.ttl)
             }
         };
         if ttl.is_some_and(|ttl| ttl < EVAL_TTL / 2) {
