@@ -4,7 +4,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `io` | what a replica asks of its node, and the responses |
-//! | `table`, `lock_index` | the open prepares and decisions of every member, and their locks (T10) |
+//! | `table`, `lock_index` | the open prepares and decisions, and their locks (T10) |
 //! | `parts` | the home's division of a transaction |
 //! | `attempt`, `coordinator` | the home's attempts to commit it (T2, T4, T5) |
 //! | `decisions`, `resolutions` | the home's records, and their delivery (T6 to T9) |
