@@ -225,7 +225,7 @@ mod tests {
     fn scans_of_workload_e_have_1_to_100_rows() {
         let lengths = draw(Workload::YcsbE, None, 0)
             .into_iter()
-            .filter_map(|it| match it {
+            .filter_map(|operation| match operation {
                 Operation::Scan { rows, .. } => Some(rows),
                 _ => None,
             });

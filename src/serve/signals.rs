@@ -20,9 +20,10 @@ impl StopSignals {
         let mut hangup = listen(Number::HUP)?;
         catena_daemon::essential::spawn("signals", async move {
             while hangup.recv().await.is_some() {
-                let effect = match security.request_reload() {
-                    true => "reloads only the certificates and the deny file",
-                    false => "is ignored",
+                let effect = if security.request_reload() {
+                    "reloads only the certificates and the deny file"
+                } else {
+                    "is ignored"
                 };
                 tracing::info!("SIGHUP {effect}: restart the process to apply a changed config");
             }
@@ -51,9 +52,10 @@ impl StopSignals {
     pub(crate) async fn next(&mut self) {
         std::future::poll_fn(|context| {
             let mut signals = self.0.iter_mut();
-            match signals.any(|signal| signal.poll_recv(context).is_ready()) {
-                true => Poll::Ready(()),
-                false => Poll::Pending,
+            if signals.any(|signal| signal.poll_recv(context).is_ready()) {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
             }
         })
         .await;

@@ -21,9 +21,12 @@ fn has(value: &Value, path: &[&str]) -> bool {
 #[test]
 fn every_released_json_field_is_still_printed() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let resolve = |arg: &str| match FILES.contains(&arg) {
-        true => dir.path().join(arg).display().to_string(),
-        false => arg.to_owned(),
+    let resolve = |arg: &str| {
+        if FILES.contains(&arg) {
+            dir.path().join(arg).display().to_string()
+        } else {
+            arg.to_owned()
+        }
     };
     let flags = "--secure --masters 1 --nodes 2 --backup-interval 200ms --backup-store store";
     let flags = Vec::from_iter(flags.split(' ').map(resolve));

@@ -30,7 +30,9 @@ fn full_name(command: &Command) -> &str {
 /// Returns the visible arguments of `command`, without those that every command has.
 fn own_arguments<'a>(command: &'a Command, root: &'a Command) -> impl Iterator<Item = &'a Arg> {
     command.get_arguments().filter(move |arg| {
-        let inherited = root.get_arguments().any(|it| it.get_id() == arg.get_id());
+        let inherited = root
+            .get_arguments()
+            .any(|other| other.get_id() == arg.get_id());
         !arg.is_hide_set() && !inherited
     })
 }
@@ -123,7 +125,10 @@ fn the_cli_reference_matches_the_commands() {
                 "global options",
                 arguments_table(globals) + &examples(&root),
             ),
-            ("commands", commands.map(|it| section(it, &root)).collect()),
+            (
+                "commands",
+                commands.map(|command| section(command, &root)).collect(),
+            ),
         ],
     );
 }
@@ -177,7 +182,7 @@ fn keys_table(root: &Command, daemon: &str) -> String {
     let rows: Vec<_> = own_arguments(command, root)
         .map(|arg| {
             let key = arg.get_long().unwrap_or_default().replace('-', "_");
-            let key = undocumented.extract_if(.., |it| *it == key).next();
+            let key = undocumented.extract_if(.., |name| *name == key).next();
             let key = code(key.unwrap_or_default());
             [key, synopsis(arg), variable(arg), description(arg)]
         })

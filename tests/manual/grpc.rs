@@ -14,7 +14,7 @@ const ENUM_VALUE: i32 = 2;
 const SERVICE_METHOD: i32 = 2;
 
 fn comment(file: &FileDescriptorProto, path: &[i32]) -> String {
-    let locations = file.source_code_info.iter().flat_map(|it| &it.location);
+    let locations = file.source_code_info.iter().flat_map(|info| &info.location);
     let text: String = locations
         .filter(|location| location.path == path)
         .flat_map(|location| [location.leading_comments(), location.trailing_comments()])
@@ -67,7 +67,10 @@ fn describe(files: &[FileDescriptorProto], reason: Reason) -> String {
     let name = format!("REASON_{}", reason.as_str());
     for file in files {
         for (index, values) in (0..).zip(&file.enum_type) {
-            if let Some((at, _)) = (0..).zip(&values.value).find(|(_, it)| it.name() == name) {
+            if let Some((at, _)) = (0..)
+                .zip(&values.value)
+                .find(|(_, value)| value.name() == name)
+            {
                 return comment(file, &[FILE_ENUM, index, ENUM_VALUE, at]);
             }
         }

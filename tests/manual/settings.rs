@@ -9,7 +9,7 @@ fn the_settings_reference_matches_the_code() {
     let defaults = Settings::default();
     let released = SETTINGS
         .iter()
-        .filter(|it| !it.name.starts_with("testing_"));
+        .filter(|setting| !setting.name.starts_with("testing_"));
     let rows = released.map(|setting| {
         let (min, max) = setting.bounds(&defaults);
         [

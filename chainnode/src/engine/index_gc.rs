@@ -24,10 +24,12 @@ const DELETE_WEIGHT: u64 = 2 * PASS_WEIGHT_PER_ENTRY;
 /// Returns the garbage weight that an applied effect adds. Expirations add none, since the cursor
 /// that follows expiry collects their entries.
 pub(crate) fn garbage_weight(effect: &Effect) -> u64 {
-    match effect.value.is_gone() {
-        false => 1,
-        true if effect.is_expiration() => 0,
-        true => DELETE_WEIGHT,
+    if !effect.value.is_gone() {
+        1
+    } else if effect.is_expiration() {
+        0
+    } else {
+        DELETE_WEIGHT
     }
 }
 

@@ -290,9 +290,12 @@ impl<'a> Iterator for Within<'a> {
         };
         // Among equal keys, the first one is the newest.
         let fronts = self.rest.iter().filter_map(front);
-        let next = fronts.min_by(|one, other| match reverse {
-            true => other.order(*one),
-            false => one.order(*other),
+        let next = fronts.min_by(|one, other| {
+            if reverse {
+                other.order(*one)
+            } else {
+                one.order(*other)
+            }
         })?;
         for rest in &mut self.rest {
             if front(rest).is_some_and(|entry| entry.order(next).is_eq()) {

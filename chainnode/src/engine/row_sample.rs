@@ -70,7 +70,10 @@ impl RowSample {
     /// Returns ascending keys of `span`, each with the bytes that it stands for.
     pub(super) fn rows(&self, span: Span<'_>) -> Vec<(Bytes, u64)> {
         let sample = self.0.lock();
-        let mut sparse = sample.levels[1..].iter().rev().map(|it| within(it, span));
+        let mut sparse = sample.levels[1..]
+            .iter()
+            .rev()
+            .map(|level| within(level, span));
         let enough = sparse.find(|rows| rows.len() >= ESTIMATE_KEYS_MIN);
         enough.unwrap_or_else(|| within(&sample.levels[0], span))
     }

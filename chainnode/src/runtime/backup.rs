@@ -94,7 +94,7 @@ impl BackupSource {
     /// without masters, no other node would become the tail and upload the last commits.
     fn is_last_alive(&self, shard: &Shard, alive: &BTreeSet<NodeId>) -> bool {
         let replica = shard.replica.read();
-        let members = replica.chain().into_iter().flat_map(|it| &it.members);
+        let members = replica.chain().into_iter().flat_map(|chain| &chain.members);
         let mut nodes = members.map(|member| member.node);
         nodes.rfind(|node| *node == self.node || alive.contains(node)) == Some(self.node)
     }
@@ -117,7 +117,9 @@ impl Source for BackupSource {
         let alive = links.iter().filter(|link| link.alive);
         let alive = alive.map(|link| link.fellow).collect();
         let shards: Vec<_> = self.topology.shards.read().values().cloned().collect();
-        let ours = shards.iter().filter(|it| self.is_last_alive(it, &alive));
+        let ours = shards
+            .iter()
+            .filter(|shard| self.is_last_alive(shard, &alive));
         ours.map(|shard| shard.id).collect()
     }
 
@@ -198,7 +200,7 @@ impl Source for BackupSource {
         };
         Box::pin(async move {
             let local = self.topology.shard(shard).ok_or(WatchEnd::NotWhole);
-            let cached = local.and_then(|it| it.replica.read().committed_records(after, to));
+            let cached = local.and_then(|shard| shard.replica.read().committed_records(after, to));
             if let Some(groups) = cached.map_err(failure)? {
                 return Ok(groups);
             }

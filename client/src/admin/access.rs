@@ -126,9 +126,10 @@ impl Masters {
         let mut nodes = self.access_versions(timeout).await?.nodes;
         loop {
             nodes.retain(|node| node.version.map(AccessVersion::from) < Some(version));
-            let limit = match nodes.iter().any(|node| node.connected) {
-                true => timeout,
-                false => timeout.min(DISCONNECTED_WAIT),
+            let limit = if nodes.iter().any(|node| node.connected) {
+                timeout
+            } else {
+                timeout.min(DISCONNECTED_WAIT)
             };
             if nodes.is_empty() || began.elapsed() + POLL_INTERVAL >= limit {
                 return Ok(nodes.iter().map(|node| NodeId::new(node.node_id)).collect());

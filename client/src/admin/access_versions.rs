@@ -66,7 +66,10 @@ impl ClusterView {
         let mut responses =
             futures::stream::iter(requests).buffer_unordered(REQUESTS_IN_FLIGHT_MAX);
         while let Some((node, response)) = responses.next().await {
-            versions.record(node, response.ok().and_then(|it| it.access_version));
+            versions.record(
+                node,
+                response.ok().and_then(|response| response.access_version),
+            );
         }
         (versions.newest.number > 0).then_some(versions)
     }

@@ -84,8 +84,8 @@ impl Connector {
         node: NodeId,
         timeout: Duration,
     ) -> Result<Compaction, Error> {
-        let dialer =
-            Dialer::new(self, addr)?.tuned(|it| it.keep_alive_timeout(COMPACTION_PROBE_TIMEOUT));
+        let dialer = Dialer::new(self, addr)?
+            .tuned(|endpoint| endpoint.keep_alive_timeout(COMPACTION_PROBE_TIMEOUT));
         let mut maintenance = MaintenanceClient::new(dialer.lazy());
         let started = maintenance.compact(wire::CompactRequest {
             cluster_id: Bytes::copy_from_slice(&cluster.to_bytes()),

@@ -62,8 +62,8 @@ pub(crate) async fn run(
         Command::Resume(NameArgs { name }) => ("resume", false, name),
     };
     let masters = cluster::masters(global).await?;
-    let names = CONTROLLERS.iter().filter(|it| match &name {
-        Some(name) => name == *it,
+    let names = CONTROLLERS.iter().filter(|controller| match &name {
+        Some(name) => name == *controller,
         None => true,
     });
     for controller in names {

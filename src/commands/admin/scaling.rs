@@ -238,7 +238,11 @@ pub(super) fn print_advice(
     status: &wire::ScalingStatus,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    for finding in status.findings.iter().filter(|it| !it.to_do.is_empty()) {
+    for finding in status
+        .findings
+        .iter()
+        .filter(|finding| !finding.to_do.is_empty())
+    {
         let text = format!("\nadvice: {}\n  {}", finding.detail, finding.to_do);
         output.line(text.as_bytes())?;
     }
@@ -302,7 +306,11 @@ async fn status(global: &Global, output: &mut Output) -> Result<(), Failure> {
         status.splits_last_hour, status.merges_last_hour
     );
     output.line(counts.as_bytes())?;
-    for finding in status.findings.iter().filter(|it| it.to_do.is_empty()) {
+    for finding in status
+        .findings
+        .iter()
+        .filter(|finding| finding.to_do.is_empty())
+    {
         output.line(format!("\nto be split: {}", finding.detail).as_bytes())?;
     }
     for merge in &status.upcoming_merges {

@@ -49,7 +49,7 @@ fn unix_time(text: &str) -> Option<u64> {
     if !whole
         .bytes()
         .chain(fraction.bytes())
-        .all(|it| it.is_ascii_digit())
+        .all(|byte| byte.is_ascii_digit())
     {
         return None;
     }

@@ -122,9 +122,10 @@ fn add(batch: Batch, mut line: Object, parsed: &mut Parsed) -> Result<Batch, Str
         "incr" => {
             // Reject null instead of using the default: a script may have failed to compute the
             // number.
-            let by = match line.is_null("by") {
-                true => return Err("`by` is null".into()),
-                false => line.integer("by")?.unwrap_or(1),
+            let by = if line.is_null("by") {
+                return Err("`by` is null".into());
+            } else {
+                line.integer("by")?.unwrap_or(1)
             };
             batch.increment(line.required_bytes("key")?, by)
         }
@@ -254,9 +255,10 @@ pub(super) async fn run(_: &Args, global: &Global, output: &mut Output) -> Resul
     let (batch, conditions) = read(std::io::stdin().lock())?;
     let client = connect(global).await?;
     let counters = counters(&batch);
-    let done = match batch.is_read_only() {
-        true => "read",
-        false => "written",
+    let done = if batch.is_read_only() {
+        "read"
+    } else {
+        "written"
     };
     let response = client.batch(batch).await;
     let response = response.map_err(|error| match error.cause() {

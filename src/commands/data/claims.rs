@@ -38,7 +38,8 @@ impl Claim {
     pub(crate) fn of(key: &[u8], value: &Bytes, ttl: Option<Duration>) -> Option<Self> {
         let is_redis = || {
             let mut databases = (0..).map_while(database_prefix);
-            key.starts_with(INTERNAL_PREFIX.as_bytes()) || databases.any(|it| key.starts_with(it))
+            key.starts_with(INTERNAL_PREFIX.as_bytes())
+                || databases.any(|prefix| key.starts_with(prefix))
         };
         match ttl {
             _ if is_ephemeral_row(key, value) => Some(Self::EtcdLease),

@@ -85,9 +85,10 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         previous,
         ..write_line(&key, version, shard.get())
     };
-    let verb = match existed {
-        true => "deleted",
-        false => "key did not exist",
+    let verb = if existed {
+        "deleted"
+    } else {
+        "key did not exist"
     };
     print_write(&line, verb, args.encoding, output)
 }

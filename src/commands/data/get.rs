@@ -95,8 +95,9 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
             }
         }
     }
-    match missing.is_empty() {
-        true => Ok(()),
-        false => Err(no_such_key(format!("get {}", missing.join(" ")))),
+    if missing.is_empty() {
+        Ok(())
+    } else {
+        Err(no_such_key(format!("get {}", missing.join(" "))))
     }
 }

@@ -209,12 +209,13 @@ pub(super) fn describe(error: &serde_json::Error) -> String {
     let cause = text
         .rsplit_once(" at line ")
         .map_or(&*text, |(cause, _)| cause);
-    match error.is_data() {
-        true => cause.to_owned(),
-        false => format!(
+    if error.is_data() {
+        cause.to_owned()
+    } else {
+        format!(
             "{cause} at column {}: write one JSON object per line",
             error.column()
-        ),
+        )
     }
 }
 

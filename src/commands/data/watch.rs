@@ -83,9 +83,10 @@ impl Args {
                 WatchRange::key(key)
             }
         };
-        let range = match self.previous {
-            true => range.with_previous(),
-            false => range,
+        let range = if self.previous {
+            range.with_previous()
+        } else {
+            range
         };
         match (self.from_seq, &self.from) {
             (Some(seq), _) => Ok(range.after(Seq::new(seq))),

@@ -45,17 +45,19 @@ pub(crate) struct BackupFlags {
 
 fn interval(text: &str) -> Result<Duration, String> {
     let interval = duration(text)?;
-    match (INTERVAL_MIN..=INTERVAL_MAX).contains(&interval) {
-        true => Ok(interval),
-        false => Err(format!("`{text}` is not between 100ms and 1h")),
+    if (INTERVAL_MIN..=INTERVAL_MAX).contains(&interval) {
+        Ok(interval)
+    } else {
+        Err(format!("`{text}` is not between 100ms and 1h"))
     }
 }
 
 fn rate(text: &str) -> Result<u64, String> {
     let bytes = size(text.trim().trim_end_matches("/s"))?;
-    match bytes >= RATE_MIN {
-        true => Ok(bytes),
-        false => Err(format!("`{text}` is less than 64KiB per second")),
+    if bytes >= RATE_MIN {
+        Ok(bytes)
+    } else {
+        Err(format!("`{text}` is less than 64KiB per second"))
     }
 }
 
@@ -157,7 +159,7 @@ impl BackupFlags {
         let given = self
             .backup_store
             .as_deref()
-            .filter(|it| !it.trim().is_empty());
+            .filter(|store| !store.trim().is_empty());
         let store = given.map(crate::cli::arguments::store).transpose();
         let flags = Self {
             backup_store: store.map_err(bad_store)?,

@@ -82,8 +82,8 @@ impl Stores {
             return Some(Arc::clone(found));
         }
         if users.len() >= self.users_max {
-            let oldest = users.values().min_by_key(|it| *it.used_at.lock());
-            let idle = oldest.filter(|it| it.used_at.lock().elapsed() >= IDLE_MIN);
+            let oldest = users.values().min_by_key(|user| *user.used_at.lock());
+            let idle = oldest.filter(|user| user.used_at.lock().elapsed() >= IDLE_MIN);
             let evicted = Arc::clone(idle?);
             users.remove(&evicted.user);
             tokio::spawn(evicted.upstream.close());
@@ -100,7 +100,7 @@ impl Stores {
     /// Closes the sessions of all stores.
     pub(super) async fn close(&self) {
         let users = std::mem::take(&mut *self.users.lock());
-        let all = users.values().map(|it| &it.upstream);
+        let all = users.values().map(|user| &user.upstream);
         let all = all.chain([&self.anonymous, &self.internal]);
         join_all(all.map(Upstream::close)).await;
     }

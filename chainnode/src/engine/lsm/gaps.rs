@@ -35,9 +35,10 @@ impl Gaps {
     /// Returns the first gap that a walk over a non-empty range meets.
     pub(super) fn first_in(&self, keys: &KeySpan, reverse: bool) -> Option<&KeySpan> {
         let mut inside = self.overlapping(keys);
-        let at = match reverse {
-            true => inside.next_back(),
-            false => inside.next(),
+        let at = if reverse {
+            inside.next_back()
+        } else {
+            inside.next()
         };
         Some(&self.gaps[at?].keys)
     }

@@ -33,9 +33,10 @@ fn is_long(row: &StoredRow) -> bool {
 /// Returns the size of an entry in units of the ring, or `None` if the row is too large to cache.
 pub(super) fn units(key: &[u8], row: Option<&StoredRow>) -> Option<u16> {
     let value = u16::try_from(row.map_or(0, |row| row.value.len())).ok()?;
-    let version = match row.is_some_and(is_long) {
-        true => LONG_VERSION_BYTES,
-        false => SHORT_VERSION_BYTES,
+    let version = if row.is_some_and(is_long) {
+        LONG_VERSION_BYTES
+    } else {
+        SHORT_VERSION_BYTES
     };
     let bytes = LENGTHS_BYTES + version + key.len() + usize::from(value);
     (key.len() <= KEY_BYTES_MAX).then_some(bytes.div_ceil(UNIT_BYTES) as u16)

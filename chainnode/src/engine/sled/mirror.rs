@@ -212,9 +212,10 @@ impl Mirror {
     pub(super) fn measure(&self) -> DiskUsage {
         let disk_bytes = self.db.size_on_disk().unwrap_or(0);
         // Without this condition, files that are large when new would be rebuilt forever.
-        let live_bytes = match self.dead_bytes > self.live_bytes {
-            true => disk_bytes.min(AMPLIFICATION_MAX * self.live_bytes + SLACK_BYTES),
-            false => disk_bytes,
+        let live_bytes = if self.dead_bytes > self.live_bytes {
+            disk_bytes.min(AMPLIFICATION_MAX * self.live_bytes + SLACK_BYTES)
+        } else {
+            disk_bytes
         };
         DiskUsage {
             disk_bytes,

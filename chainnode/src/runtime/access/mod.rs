@@ -57,7 +57,7 @@ impl AccessStore {
                 None
             });
         let written = stored.flatten();
-        let stored = written.as_ref().map(|it| Arc::clone(&it.table));
+        let stored = written.as_ref().map(|stored| Arc::clone(&stored.table));
         if let Some(table) = &stored {
             tracing::info!(version = %table.version, "loaded the access table");
             security.set_table(Arc::clone(table));
@@ -102,7 +102,8 @@ impl AccessStore {
 
     async fn write_newest(&self, storage: &Arc<Storage>) -> Result<(), String> {
         let newest = self.newest.lock().clone();
-        let Some(table) = newest.filter(|it| self.written.lock().as_ref() != Some(it)) else {
+        let Some(table) = newest.filter(|latest| self.written.lock().as_ref() != Some(latest))
+        else {
             return Ok(());
         };
         let (file, storage) = (self.file.clone(), Arc::clone(storage));
@@ -145,7 +146,7 @@ impl TableStore for AccessStore {
         if is_newer
             || newest
                 .as_ref()
-                .is_some_and(|it| Arc::ptr_eq(&it.table, &table))
+                .is_some_and(|latest| Arc::ptr_eq(&latest.table, &table))
         {
             *newest = Some(SignedTable { table, signature });
             self.adopted.notify_one();

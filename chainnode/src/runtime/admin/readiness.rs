@@ -70,8 +70,11 @@ pub(crate) fn check(ctx: &ReadinessContext) -> Result<(), String> {
     }
     let mut chains = config.chains.values();
     let member = chains.find(|chain| chain.position(me.node).is_some());
-    let learner = config.learners.iter().find(|it| it.node == me.node);
-    if let Some(shard) = member.map(|it| it.shard).or(learner.map(|it| it.shard)) {
+    let learner = config.learners.iter().find(|entry| entry.node == me.node);
+    if let Some(shard) = member
+        .map(|chain| chain.shard)
+        .or(learner.map(|entry| entry.shard))
+    {
         return Err(format!("shard {shard}: the node is joining the chain"));
     }
     match left {

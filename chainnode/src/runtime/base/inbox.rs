@@ -95,9 +95,10 @@ impl<T> Inbox<T> {
         std::future::poll_fn(|context| {
             self.waker.register(context.waker());
             let queue = self.queue.lock();
-            match queue.items.is_empty() && !queue.closed {
-                true => Poll::Pending,
-                false => Poll::Ready(()),
+            if queue.items.is_empty() && !queue.closed {
+                Poll::Pending
+            } else {
+                Poll::Ready(())
             }
         })
         .await;

@@ -334,9 +334,10 @@ impl ConfigStore {
                     Err(_) => {}
                 }
             }
-            let pause = match is_bootstrapping {
-                true => store.poll_every_min().max(POLL_CREATING_EVERY),
-                false => POLL_EVERY,
+            let pause = if is_bootstrapping {
+                store.poll_every_min().max(POLL_CREATING_EVERY)
+            } else {
+                POLL_EVERY
             };
             self.ctx.lifecycle.sleep(pause).await;
         }

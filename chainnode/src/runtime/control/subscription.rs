@@ -475,7 +475,7 @@ impl Session<'_> {
         if self
             .held_report
             .as_ref()
-            .is_some_and(|it| !it.is_finished())
+            .is_some_and(|task| !task.is_finished())
         {
             return;
         }

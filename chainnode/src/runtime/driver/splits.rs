@@ -17,7 +17,9 @@ impl Host for Driver {
     }
 
     fn query_one<T>(&self, shard: ShardId, query: impl FnOnce(&Replica) -> T) -> Option<T> {
-        self.shards.get(&shard).map(|it| query(&it.replica.read()))
+        self.shards
+            .get(&shard)
+            .map(|hosted| query(&hosted.replica.read()))
     }
 
     fn start_replica(&mut self, shard: ShardId, found: (Recovered, Startup)) -> Vec<Handover> {

@@ -178,12 +178,13 @@ pub(super) fn serve_grpc(
         .add_service(admission.guard(recovery, Callers::Operators))
         .add_service(admission.guard(admin, Callers::Operators));
     let incoming = listener::grpc(socket, &parts.security, move |connection| {
-        match connection.is_link() {
-            true => tokio::spawn(links.clone().link_on_tcp(connection)),
-            false => tokio::spawn(
+        if connection.is_link() {
+            tokio::spawn(links.clone().link_on_tcp(connection))
+        } else {
+            tokio::spawn(
                 pipe.clone()
                     .serve_socket(connection, Arc::clone(&admission)),
-            ),
+            )
         };
     });
     let stop = Box::pin(stopped(stop));

@@ -114,13 +114,14 @@ fn open_disk(data_dir: &DataDir) -> Result<RealDisk, StartError> {
 /// Fails if the cluster's level is too new for this program, which would misread newer records as
 /// corrupt.
 pub(crate) fn check_level(level: Level, speaks: &ProtocolRange) -> Result<(), StartError> {
-    match level <= speaks.newest {
-        true => Ok(()),
-        false => Err(StartError::TooOld {
+    if level <= speaks.newest {
+        Ok(())
+    } else {
+        Err(StartError::TooOld {
             level,
             program: speaks.program.clone(),
             newest: speaks.newest,
-        }),
+        })
     }
 }
 

@@ -93,11 +93,10 @@ impl LinkQueue {
             queue.messages.push_back((message, weight));
         }
         let (connected, count) = (queue.stream.is_some(), queue.messages.len());
-        let fits = match connected {
-            true => queue.bytes <= LINK_QUEUE_BYTES_MAX && count <= LINK_QUEUE_MESSAGES_MAX,
-            false => {
-                queue.bytes <= limits::LINK_FRAME_BYTES_MAX && count <= LINK_QUEUE_UNCONNECTED_MAX
-            }
+        let fits = if connected {
+            queue.bytes <= LINK_QUEUE_BYTES_MAX && count <= LINK_QUEUE_MESSAGES_MAX
+        } else {
+            queue.bytes <= limits::LINK_FRAME_BYTES_MAX && count <= LINK_QUEUE_UNCONNECTED_MAX
         };
         let woken = if fits {
             queue.writer.take()

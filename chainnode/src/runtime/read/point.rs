@@ -63,7 +63,9 @@ pub(crate) fn state_after(replica: &Replica, key: &[u8], waited_for: Option<Seq>
 /// that yields the read's view: the engine also has the keys of other shards.
 pub(crate) fn holds(replica: &Replica, key: &[u8]) -> bool {
     // A replica without a config admits no read.
-    replica.chain().is_none_or(|it| it.range.contains(key))
+    replica
+        .chain()
+        .is_none_or(|chain| chain.range.contains(key))
 }
 
 /// Returns true if a stale read must include some writes. It then fails if a lock stays (T11): that
@@ -391,9 +393,10 @@ impl ReadPath {
     /// Checks that the replica has stayed synced since `view` was taken (rule S1).
     pub(crate) fn check_still_synced(&self, shard: &Shard, view: &ReadView) -> Result<(), Refusal> {
         let after = shard.replica.read().read_view();
-        let checked = match after.epoch == view.epoch {
-            true => view.admit_stale().and(after.admit_stale()),
-            false => Err(ReadRefusal::Changed),
+        let checked = if after.epoch == view.epoch {
+            view.admit_stale().and(after.admit_stale())
+        } else {
+            Err(ReadRefusal::Changed)
         };
         checked.map_err(|why| self.unreadable(shard, why))
     }

@@ -150,7 +150,7 @@ mod tests {
         let seq = |part: &wire::WatchResponse| part.position.expect("a position").seq;
         let parts = parts.iter();
         parts
-            .map(|it| (it.changes.len(), seq(it), it.partial))
+            .map(|part| (part.changes.len(), seq(part), part.partial))
             .collect()
     }
 

@@ -329,7 +329,7 @@ impl KvService {
             let shard = part.named().unwrap_or(part.shard);
             let chain = self.find_chain(shard, range, by).await;
             let local = chain.as_ref().and_then(|chain| self.local(chain));
-            if local.as_ref().is_some_and(|it| it.id != shard)
+            if local.as_ref().is_some_and(|hosted| hosted.id != shard)
                 && part.subscriber.at.is_some()
                 && !self.ctx.topology.was_merged(shard)
             {
@@ -339,7 +339,7 @@ impl KvService {
             // It would retry forever, so relay the watch up to the error at the split record.
             let has_moved = chain
                 .as_ref()
-                .is_some_and(|it| it.range.overlap(range).is_none());
+                .is_some_and(|chain| chain.range.overlap(range).is_none());
             if call.header.forwarded && (local.is_some() || watch.is_relayed || !has_moved) {
                 return match local {
                     Some(shard) => self.watch_local(call, &shard, part).await,
@@ -363,7 +363,7 @@ impl KvService {
             };
             // The local replica is worth waiting for: it has the previous values.
             let is_splitting =
-                |it: &ChainConfig| self.ctx.topology.is_splitting(&it.range.start, me);
+                |chain: &ChainConfig| self.ctx.topology.is_splitting(&chain.range.start, me);
             let will_serve = node == me
                 && matches!(refusal.reason, Reason::NotReady | Reason::WrongChain)
                 && chain.as_ref().is_some_and(is_splitting);

@@ -35,7 +35,10 @@ impl Topology {
     /// Returns the ended shards that begin inside `chain`, in key order: the last one for each key.
     fn ended_in(&self, chain: &ChainConfig) -> Vec<Start> {
         let index = self.start_index();
-        let has_ended = |it: &&Start| self.own_chain(it.1).is_some_and(|it| chain.supersedes(&it));
+        let has_ended = |start: &&Start| {
+            self.own_chain(start.1)
+                .is_some_and(|own| chain.supersedes(&own))
+        };
         let listed = inside(&index.starts, &chain.range).iter().filter(has_ended);
         let retired = inside(&index.retired, &chain.range).iter();
         let mut ended = Vec::from_iter(listed.chain(retired).cloned());
@@ -83,8 +86,10 @@ impl Topology {
         let Some(chain) = refusal.chain.as_deref_mut() else {
             return;
         };
-        let is_held =
-            |shard: &ShardId| self.chain(*shard).is_some_and(|it| it.shard == chain.shard);
+        let is_held = |shard: &ShardId| {
+            self.chain(*shard)
+                .is_some_and(|holder| holder.shard == chain.shard)
+        };
         let alias = named.filter(is_held);
         let alias = alias.and_then(|shard| Some((self.first_key(shard)?, shard)));
         if let Some((start, shard)) = alias.filter(|(start, _)| chain.range.contains(start)) {
@@ -99,7 +104,7 @@ impl Topology {
     pub(crate) fn cover_aliases(&self, shard: ShardId, bound: &mut StaleBound) {
         let local = self.shard(shard).filter(|_| bound.lag_ms_max.is_none());
         let has_aliases =
-            || (self.own_chain(shard)).is_some_and(|it| !self.ended_in(&it).is_empty());
+            || (self.own_chain(shard)).is_some_and(|own| !self.ended_in(&own).is_empty());
         if let Some(local) = local.filter(|_| has_aliases()) {
             let replica = local.replica.read();
             // A read without any bound must not wait for a blocked chain.

@@ -235,7 +235,10 @@ impl Meter {
     /// in `scope`.
     pub(crate) fn load(&self, scope: Scope<'_>) -> Option<ShardLoad> {
         let size = self.size.lock();
-        let bytes = size.as_ref().filter(|it| it.range == *scope.range)?.bytes;
+        let bytes = size
+            .as_ref()
+            .filter(|size| size.range == *scope.range)?
+            .bytes;
         let window = self.window.lock();
         let (first, last) = (window.ticks.front()?, window.ticks.back()?);
         let span_ms = u64::try_from(last.0.since(first.0).as_millis()).ok()?;
@@ -312,7 +315,10 @@ mod tests {
         *meter.size.lock() = meter_of(&half).size.into_inner();
         assert_eq!(meter.load(head_of(&half)), None, "the rates are too old");
         assert_eq!(meter.load(head_of(&all)), None, "the size is too new");
-        assert_eq!([400, 50].map(|it| second(it, &half)), [None, Some(50)]);
+        assert_eq!(
+            [400, 50].map(|second_ms| second(second_ms, &half)),
+            [None, Some(50)]
+        );
     }
 
     #[test]
@@ -383,7 +389,7 @@ mod tests {
             let samples = load.request_samples.iter();
             assert!(
                 samples
-                    .filter(|it| **it == key[..SAMPLE_KEY_BYTES_MAX])
+                    .filter(|sample| **sample == key[..SAMPLE_KEY_BYTES_MAX])
                     .count()
                     >= 8
             );

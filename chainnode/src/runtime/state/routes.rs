@@ -51,7 +51,7 @@ pub(super) struct StartIndex {
 
 fn sorted_starts<'a>(chains: impl Iterator<Item = &'a ChainConfig>) -> Vec<Start> {
     let mut starts: Vec<_> = chains
-        .map(|it| (it.range.start.clone(), it.shard))
+        .map(|chain| (chain.range.start.clone(), chain.shard))
         .collect();
     starts.sort_unstable();
     starts
@@ -61,7 +61,7 @@ fn sorted_starts<'a>(chains: impl Iterator<Item = &'a ChainConfig>) -> Vec<Start
 fn in_order<'a>(one: &'a [Start], other: &'a [Start]) -> impl Iterator<Item = &'a Start> {
     let (mut one, mut other) = (one.iter().peekable(), other.iter().peekable());
     std::iter::from_fn(move || {
-        let first = one.next_if(|it| other.peek().is_none_or(|next| it <= next));
+        let first = one.next_if(|start| other.peek().is_none_or(|next| start <= next));
         first.or_else(|| other.next())
     })
 }
@@ -95,7 +95,11 @@ impl Topology {
             return self.chain_of(&self.first_key(shard)?);
         };
         let holder = self.chain_of(&own.range.start);
-        Some(holder.filter(|it| it.supersedes(&own)).unwrap_or(own))
+        Some(
+            holder
+                .filter(|holder| holder.supersedes(&own))
+                .unwrap_or(own),
+        )
     }
 
     /// Returns the first key of a shard, even if it has ended.
@@ -109,13 +113,15 @@ impl Topology {
     pub(crate) fn is_forgotten(&self, shard: ShardId) -> bool {
         let config = self.config();
         let mut listed = config.chains.keys().chain(config.retired.keys());
-        shard != ShardId::ZERO && self.first_key(shard).is_none() && listed.any(|it| *it > shard)
+        shard != ShardId::ZERO
+            && self.first_key(shard).is_none()
+            && listed.any(|listed| *listed > shard)
     }
 
     /// Returns the newest config with this shard's ID, which another may have superseded.
     pub(super) fn own_chain(&self, shard: ShardId) -> Option<ChainConfig> {
         let config = self.config();
-        let local = self.shard(shard).and_then(|it| local_chain(&it));
+        let local = self.shard(shard).and_then(|hosted| local_chain(&hosted));
         let peers = self.peer_routes.read();
         let of_peer = peers.beyond(&config).and_then(|all| all.get(&shard));
         let known = [of_peer, local.as_ref(), config.chains.get(&shard)];
@@ -126,11 +132,12 @@ impl Topology {
     pub(super) fn start_index(&self) -> Arc<StartIndex> {
         let config = self.config();
         let index = self.start_index.read().clone();
-        let index = index.filter(|it| Arc::ptr_eq(&it.config, &config));
+        let index = index.filter(|index| Arc::ptr_eq(&index.config, &config));
         index.unwrap_or_else(|| {
             let starts = sorted_starts(config.chains.values());
             let retired = config.retired.iter();
-            let mut retired = Vec::from_iter(retired.map(|(id, it)| (it.start.clone(), *id)));
+            let mut retired =
+                Vec::from_iter(retired.map(|(id, retired)| (retired.start.clone(), *id)));
             retired.sort_unstable();
             let index = Arc::new(StartIndex {
                 config,
@@ -158,7 +165,7 @@ impl Topology {
         // A local replica that runs has not been superseded here, which spares the search.
         let runs = |shard: &ShardId| {
             let local = self.shard(*shard);
-            local.is_some_and(|it| !it.replica.read().is_orphan())
+            local.is_some_and(|hosted| !hosted.replica.read().is_orphan())
         };
         let listed = self.listed_shard(key).filter(|_| is_current);
         let listed = listed.filter(|shard| runs(shard) || !self.may_be_merged(*shard, key));
@@ -174,7 +181,7 @@ impl Topology {
         let after = index.starts.partition_point(|(start, _)| &start[..] <= key);
         let left = after.checked_sub(2).map(|at| index.starts[at].1);
         let left = left.and_then(|left| local_chain(&*self.shard(left)?));
-        self.shard(shard).is_some() || left.is_some_and(|it| it.range.contains(key))
+        self.shard(shard).is_some() || left.is_some_and(|chain| chain.range.contains(key))
     }
 
     /// Returns at most `count_max` chains in key order: the one with the nearest start at or before
@@ -189,7 +196,8 @@ impl Topology {
         // The chains before the nearest one may have taken it over.
         let listed = &index.starts;
         let after = listed.partition_point(|(start, _)| *start <= range.start);
-        let has_ended = |shard| (self.shard(shard)).is_some_and(|it| it.replica.read().is_orphan());
+        let has_ended =
+            |shard| (self.shard(shard)).is_some_and(|hosted| hosted.replica.read().is_orphan());
         let mut before = listed[..after.saturating_sub(1)].iter();
         let first = before.rposition(|(_, shard)| !has_ended(*shard));
         let starts = in_order(&listed[first.unwrap_or(0)..], &others);
@@ -219,7 +227,7 @@ impl Topology {
             .filter(|shard| !config.chains.contains_key(&shard.id))
             .cloned()
             .collect();
-        chains.extend((local.iter()).filter_map(|it| Some((it.id, local_chain(it)?))));
+        chains.extend((local.iter()).filter_map(|hosted| Some((hosted.id, local_chain(hosted)?))));
         chains
     }
 
@@ -249,7 +257,7 @@ impl Topology {
             .filter(|chain| chain.shard < shard && chain.range.start < start);
         let nearest = older.max_by_key(|chain| &chain.range.start)?.shard;
         let holder = self.chain(nearest).map(|chain| chain.shard);
-        Some(holder.filter(|it| *it < shard).unwrap_or(nearest))
+        Some(holder.filter(|holder| *holder < shard).unwrap_or(nearest))
     }
 
     /// Returns `shard` and then its ancestors, the nearest first.
@@ -297,7 +305,7 @@ impl Topology {
         };
         // The cluster config can bring the merged config before the replica has paused for it.
         let lacks_keys = || {
-            let end = (local.replica.read().chain()).and_then(|it| it.range.end.clone());
+            let end = (local.replica.read().chain()).and_then(|chain| chain.range.end.clone());
             let both = self.own_chain(shard).zip(end);
             both.is_some_and(|(newest, end)| newest.range.contains(&end))
         };
@@ -317,7 +325,9 @@ impl Topology {
             None => self.listed_shard(key).is_some(),
             Some(chain) => {
                 chain.position(me).is_some()
-                    && self.shard(chain.shard).is_none_or(|it| is_recent(&it))
+                    && self
+                        .shard(chain.shard)
+                        .is_none_or(|hosted| is_recent(&hosted))
                     && self.parent(chain.shard).is_some()
             }
         };
@@ -350,7 +360,9 @@ impl Topology {
     pub(crate) fn last_child(&self, shard: ShardId) -> Option<ChainConfig> {
         let next = self.chain_of(&self.chain(shard)?.range.end?)?;
         let parent = self.chain(self.parent(next.shard)?);
-        parent.is_none_or(|it| it.shard == shard).then_some(next)
+        parent
+            .is_none_or(|parent| parent.shard == shard)
+            .then_some(next)
     }
 }
 
@@ -360,7 +372,9 @@ fn divide(chains: Vec<ChainConfig>, range: &KeyRange) -> Option<Vec<Subrange>> {
     let mut rest = Some(range.clone()).filter(|range| !range.is_empty());
     let mut chains = chains.into_iter().peekable();
     while let Some(keys) = rest {
-        let chain = chains.next().filter(|it| it.range.contains(&keys.start))?;
+        let chain = chains
+            .next()
+            .filter(|chain| chain.range.contains(&keys.start))?;
         // An old config of a parent still includes the keys of its child.
         let before_next = KeyRange {
             start: keys.start.clone(),

@@ -96,9 +96,9 @@ async fn update_sizes(topology: &Topology, storage: &Arc<Storage>, lifecycle: &L
     while !lifecycle.is_stopping() {
         let may_read = budget.allows(clock::now());
         let due = shards(topology).into_iter();
-        let mut due: Vec<_> = due.filter_map(|it| Due::of(it, may_read)).collect();
+        let mut due: Vec<_> = due.filter_map(|shard| Due::of(shard, may_read)).collect();
         if !due.is_empty() {
-            due.sort_by_key(|it| it.last.as_ref().map(|last| last.measured.0));
+            due.sort_by_key(|shard| shard.last.as_ref().map(|last| last.measured.0));
             due.truncate(SIZES_PER_TICK_MAX);
             let for_job = Arc::clone(storage);
             let job = move || measure_all(&*for_job.engine, due, budget);
@@ -143,9 +143,12 @@ impl Due {
         let range = scope_of(&replica).map(|scope| scope.range);
         // The rows of a replica that is not synced change without its applied position.
         size.take_if(|size| Some(&size.range) != range);
-        let is_current = size.as_ref().is_some_and(|size| match may_read {
-            true => size.read.is_some_and(|(_, at)| at == applied),
-            false => size.measured.1 == applied,
+        let is_current = size.as_ref().is_some_and(|size| {
+            if may_read {
+                size.read.is_some_and(|(_, at)| at == applied)
+            } else {
+                size.measured.1 == applied
+            }
         });
         let (range, last) = (range.filter(|_| !is_current)?.clone(), size.clone());
         drop((size, replica));
@@ -159,7 +162,7 @@ impl Due {
 }
 
 fn measure_all(engine: &dyn Engine, mut due: Vec<Due>, mut budget: ReadBudget) -> ReadBudget {
-    due.sort_by_key(|it| it.last.as_ref().map(|last| last.read.map(|(at, _)| at)));
+    due.sort_by_key(|shard| shard.last.as_ref().map(|last| last.read.map(|(at, _)| at)));
     for (no, due) in due.into_iter().enumerate() {
         let began = clock::now();
         let may_read = budget.allows(began) || due.last.is_none() && no < NEW_READS_PER_TICK_MAX;

@@ -109,9 +109,10 @@ impl LogThread {
         let mut trimmed = clock::now();
         let mut trim_every = TRIM_EVERY_TIGHT;
         while self.queue.0.take(&mut taken, Some(trim_every)) {
-            trim_every = match self.space.is_tight() {
-                true => TRIM_EVERY_TIGHT,
-                false => TRIM_EVERY,
+            trim_every = if self.space.is_tight() {
+                TRIM_EVERY_TIGHT
+            } else {
+                TRIM_EVERY
             };
             self.limit_space();
             let done = self.work(taken.drain(..).flatten().collect());

@@ -172,9 +172,10 @@ mod tests {
         let (_dir, reserve) = reserve();
         let written = reserve.lend_to_file(|| {
             reserve.resize(|_| HELD_BYTES)?;
-            match HELD_BYTES - reserve.held_bytes() < 50_000 {
-                true => Err(io::ErrorKind::QuotaExceeded.into()),
-                false => Ok(()),
+            if HELD_BYTES - reserve.held_bytes() < 50_000 {
+                Err(io::ErrorKind::QuotaExceeded.into())
+            } else {
+                Ok(())
             }
         });
         written.expect("written");

@@ -46,9 +46,10 @@ pub(crate) fn run(
             Some(at) if clock::now().since(at) < SKIP_ZEROING_WITHIN => &mut reserving,
             _ => &mut filling,
         };
-        let made = match space.plan().log_may_grow {
-            true => catena_wal::make_spare(disk, SPARE_NAME, options.segment_bytes),
-            false => Ok(false),
+        let made = if space.plan().log_may_grow {
+            catena_wal::make_spare(disk, SPARE_NAME, options.segment_bytes)
+        } else {
+            Ok(false)
         };
         let full = matches!(made, Err(DiskError::Full { .. }));
         space.spare_failed.store(full, Ordering::Relaxed);

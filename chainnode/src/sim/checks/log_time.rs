@@ -30,7 +30,9 @@ impl World {
         let before = self.head_histories.remove(&key);
         let replica = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
         // J4: a merge sets the clock.
-        let Some(head) = replica.filter(|it| it.is_head() && !it.is_paused_by_merge()) else {
+        let Some(head) =
+            replica.filter(|replica| replica.is_head() && !replica.is_paused_by_merge())
+        else {
             return;
         };
         let (view, is_waiting) = (head.read_view(), head.commit() < head.last());

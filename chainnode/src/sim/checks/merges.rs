@@ -32,7 +32,8 @@ pub(in crate::sim) struct Sealed {
 impl Oracle {
     /// Checks that no seal forbids the record at `seq`, which a head has logged in `epoch`.
     pub(super) fn check_unsealed(&mut self, seq: Seq, epoch: Epoch) {
-        if let Some(seal) = (self.seals.iter()).find(|it| it.seq <= seq && epoch < it.void_in) {
+        if let Some(seal) = (self.seals.iter()).find(|seal| seal.seq <= seq && epoch < seal.void_in)
+        {
             let what = format!("seq {seq} is committed after the seal at {}", seal.seq);
             self.report_violation("J2: no record follows a seal", what);
         }
@@ -42,7 +43,7 @@ impl Oracle {
     fn last_row(&self, key: &Bytes) -> Effect {
         let end = Seq::new(u64::MAX);
         let row = self.value(key, end);
-        let deadline = self.newest_before(end, key).and_then(|it| it.expires);
+        let deadline = self.newest_before(end, key).and_then(|row| row.expires);
         Effect {
             key: key.clone(),
             expires: deadline.filter(|_| row.is_some()),
@@ -59,16 +60,19 @@ impl Oracle {
         let seal = right
             .seals
             .iter()
-            .find(|it| (it.seq, it.origin) == position);
+            .find(|seal| (seal.seq, seal.origin) == position);
         let Some((seal, committed)) = seal.zip(self.committed.get(&at)) else {
             let what = format!("seq {at} takes over {:?}", merge.seal);
             return self.report_violation(FOLLOWS_SEAL, what);
         };
         let keys: BTreeSet<&Bytes> = self.keys().chain(right.keys()).collect();
-        let row = |key: &Bytes| match merge.range.contains(key) {
-            true => Some((right.last_row(key), seal.at)),
-            false => Some((self.last_row(key), committed.record.at))
-                .filter(|(row, _)| own.contains(key) && row.expires.is_some()),
+        let row = |key: &Bytes| {
+            if merge.range.contains(key) {
+                Some((right.last_row(key), seal.at))
+            } else {
+                Some((self.last_row(key), committed.record.at))
+                    .filter(|(row, _)| own.contains(key) && row.expires.is_some())
+            }
         };
         let mut rows = Vec::new();
         for (mut row, clock) in Vec::from_iter(keys.into_iter().filter_map(row)) {
@@ -114,7 +118,7 @@ impl World {
 
     fn on_seal(&mut self, group: &Group, plan: &MergePlan) {
         let (seq, origin) = (group.last, group.origin);
-        if (self.oracle.seals.iter()).any(|it| (it.seq, it.origin) == (seq, origin)) {
+        if (self.oracle.seals.iter()).any(|seal| (seal.seq, seal.origin) == (seq, origin)) {
             return;
         }
         self.oracle.check_unsealed(seq, origin.epoch);
@@ -139,8 +143,10 @@ impl World {
         let mut planned = self
             .merges
             .iter_mut()
-            .filter(|it| it.right == merge.seal.shard);
-        if let Some(planned) = planned.rfind(|it| it.plan.right_epoch == merge.seal.origin.epoch) {
+            .filter(|planned| planned.right == merge.seal.shard);
+        if let Some(planned) =
+            planned.rfind(|planned| planned.plan.right_epoch == merge.seal.origin.epoch)
+        {
             planned.is_committed = true;
         }
         self.update_merges();
@@ -163,7 +169,11 @@ impl World {
         for handover in handovers {
             if let Handover::Merge(request) = handover
                 && let MergeRequest::Adopt(chain) = &**request
-                && !self.oracle.seals.iter().any(|it| it.void_in <= chain.epoch)
+                && !self
+                    .oracle
+                    .seals
+                    .iter()
+                    .any(|seal| seal.void_in <= chain.epoch)
             {
                 let what = format!("node {n} derives {chain:?}");
                 self.oracle.report_violation(FOLLOWS_SEAL, what);

@@ -57,9 +57,10 @@ impl Oracle {
                 }
                 let (key, returned) = (&effect.key, wanted.get(&effect.key).copied());
                 wrong -= usize::from(live.get(key).copied() != returned);
-                match effect.value.is_gone() {
-                    false => live.insert(key.clone(), effect.value.version(*seq)),
-                    true => live.remove(key),
+                if effect.value.is_gone() {
+                    live.remove(key)
+                } else {
+                    live.insert(key.clone(), effect.value.version(*seq))
                 };
                 wrong += usize::from(live.get(key).copied() != returned);
                 newest.insert(key.clone(), *seq);

@@ -71,7 +71,7 @@ impl World {
         };
         let (known, commit) = (
             self.oracle.commit(),
-            node.replica.as_ref().map(|it| it.commit()),
+            node.replica.as_ref().map(|replica| replica.commit()),
         );
         if let Some(commit) = commit.filter(|commit| *commit > known) {
             let groups = records_between(node.disk.expected_log.groups(), known, commit);
@@ -102,7 +102,7 @@ impl World {
             let ChainConfig { shard, epoch, .. } = self.splits[no].child;
             let mut committed = self.oracle.splits.iter();
             if let Some((at, child)) =
-                committed.find(|(_, it)| it.shard == shard && it.epoch >= epoch)
+                committed.find(|(_, child)| child.shard == shard && child.epoch >= epoch)
                 && !std::mem::replace(&mut self.splits[no].is_committed, true)
             {
                 let history = self.oracle.history_of(&child.range, *at);

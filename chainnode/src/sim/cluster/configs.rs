@@ -187,7 +187,10 @@ impl World {
     /// Returns the config of an epoch, if one was created or a node has derived one (J3).
     #[must_use]
     pub fn config_at(&self, epoch: Epoch) -> Option<&ChainConfig> {
-        let derived = self.derived.iter().filter(|it| it.shard == self.shard());
+        let derived = self
+            .derived
+            .iter()
+            .filter(|chain| chain.shard == self.shard());
         (self.configs.iter().chain(derived)).find(|c| c.epoch == epoch)
     }
 

@@ -23,7 +23,7 @@ impl Host for NodeHost<'_> {
     fn query<T>(&self, query: impl Fn(ShardId, &Replica) -> Option<T>) -> Vec<T> {
         let replicas = self.0.replicas(self.1).into_iter();
         replicas
-            .filter_map(|(shard, it)| query(shard, it))
+            .filter_map(|(shard, replica)| query(shard, replica))
             .collect()
     }
 
@@ -69,9 +69,10 @@ impl Host for NodeHost<'_> {
         // A node that gets a cluster config starts every chain that names it. Only after a recovery
         // or a merge does it need a chain that does not.
         let world = &self.0;
-        match world.has_lost_writes {
-            true => world.chain_of(world.shard_of(key)).cloned(),
-            false => world.listings.get(&self.1)?.chain_at(key).cloned(),
+        if world.has_lost_writes {
+            world.chain_of(world.shard_of(key)).cloned()
+        } else {
+            world.listings.get(&self.1)?.chain_at(key).cloned()
         }
     }
 
@@ -81,7 +82,7 @@ impl Host for NodeHost<'_> {
 
     fn admits_peer_config(&self, from: NodeId, replica: &Replica) -> bool {
         let (fence, now) = (self.0.testimonies.get(&self.1), self.0.clock(self.1));
-        fence.is_none_or(|it| it.admits_peer_config(now, from, replica.newest_config()))
+        fence.is_none_or(|fence| fence.admits_peer_config(now, from, replica.newest_config()))
     }
 }
 
@@ -98,8 +99,11 @@ impl World {
             Input::Submissions(requests) => {
                 let refuse = |to| Reply::refused(to, Refusal::NotInCharge { shard });
                 let mut out = Outputs::default();
-                out.replies
-                    .extend(requests.iter().map(|it| refuse(it.request.reply_to)));
+                out.replies.extend(
+                    requests
+                        .iter()
+                        .map(|submission| refuse(submission.request.reply_to)),
+                );
                 return self.handle_outputs(n, out);
             }
             _ => None,

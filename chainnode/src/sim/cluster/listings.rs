@@ -24,7 +24,7 @@ pub(in crate::sim) struct Listing {
 impl Listing {
     /// Returns the chain that has `key`.
     pub(super) fn chain_at(&self, key: &[u8]) -> Option<&ChainConfig> {
-        let chains = self.chains.iter().filter(|it| it.range.contains(key));
+        let chains = self.chains.iter().filter(|chain| chain.range.contains(key));
         chains.max_by_key(|chain| chain.epoch)
     }
 }
@@ -58,19 +58,26 @@ impl World {
 
     /// The first part of [`Self::offer_ranges`]. The driver passes the plans after all chains.
     pub(super) fn list_ranges(&mut self, n: u64) {
-        let splits = self.splits.iter().flat_map(|it| [&it.parent, &it.child]);
+        let splits = self
+            .splits
+            .iter()
+            .flat_map(|split| [&split.parent, &split.child]);
         let merges = self.merges.iter().flat_map(|merge| &merge.configs);
         let is_replaced = |chain: &ChainConfig| {
-            let mut newer = merges.clone().filter(|it| it.shard == chain.shard);
-            self.is_retired(chain.shard) || newer.any(|it| it.epoch > chain.epoch)
+            let mut newer = merges.clone().filter(|merged| merged.shard == chain.shard);
+            self.is_retired(chain.shard) || newer.any(|merged| merged.epoch > chain.epoch)
         };
-        let chains = splits.chain(merges.clone()).filter(|it| !is_replaced(it));
+        let chains = splits
+            .chain(merges.clone())
+            .filter(|chain| !is_replaced(chain));
         let chains: Vec<_> = chains.cloned().collect();
         if self.has_merges() && self.is_up(n) {
             let pending = self.merges.iter().filter(|merge| merge.is_pending());
             let listing = Listing {
                 chains: chains.clone(),
-                plans: pending.map(|it| (it.right, it.plan.clone())).collect(),
+                plans: pending
+                    .map(|merge| (merge.right, merge.plan.clone()))
+                    .collect(),
                 is_fenced: false,
             };
             self.listings.insert(n, listing);
@@ -89,7 +96,9 @@ impl World {
     fn offer_newer(&mut self, n: u64, chains: Vec<ChainConfig>) {
         for chain in chains {
             let held = self.replica_in(chain.shard, n);
-            if (held.and_then(|it| it.newest_config())).is_none_or(|it| it.epoch < chain.epoch) {
+            if (held.and_then(|replica| replica.newest_config()))
+                .is_none_or(|held| held.epoch < chain.epoch)
+            {
                 self.step_in(chain.shard, n, Input::Config(chain));
             }
         }
@@ -110,7 +119,9 @@ impl World {
 
     /// Returns true if the restore fence keeps node `n` from deriving a config.
     pub(super) fn is_fenced(&self, n: u64) -> bool {
-        self.listings.get(&n).is_some_and(|it| it.is_fenced)
-            || (self.testimonies.get(&n)).is_some_and(|it| it.is_engaged(self.clock(n)))
+        self.listings
+            .get(&n)
+            .is_some_and(|listing| listing.is_fenced)
+            || (self.testimonies.get(&n)).is_some_and(|fence| fence.is_engaged(self.clock(n)))
     }
 }

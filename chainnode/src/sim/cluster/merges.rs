@@ -102,7 +102,10 @@ impl World {
     #[must_use]
     pub fn left_neighbor(&self) -> Option<&ChainConfig> {
         let start = &self.chain.as_ref()?.range.start;
-        let mut chains = self.shards().into_iter().filter_map(|it| self.chain_of(it));
+        let mut chains = self
+            .shards()
+            .into_iter()
+            .filter_map(|shard| self.chain_of(shard));
         chains.find(|chain| chain.range.end.as_ref() == Some(start))
     }
 
@@ -112,7 +115,8 @@ impl World {
         let Some((left, right)) = self.left_neighbor().zip(self.chain.as_ref()) else {
             return false;
         };
-        let disks = |chain: &ChainConfig| Vec::from_iter(chain.members.iter().map(|it| it.disk));
+        let disks =
+            |chain: &ChainConfig| Vec::from_iter(chain.members.iter().map(|member| member.disk));
         let is_ready = |world: &mut Self| {
             let is_idle = |replica: &Replica| !replica.is_merging();
             world.may_split() && world.all_members(is_idle)
@@ -126,7 +130,8 @@ impl World {
         let mut members = self.chain.iter().flat_map(|chain| &chain.members);
         members.all(|member| {
             let node = self.nodes.get(&member.node.get());
-            node.and_then(|it| it.replica.as_ref()).is_some_and(&test)
+            node.and_then(|node| node.replica.as_ref())
+                .is_some_and(&test)
         })
     }
 
@@ -203,13 +208,14 @@ impl World {
                 .configs_of(shard)
                 .last()
                 .into_iter()
-                .flat_map(|it| &it.members);
-            members.any(|it| it.disk == member.disk && self.is_synced_in(shard, it))
+                .flat_map(|chain| &chain.members);
+            members.any(|other| other.disk == member.disk && self.is_synced_in(shard, other))
         };
-        let stays = |it: &ChainConfig| it.member(member.node, member.disk).is_some();
-        Some(match self.has_recorded(merge, member.node) {
-            true => is_synced_in(left) && self.chain_of(right).is_none_or(stays),
-            false => is_synced_in(left) && is_synced_in(right),
+        let stays = |chain: &ChainConfig| chain.member(member.node, member.disk).is_some();
+        Some(if self.has_recorded(merge, member.node) {
+            is_synced_in(left) && self.chain_of(right).is_none_or(stays)
+        } else {
+            is_synced_in(left) && is_synced_in(right)
         })
     }
 
@@ -296,7 +302,10 @@ impl World {
             let is_done = |member: &Member| {
                 self.has_recorded(merge, member.node) && self.is_synced_in(left, member)
             };
-            let mut members = self.chain_of(left).into_iter().flat_map(|it| &it.members);
+            let mut members = self
+                .chain_of(left)
+                .into_iter()
+                .flat_map(|chain| &chain.members);
             match (merge.stage, &merge.configs[..]) {
                 (Stage::Completed, _) if members.all(is_done) => {
                     self.merges[no].stage = Stage::Settled;

@@ -188,7 +188,7 @@ impl World {
             .map_err(|refusal| format!("refused: {refusal}"))?;
         let own = replica
             .chain()
-            .map_or_else(|| self.range(), |it| it.range.clone());
+            .map_or_else(|| self.range(), |chain| chain.range.clone());
         let range = intersect(range, own);
         let overlay = replica.overlay_range(&range);
         let limit = PageLimit {
@@ -312,12 +312,13 @@ impl World {
 
 /// P2: returns `key`, unless it is outside the range of the replica's config.
 fn key_in_range(replica: &Replica, key: &[u8]) -> Result<Bytes, String> {
-    match replica
+    if replica
         .chain()
         .is_none_or(|chain| chain.range.contains(key))
     {
-        true => Ok(Bytes::copy_from_slice(key)),
-        false => Err("refused: the key is in another shard".to_owned()),
+        Ok(Bytes::copy_from_slice(key))
+    } else {
+        Err("refused: the key is in another shard".to_owned())
     }
 }
 

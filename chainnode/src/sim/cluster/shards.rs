@@ -188,17 +188,19 @@ impl World {
 
     /// Returns a node's disk contents for a shard. Only those of the selected one have the rows.
     pub(in crate::sim) fn disk_in(&self, shard: ShardId, n: u64) -> Option<&Disk> {
-        match shard == self.shard() {
-            true => Some(&self.nodes.get(&n)?.disk),
-            false => Some(&self.inactive.get(&shard)?.nodes.get(&n)?.disk),
+        if shard == self.shard() {
+            Some(&self.nodes.get(&n)?.disk)
+        } else {
+            Some(&self.inactive.get(&shard)?.nodes.get(&n)?.disk)
         }
     }
 
     /// Returns a node's replica of a shard.
     pub(in crate::sim) fn replica_in(&self, shard: ShardId, n: u64) -> Option<&Replica> {
-        match shard == self.shard() {
-            true => self.nodes.get(&n)?.replica.as_ref(),
-            false => self.inactive.get(&shard)?.nodes.get(&n)?.replica.as_ref(),
+        if shard == self.shard() {
+            self.nodes.get(&n)?.replica.as_ref()
+        } else {
+            self.inactive.get(&shard)?.nodes.get(&n)?.replica.as_ref()
         }
     }
 

@@ -42,8 +42,12 @@ impl World {
     }
 
     fn pending_split(&self) -> Option<&Split> {
-        let is_half = |it: &&Split| [it.parent.shard, it.child.shard].contains(&self.shard());
-        self.splits.iter().filter(|it| it.is_pending).find(is_half)
+        let is_half =
+            |split: &&Split| [split.parent.shard, split.child.shard].contains(&self.shard());
+        self.splits
+            .iter()
+            .filter(|split| split.is_pending)
+            .find(is_half)
     }
 
     /// Returns true if the selected shard is a half of a pending split (P1).
@@ -78,7 +82,7 @@ impl World {
         self.pending_split().is_none_or(|split| {
             split.parent.shard != self.shard()
                 || split.has_copy
-                || split.forkers.iter().any(|it| members.contains(it))
+                || split.forkers.iter().any(|forker| members.contains(forker))
         })
     }
 
@@ -143,9 +147,15 @@ impl World {
 
     /// Forgets the splits whose children restored masters do not know. No member may have begun one.
     pub fn forget_splits(&mut self, is_known: impl Fn(ShardId) -> bool) {
-        let retired = Vec::from_iter(self.shards().into_iter().filter(|it| self.is_retired(*it)));
+        let retired = Vec::from_iter(
+            self.shards()
+                .into_iter()
+                .filter(|shard| self.is_retired(*shard)),
+        );
         let is_lost = |shard| !is_known(shard) && !retired.contains(&shard);
-        let lost = self.splits.extract_if(.., |it| is_lost(it.child.shard));
+        let lost = self
+            .splits
+            .extract_if(.., |split| is_lost(split.child.shard));
         for split in lost.collect::<Vec<_>>() {
             let shard = split.child.shard;
             self.within(shard, |world| {
@@ -191,10 +201,10 @@ impl World {
                 continue;
             }
             let (parent, child) = (split.parent.shard, split.child.shard);
-            let members = |shard| self.chain_of(shard).map(|it| it.members.clone());
+            let members = |shard| self.chain_of(shard).map(|chain| chain.members.clone());
             let (in_parent, in_child) = (members(parent), members(child).unwrap_or_default());
             let mut in_both = in_child.clone();
-            in_both.retain(|member| in_parent.iter().flatten().any(|it| it == member));
+            in_both.retain(|member| in_parent.iter().flatten().any(|other| other == member));
             let (has_copy, is_done) = self.within(child, |world| {
                 let is_complete = |member| world.has_all_committed(member);
                 (
@@ -202,7 +212,9 @@ impl World {
                     in_both.iter().all(is_complete),
                 )
             });
-            self.within(parent, |world| in_both.retain(|it| world.will_fork(it)));
+            self.within(parent, |world| {
+                in_both.retain(|member| world.will_fork(member))
+            });
             let split = &mut self.splits[no];
             (split.has_copy, split.forkers) = (has_copy, in_both);
             split.is_pending = !(has_copy && is_done);
@@ -213,7 +225,8 @@ impl World {
     fn will_fork(&self, member: &Member) -> bool {
         let node = self.nodes.get(&member.node.get());
         let meta = node.and_then(|node| node.disk.expected_log.meta.as_ref());
-        self.has_all_committed(member) && meta.is_some_and(|it| it.ceded_for != member.joined_epoch)
+        self.has_all_committed(member)
+            && meta.is_some_and(|meta| meta.ceded_for != member.joined_epoch)
     }
 
     /// Returns the shard to which node `n` sends a request for `key`. Until it learns of a split,
@@ -222,11 +235,14 @@ impl World {
         if !self.has_splits() && !self.has_merges() {
             return self.shard_of(key);
         }
-        let chains = self.replicas(n).into_values().filter_map(|it| it.chain());
-        let named = chains.filter(|it| it.position(NodeId::new(n)).is_some());
+        let chains = self
+            .replicas(n)
+            .into_values()
+            .filter_map(|replica| replica.chain());
+        let named = chains.filter(|chain| chain.position(NodeId::new(n)).is_some());
         let nearest = named
-            .filter(|it| it.range.contains(key))
-            .max_by_key(|it| &it.range.start);
+            .filter(|chain| chain.range.contains(key))
+            .max_by_key(|chain| &chain.range.start);
         nearest.map_or_else(|| self.shard_of(key), |chain| chain.shard)
     }
 }

@@ -203,9 +203,10 @@ impl World {
 
     /// Makes a node ignore newer configs from any source, or accept them again.
     pub fn set_ignores_configs(&mut self, n: u64, ignores_configs: bool) {
-        match ignores_configs {
-            true => self.ignores_configs.insert(n),
-            false => self.ignores_configs.remove(&n),
+        if ignores_configs {
+            self.ignores_configs.insert(n)
+        } else {
+            self.ignores_configs.remove(&n)
         };
     }
 
@@ -222,7 +223,8 @@ impl World {
                 // For a missing replica, the host checks the fence.
                 let fence = self.testimonies.get(&n).filter(|_| replica.is_some());
                 ignores_configs
-                    || fence.is_some_and(|it| !it.admits_peer_config(self.clock(n), *from, held))
+                    || fence
+                        .is_some_and(|fence| !fence.admits_peer_config(self.clock(n), *from, held))
             }
             _ => false,
         }

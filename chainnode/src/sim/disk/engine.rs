@@ -123,7 +123,8 @@ impl World {
             .replicas(n)
             .into_values()
             .filter(|replica| !replica.is_void());
-        let starts = replicas.filter_map(|it| Some(it.newest_config()?.range.start.clone()));
+        let starts =
+            replicas.filter_map(|replica| Some(replica.newest_config()?.range.start.clone()));
         KeyRange {
             end: starts.filter(|start| *start > own.start).min(),
             ..own
@@ -155,14 +156,13 @@ impl World {
             let meta = disk.and_then(|disk| disk.expected_log.meta.as_ref());
             disk.zip(meta).is_some_and(|(disk, meta)| {
                 let first = &meta.chain.range.start;
-                match *first > start {
-                    true => disk.has_state() && last_key.is_some_and(|key| key >= &first[..]),
+                if *first > start {
+                    disk.has_state() && last_key.is_some_and(|key| key >= &first[..])
+                } else {
                     // After a crash, that replica would write these keys again from its log.
-                    false => {
-                        replaces
-                            && can_replay(*other, disk)
-                            && meta.data_end.as_ref().is_none_or(|end| *end > start)
-                    }
+                    replaces
+                        && can_replay(*other, disk)
+                        && meta.data_end.as_ref().is_none_or(|end| *end > start)
                 }
             })
         };
@@ -173,7 +173,9 @@ impl World {
                 if foreign.iter().any(|range| range.contains(&rows.start)));
             // An orphan is evicted for a replica that is about to wipe its own rows too, and is
             // deleted beside one that has never had any.
-            let is_evicted = replicas.get(&shard).is_some_and(|it| it.is_orphan());
+            let is_evicted = replicas
+                .get(&shard)
+                .is_some_and(|replica| replica.is_orphan());
             let is_empty =
                 |replica: &Replica| replica.history().is_none() || replica.last() == Seq::ZERO;
             let has_no_rows =

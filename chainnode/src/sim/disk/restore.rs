@@ -119,7 +119,7 @@ impl World {
         let first = members.iter().take_while(|m| !self.has_all_committed(m));
         let left = (self.pending_merge()).map_or(self.shard(), |(_, plan)| plan.left());
         let mut disks =
-            first.flat_map(|m| [self.shard(), left].map(|it| self.disk_in(it, m.node.get())));
+            first.flat_map(|m| [self.shard(), left].map(|shard| self.disk_in(shard, m.node.get())));
         disks.any(|disk| disk.is_some_and(|disk| disk.is_restored))
     }
 

@@ -81,7 +81,7 @@ impl World {
         let left = ChainConfig {
             epoch,
             range,
-            members: merged.map_or_else(|| left.members.clone(), |it| it.members),
+            members: merged.map_or_else(|| left.members.clone(), |chain| chain.members),
             ..left.clone()
         };
         let mut right = ChainConfig {

@@ -205,9 +205,10 @@ fn parse_transaction(words: &[&str]) -> Option<Transaction> {
             _ => return None,
         };
         let key = bytes(key);
-        let changes = match otherwise {
-            true => &mut batch.otherwise,
-            false => &mut batch.changes,
+        let changes = if otherwise {
+            &mut batch.otherwise
+        } else {
+            &mut batch.changes
         };
         changes.push(Change { key, op });
     }

@@ -68,10 +68,13 @@ impl ClusterView {
         responses: BTreeMap<String, Result<ProcessStatus, String>>,
     ) -> Result<Self, Error> {
         let cluster = common_cluster(&responses).map_err(Error::Failed)?;
-        let configs = responses.values().flatten().filter_map(|it| match it {
-            ProcessStatus::Node(node) => node.config.as_ref(),
-            ProcessStatus::Master(master) => master.config.as_ref(),
-        });
+        let configs = responses
+            .values()
+            .flatten()
+            .filter_map(|status| match status {
+                ProcessStatus::Node(node) => node.config.as_ref(),
+                ProcessStatus::Master(master) => master.config.as_ref(),
+            });
         // Among equals, a complete config wins over one that the caller has trimmed to save memory.
         let position = |c: &wire::ClusterConfig| c.position.map(|p| (p.generation, p.version));
         let config = configs
@@ -109,9 +112,16 @@ impl ClusterView {
     /// Returns the shard that has the first key of `shard`, if a recent merge has ended that one.
     #[must_use]
     pub fn heir_of(&self, shard: u64) -> Option<u64> {
-        let retired = self.config.retired.iter().find(|it| it.shard_id == shard)?;
-        let before = (self.config.chains.iter()).filter(|it| it.start_key <= retired.start_key);
-        before.max_by_key(|it| &it.start_key).map(|it| it.shard_id)
+        let retired = self
+            .config
+            .retired
+            .iter()
+            .find(|retired| retired.shard_id == shard)?;
+        let before =
+            (self.config.chains.iter()).filter(|chain| chain.start_key <= retired.start_key);
+        before
+            .max_by_key(|chain| &chain.start_key)
+            .map(|chain| chain.shard_id)
     }
 
     /// Returns a client for the masters that tries the leader first and unresponsive masters last.
@@ -209,7 +219,9 @@ fn nodes(config: &wire::ClusterConfig, responses: &Responses) -> BTreeMap<u64, N
 fn master_addresses(config: &wire::ClusterConfig, responses: &Responses) -> Vec<(u64, String)> {
     let with_ids = |masters: &[wire::MasterInfo]| {
         let masters = masters.iter();
-        masters.map(|it| (it.master_id, it.addr.clone())).collect()
+        masters
+            .map(|master| (master.master_id, master.addr.clone()))
+            .collect()
     };
     let statuses = || responses.values().flatten();
     let masters = statuses().filter_map(|status| match status {

@@ -27,15 +27,20 @@ pub(super) fn summarize_all(view: &ClusterView) -> Vec<ChainSummary> {
             *known = chain;
         }
     }
-    let mut settled: BTreeSet<u64> = view.config.chains.iter().map(|it| it.shard_id).collect();
+    let mut settled: BTreeSet<u64> = view
+        .config
+        .chains
+        .iter()
+        .map(|chain| chain.shard_id)
+        .collect();
     for merge in &view.config.merges {
         settled.remove(&merge.right_shard_id);
     }
     let is_live = |chain: &&&wire::ChainConfig| {
-        settled.contains(&chain.shard_id) || !newest.values().any(|it| supersedes(it, chain))
+        settled.contains(&chain.shard_id) || !newest.values().any(|other| supersedes(other, chain))
     };
     let live = newest.values().filter(is_live);
-    live.map(|it| summarize(it, view)).collect()
+    live.map(|chain| summarize(chain, view)).collect()
 }
 
 /// Returns true if `heir` has taken over the first key of `chain` (rules J3 and P9).
@@ -51,7 +56,7 @@ fn summarize(chain: &wire::ChainConfig, view: &ClusterView) -> ChainSummary {
         .collect();
     let leader_view = view.leader().and_then(|leader| {
         let mut chains = leader.chains.iter();
-        chains.find(|it| it.shard_id == chain.shard_id)
+        chains.find(|known| known.shard_id == chain.shard_id)
     });
     let learners = learners(chain, view, leader_view, &members);
     let (state, reason) = match (classify(chain, &members), full_disks(chain, view)) {
@@ -109,7 +114,8 @@ fn awaits_split(
 ) -> bool {
     let parent = leader_view.splitting_from_shard_id;
     let can_fork = |member: &wire::Member| {
-        replica(view, member.node_id, parent).is_some_and(|it| it.synced && !it.fenced)
+        replica(view, member.node_id, parent)
+            .is_some_and(|replica| replica.synced && !replica.fenced)
     };
     parent != 0 && chain.members.iter().all(can_fork)
 }
@@ -232,7 +238,9 @@ enum Problem {
 
 /// Returns the chain's state and the first of its most severe problems.
 fn classify(chain: &wire::ChainConfig, members: &[MemberSummary]) -> (ChainState, String) {
-    let problems = members.iter().filter_map(|it| member_problem(chain, it));
+    let problems = members
+        .iter()
+        .filter_map(|member| member_problem(chain, member));
     let mut problems: Vec<(Problem, String)> = problems.collect();
     let has_data = |m: &MemberSummary| m.replica.as_ref().is_some_and(|r| r.synced || r.in_sync);
     if chain.phase() == wire::ChainPhase::Serving && !members.iter().any(has_data) {

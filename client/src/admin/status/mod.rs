@@ -152,7 +152,7 @@ impl ChainSummary {
                 replica
                     .chain
                     .as_ref()
-                    .is_some_and(|it| it.end_key == self.end)
+                    .is_some_and(|chain| chain.end_key == self.end)
             })
         });
         let mut total = members.next()??;
@@ -180,7 +180,7 @@ impl MemberSummary {
     /// Returns true if the replica responded and is in sync.
     #[must_use]
     pub fn is_in_sync(&self) -> bool {
-        self.replica.as_ref().is_some_and(|it| it.in_sync)
+        self.replica.as_ref().is_some_and(|replica| replica.in_sync)
     }
 
     /// Returns the epoch that the replica is in, if it responded.

@@ -30,8 +30,12 @@ impl ClusterView {
             config_version: self.config.position.map_or(0, |p| p.version),
             level: self.config.level.max(1),
             control_plane: control_plane(self),
-            masters: masters.map(|(id, it)| master(self, *id, it)).collect(),
-            nodes: nodes.map(|(id, it)| node(*id, it, leader)).collect(),
+            masters: masters
+                .map(|(id, response)| master(self, *id, response))
+                .collect(),
+            nodes: nodes
+                .map(|(id, response)| node(*id, response, leader))
+                .collect(),
             backup: backup::summarize(self, &chains),
             chains,
             alarms: alarms(self),
@@ -178,9 +182,12 @@ fn self_reported(id: u64, node: &NodeResponse) -> NodeSummary {
         effective_version: config_version.filter(|_| is_config_effective(status)),
         config_source: Some(status.config_source.clone()),
         settings_version: Some(status.settings_version),
-        disk: alarm.map(|alarm| match alarm.name == DISK_FULL {
-            true => DiskState::Full,
-            false => DiskState::Low,
+        disk: alarm.map(|alarm| {
+            if alarm.name == DISK_FULL {
+                DiskState::Full
+            } else {
+                DiskState::Low
+            }
         }),
         reason: alarm.map(|alarm| alarm.detail.clone()).unwrap_or_default(),
         ..identity

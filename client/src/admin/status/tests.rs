@@ -178,8 +178,8 @@ fn full_disk_on_any_member_degrades_the_chain() {
         let full = summary
             .nodes
             .iter()
-            .filter(|it| it.disk == Some(DiskState::Full));
-        assert_eq!(full.map(|it| it.id).collect::<Vec<_>>(), [node]);
+            .filter(|node| node.disk == Some(DiskState::Full));
+        assert_eq!(full.map(|node| node.id).collect::<Vec<_>>(), [node]);
         assert!(
             summary.alarms[0]
                 .detail

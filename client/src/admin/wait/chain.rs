@@ -121,7 +121,10 @@ fn is_pursued(view: &ClusterView, shard: u64, goal: &ChainGoal) -> bool {
         return true;
     };
     match goal {
-        ChainGoal::Moved { from, .. } => chain.moves.iter().any(|it| it.from_node_id == *from),
+        ChainGoal::Moved { from, .. } => chain
+            .moves
+            .iter()
+            .any(|planned| planned.from_node_id == *from),
         ChainGoal::Reordered { order } => chain.order_node_ids == *order,
         ChainGoal::Removed { .. } | ChainGoal::Added { .. } | ChainGoal::InSync { .. } => true,
     }
@@ -238,7 +241,7 @@ mod tests {
             catching_up: None,
         });
         let progress = check(&learning, &goal).continue_value();
-        assert_eq!(progress.and_then(|it| it.fraction), Some(0.5));
+        assert_eq!(progress.and_then(|progress| progress.fraction), Some(0.5));
         let mut joined = chain(5, &[(1, 5), (3, 5)]);
         assert_eq!(check(&joined, &goal), DONE);
         joined.members[1]

@@ -24,10 +24,10 @@ impl ClusterMonitor {
     ) -> Result<ChainSummary, ChangeCanceled> {
         let mut dropped_before = false;
         self.poll_until(on_progress, |view| {
-            let mut chains = view.leader().into_iter().flat_map(|it| &it.chains);
+            let mut chains = view.leader().into_iter().flat_map(|leader| &leader.chains);
             let request = chains.find(|chain| chain.shard_id == right);
             // A leader may respond from a view that is older than the request.
-            let dropped = request.is_some_and(|it| it.merging_with_shard_id != left);
+            let dropped = request.is_some_and(|chain| chain.merging_with_shard_id != left);
             if std::mem::replace(&mut dropped_before, dropped) && dropped {
                 return ControlFlow::Break(Err(ChangeCanceled));
             }
@@ -36,7 +36,9 @@ impl ClusterMonitor {
                 let merged = check(view, &chains, left, right);
                 return merged.map_or_else(pending, |chain| ControlFlow::Break(Ok(chain)));
             };
-            let sides = chains.iter().filter(|it| [left, right].contains(&it.shard));
+            let sides = chains
+                .iter()
+                .filter(|chain| [left, right].contains(&chain.shard));
             let learner = sides.flat_map(|chain| &chain.learners).next();
             ControlFlow::Continue(Progress {
                 message: request.merge_why.clone(),
@@ -60,8 +62,8 @@ fn check(
     // The left shard may itself have been merged since.
     let heir = view.heir_of(left).unwrap_or(left);
     let merged = serving(chains, heir)?;
-    let mut chains = view.leader().into_iter().flat_map(|it| &it.chains);
-    match chains.find(|it| it.shard_id == heir && it.merging_with_shard_id == 0) {
+    let mut chains = view.leader().into_iter().flat_map(|leader| &leader.chains);
+    match chains.find(|chain| chain.shard_id == heir && chain.merging_with_shard_id == 0) {
         Some(chain) if !chain.merge_why.is_empty() => Err(chain.merge_why.clone()),
         _ => Ok(merged),
     }

@@ -40,7 +40,10 @@ impl ClusterMonitor {
 }
 
 fn leader_view(view: &ClusterView, node: u64) -> Option<&wire::NodeView> {
-    view.leader()?.nodes.iter().find(|it| it.node_id == node)
+    view.leader()?
+        .nodes
+        .iter()
+        .find(|known| known.node_id == node)
 }
 
 #[allow(clippy::cast_precision_loss, reason = "only three digits are shown")]

@@ -35,13 +35,14 @@ fn check(
     let halves = (serving(&chains, parent)?, serving(&chains, child)?);
     let is_recorded = view.leader().is_none_or(|leader| {
         let mut chains = leader.chains.iter();
-        chains.any(|it| it.shard_id == child && it.splitting_from_shard_id == 0)
+        chains.any(|chain| chain.shard_id == child && chain.splitting_from_shard_id == 0)
     });
-    match is_recorded {
-        true => Ok(halves),
-        false => Err(format!(
+    if is_recorded {
+        Ok(halves)
+    } else {
+        Err(format!(
             "waiting for the masters to confirm that shard {child} is in sync"
-        )),
+        ))
     }
 }
 
@@ -50,7 +51,10 @@ pub(super) fn serving(chains: &[ChainSummary], shard: u64) -> Result<ChainSummar
     let chain = chains.iter().find(|chain| chain.shard == shard);
     let chain = chain.ok_or_else(|| format!("no process knows shard {shard} yet"))?;
     let waiting = chain.members.iter().find(|member| {
-        let serves = member.replica.as_ref().is_some_and(|it| it.serving_reads);
+        let serves = member
+            .replica
+            .as_ref()
+            .is_some_and(|replica| replica.serving_reads);
         !(serves && member.is_in_sync() && member.epoch() >= Some(chain.epoch))
     });
     match waiting {

@@ -96,9 +96,10 @@ impl Request {
                 }
                 match token {
                     Some(token) if error.is_unknown() => {
-                        match output.is_json() {
-                            true => self.print_json(None, None, Some(token), output)?,
-                            false => token.print(output)?,
+                        if output.is_json() {
+                            self.print_json(None, None, Some(token), output)?
+                        } else {
+                            token.print(output)?
                         }
                         failure.help = token.help_if_unknown();
                     }
@@ -115,9 +116,10 @@ impl Request {
             Some(token) => token.print(output)?,
             None => {}
         }
-        let spread = match self.wait.no_wait {
-            true => Spread::default(),
-            false => self.wait_for_nodes(&view, version, global).await,
+        let spread = if self.wait.no_wait {
+            Spread::default()
+        } else {
+            self.wait_for_nodes(&view, version, global).await
         };
         let done = format!("done: {} (access table {version})", self.change);
         match token {
@@ -177,7 +179,7 @@ impl Request {
             Some(nodes.into_iter().filter(lacks).collect::<Vec<_>>())
         };
         let ids =
-            |nodes: &[NodeAccessVersion]| nodes.iter().map(|it| it.node_id).collect::<Vec<_>>();
+            |nodes: &[NodeAccessVersion]| nodes.iter().map(|node| node.node_id).collect::<Vec<_>>();
         let spinner = Spinner::new();
         // The SDK gives a node time to reconnect, which is wasted on one that responds to nobody.
         let is_down = |node: &NodeAccessVersion| {
@@ -208,7 +210,7 @@ impl Request {
             _ => {
                 let nodes = lagging().await;
                 let is_awaited =
-                    |nodes: &Vec<NodeAccessVersion>| nodes.iter().any(|it| it.connected);
+                    |nodes: &Vec<NodeAccessVersion>| nodes.iter().any(|node| node.connected);
                 let is_timed_out = nodes.as_ref().is_none_or(is_awaited);
                 (nodes, is_timed_out)
             }

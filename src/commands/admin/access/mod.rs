@@ -67,8 +67,9 @@ async fn table(what: &str, global: &Global) -> Result<AccessTable, Failure> {
 /// Joins the items of a table cell, or returns `-` if there are none.
 fn list_or_dash(items: impl IntoIterator<Item = impl ToString>) -> String {
     let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
-    match items.is_empty() {
-        true => "-".to_owned(),
-        false => items.join(","),
+    if items.is_empty() {
+        "-".to_owned()
+    } else {
+        items.join(",")
     }
 }

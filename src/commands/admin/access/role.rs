@@ -136,7 +136,10 @@ pub(super) async fn run(
     request.run(global, output).await?;
     if let AccessChange::Revoke(name, revoked) = change
         && let Ok(table) = table(&what, global).await
-        && let Some(wider) = table.roles.get(&name).and_then(|it| covering(it, &revoked))
+        && let Some(wider) = table
+            .roles
+            .get(&name)
+            .and_then(|role| covering(role, &revoked))
     {
         note(&format!(
             "warning: the role {name} still has {wider}, which includes the revoked keys\n"
@@ -248,9 +251,10 @@ fn list(table: &AccessTable, hex: bool, output: &mut Output) -> Result<(), Failu
         };
         rows.extend(all.into_iter().map(row));
     }
-    match output.is_json() {
-        true => Ok(()),
-        false => output.table(&["role", "rights", "prefix", "users"], rows),
+    if output.is_json() {
+        Ok(())
+    } else {
+        output.table(&["role", "rights", "prefix", "users"], rows)
     }
 }
 
@@ -265,9 +269,10 @@ pub(super) fn print_rights<'a>(
     let granted = grants.iter().map(|grant| cells(grant, false).to_vec());
     let rows: Vec<_> = built_in.chain(granted).collect();
     output.line(b"")?;
-    match rows.is_empty() {
-        true => output.line(b"no rights: an admin gives roles with `catena user grant`"),
-        false => output.table(&["rights", "prefix"], rows),
+    if rows.is_empty() {
+        output.line(b"no rights: an admin gives roles with `catena user grant`")
+    } else {
+        output.table(&["rights", "prefix"], rows)
     }
 }
 
@@ -298,7 +303,9 @@ mod tests {
     fn role(flags: &[&str]) -> Result<Role, u8> {
         let line = Line::parse_from(["grant", "role"].iter().chain(flags));
         let grants = line.args.grants("role grant");
-        grants.map(|grants| Role { grants }).map_err(|it| it.status)
+        grants
+            .map(|grants| Role { grants })
+            .map_err(|failure| failure.status)
     }
 
     #[test]

@@ -105,7 +105,11 @@ impl From<SecurityStatusResponse> for State {
             key: to_hex(&loaded.key),
             expires_at: time(loaded.expires_at_s),
         };
-        let first_expiry = status.certificates.iter().map(|it| it.expires_at_s).min();
+        let first_expiry = status
+            .certificates
+            .iter()
+            .map(|certificate| certificate.expires_at_s)
+            .min();
         let alarms = status.alarms.into_iter().map(|alarm| Alarm {
             name: alarm.name,
             detail: alarm.detail,
@@ -132,9 +136,11 @@ pub(super) async fn run(
     let Command::Status = command;
     let (view, connector) = (cluster::poll(global).await?, global.connector()?);
     let masters = view.masters.into_iter();
-    let masters = masters.map(|(id, it)| (format!("master/{id}"), it.addr, it.status.err()));
+    let masters =
+        masters.map(|(id, status)| (format!("master/{id}"), status.addr, status.status.err()));
     let nodes = view.nodes.into_iter();
-    let nodes = nodes.map(|(id, it)| (format!("node/{id}"), it.info.addr, it.status.err()));
+    let nodes =
+        nodes.map(|(id, status)| (format!("node/{id}"), status.info.addr, status.status.err()));
     let ask = async |(process, addr, error): (String, String, Option<String>)| {
         let state = match error {
             Some(why) => Err(why),
@@ -158,9 +164,10 @@ pub(super) async fn run(
     output.table(&HEADERS, lines.iter().map(ProcessLine::row).collect())?;
     print_authorities(&lines, output)?;
     let remarks: Vec<String> = lines.iter().flat_map(ProcessLine::remarks).collect();
-    match remarks.is_empty() {
-        true => Ok(()),
-        false => output.line(format!("\n{}", remarks.join("\n")).as_bytes()),
+    if remarks.is_empty() {
+        Ok(())
+    } else {
+        output.line(format!("\n{}", remarks.join("\n")).as_bytes())
     }
 }
 
@@ -172,7 +179,7 @@ impl ProcessLine {
                 let loaded = state
                     .certificates
                     .iter()
-                    .filter(move |it| it.source == source);
+                    .filter(move |certificate| certificate.source == source);
                 loaded.map(Certificate::short_key)
             };
             row.extend([
@@ -195,7 +202,8 @@ impl ProcessLine {
     fn remarks(&self) -> Vec<String> {
         let process = &self.process;
         let alarms = self.state.iter().flat_map(|state| &state.alarms);
-        let alarms = alarms.map(|it| format!("alarm {} on {process}: {}", it.name, it.detail));
+        let alarms =
+            alarms.map(|alarm| format!("alarm {} on {process}: {}", alarm.name, alarm.detail));
         let error = self.error.iter();
         let error = error.map(|why| format!("the state of {process} is unknown: {why}"));
         alarms.chain(error).collect()
@@ -208,7 +216,7 @@ impl State {
         let of = |source| {
             self.certificates
                 .iter()
-                .filter(move |it| it.source == source)
+                .filter(move |certificate| certificate.source == source)
         };
         let issuer = &of("tls_cert").next()?.issuer;
         let ca = of("tls_ca").find(|ca| ca.subject == *issuer);
@@ -229,7 +237,9 @@ impl Certificate {
 fn print_authorities(lines: &[ProcessLine], output: &mut Output) -> Result<(), Failure> {
     let states = || lines.iter().filter_map(|line| line.state.as_ref());
     let loaded = states().flat_map(|state| &state.certificates);
-    let authorities: BTreeSet<_> = loaded.filter(|it| it.source.ends_with("_ca")).collect();
+    let authorities: BTreeSet<_> = loaded
+        .filter(|certificate| certificate.source.ends_with("_ca"))
+        .collect();
     if authorities.is_empty() {
         return Ok(());
     }

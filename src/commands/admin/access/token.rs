@@ -116,7 +116,9 @@ impl Selection {
                 "`catena cert revoke` revokes a certificate".to_owned(),
             )),
             (Some(id), _) => {
-                let found = tokens.iter().find(|it| it.short().eq_ignore_ascii_case(id));
+                let found = tokens
+                    .iter()
+                    .find(|token| token.short().eq_ignore_ascii_case(id));
                 found.map(|token| vec![*token]).ok_or_else(|| {
                     let ids = list_or_dash(tokens.iter().map(Digest::short));
                     let help = format!("give one of the IDs {ids}");

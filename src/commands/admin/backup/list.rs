@@ -137,10 +137,10 @@ fn shard_line(shard: &ShardSummary) -> ShardLine {
 fn shard_row(shard: &ShardSummary) -> Vec<String> {
     vec![
         shard.shard.to_string(),
-        time(shard.windows.last().map_or(0, |it| it.1)),
+        time(shard.windows.last().map_or(0, |window| window.1)),
         shard.copies.len().to_string(),
-        time(shard.copies.last().map_or(0, |it| it.finished_ms)),
-        format_bytes(shard.copies.iter().map(|it| it.bytes).sum()),
+        time(shard.copies.last().map_or(0, |copy| copy.finished_ms)),
+        format_bytes(shard.copies.iter().map(|copy| copy.bytes).sum()),
         format_bytes(shard.log_bytes),
     ]
 }

@@ -82,7 +82,7 @@ pub(crate) async fn run(
             let path = arguments::resolve_path(&file).map_err(usage)?;
             match file
                 .to_str()
-                .filter(|it| it.contains("://") || path.is_dir())
+                .filter(|text| text.contains("://") || path.is_dir())
             {
                 Some(store) => {
                     let store = arguments::store(store).map_err(usage)?;

@@ -157,9 +157,10 @@ pub(super) fn incomplete(what: &str, problems: &[BackupError], help: &str) -> Fa
     if problems.len() > lines.len() {
         lines.push(format!("and {} more", problems.len() - lines.len()));
     }
-    let code = match problems.iter().any(|it| it.object().is_some()) {
-        true => "damaged",
-        false => "out_of_range",
+    let code = if problems.iter().any(|problem| problem.object().is_some()) {
+        "damaged"
+    } else {
+        "out_of_range"
     };
     Failure::new(Exit::Failed, code, what, lines.join("\n  "), help)
 }

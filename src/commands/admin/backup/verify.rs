@@ -41,9 +41,9 @@ pub(super) async fn run(
             .map_err(failed)?;
         let (objects, bytes) = (backup.downloaded().objects(), backup.downloaded().bytes());
         if output.is_json() {
-            let lines = problems.iter().map(|it| ProblemLine {
-                object: it.object(),
-                problem: it.to_string(),
+            let lines = problems.iter().map(|problem| ProblemLine {
+                object: problem.object(),
+                problem: problem.to_string(),
             });
             output.json(&VerifiedLine {
                 cluster_id: cluster.to_string(),
@@ -63,8 +63,9 @@ pub(super) async fn run(
     output.flush()?;
     let help = "put the objects back if you have them; `catena backup restore --dry-run --partial` \
                 shows what can be restored without them, and the next full copy does not need them";
-    match all_problems.is_empty() {
-        true => Ok(()),
-        false => Err(incomplete(&what, &all_problems, help)),
+    if all_problems.is_empty() {
+        Ok(())
+    } else {
+        Err(incomplete(&what, &all_problems, help))
     }
 }

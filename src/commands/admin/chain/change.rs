@@ -316,7 +316,7 @@ async fn wait(
     let on_progress = |progress: &Progress| {
         let percent = progress
             .fraction
-            .map(|it| format!(" ({:.0} %)", it * 100.0));
+            .map(|fraction| format!(" ({:.0} %)", fraction * 100.0));
         let percent = percent.unwrap_or_default();
         spinner.update(format!("shard {shard}: {}{percent}", progress.message));
     };

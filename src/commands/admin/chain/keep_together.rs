@@ -80,11 +80,12 @@ async fn list(encoding: Encoding, global: &Global, output: &mut Output) -> Resul
     let masters = cluster::masters(global).await?;
     let patterns = masters.keep_together(global.timeout).await;
     for pattern in patterns.map_err(|error| Failure::read("chain keep-together list", &error))? {
-        match output.is_json() {
-            true => output.json(&PatternLine {
+        if output.is_json() {
+            output.json(&PatternLine {
                 pattern: JsonBytes::from(&pattern[..]),
-            })?,
-            false => output.line(encoding.show(&pattern).as_bytes())?,
+            })?
+        } else {
+            output.line(encoding.show(&pattern).as_bytes())?
         }
     }
     Ok(())
@@ -96,9 +97,10 @@ async fn change(
     global: &Global,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let (change, done) = match remove {
-        true => ("remove", "removed"),
-        false => ("add", "added"),
+    let (change, done) = if remove {
+        ("remove", "removed")
+    } else {
+        ("add", "added")
     };
     let pattern = args.encoding.bytes("pattern", &args.pattern)?;
     let shown = args.encoding.show(&pattern);
@@ -125,9 +127,10 @@ async fn change(
     for warning in warnings {
         note(&format!("warning: {warning}\n"));
     }
-    let text = match args.dry_run {
-        true => format!("would {change} the pattern {shown}\nnothing was changed"),
-        false => format!("{done} the pattern {shown}"),
+    let text = if args.dry_run {
+        format!("would {change} the pattern {shown}\nnothing was changed")
+    } else {
+        format!("{done} the pattern {shown}")
     };
     output.line(text.as_bytes())
 }

@@ -82,7 +82,7 @@ impl MergeLine {
             moving_shard: Some(response.moving_shard_id).filter(|shard| *shard != 0),
             copied_bytes: response.copied_bytes,
             warnings: response.warnings,
-            config_version: response.position.map(|it| it.version),
+            config_version: response.position.map(|position| position.version),
             in_force: false,
         }
     }
@@ -119,7 +119,7 @@ impl Args {
         if !self.flags.dry_run {
             // With both shards named, a request that is sent twice cannot merge a third one.
             let sides = response.left.iter().chain(&response.right);
-            let neighbor = sides.map(|it| it.shard_id).find(|it| *it != self.shard);
+            let neighbor = sides.map(|side| side.shard_id).find(|id| *id != self.shard);
             response = send(neighbor.unwrap_or(0), false).await?;
         }
         let mut line = MergeLine::of(response, &self);
@@ -141,9 +141,10 @@ impl Args {
             }
             line.in_force = true;
         }
-        match output.is_json() {
-            true => output.json(&line),
-            false => show(&line, self.encoding, output),
+        if output.is_json() {
+            output.json(&line)
+        } else {
+            show(&line, self.encoding, output)
         }
     }
 
@@ -157,7 +158,7 @@ impl Args {
         let on_progress = |progress: &Progress| {
             let copied = progress
                 .fraction
-                .map(|it| format!(" ({:.0} %)", it * 100.0));
+                .map(|fraction| format!(" ({:.0} %)", fraction * 100.0));
             spinner.update(progress.message.clone() + &copied.unwrap_or_default());
         };
         let done = monitor.wait_for_merge(line.shard, line.right_shard, on_progress);
@@ -170,7 +171,9 @@ impl Args {
 fn reorders_two_members(response: &wire::MergeShardsResponse) -> bool {
     let sides = response.left.iter().chain(&response.right);
     let moving = sides.filter(|chain| chain.shard_id == response.moving_shard_id);
-    let mut members = moving.flat_map(|chain| &chain.members).map(|it| it.node_id);
+    let mut members = moving
+        .flat_map(|chain| &chain.members)
+        .map(|member| member.node_id);
     let first_to_stay = members.find(|node| response.node_ids.contains(node));
     matches!(response.node_ids[..], [_, tail] if first_to_stay == Some(tail))
 }

@@ -30,7 +30,7 @@ impl Part {
             start: JsonBytes::from(&chain.start_key[..]),
             end: chain.end_key.as_deref().map(JsonBytes::from),
             epoch: chain.epoch,
-            members: chain.members.iter().map(|it| it.node_id).collect(),
+            members: chain.members.iter().map(|member| member.node_id).collect(),
             bytes,
             range: (chain.start_key.clone(), chain.end_key.clone()),
         }
@@ -39,7 +39,7 @@ impl Part {
     /// Takes the membership of the serving chain, which lacks a member that failed meanwhile.
     pub(super) fn update(&mut self, chain: &ChainSummary) {
         self.epoch = chain.epoch;
-        self.members = chain.members.iter().map(|it| it.node).collect();
+        self.members = chain.members.iter().map(|member| member.node).collect();
     }
 }
 
@@ -55,7 +55,9 @@ pub(super) fn print(
         let (start, end) = &part.range;
         let end = end.as_deref().map(|end| encoding.show(end));
         let members: Vec<String> = part.members.iter().map(u64::to_string).collect();
-        let size = part.bytes.map(|it| format!("{about}{}", format_bytes(it)));
+        let size = part
+            .bytes
+            .map(|bytes| format!("{about}{}", format_bytes(bytes)));
         vec![
             part.shard.to_string(),
             format!(

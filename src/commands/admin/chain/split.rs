@@ -57,7 +57,10 @@ impl Args {
     pub(crate) async fn run(self, global: &Global, output: &mut Output) -> Result<(), Failure> {
         let (shard, flags) = (self.shard, &self.flags.common);
         let what = format!("chain split {shard}");
-        let at = self.at.as_deref().map(|it| self.encoding.bytes("key", it));
+        let at = self
+            .at
+            .as_deref()
+            .map(|text| self.encoding.bytes("key", text));
         let at = at.transpose()?;
         let view = cluster::poll(global).await?;
         let chain = find_chain(&what, &view, shard)?;
@@ -78,7 +81,11 @@ impl Args {
             None => {
                 let profile = profile?;
                 request.key = profile.median().ok_or_else(|| too_few_keys(&what))?.clone();
-                request.size_samples = profile.samples.iter().map(|it| it.key.clone()).collect();
+                request.size_samples = profile
+                    .samples
+                    .iter()
+                    .map(|sample| sample.key.clone())
+                    .collect();
                 Some(profile)
             }
         };
@@ -88,7 +95,7 @@ impl Args {
         let parent = response.parent.unwrap_or_default();
         let child = response.child.unwrap_or_default();
         let key = &child.start_key;
-        let below = profile.as_ref().map(|it| it.bytes_before(key));
+        let below = profile.as_ref().map(|profile| profile.bytes_before(key));
         let above = profile.as_ref().zip(below);
         let mut line = SplitLine {
             shard,
@@ -96,13 +103,18 @@ impl Args {
             dry_run: flags.dry_run,
             key: JsonBytes::from(&key[..]),
             parent: Part::of(&parent, below),
-            child: Part::of(&child, above.map(|(it, low)| it.bytes.saturating_sub(low))),
-            exact: profile.is_some_and(|it| {
-                it.exact && (it.bytes == 0 || it.samples.iter().any(|sample| sample.key == key))
+            child: Part::of(
+                &child,
+                above.map(|(profile, low)| profile.bytes.saturating_sub(low)),
+            ),
+            exact: profile.is_some_and(|profile| {
+                profile.exact
+                    && (profile.bytes == 0
+                        || profile.samples.iter().any(|sample| sample.key == key))
             }),
             spanning_percent: response.spanning_percent,
             warnings: response.warnings,
-            config_version: response.position.map(|it| it.version),
+            config_version: response.position.map(|position| position.version),
             in_force: false,
         };
         if !output.is_json() {
@@ -121,9 +133,10 @@ impl Args {
             line.child.update(&upper);
             line.in_force = true;
         }
-        match output.is_json() {
-            true => output.json(&line),
-            false => show(&line, key, self.encoding, output),
+        if output.is_json() {
+            output.json(&line)
+        } else {
+            show(&line, key, self.encoding, output)
         }
     }
 }
@@ -150,7 +163,11 @@ async fn measure(
     chain: &ChainSummary,
     global: &Global,
 ) -> Result<SizeProfile, Failure> {
-    let members = chain.members.iter().rev().filter(|it| it.is_in_sync());
+    let members = chain
+        .members
+        .iter()
+        .rev()
+        .filter(|member| member.is_in_sync());
     let (connector, shard) = (view.connector(), ShardId::new(chain.shard));
     let why = "no member of the shard is in sync, so it cannot be measured";
     let help = "`catena status` shows the state of the chain";

@@ -118,8 +118,9 @@ pub(crate) async fn run(
     };
     if flags.waits() {
         let (monitor, spinner) = (cluster::monitor(global)?, Spinner::new());
-        let done =
-            monitor.wait_for_masters(kind.goal(leader), |it| spinner.update(it.message.clone()));
+        let done = monitor.wait_for_masters(kind.goal(leader), |progress| {
+            spinner.update(progress.message.clone())
+        });
         wait_with_timeout(&what, flags.wait_timeout, "catena master list", done).await?;
         line.in_force = true;
     }

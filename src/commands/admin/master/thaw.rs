@@ -64,9 +64,10 @@ pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     for why in &line.waits_for {
         output.line(why.as_bytes())?;
     }
-    let done: &[u8] = match args.dry_run {
-        true => b"nothing was changed",
-        false => b"the masters are proceeding without the missing reports",
+    let done: &[u8] = if args.dry_run {
+        b"nothing was changed"
+    } else {
+        b"the masters are proceeding without the missing reports"
     };
     output.line(done)?;
     Ok(())

@@ -168,9 +168,10 @@ async fn describe(
             (chain.shard_id, *members.next().unwrap_or(&node))
         })
         .collect();
-    let sizes = match dry_run {
-        true => view.measure_shards(&sources).await,
-        false => ShardSizes::default(),
+    let sizes = if dry_run {
+        view.measure_shards(&sources).await
+    } else {
+        ShardSizes::default()
     };
     let mut effects = plan.effects;
     if dry_run && !sources.is_empty() {

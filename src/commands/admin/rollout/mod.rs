@@ -104,7 +104,8 @@ async fn start(args: StartArgs, global: &Global, output: &mut Output) -> Result<
         return show_latest(&what, global, output).await;
     }
     let (monitor, spinner) = (cluster::monitor(global)?, Spinner::new());
-    let done = monitor.wait_for_rollout(version, |it| spinner.update(it.message.clone()));
+    let done =
+        monitor.wait_for_rollout(version, |progress| spinner.update(progress.message.clone()));
     let rollout =
         wait_with_timeout(&what, args.wait_timeout, "catena rollout status", done).await?;
     drop(spinner);

@@ -184,9 +184,10 @@ async fn get(name: Option<&str>, global: &Global, output: &mut Output) -> Result
     let config = known.unwrap_or(&view.config);
     let settings = decode_settings(what, config.settings)?;
     if let Some(setting) = only {
-        return match output.is_json() {
-            true => output.json(&SettingLine::of(setting, &settings)),
-            false => output.line(setting.of(&settings).to_string().as_bytes()),
+        return if output.is_json() {
+            output.json(&SettingLine::of(setting, &settings))
+        } else {
+            output.line(setting.of(&settings).to_string().as_bytes())
         };
     }
     let lines = SETTINGS

@@ -14,7 +14,7 @@ pub(super) fn waiting_for(status: &ClusterStatus) -> Vec<&str> {
     if !reported.is_empty() {
         return reported;
     }
-    let responding = status.masters.iter().filter(|it| it.role.is_some());
+    let responding = status.masters.iter().filter(|master| master.role.is_some());
     vec![match responding.count() {
         0 => "no master responds, and no node has a config with chains: start all the masters",
         up if up < status.masters.len() => "not all masters respond: start the others",
@@ -24,7 +24,7 @@ pub(super) fn waiting_for(status: &ClusterStatus) -> Vec<&str> {
 
 /// Returns the lines at the top of the output.
 pub(super) fn headline(status: &ClusterStatus, waiting_for: &[&str]) -> String {
-    let lines = waiting_for.iter().map(|it| format!("\nwaiting: {it}"));
+    let lines = waiting_for.iter().map(|line| format!("\nwaiting: {line}"));
     format!(
         "cluster {}   bootstrap is incomplete: there are no chains, so reads and writes fail{}",
         status.cluster,

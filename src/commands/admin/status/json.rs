@@ -203,9 +203,9 @@ impl<'a> From<&'a ChainSummary> for ChainLine<'a> {
             shard: chain.shard,
             start: JsonBytes::from(&chain.start[..]),
             end: chain.end.as_deref().map(JsonBytes::from),
-            bytes: usage.map(|it| it.bytes),
-            writes_per_s: usage.map(|it| it.writes_per_s),
-            reads_per_s: usage.map(|it| it.reads_per_s),
+            bytes: usage.map(|usage| usage.bytes),
+            writes_per_s: usage.map(|usage| usage.writes_per_s),
+            reads_per_s: usage.map(|usage| usage.reads_per_s),
             epoch: chain.epoch,
             state: chain.state.as_str(),
             members: chain.members.iter().map(Into::into).collect(),
@@ -222,9 +222,11 @@ impl From<&MemberSummary> for MemberLine {
             node: member.node,
             role: member.role.as_str(),
             in_sync: member.is_in_sync(),
-            last_seq: replica.map(|it| it.last_seq),
-            commit_seq: replica.map(|it| it.commit_seq),
-            catching_up: replica.and_then(|it| it.catching_up).map(Into::into),
+            last_seq: replica.map(|replica| replica.last_seq),
+            commit_seq: replica.map(|replica| replica.commit_seq),
+            catching_up: replica
+                .and_then(|replica| replica.catching_up)
+                .map(Into::into),
         }
     }
 }

@@ -17,11 +17,19 @@ pub(crate) fn number_or_dash(number: Option<u64>) -> String {
 
 /// Returns the one-line summary at the top of the output.
 pub(super) fn headline(status: &ClusterStatus) -> String {
-    let up = status.nodes.iter().filter(|it| it.state == "up").count();
+    let up = status
+        .nodes
+        .iter()
+        .filter(|node| node.state == "up")
+        .count();
     let chains = status.chains.iter();
-    let healthy = chains.filter(|it| it.state == ChainState::Healthy).count();
-    let responding = || status.masters.iter().filter(|it| it.role.is_some());
-    let in_quorum = responding().filter(|it| it.reason.is_empty()).count();
+    let healthy = chains
+        .filter(|chain| chain.state == ChainState::Healthy)
+        .count();
+    let responding = || status.masters.iter().filter(|master| master.role.is_some());
+    let in_quorum = responding()
+        .filter(|master| master.reason.is_empty())
+        .count();
     let masters = match (status.masters.len(), responding().count()) {
         (0, _) => "no masters".into(),
         (all, up) if in_quorum < up => format!("the leader reaches {in_quorum} of {all} masters"),
@@ -134,9 +142,11 @@ pub(super) fn chain_row(chain: &ChainSummary) -> Vec<String> {
     let members = chain.members.iter().map(|member| {
         let mark = if member.is_in_sync() { "" } else { "!" };
         let replica = member.replica.as_ref();
-        let commit = number_or_dash(replica.map(|it| it.commit_seq));
-        let rate = replica.and_then(|it| it.catching_up);
-        let rate = rate.map_or_else(String::new, |it| format!(" ({})", format_rate(it)));
+        let commit = number_or_dash(replica.map(|replica| replica.commit_seq));
+        let rate = replica.and_then(|replica| replica.catching_up);
+        let rate = rate.map_or_else(String::new, |progress| {
+            format!(" ({})", format_rate(progress))
+        });
         format!("{}{mark}@{commit}{rate}", member.node)
     });
     let learners = chain.learners.iter().map(format_learner);
@@ -145,9 +155,9 @@ pub(super) fn chain_row(chain: &ChainSummary) -> Vec<String> {
     vec![
         chain.shard.to_string(),
         format!("[{}, {end})", printable(&chain.start)),
-        usage.map_or_else(|| "-".into(), |it| format_bytes(it.bytes)),
-        number_or_dash(usage.map(|it| it.writes_per_s)),
-        number_or_dash(usage.map(|it| it.reads_per_s)),
+        usage.map_or_else(|| "-".into(), |usage| format_bytes(usage.bytes)),
+        number_or_dash(usage.map(|usage| usage.writes_per_s)),
+        number_or_dash(usage.map(|usage| usage.reads_per_s)),
         chain.epoch.to_string(),
         chain.state.to_string(),
         members.collect::<Vec<_>>().join(" > "),
@@ -157,12 +167,15 @@ pub(super) fn chain_row(chain: &ChainSummary) -> Vec<String> {
 }
 
 fn format_learner(learner: &LearnerSummary) -> String {
-    let percent = learner.progress.map(|it| format!("{:.0} %", it * 100.0));
+    let percent = learner
+        .progress
+        .map(|fraction| format!("{:.0} %", fraction * 100.0));
     let rate = learner.catching_up.map(format_rate);
     let details: Vec<String> = percent.into_iter().chain(rate).collect();
-    match details.is_empty() {
-        true => learner.node.to_string(),
-        false => format!("{} ({})", learner.node, details.join(", ")),
+    if details.is_empty() {
+        learner.node.to_string()
+    } else {
+        format!("{} ({})", learner.node, details.join(", "))
     }
 }
 

@@ -63,7 +63,7 @@ fn status(edit: impl Fn(wire::NodeStatusResponse) -> Response) -> ClusterStatus 
     };
     let responses =
         [(1, Ok(node(1))), (2, edit(node(2))), (3, Ok(node(3)))].map(|(id, response)| {
-            let response = response.map(|it| ProcessStatus::Node(Box::new(it)));
+            let response = response.map(|status| ProcessStatus::Node(Box::new(status)));
             (format!("h:{id}"), response)
         });
     let view = ClusterView::from_responses(responses.into());

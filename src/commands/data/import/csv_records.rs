@@ -138,7 +138,10 @@ impl<R: BufRead> Records<R> {
             if !self.append_line(record)? {
                 return Ok(false);
             }
-            let marks = record.text.chunks(BOM.len()).take_while(|it| *it == BOM);
+            let marks = record
+                .text
+                .chunks(BOM.len())
+                .take_while(|chunk| *chunk == BOM);
             let bom_bytes = marks.count() * BOM.len();
             record.text.drain(..bom_bytes);
             record.has_bom |= bom_bytes > 0;

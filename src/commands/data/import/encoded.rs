@@ -55,7 +55,9 @@ impl Evidence {
                 !text.is_empty() && !text.contains(|c: char| c.is_control() && !c.is_whitespace())
             })
         };
-        let has_padding = object.string(fields[0]).is_some_and(|it| it.ends_with('='));
+        let has_padding = object
+            .string(fields[0])
+            .is_some_and(|text| text.ends_with('='));
         if has_padding || decode(fields[0]).is_some_and(is_text) {
             self.encoded.get_or_insert((line, advice));
         }

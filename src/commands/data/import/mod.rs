@@ -108,9 +108,10 @@ fn temporary_file_failed(why: io::Error) -> io::Error {
 /// again, except for a pipe in a dry run.
 fn check(args: &Args) -> io::Result<(File, Summary)> {
     let (path, escaping) = (&args.file, args.escaping);
-    let mut file = match path.as_os_str() == "-" {
-        true => File::from(io::stdin().as_fd().try_clone_to_owned()?),
-        false => text::open(path, limits::IMPORT)?,
+    let mut file = if path.as_os_str() == "-" {
+        File::from(io::stdin().as_fd().try_clone_to_owned()?)
+    } else {
+        text::open(path, limits::IMPORT)?
     };
     if file.metadata()?.is_file() {
         let start = file.stream_position()?;
@@ -167,9 +168,10 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
             skipped,
         });
     }
-    let verb = match args.dry_run {
-        true => "input is valid; would import",
-        false => "imported",
+    let verb = if args.dry_run {
+        "input is valid; would import"
+    } else {
+        "imported"
     };
     let origin = summary.cluster_id.map(|id| format!(" from cluster {id}"));
     let keys = format_keys(rows);

@@ -91,12 +91,13 @@ impl ForwardPipes {
         if refusal.reason == Reason::UseUnary {
             pipe.lock().no_gets_until = clock::now().plus(LARGE_VALUES_FOR);
         }
-        let may_succeed = match refusal.indefinite {
-            true => call.is_get(),
-            false => matches!(
+        let may_succeed = if refusal.indefinite {
+            call.is_get()
+        } else {
+            matches!(
                 refusal.reason,
                 Reason::WrongChain | Reason::NotReady | Reason::TooStale | Reason::UseUnary
-            ),
+            )
         };
         let is_final = !may_succeed || clock::now() >= deadline;
         is_final.then_some(CallResponse::Refused(refusal))

@@ -24,7 +24,8 @@ pub(super) struct Aliases {
 impl Aliases {
     /// Returns the aliases of a client that supports these levels, if it needs any.
     pub(super) fn of(speaks: Option<&wire::Speaks>) -> Option<Self> {
-        let knows_merges = speaks.is_some_and(|it| it.newest_level >= Level::RELEASE_0_5.get());
+        let knows_merges =
+            speaks.is_some_and(|range| range.newest_level >= Level::RELEASE_0_5.get());
         let (holders, is_sdk) = (BTreeMap::new(), speaks.is_some());
         (!knows_merges).then_some(Self { holders, is_sdk })
     }
@@ -56,9 +57,10 @@ impl Aliases {
         match to {
             CallResponse::Refused(refusal) if refusal.chain.is_some() => {
                 self.update(topology, named);
-                match self.is_sdk {
-                    true => topology.alias_route(refusal, named),
-                    false => topology.rename_route(refusal, named),
+                if self.is_sdk {
+                    topology.alias_route(refusal, named)
+                } else {
+                    topology.rename_route(refusal, named)
                 }
             }
             CallResponse::Page(page) => page.shard = named,
@@ -70,7 +72,7 @@ impl Aliases {
         if self.holders.len() > 2 * RETIRED_MAX {
             self.holders.clear();
         }
-        match topology.chain(named).filter(|it| it.shard != named) {
+        match topology.chain(named).filter(|chain| chain.shard != named) {
             Some(holder) => self.holders.insert(named, holder.shard),
             None => self.holders.remove(&named),
         };

@@ -30,8 +30,8 @@ pub(in crate::runtime::server) enum Agent {
 
 impl Agent {
     fn of(metadata: &MetadataMap) -> Self {
-        let name = metadata.get("user-agent").map(|it| it.as_bytes());
-        let is = |prefix: &str| name.is_some_and(|it| it.starts_with(prefix.as_bytes()));
+        let name = metadata.get("user-agent").map(|header| header.as_bytes());
+        let is = |prefix: &str| name.is_some_and(|agent| agent.starts_with(prefix.as_bytes()));
         if is("catena-client/0.3.") || is("catena-client/0.4.") {
             Self::BeforeMerges
         } else if is("tonic/") && !is_forwarded(metadata) {

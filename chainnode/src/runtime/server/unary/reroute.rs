@@ -113,7 +113,10 @@ impl KvService {
             return false;
         }
         let topology = &self.ctx.topology;
-        let learned = refusal.chain.as_ref().is_some_and(|it| topology.learn(it));
+        let learned = refusal
+            .chain
+            .as_ref()
+            .is_some_and(|chain| topology.learn(chain));
         let parts = topology.subranges(range).ok();
         let has_moved = match &parts {
             Some(parts) => parts.iter().any(|part| Some(part.chain.shard) != tried),
@@ -122,7 +125,7 @@ impl KvService {
         };
         let is_merging = refusal.retry_after == Some(MERGE_RETRY_AFTER)
             || tried.is_some_and(|shard| topology.is_merging(shard))
-            || (refusal.chain.as_ref()).is_some_and(|it| topology.is_superseded(it));
+            || (refusal.chain.as_ref()).is_some_and(|chain| topology.is_superseded(chain));
         let me = self.ctx.identity.node;
         if !(learned || has_moved || is_merging || topology.is_splitting(&range.start, me)) {
             return false;

@@ -41,15 +41,15 @@ impl KvService {
         // The first chain may end before the range, and one more starts the next page.
         let mut chains = topology.chains_in(&range, most + 2);
         if (by.agent).sees_aliases(call.chains_max == Some(ROUTES_OF_0_2)) {
-            let divided = chains.iter().flat_map(|it| topology.with_aliases(it));
+            let divided = chains.iter().flat_map(|chain| topology.with_aliases(chain));
             chains = divided.collect();
         }
         chains.retain(|chain| chain.range.overlap(&range).is_some());
-        let next = chains.get(most).map(|it| it.range.start.clone());
+        let next = chains.get(most).map(|first| first.range.start.clone());
         chains.truncate(most);
-        let mut nodes = Vec::from_iter(chains.iter().flat_map(|it| topology.nodes_of(it)));
-        nodes.sort_by_key(|it| it.node);
-        nodes.dedup_by_key(|it| it.node);
+        let mut nodes = Vec::from_iter(chains.iter().flat_map(|chain| topology.nodes_of(chain)));
+        nodes.sort_by_key(|node| node.node);
+        nodes.dedup_by_key(|node| node.node);
         let page = RoutesPage {
             cluster: self.ctx.identity.cluster,
             chains,

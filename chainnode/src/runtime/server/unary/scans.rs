@@ -188,9 +188,10 @@ impl ShardScan {
     }
 
     fn resume_after(&mut self, last: &Bytes, reverse: bool) {
-        match reverse {
-            true => self.range.end = Some(last.clone()),
-            false => self.range.start = key_after(last),
+        if reverse {
+            self.range.end = Some(last.clone())
+        } else {
+            self.range.start = key_after(last)
         }
     }
 
@@ -373,9 +374,10 @@ impl KvService {
             let Some(chain) = chain else {
                 let parts = self.subranges(&range, &by).await?.into_iter();
                 let parts = parts.map(|part| (Some(part.chain), part.range));
-                match call.reverse {
-                    true => ranges.extend(parts),
-                    false => ranges.extend(parts.rev()),
+                if call.reverse {
+                    ranges.extend(parts)
+                } else {
+                    ranges.extend(parts.rev())
                 }
                 continue;
             };

@@ -128,7 +128,9 @@ impl KvService {
             WriteOrBatch::Batch(call) => (call.header, call.batch.first_key().cloned()),
             WriteOrBatch::Transaction(call) => (call.header, Some(call.transaction.home_key())),
         };
-        let named = session.map(|it| it.shard_id).filter(|shard| *shard != 0);
+        let named = session
+            .map(|session| session.shard_id)
+            .filter(|shard| *shard != 0);
         let (Some(named), Some(key)) = (named.map(ShardId::new), &key) else {
             return Ok(());
         };
@@ -141,7 +143,12 @@ impl KvService {
         }
         let shard_of = |chain: ChainConfig| std::future::ready(Ok(chain.shard));
         let shard = self.routed(key, by, shard_of).await?;
-        if self.ctx.topology.lineage(shard).any(|it| it == named) {
+        if self
+            .ctx
+            .topology
+            .lineage(shard)
+            .any(|ancestor| ancestor == named)
+        {
             return Ok(());
         }
         Err(invalid(format_args!(

@@ -204,8 +204,9 @@ mod tests {
             let key = read.expect("ready").expect("no error").map(|get| get.key);
             assert_eq!(key, is_decoded.then(|| "k".into()), "{parts:?}");
             let mut body = Replayed { frames, rest };
-            let next = || poll_fn(|it| Pin::new(&mut body).poll_frame(it)).now_or_never()?;
-            let kept = std::iter::from_fn(next).filter_map(|it| it.ok()?.into_data().ok());
+            let next =
+                || poll_fn(|context| Pin::new(&mut body).poll_frame(context)).now_or_never()?;
+            let kept = std::iter::from_fn(next).filter_map(|frame| frame.ok()?.into_data().ok());
             assert_eq!(kept.collect::<Vec<_>>(), parts);
         }
     }

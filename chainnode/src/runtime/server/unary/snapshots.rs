@@ -55,7 +55,11 @@ impl KvService {
         let shards = ranges.iter().rev().map(|(shard, _)| *shard).collect();
         let mut local = Vec::with_capacity(ranges.len());
         for (id, range) in ranges {
-            let chain = self.ctx.topology.chain(id).filter(|it| it.shard == id);
+            let chain = self
+                .ctx
+                .topology
+                .chain(id)
+                .filter(|chain| chain.shard == id);
             let shard = chain.and_then(|chain| self.local(&chain));
             let shard = shard.ok_or_else(|| self.ctx.refusals.wrong_chain(id))?;
             local.push((shard, range));

@@ -47,8 +47,9 @@ impl KvService {
                 Err(refusal) => return refusal,
             };
             // A bare seq stays bare, since the next log has other recoveries.
-            let is_reached =
-                |it: &WatchPosition| watch.position().is_some_and(|at| at.seq == it.seq);
+            let is_reached = |position: &WatchPosition| {
+                watch.position().is_some_and(|at| at.seq == position.seq)
+            };
             let mut at = subscriber.at.filter(is_reached).or(watch.position());
             match &end {
                 WatchEnd::Damaged { .. } => {
@@ -58,7 +59,9 @@ impl KvService {
                 WatchEnd::Split { child, .. }
                     if child.shard != named && child.range.start >= first_key =>
                 {
-                    registration.into_iter().for_each(|it| watches.linger(it));
+                    registration
+                        .into_iter()
+                        .for_each(|registered| watches.linger(registered));
                     return self.end_refusal(named, &log, at, &end);
                 }
                 WatchEnd::Split { at: seq, child } => {
@@ -83,7 +86,7 @@ impl KvService {
             }
             // The client searches the parent of its own shard by itself, wherever that is now.
             let parent = topology.parent(log.id);
-            let parent = parent.filter(|it| log.id != named || !self.is_running(*it));
+            let parent = parent.filter(|parent| log.id != named || !self.is_running(*parent));
             let seq = at.map_or(Seq::ZERO, |at| at.seq);
             let has_log = |shard| self.readable_log(shard).is_some();
             lead = match trail.next((lead, parent), (seq, end), has_log) {
@@ -110,7 +113,9 @@ impl KvService {
         let me = self.ctx.identity;
         self.ctx.topology.shard(shard).filter(|local| {
             let replica = local.replica.read();
-            let member = replica.chain().and_then(|it| it.member(me.node, me.disk));
+            let member = replica
+                .chain()
+                .and_then(|chain| chain.member(me.node, me.disk));
             member.is_some() || replica.is_merged() || replica.seal().is_some()
         })
     }
@@ -178,9 +183,10 @@ impl KvService {
             };
             for batch in batches {
                 check_client_support(call, &batch)?;
-                let batches = match call.previous_wanted {
-                    true => self.with_previous(shard, batch).await,
-                    false => vec![batch],
+                let batches = if call.previous_wanted {
+                    self.with_previous(shard, batch).await
+                } else {
+                    vec![batch]
                 };
                 for batch in batches {
                     let mut message = batch.into();
@@ -229,8 +235,10 @@ impl KvService {
             }
             // A bare seq may be from before the shard was split off, and so in its parent's log.
             WatchEnd::Compacted { .. } if at.is_some_and(|at| at.recovered.is_none()) => {
-                let parent = topology.parent(named).filter(|it| self.is_running(*it));
-                parent.and_then(|it| topology.chain(it))
+                let parent = topology
+                    .parent(named)
+                    .filter(|parent| self.is_running(*parent));
+                parent.and_then(|parent| topology.chain(parent))
             }
             _ if refusal.reason == Reason::NotReady => topology.chain(named),
             _ => None,

@@ -72,8 +72,9 @@ fn may_descend(topology: &Topology, shard: ShardId, named: ShardId) -> bool {
     let config = topology.config();
     let into = |shard: &ShardId| Some(config.retired.get(shard)?.into);
     let heirs = std::iter::successors(Some(named), into).take(RETIRED_MAX);
-    let heirs = Vec::from_iter(heirs.chain(topology.chain(named).map(|it| it.shard)));
-    (topology.lineage(shard)).any(|it| heirs.contains(&it) || topology.is_forgotten(it))
+    let heirs = Vec::from_iter(heirs.chain(topology.chain(named).map(|chain| chain.shard)));
+    (topology.lineage(shard))
+        .any(|ancestor| heirs.contains(&ancestor) || topology.is_forgotten(ancestor))
 }
 
 /// Divides subranges further at the first keys of merged shards that have a position. Returns each
@@ -296,13 +297,15 @@ impl KvService {
         let mut restarted = if watch.call.header.forwarded {
             self.only_part(watch, &subranges).map_err(|_| refusal)?
         } else {
-            let new = |it: Subrange| watch.part(it.chain.shard, it.range, None);
+            let new = |subrange: Subrange| watch.part(subrange.chain.shard, subrange.range, None);
             subranges.into_iter().map(new).collect()
         };
         if let Some((first, shard)) = restarted.first_mut().zip(part.subscriber.pinned) {
             first.subscriber.pinned = Some(shard);
         }
-        restarted.iter_mut().for_each(|it| it.wait = part.wait);
+        restarted
+            .iter_mut()
+            .for_each(|other| other.wait = part.wait);
         Ok(restarted)
     }
 }
@@ -317,8 +320,9 @@ async fn join(
 ) -> Result<Vec<ShardWatch>, Refusal> {
     let (range, left) = (part.subscriber.range.clone(), ShardId::new(merge.shard_id));
     let seams = watch.outlet.seams.as_ref();
-    let joined = seams.and_then(|it| {
-        it.lock()
+    let joined = seams.and_then(|seams| {
+        seams
+            .lock()
             .arrive(Stream { range, at }, left, &merge.start_key)
     });
     let Some(Joined {

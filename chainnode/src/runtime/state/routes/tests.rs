@@ -35,7 +35,9 @@ pub(in crate::runtime::state) fn topology() -> Topology {
 }
 
 fn shard_of(topology: &Topology, key: &str) -> Option<u64> {
-    topology.chain_of(key.as_bytes()).map(|it| it.shard.get())
+    topology
+        .chain_of(key.as_bytes())
+        .map(|chain| chain.shard.get())
 }
 
 #[test]
@@ -94,7 +96,7 @@ pub(in crate::runtime::state) fn after_merges(
 
 fn shards_in(topology: &Topology, start: &'static str, count_max: usize) -> Vec<u64> {
     let chains = topology.chains_in(&chain(0, 0, start, "").range, count_max);
-    chains.iter().map(|it| it.shard.get()).collect()
+    chains.iter().map(|chain| chain.shard.get()).collect()
 }
 
 #[test]

@@ -193,9 +193,10 @@ impl ApplyThread {
             let began = clock::now();
             let done = self.work(work).and_then(|()| {
                 let space = &self.space;
-                let every = match space.is_tight() {
-                    true => FLUSH_EVERY_TIGHT,
-                    false => FLUSH_EVERY,
+                let every = if space.is_tight() {
+                    FLUSH_EVERY_TIGHT
+                } else {
+                    FLUSH_EVERY
                 };
                 let is_large = self.unflushed_bytes >= FLUSH_BYTES
                     && !space.flush_failed.load(Ordering::Relaxed);
@@ -257,9 +258,10 @@ impl ApplyThread {
             return Duration::ZERO;
         }
         let has_failed = self.space.flush_failed.load(Ordering::Relaxed);
-        match self.unflushed_bytes > 0 || has_failed || !self.waiting.is_empty() {
-            true => FLUSH_EVERY_TIGHT,
-            false => FLUSH_EVERY,
+        if self.unflushed_bytes > 0 || has_failed || !self.waiting.is_empty() {
+            FLUSH_EVERY_TIGHT
+        } else {
+            FLUSH_EVERY
         }
     }
 

@@ -112,7 +112,8 @@ impl World {
 
     /// Returns the keys that the selected shard's log covers at `seq`.
     pub(super) fn keys_at(&self, seq: Seq) -> KeyRange {
-        let first = (self.configs.first()).map_or_else(|| self.range(), |it| it.range.clone());
+        let first =
+            (self.configs.first()).map_or_else(|| self.range(), |config| config.range.clone());
         let changed = self.oracle.ends.range(..seq).next_back();
         KeyRange {
             start: first.start,

@@ -41,9 +41,10 @@ pub(super) fn access_changes(
 ) -> Vec<AccessChange> {
     let mut all = Vec::new();
     for (name, role) in wanted.roles.clone() {
-        all.push(match table.roles.contains_key(&name) {
-            true => AccessChange::Grant(name, role),
-            false => AccessChange::AddRole(name, role),
+        all.push(if table.roles.contains_key(&name) {
+            AccessChange::Grant(name, role)
+        } else {
+            AccessChange::AddRole(name, role)
         });
     }
     for (name, User { roles, tokens }) in wanted.users.clone() {

@@ -120,7 +120,8 @@ async fn may_be_interrupted(job: &Job<'_>) -> bool {
     }
     let mut uploaded = job.source.backup.operations().into_iter();
     let uploaded = uploaded.rfind(|operation| operation.kind() == OperationKind::Restore);
-    is_unfinished == Some(true) || uploaded.is_some_and(|it| it.range == all && !it.complete)
+    is_unfinished == Some(true)
+        || uploaded.is_some_and(|shard| shard.range == all && !shard.complete)
 }
 
 /// Counts the keys of `batch` that the cluster has in another version, unless a client wrote that

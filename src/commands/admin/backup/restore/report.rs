@@ -186,9 +186,9 @@ impl Report {
         if !self.partial {
             return output.line(until.as_bytes());
         }
-        let restored = self.shards.iter().map(|it| {
-            let until = it.complete_until.as_deref().unwrap_or("its full copy");
-            vec![it.shard.to_string(), until.to_owned()]
+        let restored = self.shards.iter().map(|shard| {
+            let until = shard.complete_until.as_deref().unwrap_or("its full copy");
+            vec![shard.shard.to_string(), until.to_owned()]
         });
         let omitted = plan.omitted.iter();
         let omitted = omitted.map(|shard| vec![shard.to_string(), "not restored".to_owned()]);
