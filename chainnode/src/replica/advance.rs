@@ -142,7 +142,8 @@ impl Replica {
         } else if has_committed && self.head_refusal().is_none() {
             self.clock.run_after_commit(now);
         } else {
-            // X1: no client can renew a TTL now, so this time must not count against it.
+            // X1: a write is in flight, or the head refuses writes. If no commit follows soon, no
+            // client can renew a TTL, so that time must not count against it.
             self.clock.stop_soon(now);
         }
     }

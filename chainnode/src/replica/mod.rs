@@ -211,8 +211,8 @@ impl Replica {
             Input::Asked => self.record_activity(now, out),
             Input::Timer(timer) => self.on_timer(now, timer, out),
         }
-        // A handler records what its input means, and leaves the consequences to `advance`. No
-        // handler can therefore forget one.
+        // Committing, forwarding and applying records follow from the state, whichever input has
+        // changed it. They are left to `advance`, so that no handler can forget them.
         self.advance(now, out);
         self.check_invariants();
     }

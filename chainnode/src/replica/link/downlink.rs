@@ -93,7 +93,8 @@ impl Replica {
             }
         };
         // M4: commits do not wait for a learner, so only a pin keeps the records that it needs
-        // next. A successor needs none: only committed records are trimmed, and it has those.
+        // next. A successor gets none: no new record commits until it has caught up. If records
+        // that it lacks are trimmed meanwhile, a new handshake decides how to continue.
         if !welcome.scan_wanted {
             if learner {
                 self.log_pins.begin(now, from, welcome.resume_after);

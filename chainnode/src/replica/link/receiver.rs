@@ -94,8 +94,8 @@ impl UpLink {
 
     /// Notes that messages to `peer` may have been lost.
     pub(super) fn on_link_lost(&mut self, peer: NodeId) {
-        // Each `Commit` has the complete status, so one more replaces all that were lost, and the
-        // link can stay.
+        // Each `Commit` has all positions, so one more replaces those that were lost, and the link
+        // can stay. A lost round is not repeated: the head starts another.
         self.must_resend |= self.peer == peer;
     }
 

@@ -376,8 +376,8 @@ impl DownLink {
     /// Returns the last position that the follower may receive.
     fn send_limit(&self, log: &LogWindow, state: &Outgoing) -> Seq {
         if self.is_learner && !state.mutant.is(Mutant::LearnerUncommitted) {
-            // L4: committed records are the same on every member, so a learner can change its
-            // source without truncating anything.
+            // L4: committed records are the same on every member, so what a learner receives fits
+            // the log of any other source.
             state.commit
         } else {
             // A successor gets records before they are durable here, so that all members sync in

@@ -48,8 +48,9 @@ impl Replica {
         }
         match self.compare_logs(&hello) {
             LogMatch::Resume(at) => {
-                // L2: the rest came from a head that has lost it, or was replaced. It cannot be
-                // committed, because the in-sync sender would have it.
+                // L2: at a member, the rest came from a head that has lost it, or was replaced. It
+                // cannot be committed, because the in-sync predecessor would have it. A learner may
+                // only be ahead of its source's commit point, and then gets the records again.
                 if at < self.log.last() {
                     self.truncate_log(at, out);
                     if !self.has_mutant(Mutant::CutKeepsLinkDown) {
@@ -160,7 +161,8 @@ impl Replica {
         if let Some(round) = forward.round {
             self.on_round_down(now, round, forward.link);
         }
-        // R2: only the head sees a round return. The others learn from this that all have promised.
+        // R2: a round is complete once it has returned to the head. The other members learn from
+        // this field that all have promised.
         if let Some(round) = forward.completed {
             self.lease.complete(round);
         }

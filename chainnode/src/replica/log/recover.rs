@@ -328,8 +328,9 @@ impl Replica {
     /// Truncates the log after `after`, together with all that is derived from it (rules L2, L3).
     pub(in crate::replica) fn truncate_log(&mut self, after: Seq, out: &mut Outputs) {
         let from = self.log.last();
-        // L2: all that `push_group` derives from a record is undone with it. L3: the log gets a new
-        // generation, so the sync of a truncated record does not count for its replacement.
+        // L2: all that `push_group` derives from a record is undone with it, except the log time.
+        // L3: the log gets a new generation, so the sync of a truncated record does not count for
+        // its replacement.
         self.log.truncate(after);
         self.overlay.truncate(after);
         self.sessions.truncate(after);

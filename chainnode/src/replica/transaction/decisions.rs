@@ -195,8 +195,8 @@ impl Replica {
             resolution.acknowledge(&chain.range, self.position_at(batch.next.prev()));
         }
         let head = &mut self.transactions.head;
-        // T7: a failover could still truncate the decision, after which no shard may have applied
-        // it.
+        // T7: a failover could still truncate the decision, so no other shard may get it before its
+        // commit.
         for message in resolution.messages(attempt) {
             head.outbox.push(batch.next.prev(), message);
         }

@@ -154,8 +154,8 @@ fn effect(
         at, full_value_max, ..
     }: RecordContext,
 ) -> Result<Changed<Option<Effect>>, Refusal> {
-    // The record has the deadline and the final value, not the TTL and the operation. Members thus
-    // apply it without a clock, and all get the same row.
+    // The record has the deadline instead of the TTL, and the resulting value or an append delta
+    // instead of the operation. Members thus apply it without a clock, and all get the same row.
     let kept = found.and_then(|row| row.expires);
     let until = |ttl: Option<std::time::Duration>| {
         ttl.map(|ttl| at.plus_ms(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)))

@@ -235,7 +235,8 @@ impl Replica {
             }
             Command::RaiseVersions(floor) => {
                 let committed_at = self.raise_versions(batch, floor)?;
-                // V1: a raise has no record of its own, and repeating it changes nothing.
+                // V1: a raise logs at most a skip. It stores no result in the session, because
+                // repeating it changes nothing.
                 let outcome = Outcome::Written { version: floor };
                 return Ok(Some((committed_at, outcome, None)));
             }
