@@ -5,6 +5,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "runtime: concurrent requests")]
 
+mod gather;
 mod silence;
 #[cfg(test)]
 mod tests;
@@ -13,12 +14,9 @@ mod view;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
-
-use self::silence::are_given_up;
+use self::gather::gather;
+pub(super) use self::silence::Needs;
 pub use self::view::{ClusterView, MasterResponse, NodeResponse};
-use self::view::{MASTERS_LISTED_MAX, Responses};
 use super::{ClusterStatus, ProcessStatus};
 use crate::connector::without_scheme;
 use crate::error::unlocated;
@@ -27,9 +25,6 @@ use crate::{Cause, Connector, Error};
 /// Upper bound on the timeout of one status request. A process in the same data center responds
 /// within a millisecond; a host that has just failed delays a poll by this much.
 pub(super) const STATUS_TIMEOUT_MAX: Duration = Duration::from_secs(1);
-/// Minimum wait, after the last response, for processes that the cluster has given up on. One that
-/// has just returned, or that only the masters cannot reach, responds within this time.
-const PATIENCE_MIN: Duration = Duration::from_millis(150);
 
 /// Maximum number of concurrent status requests. It bounds the sockets that a poll of a large
 /// cluster uses.
@@ -105,73 +100,20 @@ impl ClusterMonitor {
     /// # Errors
     /// The same as [`ClusterView::from_responses`]. A single response is enough to succeed.
     pub async fn poll(&self) -> Result<ClusterView, Error> {
-        let responses = self.query_all().await;
+        self.poll_for(Needs::LiveProcesses).await
+    }
+
+    /// Like [`Self::poll`], for a caller that may need fewer responses.
+    pub(super) async fn poll_for(&self, needs: Needs) -> Result<ClusterView, Error> {
+        let request = |addr: String| {
+            let (connector, timeout) = (self.connector.clone(), self.timeout);
+            async move { query(&connector, &addr, timeout).await }
+        };
+        let responses = gather(&self.endpoints, needs, request).await;
         let mut view = ClusterView::from_responses(responses)?;
         view.connector = self.connector.clone();
         Ok(view)
     }
-
-    async fn query_all(&self) -> Responses {
-        let started = Instant::now();
-        let mut responses = Responses::new();
-        // The addresses that are queued or in flight.
-        let mut awaited = self.endpoints.clone();
-        let mut queued = self.endpoints.clone();
-        let mut in_flight = JoinSet::new();
-        loop {
-            while in_flight.len() < REQUESTS_IN_FLIGHT_MAX
-                && let Some(addr) = queued.pop_first()
-            {
-                let (connector, timeout) = (self.connector.clone(), self.timeout);
-                in_flight.spawn(async move {
-                    let response = query(&connector, &addr, timeout).await;
-                    (addr, response)
-                });
-            }
-            // On a slow network or a busy machine, the other responses have taken longer too.
-            let patience = PATIENCE_MIN + started.elapsed();
-            let next = match timeout(patience, in_flight.join_next()).await {
-                Ok(next) => next,
-                Err(_) if are_given_up(&awaited, &responses) => break,
-                Err(_) => in_flight.join_next().await,
-            };
-            let Some(joined) = next else { break };
-            // If a task panics, its address stays awaited and is reported as down.
-            let Ok((addr, response)) = joined else {
-                continue;
-            };
-            for named in response.iter().flat_map(addresses_in) {
-                if !responses.contains_key(&named) && awaited.insert(named.clone()) {
-                    queued.insert(named);
-                }
-            }
-            awaited.remove(&addr);
-            responses.insert(addr, response);
-        }
-        let why = format!("no response within {}ms", started.elapsed().as_millis());
-        responses.extend(awaited.into_iter().map(|addr| (addr, Err(why.clone()))));
-        responses
-    }
-}
-
-/// Returns the addresses of all nodes and masters that a response names.
-fn addresses_in(status: &ProcessStatus) -> Vec<String> {
-    let (config, masters): (_, Vec<String>) = match status {
-        ProcessStatus::Node(node) => {
-            let current = node.config.iter().flat_map(|c| &c.masters);
-            let current = current.map(|info| info.addr.clone());
-            (&node.config, current.chain(node.masters.clone()).collect())
-        }
-        ProcessStatus::Master(master) => {
-            let masters = master.masters.iter().map(|info| info.addr.clone());
-            (&master.config, masters.collect())
-        }
-    };
-    let nodes = config.iter().flat_map(|c| &c.nodes).map(|n| n.addr.clone());
-    nodes
-        .chain(masters.into_iter().take(MASTERS_LISTED_MAX))
-        .filter(|addr| !addr.is_empty())
-        .collect()
 }
 
 /// Requests a status. The name's lookup may take all of `timeout`, and the request only a part.

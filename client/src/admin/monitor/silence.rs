@@ -13,8 +13,22 @@ use catena_proto::wire;
 use super::view::Responses;
 use crate::admin::ProcessStatus;
 
-/// Returns true if there is a leader, and it knows of no live process at any of `awaited`.
-pub(super) fn are_given_up(awaited: &BTreeSet<String>, responses: &Responses) -> bool {
+/// The responses that the caller of a poll needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::admin) enum Needs {
+    /// Those of all processes that may be alive.
+    LiveProcesses,
+    /// Those of the masters' leader and of a majority.
+    Leader,
+}
+
+/// Returns true if there is a leader, and no process at any of `awaited` is both needed and alive
+/// as far as it knows.
+pub(super) fn are_given_up(
+    awaited: &BTreeSet<String>,
+    responses: &Responses,
+    needs: Needs,
+) -> bool {
     let masters = || {
         let statuses = responses.values().flatten();
         statuses.filter_map(|status| match status {
@@ -28,7 +42,8 @@ pub(super) fn are_given_up(awaited: &BTreeSet<String>, responses: &Responses) ->
     };
     // A leader that is cut off reaches nobody, and says nothing about the others.
     let has_majority = 2 * masters().count() > leader.masters.len();
-    has_majority && !live_addresses(leader).any(|addr| awaited.contains(addr))
+    let awaits_live = || live_addresses(leader).any(|addr| awaited.contains(addr));
+    has_majority && (needs == Needs::Leader || !awaits_live())
 }
 
 /// Returns the addresses of the processes that `leader` hears from.

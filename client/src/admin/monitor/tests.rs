@@ -1,8 +1,13 @@
 //! Tests of how status responses are matched to nodes and masters.
 
+use std::sync::atomic::{AtomicU32, Ordering};
+
 use catena_proto::ids::{ClusterId, MasterId};
 use catena_proto::wire;
 
+use super::gather::addresses_in;
+use super::silence::are_given_up;
+use super::view::Responses;
 use super::*;
 
 fn config(version: u64) -> wire::ClusterConfig {
@@ -176,8 +181,7 @@ fn no_response_at_all_is_unavailable() {
     assert!(error.is_unavailable(), "{error}");
 }
 
-#[test]
-fn a_poll_ends_early_only_for_processes_that_a_leader_takes_for_down() {
+fn leader_without_master_3() -> Box<wire::MasterStatusResponse> {
     let Ok(ProcessStatus::Master(mut leader)) = master(1, "leader", 3) else {
         unreachable!("a master's status");
     };
@@ -185,6 +189,12 @@ fn a_poll_ends_early_only_for_processes_that_a_leader_takes_for_down() {
         detail: catena_proto::report::master_unreachable_detail(MasterId::new(3)),
         ..Default::default()
     });
+    leader
+}
+
+#[test]
+fn a_poll_ends_early_only_for_processes_that_a_leader_takes_for_down() {
+    let mut leader = leader_without_master_3();
     for (node_id, state) in [(1, "excluded"), (2, "suspect")] {
         leader.nodes.push(wire::NodeView {
             node_id,
@@ -196,7 +206,11 @@ fn a_poll_ends_early_only_for_processes_that_a_leader_takes_for_down() {
     let follower = ("m:2".to_owned(), master(2, "follower", 3));
     let ends = |awaited: &str, responses: &[_]| {
         let awaited = awaited.split(' ').map(str::to_owned).collect();
-        are_given_up(&awaited, &responses.iter().cloned().collect())
+        are_given_up(
+            &awaited,
+            &responses.iter().cloned().collect(),
+            Needs::LiveProcesses,
+        )
     };
     let both = [leader, follower];
     assert!(ends("m:3 h:2 replaced:1", &both));
@@ -204,4 +218,49 @@ fn a_poll_ends_early_only_for_processes_that_a_leader_takes_for_down() {
     assert!(!ends("m:2", &both), "the leader reaches master 2");
     assert!(!ends("h:2", &both[..1]), "the leader has no majority");
     assert!(!ends("h:2", &both[1..]), "there is no leader");
+}
+
+/// Returns true if a poll ends although master 3 never responds. Master 1 responds to its `n`th
+/// request, counted from 0, with `first(n)`.
+async fn ends_without_master_3(
+    needs: Needs,
+    first: impl Fn(u32) -> Result<ProcessStatus, String>,
+) -> bool {
+    let requests = AtomicU32::new(0);
+    let query = |addr: String| {
+        let response = match addr.as_str() {
+            "m:1" => Some(first(requests.fetch_add(1, Ordering::Relaxed))),
+            "m:2" => Some(master(2, "follower", 3)),
+            "m:3" => None,
+            _ => Some(down()),
+        };
+        async move {
+            match response {
+                Some(response) => response,
+                None => std::future::pending().await,
+            }
+        }
+    };
+    let endpoints = BTreeSet::from(["m:1".to_owned(), "m:3".to_owned()]);
+    let poll = gather(&endpoints, needs, query);
+    let ended = tokio::time::timeout(Duration::from_secs(60), poll).await;
+    ended.is_ok_and(|responses| responses["m:2"].is_ok() && responses["m:3"].is_err())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_poll_ends_when_the_masters_give_up_after_their_first_response() {
+    let elected_and_then_informed = |request| match request {
+        0 => master(1, "candidate", 3),
+        1 => master(1, "leader", 3),
+        _ => Ok(ProcessStatus::Master(leader_without_master_3())),
+    };
+    assert!(ends_without_master_3(Needs::LiveProcesses, elected_and_then_informed).await);
+    let never_informed = |_| master(1, "leader", 3);
+    assert!(!ends_without_master_3(Needs::LiveProcesses, never_informed).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_poll_for_the_leader_waits_for_no_other_process() {
+    assert!(ends_without_master_3(Needs::Leader, |_| master(1, "leader", 3)).await);
+    assert!(!ends_without_master_3(Needs::Leader, |_| master(1, "candidate", 3)).await);
 }

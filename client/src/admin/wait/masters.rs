@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use super::{Check, Progress, pending};
+use crate::admin::monitor::Needs;
 use crate::admin::{ClusterMonitor, ClusterView};
 
 /// The state of the masters that [`ClusterMonitor::wait_for_masters`] waits for. Each variant holds
@@ -25,7 +26,9 @@ impl ClusterMonitor {
     ///
     /// Calls `on_progress` after each poll that does not end the wait.
     pub async fn wait_for_masters(&self, goal: MastersGoal, on_progress: impl FnMut(&Progress)) {
-        self.poll_until(on_progress, |view| check(view, goal)).await;
+        // A new leader needs a second to find out that a master is silent.
+        self.poll_for_until(Needs::Leader, on_progress, |view| check(view, goal))
+            .await;
     }
 }
 

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 pub use self::chain::ChainGoal;
 pub use self::masters::MastersGoal;
+use super::monitor::Needs;
 use super::{ClusterMonitor, ClusterView};
 
 /// Pause between two polls of the cluster.
@@ -66,11 +67,22 @@ impl ClusterMonitor {
     /// Polls the cluster until `check` returns `Break`, and returns that value.
     async fn poll_until<T>(
         &self,
+        on_progress: impl FnMut(&Progress),
+        check: impl FnMut(&ClusterView) -> Check<T>,
+    ) -> T {
+        self.poll_for_until(Needs::LiveProcesses, on_progress, check)
+            .await
+    }
+
+    /// Like [`Self::poll_until`], for a `check` that may need fewer responses.
+    async fn poll_for_until<T>(
+        &self,
+        needs: Needs,
         mut on_progress: impl FnMut(&Progress),
         mut check: impl FnMut(&ClusterView) -> Check<T>,
     ) -> T {
         loop {
-            match self.poll().await.map(|view| check(&view)) {
+            match self.poll_for(needs).await.map(|view| check(&view)) {
                 Ok(ControlFlow::Break(result)) => return result,
                 Ok(ControlFlow::Continue(progress)) => on_progress(&progress),
                 Err(error) => on_progress(&Progress::new(error.to_string())),

@@ -39,7 +39,7 @@ impl RaftHandle {
     ) -> Result<Admitted, MembershipError> {
         // Nothing is removed for a master that the leader could not add afterward.
         let newcomer = self.greet(id, addr).await?;
-        let (membership, nodes) = self.membership().await;
+        let (membership, nodes) = self.membership(|member| member == id).await;
         let former = nodes.get(&id);
         if !newcomer.is_new() || former.is_some_and(|node| node.folder == newcomer.node.folder) {
             return Ok(Admitted::Already);

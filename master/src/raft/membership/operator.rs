@@ -59,7 +59,9 @@ impl RaftHandle {
         let settled = settled.metrics(is_settled, "settled");
         // On a timeout, the checks below report the pending change.
         let _ = settled.await;
-        let (membership, nodes) = self.membership().await;
+        let is_silent = |id| self.book.peers.unreachable_for(id).is_some();
+        let needs_probe = |id| needs_probe(change, id, is_silent(id));
+        let (membership, nodes) = self.membership(needs_probe).await;
         match change {
             MembershipChange::Add(id, addr) => {
                 let preview = membership.add(*id).map_err(MembershipError::Refused)?;
@@ -106,8 +108,12 @@ impl RaftHandle {
         }
     }
 
-    /// Returns the current membership and addresses, after probing each master with a handshake.
-    pub(super) async fn membership(&self) -> (RaftMembership, BTreeMap<MasterId, MasterNode>) {
+    /// Returns the current membership and addresses, after probing some masters with a handshake.
+    /// The others do not count as responsive.
+    pub(super) async fn membership(
+        &self,
+        needs_probe: impl Fn(MasterId) -> bool,
+    ) -> (RaftMembership, BTreeMap<MasterId, MasterNode>) {
         let (mut membership, nodes) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
@@ -125,7 +131,9 @@ impl RaftHandle {
         let Some(me) = self.local.handshake().await else {
             return (membership, nodes);
         };
-        let others = nodes.iter().filter(|(id, _)| **id != self.me);
+        let others = nodes
+            .iter()
+            .filter(|(id, _)| **id != self.me && needs_probe(**id));
         let requests = others.map(|(id, node)| {
             let (mut caller, me) = (self.caller(), &me);
             // A change probes three times, and a dead host would use up each timeout.
@@ -309,6 +317,19 @@ pub(super) fn check_address(
     }
 }
 
+/// Returns true if `change` depends on whether master `id` responds now. `is_silent` is true if it
+/// has stopped responding to heartbeats, in which case a probe probably uses up its timeout.
+fn needs_probe(change: &MembershipChange, id: MasterId, is_silent: bool) -> bool {
+    match change {
+        MembershipChange::Transfer(Some(to)) => id == *to,
+        MembershipChange::Transfer(None) => !is_silent,
+        // Whether the master that is removed responds has no effect on the new majority.
+        MembershipChange::Remove(removed) if id == *removed => !is_silent,
+        // A master that has just been started may be needed for the majority.
+        MembershipChange::Add(..) | MembershipChange::Remove(_) => true,
+    }
+}
+
 /// Returns true if Raft is in a joint configuration.
 fn is_joint(members: &openraft::Membership<MasterId, MasterNode>) -> bool {
     members.get_joint_config().len() > 1
@@ -352,5 +373,24 @@ impl<'a> Transfer<'a> {
 impl Drop for Transfer<'_> {
     fn drop(&mut self) {
         self.0.with(|elector, _| elector.on_transfer(None));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_master_is_probed_only_for_a_change_that_depends_on_it() {
+        let (silent, other) = (MasterId::new(1), MasterId::new(2));
+        for (change, expected) in [
+            (MembershipChange::Transfer(None), false),
+            (MembershipChange::Transfer(Some(other)), false),
+            (MembershipChange::Transfer(Some(silent)), true),
+            (MembershipChange::Remove(silent), false),
+            (MembershipChange::Remove(other), true),
+        ] {
+            assert_eq!(needs_probe(&change, silent, true), expected, "{change:?}");
+        }
     }
 }
