@@ -73,6 +73,7 @@ server_files! {
     security {
         tls: Scalar,
         auth: Scalar,
+        tls_dir: PathBuf,
         tls_cert: PathBuf,
         tls_key: PathBuf,
         tls_ca: PathBuf,

@@ -40,6 +40,7 @@ pub(crate) async fn run(start: MasterStartup, security: Security) -> Result<(), 
     options.timing = start.timing;
     options.http_routes = console;
     options.auto_join = start.auto_join;
+    options.ordered_start = start.common.ordered_start;
     options.security = security;
     let starting = Master::start_with(config, options);
     let master = tokio::select! {

@@ -40,6 +40,7 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     let mut options = NodeOptions::default();
     options.memory_budget_bytes = start.memory_budget;
     options.disk_warn_bytes = start.disk_warn;
+    options.ordered_start = start.common.ordered_start;
     let me = Identity::Node(start.node);
     options.http_routes = super::console(me, &start.advertise, &start.common, &security);
     options.security = security;

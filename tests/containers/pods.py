@@ -194,8 +194,9 @@ def environment(pod: Object) -> dict[str, str]:
     for variable in pod["spec"]["containers"][0]["env"]:
         if "valueFrom" not in variable:
             value = re.sub(r"\$\((\w+)\)", lambda found: values[found[1]], variable["value"])
-        elif (field := variable["valueFrom"]["fieldRef"]["fieldPath"]) == "spec.nodeName":
-            value = pod["spec"]["nodeName"]
+        elif "[" not in (field := variable["valueFrom"]["fieldRef"]["fieldPath"]):
+            part, name = field.split(".")
+            value = pod[part][name]
         else:
             value = pod["metadata"]["labels"].get(field.split("'")[1], "")
         values[variable["name"]] = value

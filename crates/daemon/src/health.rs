@@ -3,6 +3,7 @@
 //! Each probe is evaluated when it is requested, so no cached result can outlive a stall.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -15,7 +16,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{self, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use crate::essential;
+use crate::{essential, ordered_start};
 
 /// Time after which the runtime counts as stuck if it has not run a task, or a task has not
 /// yielded. Peers give up on a silent process after about as long.
@@ -38,6 +39,8 @@ pub struct Health(Arc<Probes>);
 struct Probes {
     runtime: Handle,
     readiness: Box<dyn Fn() -> Result<(), String> + Send + Sync>,
+    /// True while the daemon counts as ready because of [`Health::allow_ordered_start`].
+    awaits_later: AtomicBool,
     stopping: watch::Receiver<bool>,
     pending: Arc<Semaphore>,
     watches: Arc<Semaphore>,
@@ -53,10 +56,25 @@ impl Health {
         Self(Arc::new(Probes {
             runtime: Handle::current(),
             readiness: Box::new(readiness),
+            awaits_later: AtomicBool::new(false),
             stopping,
             pending: Arc::new(Semaphore::new(PENDING_MAX)),
             watches: Arc::new(Semaphore::new(WATCHES_MAX)),
         }))
+    }
+
+    /// Reports a starting daemon as ready while it waits for peers that are started only after it
+    /// is. `later` returns their addresses, in the order of their start.
+    #[doc(hidden)]
+    pub fn allow_ordered_start(&self, later: impl Fn() -> Vec<String> + Send + 'static) {
+        let health = self.clone();
+        self.0.runtime.spawn(async move {
+            let is_ready = || (health.0.readiness)().is_ok();
+            tokio::select! {
+                () = ordered_start::follow(&health.0.awaits_later, is_ready, later) => {}
+                () = health.stopped() => {}
+            }
+        });
     }
 
     /// Returns the service `grpc.health.v1.Health`.
@@ -80,6 +98,9 @@ impl Health {
         self.liveness().await?;
         if *self.0.stopping.borrow() {
             return Err("the process is stopping".to_owned());
+        }
+        if self.0.awaits_later.load(Ordering::Relaxed) {
+            return Ok(());
         }
         let probes = Arc::clone(&self.0);
         let ready = async move { (probes.readiness)() };

@@ -24,5 +24,6 @@ pub mod failpoints;
 pub mod health;
 pub mod http;
 pub mod metrics;
+mod ordered_start;
 pub mod private_dir;
 pub mod stderr;

@@ -120,6 +120,9 @@ pub struct MasterOptions {
     /// directory, in place of a silent member with that ID. With an empty directory, it waits for
     /// that itself.
     pub auto_join: bool,
+    /// True if each master of `masters` may be started only once the previous one is ready.
+    #[doc(hidden)]
+    pub ordered_start: bool,
 }
 
 /// The way in which a master with an empty data directory starts.
@@ -242,6 +245,7 @@ impl Master {
             security,
             http_routes,
             auto_join,
+            ordered_start,
         } = options;
         let (beginning, bootstrap) = resolve_start_mode(&config, &security)?;
         let store = config
@@ -262,7 +266,10 @@ impl Master {
             me: config.master,
             addr: config.advertise.clone(),
             http: http.to_string(),
-            listed: (1..).map(MasterId::new).zip(config.masters).collect(),
+            listed: (1..)
+                .map(MasterId::new)
+                .zip(config.masters.clone())
+                .collect(),
             dir: config.dir.clone(),
             beginning,
             speaks: config.speaks.clone(),
@@ -303,6 +310,11 @@ impl Master {
         let leader = essential::spawn("leader", leader.run());
         let probed = Arc::clone(&context);
         let health = Health::new(move || http::readiness(&probed), context.stop.subscribe());
+        if ordered_start {
+            let position = usize::try_from(config.master.get()).unwrap_or(usize::MAX);
+            let later = config.masters.get(position..).unwrap_or_default().to_vec();
+            health.allow_ordered_start(move || later.clone());
+        }
         let routes = http::routes(&context, inbox.clone()).merge(http_routes);
         catena_daemon::http::start(http_socket, pool, security, routes, health.clone())
             .await

@@ -11,6 +11,7 @@ use catena_input::quantity;
 use catena_master::raft::Timing;
 use catena_master::runtime::{Bootstrap, StartMode};
 use catena_master::state::bootstrap::even_split_keys;
+use catena_proto::access::Identity;
 use catena_proto::ids::MasterId;
 use catena_proto::limits::{KEY_BYTES_MAX, MASTERS_MAX};
 use catena_proto::settings::{Settings, names};
@@ -28,7 +29,8 @@ pub(crate) const REPLICAS_DEFAULT: u32 = 3;
 /// Arguments of `catena serve master`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct MasterFlags {
-    /// Master ID, from 1; in a new cluster, this master's position in --masters (required)
+    /// Master ID, from 1; in a new cluster, this master's position in --masters (required without
+    /// --pod-name)
     #[arg(long, env = "CATENA_MASTER_ID", value_name = "N")]
     master_id: Option<u64>,
     #[command(flatten)]
@@ -107,8 +109,10 @@ fn merge(flags: MasterFlags, file: &str) -> Result<MasterStartup, Failure> {
     let auto_join = auto_join || flags.auto_join;
     let beginning = beginning(flags.clone(), &mut file, &mut warnings)?;
     let beginning = beginning.or(auto_join.then_some(StartMode::Join));
-    let id = process_id("master_id", flags.master_id, file.master_id.take())?;
-    let mut common = CommonConfig::resolve(flags.common, file.take_common(), DEFAULT_PORT)?;
+    let id = flags.master_id.or(flags.common.pod_id());
+    let id = process_id("master_id", id, file.master_id.take())?;
+    let me = Identity::Master(MasterId::new(id));
+    let mut common = CommonConfig::resolve(flags.common, file.take_common(), &me, DEFAULT_PORT)?;
     common.warnings.append(&mut warnings);
     check_masters(&common.masters)?;
     // A shared config file may still have `bootstrap` for a master that has since joined or moved.

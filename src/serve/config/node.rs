@@ -6,6 +6,7 @@ use catena_chainnode::engine::EngineKind;
 use catena_chainnode::runtime::MEMORY_BUDGET_BYTES_MIN;
 use catena_input::address;
 use catena_input::quantity::size;
+use catena_proto::access::Identity;
 use catena_proto::ids::NodeId;
 use catena_proto::limits::ZONE_BYTES_MAX;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
@@ -41,7 +42,8 @@ pub(crate) fn memory_budget(text: &str) -> Result<u64, String> {
 /// Arguments of `catena serve node`.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct NodeFlags {
-    /// Node ID, from 1; unique in the cluster and stable across restarts (required)
+    /// Node ID, from 1; unique in the cluster and stable across restarts (required without
+    /// --pod-name)
     #[arg(long, env = "CATENA_NODE_ID", value_name = "N")]
     node_id: Option<u64>,
     #[command(flatten)]
@@ -114,10 +116,12 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStartup, Failure> {
         let engine = name.to_lowercase().parse::<EngineKind>();
         engine.map_err(|why| why.to_string())
     })?;
-    let mut common = CommonConfig::resolve(flags.common, file.take_common(), DEFAULT_PORT)?;
+    let id = flags.node_id.or(flags.common.pod_id());
+    let node = NodeId::new(process_id("node_id", id, file.node_id.take())?);
+    let me = Identity::Node(node);
+    let mut common = CommonConfig::resolve(flags.common, file.take_common(), &me, DEFAULT_PORT)?;
     let backup = flags.backup.resolve(&mut file, &mut common.warnings)?;
     let etcd = flags.etcd.resolve(&mut file)?;
-    let node = NodeId::new(process_id("node_id", flags.node_id, file.node_id)?);
     let resp_listen = listen_key("resp_listen", flags.resp_listen, file.resp_listen)?;
     check_distinct(&common, resp_listen, etcd.as_ref().map(|etcd| etcd.listen))?;
     let zone = flags.zone.or(file.zone.map(|zone| zone.to_string()));
@@ -304,7 +308,7 @@ mod tests {
 
     #[test]
     fn missing_key_error_shows_how_to_set_it() {
-        let failure = merge(NodeFlags::default(), "").expect_err("nothing is set");
+        let failure = merge(NodeFlags::default(), "node_id = 1").expect_err("incomplete");
         assert_eq!(failure.status, 2);
         assert!(
             failure.help.contains("--cluster-id") && failure.help.contains("CATENA_CLUSTER_ID")

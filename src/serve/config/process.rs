@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use catena_input::{address, limits, path, quantity, text};
+use catena_proto::access::Identity;
 use catena_proto::ids::ClusterId;
 use catena_security::SecurityConfig;
 use clap::ValueEnum;
@@ -26,6 +27,10 @@ pub(crate) struct CommonFlags {
     /// (required)
     #[arg(long, env = "CATENA_CLUSTER_ID", value_name = "ID", value_parser = schema::cluster_id)]
     pub(crate) cluster_id: Option<ClusterId>,
+    /// Name of this pod in a Kubernetes stateful set, such as catena-node-0. The ID defaults to its
+    /// ordinal plus 1, and /readyz does not wait for pods that start only after this one is ready
+    #[arg(long = "pod-name", env = "CATENA_POD_NAME", value_name = "NAME", value_parser = pod_ordinal)]
+    pub(crate) pod_ordinal: Option<u32>,
     /// Data directory, used by this process only (required)
     #[arg(long, env = "CATENA_DIR", value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
@@ -74,7 +79,18 @@ pub(crate) struct CommonFlags {
     pub(crate) parent_pid: Option<u32>,
 }
 
+/// Returns the number at the end of a pod's name.
+fn pod_ordinal(name: &str) -> Result<u32, String> {
+    let ordinal = name.rsplit_once('-').and_then(|(_, end)| end.parse().ok());
+    ordinal.ok_or_else(|| "expected a name that ends in an ordinal, such as catena-node-0".into())
+}
+
 impl CommonFlags {
+    /// Returns the ID that `--pod-name` gives. Ordinals start at 0, and IDs at 1.
+    pub(super) fn pod_id(&self) -> Option<u64> {
+        self.pod_ordinal.map(|ordinal| u64::from(ordinal) + 1)
+    }
+
     /// Reads the `--config` file. Returns an empty string if there is none.
     pub(super) fn read_file(&self) -> Result<String, Failure> {
         let Some(file) = &self.config else {
@@ -116,15 +132,19 @@ pub(crate) struct CommonConfig {
     pub(crate) log_filter: Option<String>,
     pub(crate) log_format: LogFormat,
     pub(crate) security: SecurityConfig,
+    /// True if the process with the next ID may be started only once this one is ready.
+    pub(crate) ordered_start: bool,
     /// Warnings about the configuration, to be logged once logging has started.
     pub(crate) warnings: Vec<String>,
 }
 
 impl CommonConfig {
-    /// Merges flags and file. By default gRPC listens on `port`, and HTTP on the next port.
+    /// Merges flags and file for the process `me`. By default gRPC listens on `port`, and HTTP on
+    /// the next port.
     pub(super) fn resolve(
         flags: CommonFlags,
         file: CommonKeys,
+        me: &Identity,
         port: u16,
     ) -> Result<Self, Failure> {
         let parse_format = |text: &str| {
@@ -155,7 +175,8 @@ impl CommonConfig {
             snapshot_store: snapshot_store(flags.snapshot_store.or(file.snapshot_store))?,
             log_filter: flags.log.or(file.log),
             log_format: log_format.unwrap_or_default(),
-            security: security::resolve(flags.security, file.security, &dir, &mut warnings)?,
+            security: security::resolve(flags.security, file.security, me, &dir, &mut warnings)?,
+            ordered_start: flags.pod_ordinal.is_some(),
             cluster,
             dir,
             warnings,
@@ -217,7 +238,7 @@ pub(super) fn process_id(
         0 => Err(bad_config(
             name,
             "IDs start at 1",
-            "number the processes 1, 2, 3 and so on; in a StatefulSet, set `ordinals.start` to 1",
+            "number the processes 1, 2, 3 and so on; in a StatefulSet, pass --pod-name instead",
         )),
         id => Ok(id),
     }
@@ -281,7 +302,9 @@ fn masters(list: Option<Vec<String>>) -> Result<Vec<String>, Failure> {
     let addresses = list.iter().flat_map(|item| address::split_list(item));
     let help = "write each master as HOST:PORT";
     addresses
-        .map(|it| address::parse(it).map_err(|why| bad_config(format!("master {it:?}"), why, help)))
+        .map(|text| {
+            address::parse(text).map_err(|why| bad_config(format!("master {text:?}"), why, help))
+        })
         .collect()
 }
 

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use catena_input::quantity;
+use catena_proto::access::Identity;
 use catena_security::{
     AuthMode, EXPIRY_WARNING_DEFAULT, KeyPairFiles, SecurityConfig, TlsFiles, TlsMode,
 };
@@ -30,6 +31,10 @@ pub(crate) struct SecurityFlags {
     #[arg(long, env = "CATENA_AUTH", value_name = "MODE", help_heading = HEADING, ignore_case = true,
           value_parser = mode_parser(AuthMode::ALL, AuthMode::name, AuthMode::about))]
     auth: Option<AuthMode>,
+    /// Directory with the files of `catena cert`. The process uses ca.pem, and the certificate and
+    /// key of its own ID, unless --tls-ca, --tls-cert or --tls-key names another file
+    #[arg(long, env = "CATENA_TLS_DIR", value_name = "DIR", help_heading = HEADING)]
+    tls_dir: Option<PathBuf>,
     /// PEM file with the certificate that names this process, as `catena cert` creates it. All PEM
     /// files are reloaded when they change
     #[arg(long, env = "CATENA_TLS_CERT", value_name = "FILE", help_heading = HEADING)]
@@ -81,10 +86,11 @@ fn mode_parser<T: Copy + Send + Sync>(
     PossibleValuesParser::new(all.iter().map(describe)).try_map(move |text| mode(all, name, &text))
 }
 
-/// Merges flags and file for a process whose data directory is `dir`. Reads no certificate.
+/// Merges flags and file for the process `me`, whose data directory is `dir`. Reads no certificate.
 pub(super) fn resolve(
     flags: SecurityFlags,
     file: SecurityKeys,
+    me: &Identity,
     dir: &Path,
     warnings: &mut Vec<String>,
 ) -> Result<SecurityConfig, Failure> {
@@ -101,6 +107,7 @@ pub(super) fn resolve(
         quantity::duration,
     )?;
     let pem_files = [
+        ("tls_dir", flags.tls_dir.or(file.tls_dir)),
         ("tls_cert", flags.tls_cert.or(file.tls_cert)),
         ("tls_key", flags.tls_key.or(file.tls_key)),
         ("tls_ca", flags.tls_ca.or(file.tls_ca)),
@@ -126,7 +133,7 @@ pub(super) fn resolve(
             ));
         }
         (Some(TlsMode::Off), _) | (_, None) => None,
-        _ => Some(tls_files(pem_files, warnings)?),
+        _ => Some(tls_files(pem_files, me, warnings)?),
     };
     let deny_file = expand_path("deny_file", flags.deny_file.or(file.deny_file), warnings)?;
     let config = SecurityConfig {
@@ -144,11 +151,19 @@ pub(super) fn resolve(
 
 /// Expands the paths, and checks that none is missing.
 fn tls_files(
-    given: [(&str, Option<PathBuf>); 6],
+    given: [(&str, Option<PathBuf>); 7],
+    me: &Identity,
     warnings: &mut Vec<String>,
 ) -> Result<TlsFiles, Failure> {
-    let [cert, key, ca, user_ca, server_cert, server_key] =
+    let [dir, cert, key, ca, user_ca, server_cert, server_key] =
         given.map(|(name, path)| expand_path(name, path, warnings));
+    let (mut cert, mut key, mut ca) = (cert?, key?, ca?);
+    if let Some(dir) = dir? {
+        let own = crate::cert_dir::identity_files(&dir, me);
+        cert.get_or_insert(own.cert);
+        key.get_or_insert(own.key);
+        ca.get_or_insert(crate::cert_dir::ca_files(&dir).cert);
+    }
     let missing = |name: &str, reason: &str| {
         let (flag, variable) = (name.replace('_', "-"), name.to_uppercase());
         let help = format!(
@@ -157,8 +172,8 @@ fn tls_files(
         bad_config(name, format!("required {reason}, but not set"), &help)
     };
     let own = KeyPairFiles {
-        cert: cert?.ok_or_else(|| missing("tls_cert", "for TLS"))?,
-        key: key?.ok_or_else(|| missing("tls_key", "with `tls_cert`"))?,
+        cert: cert.ok_or_else(|| missing("tls_cert", "for TLS"))?,
+        key: key.ok_or_else(|| missing("tls_key", "with `tls_cert`"))?,
     };
     let server = match (server_cert?, server_key?) {
         (Some(cert), Some(key)) => Some(KeyPairFiles { cert, key }),
@@ -168,7 +183,7 @@ fn tls_files(
     };
     Ok(TlsFiles {
         own,
-        ca: ca?.ok_or_else(|| missing("tls_ca", "for TLS"))?,
+        ca: ca.ok_or_else(|| missing("tls_ca", "for TLS"))?,
         user_ca: user_ca?,
         server,
     })
@@ -176,6 +191,8 @@ fn tls_files(
 
 #[cfg(test)]
 mod tests {
+    use catena_proto::ids::NodeId;
+
     use super::*;
     use crate::config::schema::{NodeFile, parse_toml};
 
@@ -183,7 +200,14 @@ mod tests {
 
     fn merge(flags: SecurityFlags, text: &str) -> Result<SecurityConfig, Failure> {
         let keys = parse_toml::<NodeFile>(text).expect(text).take_common();
-        resolve(flags, keys.security, Path::new("/data"), &mut Vec::new())
+        let me = Identity::Node(NodeId::new(2));
+        resolve(
+            flags,
+            keys.security,
+            &me,
+            Path::new("/data"),
+            &mut Vec::new(),
+        )
     }
 
     #[test]
@@ -206,6 +230,16 @@ mod tests {
     }
 
     #[test]
+    fn a_directory_gives_the_files_of_the_own_id_that_no_key_names() {
+        let text = "tls = 'require'\ntls_dir = '/c'\ntls_ca = '/other.pem'";
+        let config = merge(SecurityFlags::default(), text).expect("complete");
+        let files = config.files.expect("files");
+        assert_eq!(files.own.cert, Path::new("/c/node-2.pem"));
+        assert_eq!(files.own.key, Path::new("/c/node-2.key"));
+        assert_eq!(files.ca, Path::new("/other.pem"));
+    }
+
+    #[test]
     fn tls_is_off_by_default_and_an_explicit_off_ignores_the_files() {
         for text in ["", "tls = 'off'\ntls_cert = '~nobody/n.pem'"] {
             let config = merge(SecurityFlags::default(), text).expect(text);
@@ -218,6 +252,10 @@ mod tests {
         let on = format!("{FILES}tls = 'accept'\n");
         for (text, expected) in [
             (FILES.to_owned(), "tls: `tls_cert` is set, but `tls` is not"),
+            (
+                "tls_dir = '/c'".into(),
+                "`tls_dir` is set, but `tls` is not",
+            ),
             ("tls = true".into(), "not one of off, accept, dial, require"),
             ("tls = 'require'".into(), "set `tls_cert`"),
             ("auth = 'enforce'".into(), "set `tls` to \"require\""),

@@ -9,4 +9,5 @@ pub(crate) mod permissions;
 mod probes;
 mod service_manager;
 mod startup;
+mod stateful_set;
 mod unread_responses;

@@ -92,6 +92,9 @@ pub struct NodeOptions {
     /// The listener for Redis clients, as the receiver of other listeners' probes.
     #[doc(hidden)]
     pub probe_handler: Option<Arc<dyn ProbeHandler>>,
+    /// True if each node may be started only once the one with the previous ID is ready.
+    #[doc(hidden)]
+    pub ordered_start: bool,
 }
 
 /// The reason why a node did not start.
@@ -267,6 +270,14 @@ impl Node {
         let extras = (limits.http_routes, limits.metrics);
         let health =
             services::start_http(&parts, &configs, http_socket, extras, stopping.clone()).await?;
+        if limits.ordered_start {
+            let (topology, node) = (Arc::clone(&parts.topology), config.node);
+            health.allow_ordered_start(move || {
+                let config = topology.config();
+                let later = config.nodes.after(&node);
+                later.map(|(_, info)| info.addr.clone()).collect()
+            });
+        }
         let (ctx, masters) = (parts.server_context(), config.masters);
         let pipes = LocalPipes::new(&ctx);
         let prober = Prober::new(
