@@ -5,7 +5,7 @@ image:
   repository: localhost/catena
   tag: ""  # the chart's appVersion if empty
   pullPolicy: IfNotPresent
-  pullSecrets: []
+  pullSecrets: []  # such as [{name: registry}]
 
 # 32 hex digits or a UUID, which never changes. If empty, it derives from the namespace and the
 # release's name. Set a new one, from `uuidgen`, for each cluster that has a backup.
@@ -18,7 +18,7 @@ masters:
   count: 3
   storage:
     size: 2Gi
-    className: ""  # the default class if empty
+    className: ""  # the default class if empty; "-" for volumes without a class
   resources:
     requests: {cpu: 100m, memory: 256Mi}
     limits: {memory: 1Gi}

@@ -102,3 +102,18 @@ def test_a_cluster_survives_a_rollback_an_outage_and_a_reinstall(release: Releas
     cli.wait_healthy(nodes=4)
     assert cli.run("get greeting").strip() == "hello"
     assert not release.runner.exits
+
+
+@pytest.mark.long
+def test_one_master_and_one_node_restart_grow_and_shrink(release: Release) -> None:
+    release.apply(*QUICK, "masters.count=1", "nodes.count=1", "masters.config.replicas=1")
+    cli = release.cli()
+    wait_until("a put succeeds", lambda: cli.succeeds("put greeting hello"))
+    for role in ("master", "node"):
+        release.kubectl("rollout", "restart", f"statefulset/catena-{role}")
+        release.kubectl("rollout", "status", f"statefulset/catena-{role}")
+    for count in (3, 1):
+        release.apply(f"masters.count={count}", f"nodes.count={count}")
+        cli = release.cli()
+        cli.wait_healthy(masters=count, nodes=count)
+        assert cli.run("get greeting").strip() == "hello"

@@ -58,8 +58,8 @@ def test_a_secret_secures_the_listeners_and_is_renewed_in_place(
     cli = release.cli()
     cli.wait_healthy()
     # Although this Secret has all keys, even the CA's.
-    holders = execute("catena-node-1", "ls", "/etc/catena-tls").stdout.split()
-    assert [name for name in holders if not name.startswith("node-")] == []
+    names = execute("catena-node-1", "ls", "/etc/catena-tls").stdout.split()
+    assert [name for name in names if not name.startswith("node-")] == ["ca.pem"]
 
     token = cli.run("user add shop --role admin").strip()
     with connect(release, "catena-redis", tmp_path / "certs/ca.pem") as redis:

@@ -12,12 +12,9 @@ dir: /var/lib/catena/{{ $role }}
 listen: "{{ $any }}:{{ include "catena.port" $role }}"
 http: "{{ $any }}:{{ include "catena.port" $role | add1 }}"
 {{- if include "catena.tls" $ }}
-{{- $own := printf "/etc/catena-tls/%s-${CATENA_%s_ID}" $role (upper $role) }}
 tls: {{ $.Values.tls.mode | quote }}
 auth: {{ $.Values.tls.auth | quote }}
-tls_ca: {{ $own }}/ca.crt
-tls_cert: {{ $own }}/tls.crt
-tls_key: {{ $own }}/tls.key
+tls_dir: /etc/catena-tls
 {{- end }}
 {{- if eq $role "master" }}
 bootstrap: true
@@ -46,7 +43,7 @@ backup_store: {{ quote . }}
 {{- if and .Values.backup.store .Values.backup.claim -}}
 {{- fail "backup.store and backup.claim are both set: keep one of them" -}}
 {{- end -}}
-{{- if gt (int .Values.masters.config.replicas) (int .Values.nodes.count) -}}
+{{- if gt (int (dig "config" "replicas" 3 .Values.masters)) (int .Values.nodes.count) -}}
 {{- $fix := "raise it, or in a new cluster, lower the number of copies for good" -}}
 {{- fail (printf "nodes.count is less than masters.config.replicas: %s" $fix) -}}
 {{- end -}}

@@ -3,11 +3,14 @@ Names, labels and addresses. A template that takes a list gets the root context 
 component: `master`, `node`, `cli` or `resize`.
 */}}
 
-{{/* The prefix of all names. It leaves space for suffixes within 63 characters. */}}
+{{/*
+The prefix of all names. It leaves space for suffixes within 63 characters. The chart's name is its
+alias if it has one, so that a release may have several clusters.
+*/}}
 {{- define "catena.name" -}}
 {{- $name := .Release.Name | replace "." "-" -}}
-{{- if not (contains "catena" $name) -}}
-{{- $name = printf "%s-catena" $name -}}
+{{- if not (and (eq .Chart.Name "catena") (contains "catena" $name)) -}}
+{{- $name = printf "%s-%s" $name (kebabcase .Chart.Name) -}}
 {{- end -}}
 {{- /* The name of a Service must start with a letter. */ -}}
 {{- $name = regexReplaceAll "^[0-9]" $name "r${0}" -}}
@@ -19,13 +22,13 @@ component: `master`, `node`, `cli` or `resize`.
 
 {{/* Never random, so that every rendering of a release gives the same cluster. */}}
 {{- define "catena.clusterId" -}}
-{{- $derived := printf "%s/%s" .Release.Namespace .Release.Name | sha256sum | trunc 32 -}}
-{{- .Values.clusterId | default $derived | replace "-" "" | lower -}}
+{{- $derived := printf "%s/%s" .Release.Namespace (include "catena.name" .) | sha256sum -}}
+{{- .Values.clusterId | default (trunc 32 $derived) | replace "-" "" | lower -}}
 {{- end -}}
 
 {{/* These labels never change, so selectors and claims can use them. */}}
 {{- define "catena.selector" -}}
-app.kubernetes.io/name: catena
+app.kubernetes.io/name: {{ (first .).Chart.Name | quote }}
 app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end -}}

@@ -53,9 +53,9 @@ envFrom: {{ toJson $.Values.envFrom }}
 {{- end -}}
 
 {{/*
-The volumes for `catena.mounts`. Each holder of a certificate has a directory, and a pod gets only
-those of its role. All pods of a StatefulSet have one template, which also lists IDs that do not
-exist yet, so that adding a pod does not restart the others.
+The volumes for `catena.mounts`. The certificates have the names of `catena cert`, and a pod gets
+only those of its role. All pods of a StatefulSet have one template, which also lists IDs that do
+not exist yet, so that adding a pod does not restart the others.
 */}}
 {{- define "catena.volumes" -}}
 {{- $ := first . -}}
@@ -70,22 +70,19 @@ exist yet, so that adding a pod does not restart the others.
   projected:
     defaultMode: 288  # 0440
     sources:
-      {{- range $holder := $holders | default (list "admin-root") }}
+      {{- $secret := $.Values.tls.secret }}
+      {{- range $index, $holder := $holders | default (list "admin-root") }}
       - secret:
-          optional: {{ ne $holder "admin-root" }}
-          {{- if $.Values.tls.secret }}
-          name: {{ $.Values.tls.secret }}
+          name: {{ $secret | default (printf "%s-%s" (include "catena.name" $) $holder) }}
+          optional: {{ ne $index 0 }}
           items:
-            - {key: ca.pem, path: {{ $holder }}/ca.crt}
-            - {key: {{ $holder }}.pem, path: {{ $holder }}/tls.crt}
-            - {key: {{ $holder }}.key, path: {{ $holder }}/tls.key}
-          {{- else }}
-          name: {{ include "catena.name" $ }}-{{ $holder }}
-          items:
-            {{- range list "ca.crt" "tls.crt" "tls.key" }}
-            - {key: {{ . }}, path: {{ $holder }}/{{ . }}}
+            {{- if eq $index 0 }}
+            - {key: {{ empty $secret | ternary "ca.crt" "ca.pem" }}, path: ca.pem}
             {{- end }}
-          {{- end }}
+            {{- range $key, $path := dict "tls.crt" "pem" "tls.key" "key" }}
+            {{- $path = printf "%s.%s" $holder $path }}
+            - {key: {{ empty $secret | ternary $key $path }}, path: {{ $path }}}
+            {{- end }}
       {{- end }}
 {{- end }}
 {{- if and $.Values.backup.claim (has $component (list "node" "cli")) }}
@@ -119,9 +116,9 @@ spec:
         # Pods and not a Service, which has no endpoints while the cluster is in trouble.
         - {name: CATENA_ENDPOINTS, value: "{{ $nodes }},{{ $masters }}"}
         {{- if include "catena.tls" $ }}
-        - {name: CATENA_CA_FILE, value: /etc/catena-tls/admin-root/ca.crt}
-        - {name: CATENA_CERT_FILE, value: /etc/catena-tls/admin-root/tls.crt}
-        - {name: CATENA_KEY_FILE, value: /etc/catena-tls/admin-root/tls.key}
+        - {name: CATENA_CA_FILE, value: /etc/catena-tls/ca.pem}
+        - {name: CATENA_CERT_FILE, value: /etc/catena-tls/admin-root.pem}
+        - {name: CATENA_KEY_FILE, value: /etc/catena-tls/admin-root.key}
         {{- end }}
         {{- range $.Values.env }}
         - {{ toJson . }}

@@ -16,7 +16,7 @@ spec:
       relabelings:
         # The alerts and the dashboard need these two labels.
         - {targetLabel: job, replacement: catena-{{ $role }}}
-        - {targetLabel: cluster, replacement: "{{ $.Release.Namespace }}/{{ $.Release.Name }}"}
+        - {targetLabel: cluster, replacement: "{{ $.Release.Namespace }}/{{ $name }}"}
         # The pod's name is in its certificate, and outlasts a restart.
         - sourceLabels: [__meta_kubernetes_pod_name]
           targetLabel: __address__

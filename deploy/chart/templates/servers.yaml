@@ -10,7 +10,7 @@ metadata:
 {{- $name := printf "%s-%s" (include "catena.name" $) $role }}
 {{- $port := include "catena.port" $role }}
 {{- $config := include "catena.config" $component | fromYaml }}
-{{- $config = mergeOverwrite $config (deepCopy $values.config) }}
+{{- $config = mergeOverwrite $config ($values.config | default dict | deepCopy) }}
 {{- /* A running process learns of new masters by itself, and needs no restart for these keys. */}}
 {{- $masters := include "catena.addresses" (list $ "master" $.Values.masters.count) }}
 {{- $counted := dict "masters" $masters }}
@@ -31,8 +31,7 @@ spec:
   replicas: {{ $values.count }}
   # A pod's number is its ID in Catena, and in the name of its claim.
   ordinals: {start: 1}
-  # Readiness needs peers: a quorum for a master, and its chains for a node. Pods that started in
-  # order would wait for the first one forever, at an install and after an outage.
+  # Otherwise a pod that cannot start would keep all later ones from starting.
   podManagementPolicy: Parallel
   minReadySeconds: {{ $values.minReadySeconds | default 0 }}
   serviceName: {{ $name }}
@@ -129,7 +128,7 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         {{- with $values.storage.className }}
-        storageClassName: {{ quote . }}
+        storageClassName: {{ eq . "-" | ternary "" . | quote }}
         {{- end }}
         resources:
           requests: {storage: {{ $values.storage.size }}}
