@@ -1,8 +1,10 @@
 """Outcomes, money and watches while nodes are killed and frozen, and a shard is split."""
 
 import asyncio
+import contextlib
 import os
 import random
+import shutil
 import signal
 import threading
 from collections.abc import Iterator
@@ -11,7 +13,7 @@ from pathlib import Path
 
 import catena
 import pytest
-from harness import PATIENCE, Cluster, dev, frozen, wait_until
+from harness import PATIENCE, Cluster, dev, frozen, python, wait_until
 
 ACCOUNTS = ["account/1", "account/2", "savings/1", "savings/2"]
 OPENING_BALANCE = 1000
@@ -140,3 +142,44 @@ def test_a_bank_moves_money_once_for_each_confirmation(tmp_path: Path) -> None:
         wait_until(lambda: receipts <= {event.key for event in events})
         watch.close()
         assert len(events) == len({event.key for event in events})
+
+
+def test_forks_that_get_the_same_session_id_do_not_share_results(tmp_path: Path) -> None:
+    # A session's ID is a position in the log, which repeats after `catena chain recover`. Here a
+    # copy of the directory rolls the log back. Only the request numbers then tell the forks apart.
+    code = """
+        import catena, multiprocessing, signal, warnings
+        warnings.filterwarnings("ignore", ".*multi-threaded")
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+        db = catena.Client(timeout=60, connect_timeout=60)
+        db.get("k")
+        def serve(pipe, other_end):
+            other_end.close()
+            while True:
+                pipe.send(db.increment(*pipe.recv()))
+        def fork():
+            ours, theirs = multiprocessing.Pipe()
+            context = multiprocessing.get_context("fork")
+            context.Process(target=serve, args=[theirs, ours], daemon=True).start()
+            return lambda *arguments: ours.send(arguments) or ours.recv()
+        # Several pairs, because a fork uses inherited state only if its main thread connects.
+        earlier, later = [fork() for _ in range(4)], [fork() for _ in range(4)]
+        print([increment("lost") for increment in earlier], flush=True)
+        signal.sigwait([signal.SIGUSR1])
+        for increment in later * 2:
+            increment("other")
+        print([increment("own", 100) for increment in earlier])
+    """
+    flags, data, copy = "--masters 0 --nodes 1", tmp_path / "dev", tmp_path / "copy"
+    with dev(tmp_path, flags):
+        pass
+    shutil.copytree(data, copy)
+    with contextlib.ExitStack() as stack:
+        with dev(tmp_path, flags) as cluster:
+            program = stack.enter_context(python(cluster, code))
+            assert program.stdout and program.stdout.readline() == "[1, 2, 3, 4]\n"
+        shutil.rmtree(data)
+        copy.rename(data)
+        with dev(tmp_path, flags):
+            program.send_signal(signal.SIGUSR1)
+            assert program.communicate(timeout=PATIENCE) == ("[100, 200, 300, 400]\n", "")
