@@ -75,11 +75,16 @@ def load_profile(name: str | None) -> Settings:
         raise invalid(f"{path}: `{outside[0]}` is outside a profile: put [default] above it")
     if name is not None and name not in profiles:
         raise invalid(f"{path} has no profile {name!r}: create it with `catena profile set`")
+    parsed = {title: parse_profile(table, path) for title, table in profiles.items()}
+    return absolute(parsed.get(name or "default", {}), os.path.dirname(path))
+
+
+def parse_profile(table: dict[str, object], path: str) -> Settings:
     profile: Settings = {}
-    for key, value in profiles.get(name or "default", {}).items():
+    for key, value in table.items():
         words = value if key == "endpoints" and isinstance(value, list) else [value]
         if key not in PROFILE_KEYS or not all(isinstance(word, str) for word in words):
             keys = ", ".join(PROFILE_KEYS)
             raise invalid(f"{path}: `{key}` is invalid: a profile has only the strings {keys}")
-        profile[key] = ",".join(words)
-    return absolute(profile, os.path.dirname(path))
+        profile[key] = ",".join(map(str, words))
+    return profile

@@ -8,7 +8,7 @@ use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyTypeError;
 use pyo3::import_exception;
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyBytes, PyInt, PyString, PyTuple};
+use pyo3::types::{PyBool, PyBytes, PyInt, PyMemoryView, PyString, PyTuple};
 
 /// The longest duration, about 300 years. A longer one could overflow a deadline.
 const SECONDS_MAX: f64 = 1e10;
@@ -62,6 +62,10 @@ impl FromPyObject<'_, '_> for Data {
         }
         if let Ok(text) = object.cast::<PyString>() {
             return Ok(Self(Bytes::copy_from_slice(text.to_str()?.as_bytes())));
+        }
+        // Its items may be wider than a byte. The class is final, so this runs no Python code.
+        if object.is_instance_of::<PyMemoryView>() {
+            return object.call_method0("tobytes")?.extract();
         }
         let buffer = PyBuffer::<u8>::get(&object);
         let buffer = buffer.map_err(|_| wrong_type("str or bytes", &object))?;

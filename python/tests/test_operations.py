@@ -18,6 +18,8 @@ def test_str_and_buffers_are_stored_as_bytes(db: Client) -> None:
     version = db.put("é", "ü")
     assert db.get_row("é".encode()) == ("é".encode(), "ü".encode(), version, None)
     db.put(bytearray(b"\0\xff"), memoryview(b"abcd")[::2])
+    db.put("wide", memoryview(b"abcd").cast("H"))
+    assert db.get("wide") == b"abcd"
     db.put("empty", b"")
     assert db.get_many(iter([b"\0\xff", b"missing", b"empty"])) == [b"ac", None, b""]
     assert (db.delete("é"), db.delete("é")) == (True, False)

@@ -83,6 +83,10 @@ CERT = "cert_file=catena/admin.pem key_file=catena/admin.key"
         ("endpoints={first}", "ca_file=missing", "invalid"),
         ("endpoints=no-port", "", "invalid"),
         ("profile=missing", "", "invalid"),
+        ("", "profile=missing endpoints={first}", "invalid"),
+        ("profile=admin", "profiles_file=~/catena/profiles.toml", "ok"),
+        ("profile=admin", "profiles_file=missing.toml", "invalid"),
+        ("", "profiles_file=missing.toml", "invalid"),
     ],
 )
 def test_settings_mean_what_they_mean_to_the_cli(
@@ -112,13 +116,22 @@ def test_settings_mean_what_they_mean_to_the_cli(
 
 
 @pytest.mark.parametrize(
-    "text", ["[default]\ntoken = 'secret'", "token_file = 'secret'", "[default]\nca_file = secret"]
+    "text",
+    [
+        "[default]\ntoken = 'secret'",
+        "token_file = 'secret'",
+        "[default]\nca_file = secret",
+        "[default]\nendpoints = 7401",
+        "[default]\nendpoints = '{first}'\n[other]\ntoken = 'secret'",
+    ],
 )
 def test_an_invalid_profile_is_refused_without_its_values(words: dict[str, str], text: str) -> None:
-    Path("catena/profiles.toml").write_text(text)
+    Path("catena/profiles.toml").write_text(text.format(**words))
     with pytest.raises(catena.InvalidError, match="profiles.toml") as raised:
         catena.Client()
-    assert "secret" not in str(raised.value)
+    ran = subprocess.run([BINARY, "get", "k"], capture_output=True, text=True)
+    assert ran.returncode == 2 and "profiles.toml" in ran.stderr, ran.stderr
+    assert "secret" not in str(raised.value) + ran.stderr
 
 
 def test_a_relative_path_survives_a_change_of_directory(words: dict[str, str]) -> None:
