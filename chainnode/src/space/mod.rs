@@ -26,6 +26,9 @@ pub(crate) const RESERVE_FLOOR_BYTES: u64 = 256 << 10;
 /// The granularity of the reserve file's size, which keeps the file from being resized with every
 /// write.
 const RESERVE_STEP_BYTES: u64 = 4 << 20;
+/// The part of the reserve that markers may use (rule D1), once there is no free space. The
+/// reserve has it twice, because deleting a marker writes a tombstone of about the same size.
+const MARKERS_BYTES: u64 = 4 << 20;
 /// Disk space that is left free for small files when the reserve is refilled.
 const SLACK_BYTES: u64 = 1 << 20;
 /// Time for which an oversized reserve is kept, because the engine's headroom rises and falls with
@@ -95,7 +98,7 @@ pub(crate) struct Plan {
     pub(crate) level: SpaceLevel,
     /// True if the log has no space for any record, so that even deletes are refused.
     pub(crate) log_full: bool,
-    /// True if the reserve and the free space together no longer exceed the engine's headroom.
+    /// True if the engine needs all that is left of the reserve and the free space.
     pub(crate) is_reserve_spent: bool,
     /// Size that the reserve file should have now.
     pub(crate) reserve_bytes: u64,
@@ -147,10 +150,16 @@ struct Loan {
     /// The part of the reserve that is not lent. It remains for a later delete if another program
     /// takes the rest.
     kept_bytes: u64,
-    /// The size of the reserve and of the engine's files when the loan started.
+    /// The size of the reserve and of the engine's files when the loan started or, if later, when
+    /// an allocation last succeeded.
     budget_bytes: u64,
     /// The time of the latest change to the engine's files.
     active_at: Mono,
+}
+
+/// Returns the reserve that gives the engine `headroom`. Three quarters of it can be lent.
+const fn engine_part(headroom: u64) -> u64 {
+    (headroom + SLACK_BYTES) / 3 * 4
 }
 
 impl SpacePolicy {
@@ -170,11 +179,12 @@ impl SpacePolicy {
     /// Returns the plan for a new measurement.
     pub(crate) fn step(&mut self, now: Mono, sample: &Sample) -> Plan {
         let mut headroom = sample.headroom_bytes.min(sample.total_bytes / 4);
+        let least_headroom = headroom.min(WRITE_BUFFER_BYTES + sample.state_bytes / 8);
         if sample.free_bytes >= AMPLE_FREE_BYTES {
-            headroom = headroom.min(WRITE_BUFFER_BYTES + sample.state_bytes / 8);
+            headroom = least_headroom;
         }
-        // Three quarters of the reserve can be lent.
-        let reserve = ((headroom + SLACK_BYTES) / 3 * 4).next_multiple_of(RESERVE_STEP_BYTES);
+        let reserve =
+            engine_part(headroom).next_multiple_of(RESERVE_STEP_BYTES) + 2 * MARKERS_BYTES;
         // Free space once the reserve is complete: lending the reserve does not change it.
         let usable = sample
             .free_bytes
@@ -210,13 +220,15 @@ impl SpacePolicy {
             SpaceLevel::Ok
         };
 
-        self.update_loan(now, sample);
+        self.update_loan(now, sample, reserve);
         // Retention alone never causes a warning, even when the log takes its next segment.
         let wanted_free = default_warn + default_warn / 8 + 2 * self.segment_bytes;
+        // A disk that has been filled at once has only the reserve for the least headroom.
+        let needed = engine_part(least_headroom) + MARKERS_BYTES;
         Plan {
             level: self.level,
             log_full,
-            is_reserve_spent: self.available_bytes(sample) < headroom + SLACK_BYTES,
+            is_reserve_spent: self.available_bytes(sample) < needed,
             reserve_bytes: self.reserve_bytes(now, sample, reserve, headroom),
             is_compacting: self.loan.is_some(),
             log_retained_bytes: if sample.allocation_failed {
@@ -245,7 +257,7 @@ impl SpacePolicy {
     /// Starts a loan when deletes or overwrites have left garbage, and ends it when the garbage is
     /// gone or the engine makes no progress. The live size is an estimate, so a small and steady
     /// difference from the engine's size starts nothing.
-    fn update_loan(&mut self, now: Mono, sample: &Sample) {
+    fn update_loan(&mut self, now: Mono, sample: &Sample, reserve: u64) {
         let (state, live) = (sample.state_bytes, sample.live_bytes);
         let has_changed = std::mem::replace(&mut self.sizes, (state, live)) != (state, live);
         self.live_bytes_peak = self.live_bytes_peak.max(live);
@@ -259,6 +271,11 @@ impl SpacePolicy {
             });
             loan.active_at = now;
             self.live_bytes_peak = live;
+        }
+        if let Some(loan) = &mut self.loan
+            && !sample.allocation_failed
+        {
+            loan.budget_bytes = reserve + state;
         }
         self.loan.take_if(|loan| {
             garbage < GARBAGE_BYTES_MIN || now.since(loan.active_at) >= COMPACTION_IDLE_AFTER

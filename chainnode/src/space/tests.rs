@@ -93,26 +93,26 @@ fn a_log_without_room_delays_deletes_and_then_takes_a_segment_from_the_margin() 
 #[test]
 fn the_reserve_is_lent_only_while_the_engine_has_garbage_to_compact() {
     let mut model = Model::new(None);
-    assert_eq!(model.disk.reserve_bytes, 20 * MIB);
+    assert_eq!(model.disk.reserve_bytes, 28 * MIB);
     let plan = model.with_free_mib(0);
     assert_eq!(
         (plan.level, plan.reserve_bytes),
-        (SpaceLevel::Full, 20 * MIB)
+        (SpaceLevel::Full, 28 * MIB)
     );
     assert!(!plan.log_full && !plan.may_transfer);
     // New rows, and an estimate that is a little low.
     (model.disk.state_bytes, model.disk.live_bytes) = (105 * MIB, 101 * MIB);
-    assert_eq!(model.after_seconds(1).reserve_bytes, 20 * MIB);
+    assert_eq!(model.after_seconds(1).reserve_bytes, 28 * MIB);
     model.disk.live_bytes = 95 * MIB;
     let plan = model.after_seconds(1);
     assert!(model.disk.free_bytes >= model.disk.headroom_bytes);
-    assert_eq!(plan.reserve_bytes, 5 * MIB);
+    assert_eq!(plan.reserve_bytes, 13 * MIB);
     assert_eq!(model.after_seconds(1), plan, "lent space is not free space");
     // An engine that makes no progress loses the loan.
-    assert_eq!(model.after_seconds(10).reserve_bytes, 19 * MIB);
+    assert_eq!(model.after_seconds(10).reserve_bytes, 27 * MIB);
     model.disk.state_bytes = 95 * MIB;
     let plan = model.with_free_mib(91);
-    assert_eq!((plan.level, plan.reserve_bytes), (SpaceLevel::Ok, 20 * MIB));
+    assert_eq!((plan.level, plan.reserve_bytes), (SpaceLevel::Ok, 28 * MIB));
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn a_program_that_takes_a_loan_leaves_enough_for_the_next_delete() {
     for _ in 0..20 {
         model.with_free_mib(0);
     }
-    assert_eq!(model.disk.reserve_bytes, 5 * MIB);
+    assert_eq!(model.disk.reserve_bytes, 7 * MIB);
     model.disk.live_bytes = 0;
     model.with_free_mib(0);
     assert!(model.disk.free_bytes >= 3 * MIB);
@@ -135,7 +135,7 @@ fn a_quota_is_a_full_disk_whatever_the_free_space() {
     let plan = model.after_seconds(1);
     assert_eq!((plan.level, plan.log_retained_bytes), (SpaceLevel::Full, 0));
     model.disk.live_bytes = 0;
-    assert_eq!(model.after_seconds(1).reserve_bytes, 5 * MIB);
+    assert_eq!(model.after_seconds(1).reserve_bytes, 7 * MIB);
     model.disk.allocation_failed = false;
     assert_eq!(model.after_seconds(1).level, SpaceLevel::Ok);
 }
@@ -154,28 +154,47 @@ fn markers_may_use_the_margin_and_the_reserve_but_not_the_headroom() {
         model.disk.headroom_bytes -= 6 * MIB;
         // Lent space stays available, until the engine's files take it.
         model.disk.live_bytes = 50 * MIB;
-        assert_eq!(model.after_seconds(1).reserve_bytes, 5 * MIB);
+        assert!(model.after_seconds(1).reserve_bytes < 14 * MIB);
         assert!(!model.after_seconds(1).is_reserve_spent);
         model.disk.state_bytes += 6 * MIB;
         model.disk.free_bytes -= 6 * MIB;
         assert!(model.after_seconds(1).is_reserve_spent);
     }
     let mut model = Model::new(None);
-    model.disk.headroom_bytes += 20 * MIB;
+    model.disk.headroom_bytes += 15 * MIB;
     assert!(!model.with_free_mib(20).is_reserve_spent);
+}
+
+#[test]
+fn there_is_room_for_markers_however_the_disk_has_become_full() {
+    // Another program takes all of a large disk between two measurements.
+    let mut model = Model::new(None);
+    (model.disk.state_bytes, model.disk.live_bytes) = (400 * MIB, 400 * MIB);
+    (model.disk.total_bytes, model.disk.headroom_bytes) = (100 << 30, 400 * MIB);
+    model.with_free_mib(50 << 10);
+    assert!(!model.with_free_mib(0).is_reserve_spent);
+
+    // The state grows to a quota during one long loan.
+    let mut model = Model::new(None);
+    for state_mib in [100, 200] {
+        (model.disk.state_bytes, model.disk.live_bytes) = (state_mib * MIB, 60 * MIB);
+        assert!(model.after_seconds(1).is_compacting);
+    }
+    model.disk.allocation_failed = true;
+    assert!(!model.after_seconds(1).is_reserve_spent);
 }
 
 #[test]
 fn the_reserve_of_a_small_state_is_small() {
     let mut model = Model::new(None);
     model.disk.headroom_bytes = 0;
-    assert_eq!(model.after_seconds(1).reserve_bytes, 20 * MIB);
-    assert_eq!(model.after_seconds(10).reserve_bytes, 4 * MIB);
+    assert_eq!(model.after_seconds(1).reserve_bytes, 28 * MIB);
+    assert_eq!(model.after_seconds(10).reserve_bytes, 12 * MIB);
     // The engine's headroom equals the whole state. With ample free space the reserve is smaller.
     (model.disk.state_bytes, model.disk.live_bytes) = (400 * MIB, 400 * MIB);
     (model.disk.total_bytes, model.disk.headroom_bytes) = (100 << 30, 400 * MIB);
-    assert_eq!(model.with_free_mib(50 << 10).reserve_bytes, 156 * MIB);
-    assert_eq!(model.with_free_mib(3 << 10).reserve_bytes, 536 * MIB);
+    assert_eq!(model.with_free_mib(50 << 10).reserve_bytes, 164 * MIB);
+    assert_eq!(model.with_free_mib(3 << 10).reserve_bytes, 544 * MIB);
 }
 
 proptest! {

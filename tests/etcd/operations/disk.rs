@@ -296,6 +296,8 @@ async fn a_deletion_and_a_compaction_at_its_revision_free_a_full_disk() {
     assert_eq!((rows(&cluster, "k/a"), rows(&cluster, "h/")), (0, 0));
     delete_markers(&client, markers).await;
     let second = other.once_served(delete("b*")).await;
+    // The reserve may have shrunk with the state, so that the disk is no longer full.
+    let _foreign = fill(&cluster);
     other.ok(compact(revision(second.header))).await;
     assert_eq!((rows(&cluster, "k/"), rows(&cluster, "h/")), (1, 0));
     for port in [port, other] {

@@ -274,7 +274,12 @@ impl Compactor {
             }
             schedule.is_rewrite_stuck = is_stuck;
         }
-        let may_compress = garbage.is_short || self.storage.deferral.may_rewrite(Instant::now());
+        let may_compress = if garbage.is_short {
+            // While a snapshot keeps the replaced tables, each rewrite only takes more space.
+            self.storage.dir.open_tables() <= version.tables().len()
+        } else {
+            self.storage.deferral.may_rewrite(Instant::now())
+        };
         if schedule.jobs.is_empty() && may_compress {
             let job = Job::for_table(&version, first_free, disk, TableInfo::is_deferred);
             schedule.jobs.extend(job);
@@ -297,7 +302,10 @@ impl Compactor {
                 if let Some(job) = schedule.jobs.first_mut()
                     && job.runs.end < runs
                 {
-                    *job = self.full_job(schedule.hidden_bytes);
+                    *job = Job {
+                        must_compress: job.must_compress,
+                        ..self.full_job(schedule.hidden_bytes)
+                    };
                 }
             }
             _ => {}

@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 const BUSY_BYTES_PER_SECOND: f64 = (4 << 20) as f64;
 /// The shortest time over which that rate is measured, so that a small flush is never a burst.
 const RATE_WINDOW_MIN: Duration = Duration::from_secs(1);
-/// A store stays busy for this many times the filling of its last memtable, by when the next flush
-/// has renewed the state.
-const BUSY_FILLINGS: u32 = 2;
+/// A store stays busy for the filling time of its last memtable plus this margin, by when the next
+/// flush has renewed the state.
+const BUSY_MARGIN: Duration = Duration::from_secs(1);
 /// Divisor of a rewrite's duration. A longer wait for a core means that none is to spare.
 const CONTENDED_DIVISOR: u32 = 4;
 /// The time for which a busy store starts no rewrite after such a one.
@@ -49,7 +49,7 @@ impl Deferral {
         };
         let filling = now.duration_since(since).max(RATE_WINDOW_MIN);
         if bytes as f64 >= BUSY_BYTES_PER_SECOND * filling.as_secs_f64() {
-            times.busy_until = Some(now + BUSY_FILLINGS * filling);
+            times.busy_until = Some(now + filling + BUSY_MARGIN);
         }
     }
 
@@ -91,8 +91,8 @@ mod tests {
         deferral.on_rewrite(at(106), 5 * second, second);
         assert!(deferral.may_rewrite(at(106)));
         deferral.on_rewrite(at(107), 3 * second, second);
-        assert!(!deferral.may_rewrite(at(114)));
-        assert!(deferral.may_rewrite(at(115)) && !deferral.is_busy(at(115)));
+        assert!(!deferral.may_rewrite(at(110)));
+        assert!(deferral.may_rewrite(at(111)) && !deferral.is_busy(at(111)));
         assert!(is_busy_after(166, 167, 64) && deferral.may_rewrite(at(167)));
     }
 }

@@ -243,9 +243,12 @@ impl Store for LsmStore {
         let compaction_bytes = policy::headroom_bytes(flushed_bytes, self.storage.table_bytes);
         // The live data is taken to compress as well as the garbage.
         let live_share = state.live_bytes as f64 / state.version.plain_bytes().max(1) as f64;
+        // Compression usually saves at least half. Counting that as garbage lets a full disk lend
+        // its reserve for the rewrite.
+        let compressed_bytes = disk_bytes - state.version.deferred_bytes() / 2;
         DiskUsage {
             disk_bytes,
-            live_bytes: (live_share.min(1.0) * disk_bytes as f64) as u64,
+            live_bytes: (live_share.min(1.0) * compressed_bytes as f64) as u64,
             headroom_bytes: compaction_bytes + buffered_bytes,
         }
     }

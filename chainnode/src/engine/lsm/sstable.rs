@@ -6,6 +6,7 @@
 
 use std::fs::File;
 use std::io;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_table::internal::{self as table, Compression, HashedKey, Part, ResidentFilter};
@@ -98,6 +99,7 @@ pub(super) struct SsTable {
     files: TableFiles,
     /// The lock is never held during I/O.
     checked: Mutex<Checked>,
+    _open_token: Arc<()>,
 }
 
 impl SsTable {
@@ -131,6 +133,7 @@ impl SsTable {
             reader,
             files,
             checked: Mutex::new(checked),
+            _open_token: Arc::clone(&dir.open_token),
         })
     }
 

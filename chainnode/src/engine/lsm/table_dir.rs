@@ -8,6 +8,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
@@ -48,6 +49,8 @@ pub(super) struct TableDir {
     pub(super) legacy_cache: legacy::BlockCache,
     /// True while the previous release must be able to read new tables.
     writes_legacy: AtomicBool,
+    /// Each open table holds a clone.
+    pub(super) open_token: Arc<()>,
 }
 
 impl TableDir {
@@ -57,7 +60,13 @@ impl TableDir {
             compression: Compression::default(),
             legacy_cache: legacy::BlockCache::new(options),
             writes_legacy: AtomicBool::new(true),
+            open_token: Arc::default(),
         }
+    }
+
+    /// Returns the number of open tables, including those that only a snapshot still uses.
+    pub(super) fn open_tables(&self) -> usize {
+        Arc::strong_count(&self.open_token) - 1
     }
 
     pub(super) fn writes_legacy(&self) -> bool {

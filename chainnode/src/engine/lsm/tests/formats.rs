@@ -87,7 +87,11 @@ fn a_busy_store_compresses_later_and_only_what_gains_from_it() {
         storage.deferral.on_first_commit(later);
         storage.deferral.on_flush(later, 1 << 30);
         let compactor = compaction::Compactor::new(Arc::clone(&storage));
+        let pinned = storage.version();
         assert_eq!(compactor.run_step().expect("a step"), is_compressible);
+        assert_eq!(storage.dir.open_tables(), 1 + usize::from(is_compressible));
+        drop(pinned);
+        assert_eq!(storage.dir.open_tables(), 1);
         assert_eq!(storage.version().deferred_bytes(), 0);
         assert_eq!(
             storage.version().bytes() < flushed_bytes / 10,
