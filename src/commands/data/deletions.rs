@@ -64,8 +64,9 @@ fn deletion_pending(row: &[u8], what: &str) -> Failure {
          deleted keys",
         printable(row)
     );
-    let help = "try again, or raise --timeout; on a full disk, run `etcdctl compact` first. An \
-                export by a user with `read` on the whole namespace need not wait";
+    let help = "try again, or raise --timeout; on a full disk, run `etcdctl compact` first. A \
+                scan with --keys-only does not wait, nor does an export by a user with `read` on \
+                the whole namespace";
     Failure {
         retryable: true,
         ..Failure::new(Exit::Unavailable, code, what, why, help)

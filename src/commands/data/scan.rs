@@ -109,8 +109,9 @@ pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
 ///
 /// In an ascending scan, this can only be the first row.
 fn first_suspect(range: &ScanRange, rows: &[ScanRow], checked: Option<&Bytes>) -> Option<usize> {
-    // A stale scan must work without a chain, and may show deleted keys anyway.
-    if matches!(range.consistency, Consistency::Stale { .. }) {
+    // Weaker reads must work without a chain, and may show deleted keys anyway. Keys alone cannot
+    // be imported, and an operator needs them to get out of a full disk.
+    if range.consistency != Consistency::Linearizable || range.keys_only {
         return None;
     }
     rows.iter().position(|row| {

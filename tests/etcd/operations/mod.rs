@@ -77,18 +77,17 @@ fn restart_with(cluster: &mut Cluster, node: u64, variables: &[(&str, &str)]) {
 /// Returns the number of rows of one kind, such as `h/`.
 fn rows(cluster: &Cluster, kind: &str) -> usize {
     let prefix = format!("etcd/default/{kind}");
-    // A scan of a longer prefix would wait for a pending deletion.
-    let all = format!(
-        "etcd/default/{}",
-        kind.split_inclusive('/').next().unwrap_or("")
-    );
-    let scan = ["scan", "--prefix", &all, "--keys-only", "--output", "json"];
+    let scan = [
+        "scan",
+        "--prefix",
+        &prefix,
+        "--keys-only",
+        "--output",
+        "json",
+    ];
     let rows = cluster.run(&scan).ended(0).lines();
-    // The row `k/` is no key, and is deleted a moment after the last move.
-    let is_counted = |row: &&serde_json::Value| match row["key"].as_str() {
-        Some(key) => key.starts_with(&prefix) && key != "etcd/default/k/",
-        None => all == prefix,
-    };
+    // This row is no key, and is deleted a moment after the last move.
+    let is_counted = |row: &&serde_json::Value| row["key"] != "etcd/default/k/";
     rows.iter().filter(is_counted).count()
 }
 
