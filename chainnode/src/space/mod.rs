@@ -212,6 +212,10 @@ impl SpacePolicy {
             SpaceLevel::Low => (margin, warn.saturating_add(warn / 8)),
             SpaceLevel::Full => (resume_above, warn.saturating_add(warn / 8)),
         };
+        // Flushes can borrow the markers' part of the reserve, so it counts toward the margin.
+        let full_below = full_below
+            .saturating_sub(2 * MARKERS_BYTES)
+            .max(SLACK_BYTES);
         self.level = if usable < full_below || sample.allocation_failed || (log_full && is_stuck) {
             SpaceLevel::Full
         } else if usable < low_below {

@@ -51,7 +51,7 @@ impl Model {
 fn levels_rise_at_their_thresholds_and_fall_above_them() {
     use SpaceLevel::{Full, Low, Ok};
     let mut model = Model::new(None);
-    let levels = [80, 79, 25, 24, 31, 32, 89, 90].map(|free| model.with_free_mib(free).level);
+    let levels = [80, 79, 17, 16, 23, 24, 89, 90].map(|free| model.with_free_mib(free).level);
     assert_eq!(levels, [Ok, Low, Low, Full, Full, Low, Low, Ok]);
 }
 

@@ -252,7 +252,7 @@ async fn markers_are_bounded_by_the_disk_also_after_a_restart() {
     let reserve_bytes = reserve.expect("a reserve").len();
     let mut batches = spend_reserve(&client, 0).await;
     assert!(batches > 0);
-    // A flush leaves some room, because the headroom has counted the memtable twice.
+    // The room must not return with each restart.
     for _ in 0..4 {
         let port = restarted(&mut cluster).await;
         port.once_served(get("key")).await;
@@ -286,7 +286,8 @@ async fn a_deletion_and_a_compaction_at_its_revision_free_a_full_disk() {
     }
     let _foreign = fill(&cluster);
 
-    let first = port.ok(delete("a*")).await;
+    // There may be no room for markers until the keys are flushed.
+    let first = port.once_served(delete("a*")).await;
     assert_eq!(first.deleted, KEYS as i64 / 2);
     let client = connect(&cluster).await;
     let markers = spend_reserve(&client, 0).await;

@@ -238,9 +238,7 @@ impl Store for LsmStore {
     fn disk_usage(&self) -> DiskUsage {
         let state = self.storage.state.read();
         let (disk_bytes, buffered_bytes) = (state.version.bytes(), state.memtable.bytes() as u64);
-        // A flush turns the memtable into tables, which a compaction then has to rewrite too.
-        let flushed_bytes = disk_bytes + buffered_bytes;
-        let compaction_bytes = policy::headroom_bytes(flushed_bytes, self.storage.table_bytes);
+        let compaction_bytes = policy::headroom_bytes(disk_bytes, self.storage.table_bytes);
         // The live data is taken to compress as well as the garbage.
         let live_share = state.live_bytes as f64 / state.version.plain_bytes().max(1) as f64;
         // Compression usually saves at least half. Counting that as garbage lets a full disk lend
