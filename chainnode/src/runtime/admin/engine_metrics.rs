@@ -20,14 +20,10 @@ pub(super) fn register(stats: EngineStats, registry: &mut Registry) {
         ConstGauge::new(gauge_value(stats.sorted_runs)),
     );
     registry.register(
-        "state_legacy_bytes",
-        "Size of the tables in the format of catena 0.4, which are rewritten from level 5 on",
-        ConstGauge::new(gauge_value(stats.legacy_bytes)),
-    );
-    registry.register(
-        "state_compression_backlog_bytes",
-        "Size of the tables that were written under load and are still to be compressed",
-        ConstGauge::new(gauge_value(stats.compression_backlog_bytes)),
+        "state_rewrite_backlog_bytes",
+        "Size of the tables that are still to be rewritten: those in the format of catena 0.4, from \
+         level 5 on, and those that were left uncompressed under load",
+        ConstGauge::new(gauge_value(stats.legacy_bytes + stats.compression_backlog_bytes)),
     );
     registry.register(
         "memtable_flushes",
