@@ -517,7 +517,9 @@ impl ReadPath {
     /// Queues a repair for a failed engine read, and returns a refusal that sends the client to
     /// another member.
     pub(crate) fn on_engine_error(&self, why: &EngineError) -> Refusal {
-        tracing::error!(%why, "cannot read the state");
+        if self.corruption.is_log_due(clock::now()) {
+            tracing::error!(%why, "cannot read the state");
+        }
         self.corruption.suspect(why);
         Refusal::new(Reason::NotReady, format!("{why}; try another member"))
     }

@@ -6,12 +6,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::ids::ShardId;
+use catena_proto::time::Mono;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::engine::EngineError;
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::CORRUPT_KEYS_MAX;
+
+/// The least time between two log lines for failed reads, which clients can repeat at any rate.
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The reason why a row is still unrepaired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,9 +62,20 @@ pub(crate) struct CorruptRows {
     suspected: Notify,
     /// Unrepaired keys, with the Unix time in milliseconds of the first attempt.
     faults: Mutex<BTreeMap<(ShardId, Bytes), (RowFault, u64)>>,
+    logged_at: Mutex<Option<Mono>>,
 }
 
 impl CorruptRows {
+    /// Returns true if a failed read should be logged now.
+    pub(crate) fn is_log_due(&self, now: Mono) -> bool {
+        let mut logged_at = self.logged_at.lock();
+        let is_due = logged_at.is_none_or(|then| now.since(then) >= LOG_INTERVAL);
+        if is_due {
+            *logged_at = Some(now);
+        }
+        is_due
+    }
+
     /// Queues the key of a corruption error for immediate repair, ahead of the regular scrub.
     pub(crate) fn suspect(&self, why: &EngineError) {
         if let EngineError::Damaged { row: Some(key), .. } = why {
@@ -152,6 +167,13 @@ impl CorruptRows {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn failed_reads_are_logged_once_a_second() {
+        let rows = CorruptRows::default();
+        let due = [1, 2, 1_000, 1_001, 1_002].map(|ms| rows.is_log_due(Mono::from_millis(ms)));
+        assert_eq!(due, [true, false, false, true, false]);
+    }
 
     #[test]
     fn every_unrepaired_fault_is_tracked() {
