@@ -2,7 +2,7 @@
 //!
 //! Compressing a KiB costs about as much CPU time as the rest of its put. A store that is written
 //! quickly therefore writes its tables uncompressed. The compaction thread rewrites them when the
-//! writes slow down, or at once if the machine has a core to spare.
+//! writes slow down, or during a long load if the machine has a core to spare.
 #![allow(
     clippy::disallowed_methods,
     reason = "runtime: measures the rate of writes"
@@ -21,7 +21,8 @@ const RATE_WINDOW_MIN: Duration = Duration::from_secs(1);
 const BUSY_MARGIN: Duration = Duration::from_secs(1);
 /// Divisor of a rewrite's duration. A longer wait for a core means that none is to spare.
 const CONTENDED_DIVISOR: u32 = 4;
-/// The time for which a busy store starts no rewrite after such a one.
+/// The time for which a busy store starts no rewrite: after such a one, and when it becomes
+/// busy, since most bursts end sooner.
 const CONTENDED_PAUSE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
@@ -49,6 +50,9 @@ impl Deferral {
         };
         let filling = now.duration_since(since).max(RATE_WINDOW_MIN);
         if bytes as f64 >= BUSY_BYTES_PER_SECOND * filling.as_secs_f64() {
+            if times.busy_until.is_none_or(|until| now >= until) {
+                times.contended_until = Some(now + CONTENDED_PAUSE);
+            }
             times.busy_until = Some(now + filling + BUSY_MARGIN);
         }
     }
@@ -87,12 +91,18 @@ mod tests {
         assert!(!is_busy_after(0, 0, 3) && !is_busy_after(0, 5, 19));
         assert!(is_busy_after(100, 105, 20), "idle time does not count");
 
-        let second = Duration::from_secs(1);
-        deferral.on_rewrite(at(106), 5 * second, second);
-        assert!(deferral.may_rewrite(at(106)));
-        deferral.on_rewrite(at(107), 3 * second, second);
         assert!(!deferral.may_rewrite(at(110)));
         assert!(deferral.may_rewrite(at(111)) && !deferral.is_busy(at(111)));
-        assert!(is_busy_after(166, 167, 64) && deferral.may_rewrite(at(167)));
+
+        // A load that goes on.
+        for flushed in 200..=260 {
+            assert!(is_busy_after(flushed - 1, flushed, 64));
+            assert_eq!(deferral.may_rewrite(at(flushed)), flushed == 260);
+        }
+        let second = Duration::from_secs(1);
+        deferral.on_rewrite(at(260), 5 * second, second);
+        assert!(deferral.may_rewrite(at(261)));
+        deferral.on_rewrite(at(261), 3 * second, second);
+        assert!(!deferral.may_rewrite(at(261)));
     }
 }

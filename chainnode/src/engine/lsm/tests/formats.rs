@@ -84,8 +84,6 @@ fn a_busy_store_compresses_later_and_only_what_gains_from_it() {
         // The manifest remembers what is left to do.
         let storage = Arc::new(Storage::open(dir.path(), QUIET).expect("the store opens"));
         assert_eq!(storage.version().deferred_bytes() > 0, is_compressible);
-        storage.deferral.on_first_commit(later);
-        storage.deferral.on_flush(later, 1 << 30);
         let compactor = compaction::Compactor::new(Arc::clone(&storage));
         let pinned = storage.version();
         assert_eq!(compactor.run_step().expect("a step"), is_compressible);
