@@ -38,6 +38,8 @@ const RESERVE_SHRINKS_AFTER: Duration = Duration::from_secs(10);
 /// in flight.
 const MARGIN_BYTES_MIN: u64 = 8 << 20;
 const MARGIN_BYTES_MAX: u64 = 256 << 20;
+/// The least part of the margin that lies outside the reserve. It exceeds the largest value.
+const FREE_MARGIN_BYTES_MIN: u64 = 5 << 20;
 /// Upper limit of the default warning threshold, which is otherwise a fifth of the disk.
 const WARN_BYTES_MAX: u64 = 2 << 30;
 /// Free space above which the reserve is only a precaution. The reserve is then limited to one
@@ -207,15 +209,15 @@ impl SpacePolicy {
             sample.log_stalled || (has_no_spare && sample.log_room_bytes < LOG_ROOM_BYTES_MIN);
         self.log_full_since = log_full.then(|| self.log_full_since.unwrap_or(now));
 
-        let (full_below, low_below) = match self.level {
-            SpaceLevel::Ok => (margin, warn),
-            SpaceLevel::Low => (margin, warn.saturating_add(warn / 8)),
-            SpaceLevel::Full => (resume_above, warn.saturating_add(warn / 8)),
-        };
         // Flushes can borrow the markers' part of the reserve, so it counts toward the margin.
-        let full_below = full_below
+        let free_margin = margin
             .saturating_sub(2 * MARKERS_BYTES)
-            .max(SLACK_BYTES);
+            .max(FREE_MARGIN_BYTES_MIN);
+        let (full_below, low_below) = match self.level {
+            SpaceLevel::Ok => (free_margin, warn),
+            SpaceLevel::Low => (free_margin, warn.saturating_add(warn / 8)),
+            SpaceLevel::Full => (free_margin + margin / 4, warn.saturating_add(warn / 8)),
+        };
         self.level = if usable < full_below || sample.allocation_failed || (log_full && is_stuck) {
             SpaceLevel::Full
         } else if usable < low_below {

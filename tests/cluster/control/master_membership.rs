@@ -122,7 +122,8 @@ fn with_auto_join_a_majority_replaces_a_wiped_master_and_a_minority_does_not() {
     });
     // Masters 1 and 2 respond, but the new master 1 has no vote to make a majority with.
     let paused = cluster.run(&["controller", "pause", "placement", "--timeout", "3s"]);
-    assert_eq!(paused.status, 5, "{paused:?}");
+    // The outcome is unknown if the timeout ends during an attempt instead of between two.
+    assert!([5, 6].contains(&paused.status), "{paused:?}");
     let health = |cluster: &Cluster| cluster.run(&["health", &cluster.master(1).http]);
     assert!(health(&cluster).ended(1).stderr.contains("no leader"));
 

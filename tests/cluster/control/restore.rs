@@ -111,7 +111,11 @@ fn restored_masters_stay_frozen_while_a_member_is_missing_until_thawed() {
     wait_until("an alarm names the missing node", || {
         let status = cluster.status().unwrap_or(Value::Null);
         let alarms = status["alarms"].to_string();
-        alarms.contains("master thaw") && alarms.contains(&format!("node {tail}"))
+        // The alarm keeps its first text, which also names the nodes that were slow to subscribe.
+        let named = alarms.split_once("until node ").map(|(_, rest)| rest);
+        let named = named.and_then(|rest| rest.split_once(" has returned"));
+        alarms.contains("master thaw")
+            && named.is_some_and(|(nodes, _)| nodes.contains(&tail.to_string()))
     });
     assert_eq!(epoch(&cluster), before, "the epoch must not change");
     let node = cluster.with_role(1, "head").to_string();

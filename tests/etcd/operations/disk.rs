@@ -78,8 +78,9 @@ fn on_a_small_disk() -> Option<(Cluster, SmallDisk)> {
 /// Fills the small disk, and returns the file that does so.
 fn fill(cluster: &Cluster) -> File {
     let mut foreign = File::create(cluster.node(1).dir.join("foreign")).expect("a file");
-    while foreign.write_all(&vec![1; 1 << 20]).is_ok() {}
     wait_until("the disk counts as full", || {
+        // A reserve that shrinks frees space again.
+        while foreign.write_all(&vec![1; 1 << 20]).is_ok() {}
         cluster.run(&["put", "x", "1"]).stderr.contains("is full")
     });
     foreign
