@@ -42,13 +42,20 @@ class Cli:
 
     @contextmanager
     def load(self) -> Iterator[None]:
-        """Increments two keys during the block. Each call must succeed, and count exactly once."""
+        """Increments two keys during the block. Each call must count exactly once.
+
+        The CLI has no session, so a write that is in flight when its head changes has an unknown
+        outcome (status 6). The next write then shows whether it counted.
+        """
         script = """
             rm -f stop; count=0
             until [ -e stop ]; do
                 count=$((count + 1))
                 for key in 1/count e/count; do
-                    value=$(catena incr $key --timeout 30s) || exit
+                    value=$(catena incr $key --timeout 30s) || {
+                        [ $? = 6 ] && value=$(catena incr $key 0 --timeout 30s) || exit
+                        [ $value = $count ] || value=$(catena incr $key --timeout 30s) || exit
+                    }
                     [ $value = $count ] || { echo "$key is $value, not $count" >&2; exit 1; }
                 done
                 sleep 0.1
