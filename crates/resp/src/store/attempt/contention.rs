@@ -1,4 +1,4 @@
-//! What a transaction knows about other writers of its keys, and its turn among them.
+//! A transaction's view of the other writers of its keys, and its turn among them.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! What a transaction does after an attempt that produced no replies. It only decides: the loop in
-//! the parent module reads the clock and carries the step out.
+//! A transaction's next step after an attempt that produced no replies. It only decides: the loop
+//! in the parent module reads the clock and carries the step out.
 
 use crate::lua::Aborted;
 use crate::store::failure::Failure;
