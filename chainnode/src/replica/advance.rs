@@ -32,7 +32,8 @@ impl Replica {
         self.flush_up(out);
         self.reply_committed(out);
         self.apply_committed(out);
-        self.expedite_last_records(out);
+        self.merges
+            .expedite_last_records(self.positions.applying(), out);
         self.advance_clock(now);
         self.continue_expiry(now, out);
         self.update_freshness(now);

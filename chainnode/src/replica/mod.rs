@@ -49,9 +49,8 @@ use catena_proto::time::Mono;
 use self::epoch::announcements::Announcements;
 use self::epoch::deletion::Deletion;
 use self::epoch::in_force::InForce;
-use self::epoch::lease::Lease;
 use self::epoch::lease_wait::LeaseWaits;
-use self::epoch::promises::Promises;
+use self::epoch::rounds::Rounds;
 use self::epoch::sync::SyncState;
 use self::epoch::usage::Usage;
 use self::expiry::Expiry;
@@ -148,8 +147,7 @@ pub struct Replica {
     catch_up: CatchUp,
     down: DownLinks,
 
-    lease: Lease,
-    promises: Promises,
+    rounds: Rounds,
     lease_waits: LeaseWaits,
     usage: Usage,
 
@@ -427,7 +425,7 @@ impl Replica {
         ReadView {
             epoch: self.epoch(),
             incarnation: self.id.incarnation,
-            lease_until: self.lease.until(),
+            lease_until: self.rounds.lease.until(),
             // A lease keeps a chain from committing without the reader. A solo member commits by
             // itself, and M2 never removes it, so it needs none.
             solo: self.role() == Some(Role::Solo),
@@ -449,7 +447,7 @@ impl Replica {
                 && self.state.merge_until() <= self.commit(),
             fresh_until: self.sync.fresh_until().or_else(|| {
                 self.has_mutant(Mutant::AgeFromStart)
-                    .then(|| self.promises.started())
+                    .then(|| self.rounds.promises.started())
             }),
         }
     }

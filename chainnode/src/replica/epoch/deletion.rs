@@ -35,6 +35,36 @@ pub(in crate::replica) enum Deletion {
     Flushing,
 }
 
+impl Deletion {
+    /// Returns the progress of a deletion at a start. A crash may have left any part of the data.
+    pub(in crate::replica) fn at_start(recovered: &Recovered, is_orphan: bool) -> Self {
+        if recovered
+            .meta
+            .as_ref()
+            .is_none_or(|meta| meta.descent() != Descent::Deleted)
+        {
+            return Self::None;
+        }
+        // Once an orphan's wipe is durable, its keys may hold the rows of another replica.
+        let is_empty = recovered.state == StateProgress::default()
+            && (is_orphan || (recovered.log_end == Seq::ZERO && recovered.damage.is_none()));
+        if is_empty { Self::Done } else { Self::Recorded }
+    }
+
+    /// Asks the engine to flush the wipe, by an empty chunk.
+    fn flush_wipe(&mut self, out: &mut Outputs) {
+        *self = Self::Flushing;
+        out.apply.push(Apply::Page {
+            rows: Vec::new(),
+            sessions: None,
+            transactions: Vec::new(),
+            dependencies: Vec::new(),
+            progress: Box::default(),
+            page_no: FLUSH_CHUNK_NO,
+        });
+    }
+}
+
 impl Replica {
     /// Begins a deletion, unless the replica has changed since the master allowed it for `epoch`.
     pub(in crate::replica) fn on_delete(&mut self, epoch: Epoch, out: &mut Outputs) {
@@ -58,6 +88,13 @@ impl Replica {
         if self.prepare_wipe(out) {
             self.record_deletion(out);
             out.events.push(Event::Deleting);
+        }
+    }
+
+    /// Begins to delete an orphan's data, because its keys are about to be replaced.
+    pub(in crate::replica) fn on_evict(&mut self, out: &mut Outputs) {
+        if self.orphaned_rows().is_some() && self.deletion == Deletion::None {
+            self.record_deletion(out);
         }
     }
 
@@ -86,7 +123,7 @@ impl Replica {
             // P9: another replica is about to write these keys, and waits until no crash can bring
             // the old rows back.
             if self.is_orphan() {
-                self.flush_wipe(out);
+                self.deletion.flush_wipe(out);
             }
         }
         let deletion = self.deletion;
@@ -97,22 +134,10 @@ impl Replica {
             Deletion::Done if self.must_start_empty() && self.prepare_wipe(out) => {
                 // A crash can undo a wipe of rows that no progress entry accounts for.
                 out.apply.push(Apply::Wipe);
-                self.flush_wipe(out);
+                self.deletion.flush_wipe(out);
             }
             _ => {}
         }
-    }
-
-    fn flush_wipe(&mut self, out: &mut Outputs) {
-        self.deletion = Deletion::Flushing;
-        out.apply.push(Apply::Page {
-            rows: Vec::new(),
-            sessions: None,
-            transactions: Vec::new(),
-            dependencies: Vec::new(),
-            progress: Box::default(),
-            page_no: FLUSH_CHUNK_NO,
-        });
     }
 
     /// Returns true if a recovery chose this replica, but its state is too incomplete to use.
@@ -154,28 +179,6 @@ impl Replica {
         self.sessions = Sessions::new(Vec::new());
         self.transactions.table = Table::default();
         self.catch_up = CatchUp::default();
-    }
-
-    /// Returns the progress of a deletion at a start. A crash may have left any part of the data.
-    pub(in crate::replica) fn recovered_deletion(
-        recovered: &Recovered,
-        is_orphan: bool,
-    ) -> Deletion {
-        if recovered
-            .meta
-            .as_ref()
-            .is_none_or(|meta| meta.descent() != Descent::Deleted)
-        {
-            return Deletion::None;
-        }
-        // Once an orphan's wipe is durable, its keys may hold the rows of another replica.
-        let is_empty = recovered.state == StateProgress::default()
-            && (is_orphan || (recovered.log_end == Seq::ZERO && recovered.damage.is_none()));
-        if is_empty {
-            Deletion::Done
-        } else {
-            Deletion::Recorded
-        }
     }
 
     /// Returns true if the replica was deleted and is not joining its chain again. Reports, status

@@ -105,7 +105,7 @@ impl Replica {
         {
             // P9: a split or merge record that the config contradicts must not commit after the
             // recovery.
-            self.drop_undone_records(meta, out);
+            self.drop_void_records(self.first_undone(meta), out);
             self.state.accept();
             meta.synced_for = Some((member.disk, member.joined_epoch));
             meta.adopt_chain_history();
@@ -197,11 +197,16 @@ impl Replica {
         let epoch = chain.epoch;
         let is_split = self.chain().is_some_and(|old| old.range != chain.range);
         if is_split && self.has_mutant(Mutant::LeaseOutlivesSplit) {
-            self.promises.break_except(None);
+            self.rounds.promises.break_except(None);
         }
         let change = (self.epoch(), &chain);
-        self.lease_waits
-            .enter_epoch(now, self.id.node, change, &mut self.promises, self.mutant);
+        self.lease_waits.enter_epoch(
+            now,
+            self.id.node,
+            change,
+            &mut self.rounds.promises,
+            self.mutant,
+        );
         // A peer that announced this epoch or a newer one no longer serves an older one.
         for peer in self.announcements.peers_in(chain.epoch) {
             self.lease_waits.clear_peer(peer);
@@ -244,7 +249,7 @@ impl Replica {
         // S2), and so prove nothing in the next.
         self.up = None;
         self.down.clear();
-        self.lease = Lease::default();
+        self.rounds.lease = Lease::default();
         self.sync.end_epoch(now);
         let Some(chain) = self.chain().cloned() else {
             return;
@@ -259,7 +264,7 @@ impl Replica {
             .meta
             .newest()
             .is_some_and(|meta| meta.paid == chain.epoch);
-        if let Some(until) = self.promises.forgotten_until(chain.epoch)
+        if let Some(until) = self.rounds.promises.forgotten_until(chain.epoch)
             && !paid
             && !self.has_mutant(Mutant::DebtForgottenByRestart)
         {
@@ -307,19 +312,15 @@ impl Replica {
     }
 
     pub(in crate::replica) fn on_announce(
-        &mut self,
+        &self,
         from: NodeId,
         reply_wanted: bool,
         out: &mut Outputs,
     ) {
         if reply_wanted {
-            self.send(
-                from,
-                Body::Announce {
-                    reply_wanted: false,
-                },
-                out,
-            );
+            // C5: the response asks for none, or the two peers would never stop.
+            let reply_wanted = false;
+            self.send(from, Body::Announce { reply_wanted }, out);
         }
     }
 

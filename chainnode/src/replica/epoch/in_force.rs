@@ -2,7 +2,8 @@
 
 use catena_proto::config::{ChainConfig, Member, Role};
 
-use crate::replica::Identity;
+use crate::replica::mutant::ActiveMutant;
+use crate::replica::{Identity, Mutant};
 
 /// The default has no config: none has become durable yet, or since the replica was orphaned (P9).
 #[derive(Clone, Debug, Default)]
@@ -29,6 +30,15 @@ impl InForce {
 
     pub(in crate::replica) const fn chain(&self) -> Option<&ChainConfig> {
         self.chain.as_ref()
+    }
+
+    /// P2: returns true if the config gives `key` to this shard.
+    #[inline]
+    pub(in crate::replica) fn accepts_key(&self, key: &[u8], mutant: ActiveMutant) -> bool {
+        self.chain().is_some_and(|chain| {
+            chain.range.contains(key)
+                || (mutant.is(Mutant::WriteForWrongHalf) && key >= &chain.range.start[..])
+        })
     }
 
     pub(in crate::replica) fn member(&self) -> Option<Member> {

@@ -42,7 +42,7 @@ impl Usage {
     }
 
     /// Returns the activity of a chain whose log ends at `last`.
-    pub(super) fn activity(&self, now: Mono, commit: Seq, last: Seq) -> Activity {
+    pub(in crate::replica) fn activity(&self, now: Mono, commit: Seq, last: Seq) -> Activity {
         // A write that waits for a hung member must not wait for a long lease after its removal.
         let is_waiting = commit < last;
         if last != self.last_at_round {
@@ -56,7 +56,12 @@ impl Usage {
 
     /// Begins the interval until the next round, and returns the activity of the one that has
     /// ended.
-    pub(super) fn begin_interval(&mut self, now: Mono, commit: Seq, last: Seq) -> Activity {
+    pub(in crate::replica) fn begin_interval(
+        &mut self,
+        now: Mono,
+        commit: Seq,
+        last: Seq,
+    ) -> Activity {
         let activity = self.activity(now, commit, last);
         if activity == Activity::Busy {
             self.used_at = now;
@@ -66,7 +71,7 @@ impl Usage {
     }
 
     /// Records a request. Returns true if the chain was idle.
-    pub(super) fn on_use(&mut self, now: Mono) -> bool {
+    pub(in crate::replica) fn on_use(&mut self, now: Mono) -> bool {
         let was_idle = self.is_idle(now);
         self.used_at = now;
         was_idle

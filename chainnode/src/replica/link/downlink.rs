@@ -105,7 +105,7 @@ impl Replica {
         out.events.push(Event::LinkUp { to: from, learner });
         if !learner && self.role() == Some(Role::Head) {
             // A new link carries a round at once: leases need not wait for the timer.
-            self.lease.on_response();
+            self.rounds.lease.on_response();
             self.start_round(now);
         }
     }
@@ -141,9 +141,31 @@ impl Replica {
         // one.
         let commit_up = commit.commit.min(self.log.durable());
         self.positions.commit_to(commit_up);
-        if let Some(round) = commit.round {
-            self.on_round_up(now, round);
+        if let Some(round) = commit.round
+            && self
+                .rounds
+                .on_up(now, &self.config, round, self.up.as_mut())
+        {
+            self.start_round(now);
         }
+    }
+
+    /// R1: the head starts a lease round on the current link.
+    pub(in crate::replica) fn start_round(&mut self, now: Mono) {
+        // A solo member needs no lease. Without a link, a round could not complete, and its promise
+        // would only delay the next epoch (R3).
+        if self.role() != Some(Role::Head) || self.down.live_successor().is_none() {
+            return;
+        }
+        let activity = self.usage.activity(now, self.commit(), self.last());
+        let round = self.rounds.start(
+            now,
+            &self.config,
+            self.id.incarnation,
+            &self.settings,
+            activity,
+        );
+        self.down.forward_round(round);
     }
 
     /// M4: handles a node's request to follow as a learner.
@@ -225,7 +247,7 @@ impl Replica {
             epoch: self.epoch(),
             commit: self.commit(),
             watermark: self.watermark_down(),
-            completed: self.lease.completed(),
+            completed: self.rounds.lease.completed(),
             mutant: self.mutant,
         }
     }

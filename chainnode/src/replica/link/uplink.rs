@@ -159,12 +159,14 @@ impl Replica {
             up.on_forward(forward.watermark, forward.commit);
         }
         if let Some(round) = forward.round {
-            self.on_round_down(now, round, forward.link);
+            let (up, down) = (self.up.as_mut(), &mut self.down);
+            self.rounds
+                .on_down(now, &self.config, (round, forward.link), up, down);
         }
         // R2: a round is complete once it has returned to the head. The other members learn from
         // this field that all have promised.
         if let Some(round) = forward.completed {
-            self.lease.complete(round);
+            self.rounds.lease.complete(round);
         }
     }
 

@@ -8,7 +8,7 @@ use crate::replica::{StateProgress, TransferCursor};
 #[derive(Clone, Debug)]
 pub(in crate::replica) struct EngineState {
     /// As last reported by the engine, or as a wipe, a chunk or a fork will leave it. `applied` and
-    /// `merge_until` only rise, until the state is replaced as a whole.
+    /// `merge_until` only rise, until the state is replaced.
     progress: StateProgress,
     /// True if the state must not be served or continued. Only a state transfer, a fork or a
     /// recovery ends that.

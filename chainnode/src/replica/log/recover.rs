@@ -17,9 +17,9 @@ use super::window::{self as log, LogWindow, Origins};
 use crate::replica::epoch::announcements::Announcements;
 use crate::replica::epoch::deletion::Deletion;
 use crate::replica::epoch::in_force::InForce;
-use crate::replica::epoch::lease::Lease;
 use crate::replica::epoch::lease_wait::LeaseWaits;
 use crate::replica::epoch::promises::Promises;
+use crate::replica::epoch::rounds::Rounds;
 use crate::replica::epoch::sync::SyncState;
 use crate::replica::epoch::usage::Usage;
 use crate::replica::expiry::Expiry;
@@ -115,6 +115,7 @@ impl Replica {
             recovered.generation,
         );
         let chain = meta.as_ref().map(|meta| meta.chain.clone());
+        let promises = Promises::new(recovered.held_since.unwrap_or(now), chain.as_ref());
         let mut replica = Self {
             id,
             settings,
@@ -125,7 +126,7 @@ impl Replica {
             meta: MetaWrites::new(meta, mutant),
             announcements: Announcements::default(),
             sync: SyncState::default(),
-            deletion: Self::recovered_deletion(&recovered, startup.orphaned_in.is_some()),
+            deletion: Deletion::at_start(&recovered, startup.orphaned_in.is_some()),
             log,
             log_pins: LogPins::default(),
             clock: LogClock::new(state.log_time, now),
@@ -147,8 +148,7 @@ impl Replica {
             learner: Learner::default(),
             catch_up: CatchUp::default(),
             down: DownLinks::default(),
-            lease: Lease::default(),
-            promises: Promises::new(recovered.held_since.unwrap_or(now), chain.as_ref()),
+            rounds: Rounds::new(promises, mutant),
             lease_waits: LeaseWaits::default(),
             usage: Usage::new(now),
             wall_ms: startup.wall_ms,
@@ -179,7 +179,7 @@ impl Replica {
             let (start, end, applied) = (recovered.log_start, recovered.log_end, replica.applied());
             let what = format!("the log holds {start}..{end}, the state is at {applied}");
             out.events.push(Event::Damaged { what });
-            replica.release_right(out);
+            replica.merges.release_right(&replica.meta, out);
             replica.record_deletion(out);
         } else if replica.deletion != Deletion::Recorded {
             replica.replay_log(recovered, out);
@@ -343,6 +343,15 @@ impl Replica {
             generation: self.log.generation(),
         });
         out.events.push(Event::LogCut { from, to: after });
+    }
+
+    /// Truncates the log before the split record, seal or merge record at `at`, if there is one. It
+    /// has never been applied, so its commit can be taken back (P8, P9, J7).
+    pub(in crate::replica) fn drop_void_records(&mut self, at: Option<Seq>, out: &mut Outputs) {
+        if let Some(at) = at {
+            self.positions.uncommit_after(at.prev());
+            self.truncate_log(at.prev(), out);
+        }
     }
 
     /// Restarts the log after `base`, for a state transfer or a log that does not match the state.

@@ -192,7 +192,7 @@ impl LogWindow {
         }
     }
 
-    /// Marks the whole log durable, because opening it has synced it (rule L5).
+    /// Marks the entire log durable, because opening it has synced it (rule L5).
     pub(in crate::replica) const fn all_durable(&mut self) {
         self.durable = self.last;
     }

@@ -2,19 +2,20 @@
 //! replica's rows (J5), and leaving the chain's history without them (J6).
 //!
 //! The left replica has a config with more keys than its data range, as after a lost split (P9). It
-//! tells the two apart by the right replica's offer.
+//! distinguishes the two by the right replica's offer.
 
 use std::collections::BTreeMap;
 
 use catena_proto::ids::{LogTime, Seq, ShardId};
 use catena_proto::internal::merge::{MergePlan, MergeRecord};
 use catena_proto::record::Group;
-use catena_proto::time::Mono;
 
-use super::{MergeRequest, Offer, PastMerge, Seal, Taken};
-use crate::replica::expiry::Expiry;
-use crate::replica::log::descent::Descent;
-use crate::replica::{Apply, Event, Meta, MetaNo, Mutant, Outputs, Recovered, Replica};
+use super::{MergeRequest, Merges, Offer, PastMerge, Seal, Taken};
+use crate::replica::log::engine_state::EngineState;
+use crate::replica::log::meta_writes::MetaWrites;
+use crate::replica::mutant::ActiveMutant;
+use crate::replica::write::record_batch::RecordBatch;
+use crate::replica::{Meta, MetaNo, Mutant, Outputs, Recovered, Replica};
 
 /// The largest difference between the two clocks, in milliseconds, that a merge bridges by taking
 /// the earlier one. That delays the other side's expiry by as much, but the engine needs no record
@@ -51,6 +52,19 @@ enum Stage {
     Applied,
 }
 
+/// The result of [`Left::advance`].
+#[derive(Clone, Copy, Debug)]
+pub(super) enum TakeOver {
+    /// There is no merge record, or the replica could not act on it.
+    Blocked,
+    /// The merge record is committed, but the right replica no longer offers its rows (J6).
+    Lost,
+    /// The engine has just applied the merge record at `at`.
+    JustApplied { right: ShardId, at: Seq },
+    /// The take-over waits for the commit, the metadata or the engine.
+    Running,
+}
+
 impl Left {
     pub(super) fn truncate(&mut self, after: Seq) {
         self.record.take_if(|record| record.group.last > after);
@@ -85,6 +99,198 @@ impl Left {
     fn offer_for(&self, merge: &MergeRecord) -> Option<&Offer> {
         let offer = self.offers.get(&merge.seal.shard);
         offer.filter(|offer| offer.seal.position == merge.seal)
+    }
+
+    #[inline]
+    pub(super) const fn has_record(&self) -> bool {
+        self.record.is_some()
+    }
+
+    /// Notes the merge record of a group that is appended to the log.
+    pub(super) fn push(&mut self, group: &Group, merge: MergeRecord) {
+        self.record.get_or_insert(Logged {
+            group: group.clone(),
+            merge,
+            stage: Stage::Logged,
+            reported: None,
+        });
+    }
+
+    /// Returns the log time after the merge, if its record is at `seq`.
+    #[inline]
+    pub(super) fn log_time_after(&self, seq: Seq) -> Option<LogTime> {
+        let record = self.record.as_ref()?;
+        (record.group.last == seq).then_some(record.merge.log_time)
+    }
+
+    /// Marks the merge record at `at` as committed, at a start. Returns false if the log lacks it.
+    pub(super) fn resume(&mut self, at: Seq, written: MetaNo) -> bool {
+        match &mut self.record {
+            Some(record) if record.group.last == at => record.stage = Stage::Recorded(written),
+            _ => return false,
+        }
+        true
+    }
+
+    /// J5: moves the merge record to its next stage, if the commit point or the engine allows that.
+    pub(super) fn advance(
+        &mut self,
+        meta: &mut MetaWrites,
+        state: &EngineState,
+        commit: Seq,
+        out: &mut Outputs,
+    ) -> TakeOver {
+        let offer = self
+            .record
+            .as_ref()
+            .and_then(|record| self.offer_for(&record.merge));
+        let has_offer = offer.is_some();
+        let Some(Logged {
+            group,
+            merge,
+            stage,
+            ..
+        }) = &mut self.record
+        else {
+            return TakeOver::Blocked;
+        };
+        let (at, right) = (group.last, merge.seal.shard);
+        match *stage {
+            Stage::Logged if !has_offer || !state.is_complete() => TakeOver::Blocked,
+            // J5: from this write on, the rows are this replica's, and a start repeats the
+            // take-over.
+            Stage::Logged if commit >= at => {
+                meta.change(out, |meta| {
+                    meta.data_end.clone_from(&merge.range.end);
+                    meta.merged = Some(PastMerge {
+                        at,
+                        epoch: group.origin.epoch,
+                        right,
+                        start: merge.range.start.clone(),
+                        is_flushed: false,
+                    });
+                });
+                *stage = Stage::Recorded(meta.last_no());
+                TakeOver::Running
+            }
+            Stage::Recorded(_) if !has_offer => TakeOver::Lost,
+            Stage::Sent if state.applied() >= at => {
+                *stage = Stage::Applied;
+                TakeOver::JustApplied { right, at }
+            }
+            _ => TakeOver::Running,
+        }
+    }
+
+    /// Returns the position of the merge record, once the engine has applied it.
+    pub(super) fn applied_at(&self) -> Option<Seq> {
+        let record = self.record.as_ref()?;
+        (record.stage == Stage::Applied).then_some(record.group.last)
+    }
+
+    /// Reports the stage of the merge record to the right replica, unless that knows it.
+    pub(super) fn report(&mut self, out: &mut Outputs) {
+        let Some(record) = &mut self.record else {
+            return;
+        };
+        let taken = match record.stage {
+            Stage::Logged => Taken::Logged,
+            Stage::Recorded(_) | Stage::Sent | Stage::Applied => Taken::Committed,
+        };
+        if record.reported.replace(taken) != Some(taken) {
+            let right = record.merge.seal.shard;
+            out.handovers.push(MergeRequest::Take(right, taken).into());
+        }
+    }
+
+    /// Returns the merge record and its group, if the engine has not been sent them.
+    #[inline]
+    pub(super) fn unsent(&self) -> Option<(Group, MergeRecord)> {
+        let record = self.record.as_ref()?;
+        let is_unsent = matches!(record.stage, Stage::Logged | Stage::Recorded(_));
+        is_unsent.then(|| (record.group.clone(), record.merge.clone()))
+    }
+
+    /// Marks the merge record as sent if the engine may have it now. Returns false if it may not.
+    pub(super) fn try_send(&mut self, meta: &MetaWrites, mutant: ActiveMutant) -> bool {
+        // J5: the right replica's last records must reach the engine first, or they would overwrite
+        // later writes of this shard.
+        let offer = self
+            .record
+            .as_ref()
+            .and_then(|record| self.offer_for(&record.merge));
+        let has_rows = offer.is_some_and(|offer| offer.is_applied);
+        if let Some(record) = &mut self.record
+            && matches!(record.stage, Stage::Recorded(written) if meta.is_durable(written))
+            && (has_rows || mutant.is(Mutant::TakeOverBeforeSeal))
+        {
+            record.stage = Stage::Sent;
+            return true;
+        }
+        false
+    }
+}
+
+impl Merges {
+    /// J5: releases the right replica, because the engine has flushed the rows of both.
+    pub(super) fn finish_take_over(&mut self, meta: &mut MetaWrites, out: &mut Outputs) {
+        self.release_right(meta, out);
+        meta.change(out, |meta| {
+            if let Some(merge) = &mut meta.merged {
+                merge.is_flushed = true;
+            }
+            // No start can replay the log from before the merge.
+            meta.forks.clear();
+        });
+    }
+
+    /// Lets the right replica of an unflushed merge retire.
+    pub(in crate::replica) fn release_right(&mut self, meta: &MetaWrites, out: &mut Outputs) {
+        self.left.record = None;
+        let merge = meta.newest().and_then(Meta::unflushed_merge);
+        if let Some(right) = merge.map(|merge| merge.right) {
+            out.handovers
+                .push(MergeRequest::Take(right, Taken::Finished).into());
+        }
+    }
+}
+
+impl Seal {
+    /// J4: skips `batch` past the right log, and adds the merge record for this seal.
+    pub(super) fn add_merge_record<'a>(
+        &self,
+        batch: &'a mut RecordBatch,
+        mutant: ActiveMutant,
+    ) -> &'a Group {
+        // J4: a version is a log position. Without the skip, a right key could get a version that
+        // it has had before, and an old condition would hold again.
+        if self.position.seq >= batch.next && !mutant.is(Mutant::MergeWithoutSkip) {
+            batch.skip_to(self.position.seq);
+        }
+        let at = batch.at;
+        let (log_time, shifted_from) = merged_clock(at, self.log_time, mutant);
+        let merge = MergeRecord {
+            seal: self.position,
+            range: self.plan.right_range(),
+            log_time,
+            shifted_from,
+        };
+        batch.change_range(|builder| builder.merge(&merge, at))
+    }
+}
+
+/// J4: returns the log time after the merge, and the time on the right clock that corresponds
+/// to it, so that no key expires early or much too late.
+fn merged_clock(left: LogTime, right: LogTime, mutant: ActiveMutant) -> (LogTime, LogTime) {
+    if mutant.is(Mutant::MergeIgnoresClocks) {
+        (left.max(right), left.max(right))
+    } else if left.get().abs_diff(right.get()) <= CLOCK_GAP_MS_MAX {
+        // The earlier clock only delays the other side's deadlines. The later one would expire
+        // keys early.
+        (left.min(right), left.min(right))
+    } else {
+        // The engine shifts the right shard's deadlines by the difference as it reads them.
+        (left, right)
     }
 }
 
@@ -175,20 +381,6 @@ impl Replica {
         fits && self.is_stable_head() && !self.transactions.table.has_records_from(&plan.start)
     }
 
-    pub(super) fn on_offer(&mut self, right: ShardId, offer: Option<Offer>, out: &mut Outputs) {
-        let was_taking_over = self.is_taking_over();
-        self.merges.left.set_offer(right, offer);
-        if !was_taking_over {
-            return;
-        }
-        let Some(meta) = self.meta.newest() else {
-            return;
-        };
-        if self.lacks_rows(meta) || self.undone_merge(meta).is_some() {
-            self.leave_history(out);
-        }
-    }
-
     /// J6: returns true if the replica can continue its state with a group from its upstream peer.
     /// It cannot pass a merge that it has had no part in, or a split that a merge has undone.
     #[inline]
@@ -213,87 +405,9 @@ impl Replica {
         }
     }
 
-    /// J6: stops serving, and makes the next handshake a state transfer.
-    pub(in crate::replica) fn leave_history(&mut self, out: &mut Outputs) {
-        self.up = None;
-        self.down.clear();
-        self.state.invalidate();
-        self.meta.change(out, |meta| {
-            if !matches!(meta.descent(), Descent::Deleted | Descent::AwaitsFork) {
-                meta.set_descent(Descent::Diverged);
-            }
-            meta.synced_for = None;
-        });
-        self.lose_sync(out);
-        self.interrupt_waiters(out);
-        out.events.push(Event::MissedMerge);
-    }
-
-    pub(super) fn push_merge_record(&mut self, group: &Group) {
-        let Some(merge) = group.merge() else {
-            return;
-        };
-        if self.has_mutant(Mutant::LearnerReplaysMerge) && self.role().is_none() {
-            return;
-        }
-        // Both halves of a split have the sessions from before it, each with only its own results.
-        if !self.has_mutant(Mutant::MergeKeepsSessions) {
-            self.sessions.close_all(group.last);
-        }
-        self.merges.left.record.get_or_insert(Logged {
-            group: group.clone(),
-            merge,
-            stage: Stage::Logged,
-            reported: None,
-        });
-    }
-
-    /// Switches to the merge record's clock if the log ends with that record. A further record or
-    /// the take-over shows that it is committed; until then a new head may need the old clock.
-    #[inline]
-    pub(super) fn follow_merged_clock(&mut self) {
-        if let Some(record) = &self.merges.left.record
-            && record.group.last == self.log.last()
-        {
-            self.clock.set(record.merge.log_time);
-        }
-    }
-
-    /// Continues the take-over that the metadata lists, at a start.
-    pub(in crate::replica) fn resume_take_over(&mut self, out: &mut Outputs) {
-        let Some(at) = self
-            .meta
-            .newest()
-            .and_then(Meta::unflushed_merge)
-            .map(|merge| merge.at)
-        else {
-            return;
-        };
-        let written = self.meta.last_no();
-        match &mut self.merges.left.record {
-            _ if self.state.applied() >= at => self.finish_take_over(out),
-            Some(record) if record.group.last == at => {
-                record.stage = Stage::Recorded(written);
-                self.positions.commit_to(at);
-            }
-            _ => self.abandon_take_over(out),
-        }
-    }
-
-    /// Runs the next steps of the left side of a merge.
-    #[inline]
-    pub(in crate::replica) fn advance_take_over(&mut self, now: Mono, out: &mut Outputs) {
-        if self.merges.left.record.is_some() {
-            self.advance_merge_record(now, out);
-        } else if let Some(seal) = self.seal_to_merge() {
-            self.append_merge_record(now, &seal, out);
-            self.advance_merge_record(now, out);
-        }
-    }
-
     /// Returns the seal for which this head must log the merge record now, if there is one.
     #[inline]
-    fn seal_to_merge(&self) -> Option<Seal> {
+    pub(super) fn seal_to_merge(&self) -> Option<Seal> {
         if !self.is_paused_by_merge() || self.log_refusal().is_some() {
             return None;
         }
@@ -303,169 +417,6 @@ impl Replica {
             .filter(|meta| meta.chain.epoch == self.epoch())?;
         let offer = self.usable_offer(meta)?;
         self.state.is_complete().then(|| offer.seal.clone())
-    }
-
-    /// J4: skips past the right log, so that no version of its keys falls, and logs the merge.
-    fn append_merge_record(&mut self, now: Mono, seal: &Seal, out: &mut Outputs) {
-        let at = self.clock.tick(now);
-        let mut batch = self.begin_batch(at);
-        // J4: a version is a log position. Without the skip, a right key could get a version that
-        // it has had before, and an old condition would hold again.
-        if seal.position.seq >= batch.next && !self.has_mutant(Mutant::MergeWithoutSkip) {
-            batch.skip_to(seal.position.seq);
-        }
-        let (log_time, shifted_from) = self.merged_clock(at, seal.log_time);
-        let merge = MergeRecord {
-            seal: seal.position,
-            range: seal.plan.right_range(),
-            log_time,
-            shifted_from,
-        };
-        self.push_merge_record(batch.change_range(|builder| builder.merge(&merge, at)));
-        self.append_batch(batch, out);
-    }
-
-    /// J4: returns the log time after the merge, and the time on the right clock that corresponds
-    /// to it, so that no key expires early or much too late.
-    fn merged_clock(&self, left: LogTime, right: LogTime) -> (LogTime, LogTime) {
-        if self.has_mutant(Mutant::MergeIgnoresClocks) {
-            (left.max(right), left.max(right))
-        } else if left.get().abs_diff(right.get()) <= CLOCK_GAP_MS_MAX {
-            // The earlier clock only delays the other side's deadlines. The later one would expire
-            // keys early.
-            (left.min(right), left.min(right))
-        } else {
-            // The engine shifts the right shard's deadlines by the difference as it reads them.
-            (left, right)
-        }
-    }
-
-    /// J5: moves the merge record to its next stage, and reports that to the right replica.
-    fn advance_merge_record(&mut self, now: Mono, out: &mut Outputs) {
-        let left = &self.merges.left;
-        let Some(record) = &left.record else {
-            return;
-        };
-        let (at, merge) = (record.group.last, record.merge.clone());
-        let epoch = record.group.origin.epoch;
-        let has_offer = left.offer_for(&merge).is_some();
-        let stage = match record.stage {
-            Stage::Logged if !has_offer || !self.state.is_complete() => return,
-            // J5: from this write on, the rows are this replica's, and a start repeats the
-            // take-over.
-            Stage::Logged if self.commit() >= at => {
-                self.meta.change(out, |meta| {
-                    meta.data_end.clone_from(&merge.range.end);
-                    meta.merged = Some(PastMerge {
-                        at,
-                        epoch,
-                        right: merge.seal.shard,
-                        start: merge.range.start.clone(),
-                        is_flushed: false,
-                    });
-                });
-                Stage::Recorded(self.meta.last_no())
-            }
-            Stage::Recorded(_) if !has_offer => return self.abandon_take_over(out),
-            Stage::Sent if self.state.applied() >= at => {
-                // A read of the engine from before the merge may lack the right replica's records.
-                self.overlay.drop_to(at);
-                self.follow_merged_clock();
-                self.clock.restart(now);
-                // The schedule knows none of the right shard's deadlines, and the clock may have
-                // moved.
-                self.expiry = Expiry::default();
-                let right = merge.seal.shard;
-                out.events.push(Event::Merged { right, at });
-                Stage::Applied
-            }
-            stage => stage,
-        };
-        let is_flushed =
-            self.positions.flushed() >= at || self.has_mutant(Mutant::RightLogDroppedEarly);
-        // J5: until the flush, a crash would leave the right shard's last records only in its log.
-        if stage == Stage::Applied && is_flushed {
-            self.finish_take_over(out);
-        } else if let Some(record) = &mut self.merges.left.record {
-            let taken = match stage {
-                Stage::Logged => Taken::Logged,
-                Stage::Recorded(_) | Stage::Sent | Stage::Applied => Taken::Committed,
-            };
-            record.stage = stage;
-            if record.reported.replace(taken) != Some(taken) {
-                out.handovers
-                    .push(MergeRequest::Take(merge.seal.shard, taken).into());
-            }
-        }
-        self.update_pause();
-    }
-
-    /// Sends the engine the records before a merge record, and that record once it may have it.
-    /// Returns false if later records must wait. A take-over that the metadata lists is completed
-    /// even if the state has become invalid, because the right replica has given its rows away.
-    #[inline]
-    pub(in crate::replica) fn apply_merge(&mut self, out: &mut Outputs) -> bool {
-        let left = &self.merges.left;
-        let Some(record) = &left.record else {
-            return true;
-        };
-        let is_ready = match record.stage {
-            Stage::Sent | Stage::Applied => return true,
-            Stage::Logged if !self.state.is_complete() => return false,
-            Stage::Logged => false,
-            Stage::Recorded(written) => {
-                // J5: the right replica's last records must reach the engine first, or they would
-                // overwrite later writes of this shard.
-                let has_rows = left
-                    .offer_for(&record.merge)
-                    .is_some_and(|offer| offer.is_applied);
-                self.meta.is_durable(written)
-                    && (has_rows || self.has_mutant(Mutant::TakeOverBeforeSeal))
-            }
-        };
-        let (group, merge) = (record.group.clone(), Box::new(record.merge.clone()));
-        let last = self.commit().min(group.last.prev());
-        self.apply_up_to(last, Some(merge.range.start.clone()), out);
-        let start = self.newest_config().map(|chain| chain.range.start.clone());
-        if is_ready && let Some(record) = &mut self.merges.left.record {
-            record.stage = Stage::Sent;
-            self.positions.on_sent(group.last);
-            out.apply.push(Apply::Merge {
-                record: group,
-                start: start.unwrap_or_else(|| merge.range.start.clone()),
-                merge,
-            });
-        }
-        is_ready
-    }
-
-    /// J5: releases the right replica, because the engine has flushed the rows of both.
-    fn finish_take_over(&mut self, out: &mut Outputs) {
-        self.release_right(out);
-        self.meta.change(out, |meta| {
-            if let Some(merge) = &mut meta.merged {
-                merge.is_flushed = true;
-            }
-            // No start can replay the log from before the merge.
-            meta.forks.clear();
-        });
-    }
-
-    /// J6: deletes the rows of both shards, because corruption has ended a committed take-over.
-    fn abandon_take_over(&mut self, out: &mut Outputs) {
-        self.release_right(out);
-        self.leave_history(out);
-        self.record_deletion(out);
-    }
-
-    /// Lets the right replica of an unflushed merge retire.
-    pub(in crate::replica) fn release_right(&mut self, out: &mut Outputs) {
-        self.merges.left.record = None;
-        let merge = self.meta.newest().and_then(Meta::unflushed_merge);
-        if let Some(right) = merge.map(|merge| merge.right) {
-            out.handovers
-                .push(MergeRequest::Take(right, Taken::Finished).into());
-        }
     }
 }
 

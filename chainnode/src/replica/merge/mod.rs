@@ -6,8 +6,10 @@
 //! | `right` | the seal, and the offer of the rows (J2, J3, J7) |
 //! | `left` | the merge record, and the take-over (J4 to J6) |
 //! | `retired` | the right replica after it has given its rows away (J8) |
+//! | `handlers` | applies the decisions of `right` and `left` to the replica |
 //! | `host` | the node's part: it carries the requests between the two replicas |
 
+mod handlers;
 pub(super) mod host;
 pub(super) mod left;
 pub(super) mod retired;
@@ -17,13 +19,11 @@ use bytes::Bytes;
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{Epoch, LogTime, Seq, ShardId};
 use catena_proto::internal::merge::{MergePlan, SealPosition};
-use catena_proto::record::Group;
-use catena_proto::time::Mono;
 
 use self::left::Left;
 use self::right::Right;
 use super::split::parent::is_wider;
-use super::{Mutant, Outputs, Replica};
+use super::{Mutant, Replica};
 
 /// A replica's part in merges. A shard is on one side of one merge at a time.
 #[derive(Clone, Debug, Default)]
@@ -134,38 +134,15 @@ impl Replica {
         self.seal().is_some() || self.is_taking_over()
     }
 
-    pub(super) fn on_merge(&mut self, now: Mono, input: MergeInput, out: &mut Outputs) {
-        match input {
-            MergeInput::Plan(plan) => self.on_plan(now, plan, out),
-            MergeInput::LeftIsReady => self.on_left_ready(now),
-            MergeInput::Adopt(chain) => self.on_config(now, chain, out),
-            MergeInput::Offer(right, offer) => self.on_offer(right, offer, out),
-            MergeInput::Take(taken) => self.on_take(now, taken, out),
-        }
-    }
-
-    /// Notes a group that is about to be appended to the log.
-    #[inline]
-    pub(super) fn push_merge_records(&mut self, group: &Group) {
-        self.follow_merged_clock();
-        if group.changes_range() {
-            self.push_seal(group);
-            self.push_merge_record(group);
-        }
-    }
-
-    /// Truncates the log before a seal or a merge record that has not been acted on.
-    pub(super) fn drop_merge_records(&mut self, out: &mut Outputs) {
+    /// Returns the position of a seal or a merge record that has not been acted on.
+    pub(in crate::replica) fn pending_merge_record(&self) -> Option<Seq> {
         let seal = self.seal().map(|seal| seal.position.seq);
-        if let Some(at) = seal.or(self.merges.left.uncommitted_at()) {
-            self.positions.uncommit_after(at.prev());
-            self.truncate_log(at.prev(), out);
-        }
+        seal.or(self.merges.left.uncommitted_at())
     }
 
-    /// Brings [`Self::is_paused_by_merge`] up to date.
+    /// Computes the value that [`Self::is_paused_by_merge`] caches.
     #[inline]
-    pub(super) fn update_pause(&mut self) {
+    fn must_pause(&self) -> bool {
         let both = self.chain().zip(self.meta.newest());
         // J5: the merged config comes into force before the right shard's rows are taken over, and
         // a read would find those keys missing or outdated.
@@ -173,7 +150,7 @@ impl Replica {
             both.is_some_and(|(chain, meta)| is_wider(&chain.range.end, &meta.data_end));
         let is_sealed = self.seal().is_some() && !self.has_mutant(Mutant::SealedMemberServes);
         let is_waiting = lacks_keys && !self.has_mutant(Mutant::UndoneSplitIgnored);
-        self.merges.is_paused = is_sealed || is_waiting || self.merges.left.awaits_engine();
+        is_sealed || is_waiting || self.merges.left.awaits_engine()
     }
 
     /// Returns a description of the merge that the replica waits for, if there is one.

@@ -4,13 +4,12 @@
 //! watches and backups, until the node's log has been trimmed past it; the node then forgets it.
 
 use catena_proto::config::ChainConfig;
-use catena_proto::ids::{Epoch, Seq};
+use catena_proto::ids::Seq;
 use catena_proto::level::Level;
 use catena_proto::record::ORIGIN_NONE;
 use catena_proto::time::Mono;
 
 use super::Taken;
-use super::right::seal_in;
 use crate::replica::log::descent::Descent;
 use crate::replica::log::positions::Positions;
 use crate::replica::log::window::{LogWindow, Origins};
@@ -86,7 +85,7 @@ impl Replica {
         self.merges.right.taken = Some(taken);
         if taken == Taken::Finished {
             self.retire(out);
-            if let Some(chain) = self.merges.right.relisted.take() {
+            if let Some(chain) = self.merges.right.take_deferred() {
                 self.on_config(now, chain, out);
             }
         }
@@ -110,11 +109,8 @@ impl Replica {
         let (start, end) = (found.log_start, found.log_end);
         let origins = Origins::new(found.origins, start);
         self.log = LogWindow::new(start, end, origins, found.generation);
-        let recovered = self
-            .newest_config()
-            .map_or(Epoch::ZERO, |chain| chain.recovered);
         let last = found.groups.last();
-        self.merges.right.seal = last.and_then(|group| seal_in(group, self.id.shard, recovered));
+        self.merges.right.seal = last.and_then(|group| self.own_seal_in(group));
         if found.damage.is_some() {
             self.reset_log(Seq::ZERO, ORIGIN_NONE, out);
             self.meta.repeat(out);
@@ -146,17 +142,13 @@ impl Replica {
             return Some(chain);
         }
         if !self.is_retired() {
-            let held = self.merges.right.relisted.take();
-            self.merges.right.relisted = held
-                .into_iter()
-                .chain([chain])
-                .max_by_key(|config| config.epoch);
+            self.merges.right.defer(chain);
             return None;
         }
         // First, so that no start finds a placeholder with a log.
         self.reset_log(Seq::ZERO, ORIGIN_NONE, out);
         self.positions = Positions::flushed_at(Seq::ZERO);
-        self.forget_take_over();
+        self.merges.forget_take_over();
         if let Some(mut meta) = self.meta.newest().cloned() {
             meta.set_descent(Descent::AwaitsFork);
             meta.data_end.clone_from(&chain.range.end);
@@ -164,10 +156,5 @@ impl Replica {
             self.meta.stage(meta);
         }
         Some(chain)
-    }
-
-    /// Ends being a merged replica, because the shard starts again.
-    pub(in crate::replica) const fn forget_take_over(&mut self) {
-        self.merges.right.taken = None;
     }
 }

@@ -13,8 +13,8 @@ use catena_proto::level::Level;
 use catena_proto::record::Group;
 use catena_proto::time::Mono;
 
-use super::{MergeRequest, Offer, Seal, Taken};
-use crate::replica::{Apply, Event, Handover, Mutant, Outputs, Recovered, Replica};
+use super::{MergeRequest, Merges, Offer, Seal, Taken};
+use crate::replica::{Apply, Handover, Mutant, Outputs, Recovered, Replica};
 
 /// Time for which the head refuses new prepares while it waits for its open transactions. Those
 /// that take longer depend on a blocked shard, which must not stop this one.
@@ -31,7 +31,7 @@ pub(in crate::replica) struct Right {
     is_draining: bool,
     pub(super) seal: Option<Seal>,
     /// The epoch in which this head has last asked the left replica to adopt the merged config.
-    adopted_in: Epoch,
+    pub(super) adopted_in: Epoch,
     /// The offer that the left replica knows.
     pub(super) offer: Option<Offer>,
     /// True once the engine has been asked not to delay the last records.
@@ -39,7 +39,7 @@ pub(in crate::replica) struct Right {
     /// The progress of the left replica, once it has a merge record.
     pub(super) taken: Option<Taken>,
     /// A config that lists the shard again, and has to wait until the take-over is finished.
-    pub(super) relisted: Option<ChainConfig>,
+    relisted: Option<ChainConfig>,
 }
 
 impl Right {
@@ -53,10 +53,79 @@ impl Right {
             self.taken.take_if(|taken| *taken == Taken::Logged);
         }
     }
+
+    /// Takes the plan in the cluster config. Returns true if it has changed.
+    pub(super) fn set_plan(&mut self, plan: Option<MergePlan>) -> bool {
+        let has_changed = self.plan != plan;
+        if has_changed {
+            (self.plan, self.drained_at, self.is_draining) = (plan, None, false);
+        }
+        has_changed
+    }
+
+    /// Returns true unless the head has begun to drain too recently to try again.
+    pub(super) fn may_drain(&self, now: Mono) -> bool {
+        self.drained_at
+            .is_none_or(|at| now.since(at) >= DRAIN_MAX + DRAIN_PAUSE)
+    }
+
+    pub(super) const fn begin_drain(&mut self, now: Mono) {
+        (self.drained_at, self.is_draining) = (Some(now), true);
+    }
+
+    /// Returns true if the head may go on waiting for its open transactions.
+    pub(super) fn is_drain_in_time(&self, now: Mono) -> bool {
+        self.drained_at.is_some_and(|at| now.since(at) < DRAIN_MAX)
+    }
+
+    pub(super) const fn end_drain(&mut self) {
+        self.is_draining = false;
+    }
+
+    /// Makes, updates or withdraws the offer, unless the left replica knows it.
+    pub(super) fn update_offer(&mut self, offer: Option<Offer>, out: &mut Outputs) {
+        if offer != self.offer {
+            let old = std::mem::replace(&mut self.offer, offer.clone());
+            let either = offer.as_ref().or(old.as_ref());
+            let left = either.map(|offer| offer.seal.plan.left());
+            out.handovers
+                .extend(left.map(|left| MergeRequest::Offer(left, offer).into()));
+        }
+    }
+
+    /// Keeps the newest of the configs that wait for the end of the take-over.
+    pub(super) fn defer(&mut self, chain: ChainConfig) {
+        self.relisted.take_if(|held| held.epoch <= chain.epoch);
+        self.relisted.get_or_insert(chain);
+    }
+
+    pub(super) const fn take_deferred(&mut self) -> Option<ChainConfig> {
+        self.relisted.take()
+    }
+}
+
+impl Merges {
+    /// Asks the engine not to delay the records before the seal, because both shards wait for them.
+    /// `applying` is the last position that it has been sent.
+    #[inline]
+    pub(in crate::replica) fn expedite_last_records(&mut self, applying: Seq, out: &mut Outputs) {
+        let right = &mut self.right;
+        let is_sent = |seal: &Seal| applying.next() == seal.position.seq;
+        if right.seal.as_ref().is_some_and(is_sent)
+            && !std::mem::replace(&mut right.is_expedited, true)
+        {
+            out.apply.push(Apply::Hurry);
+        }
+    }
+
+    /// Ends being a merged replica, because the shard starts again.
+    pub(in crate::replica) const fn forget_take_over(&mut self) {
+        self.right.taken = None;
+    }
 }
 
 /// Returns the seal in `group`, if it has one.
-pub(super) fn seal_in(group: &Group, shard: ShardId, recovered: Epoch) -> Option<Seal> {
+fn seal_in(group: &Group, shard: ShardId, recovered: Epoch) -> Option<Seal> {
     Some(Seal {
         plan: group.seal()?,
         log_time: group.views().next()?.header.at,
@@ -96,25 +165,18 @@ impl Replica {
         self.merges.right.is_draining
     }
 
-    pub(super) fn push_seal(&mut self, group: &Group) {
-        let recovered = self
-            .newest_config()
-            .map_or(Epoch::ZERO, |chain| chain.recovered);
-        if let Some(seal) = seal_in(group, self.id.shard, recovered) {
-            self.merges.right.seal = Some(seal);
-        }
-    }
-
-    pub(super) fn on_plan(&mut self, now: Mono, plan: Option<MergePlan>, out: &mut Outputs) {
-        if self.merges.right.plan != plan {
-            let right = &mut self.merges.right;
-            (right.plan, right.drained_at, right.is_draining) = (plan, None, false);
-            self.poll_merge(now, out);
-        }
+    /// Returns the seal in a group of this replica's log, if it has one.
+    pub(super) fn own_seal_in(&self, group: &Group) -> Option<Seal> {
+        let chain = self.newest_config();
+        seal_in(
+            group,
+            self.id.shard,
+            chain.map_or(Epoch::ZERO, |chain| chain.recovered),
+        )
     }
 
     /// Returns the plan, if only open transactions could keep this head from logging the seal now.
-    fn sealable_plan(&self) -> Option<&MergePlan> {
+    pub(super) fn sealable_plan(&self) -> Option<&MergePlan> {
         let plan = self.merges.right.plan.as_ref()?;
         // J2: only in the plan's epoch. Once the chain is in sync in a later one without a seal,
         // the masters know that none can come, and may cancel the plan (J7).
@@ -136,88 +198,8 @@ impl Replica {
             && !self.is_merging()
     }
 
-    /// Repeats the head's requests to the left replica, which may have been refused. Runs once per
-    /// lease round.
-    pub(in crate::replica) fn poll_merge(&mut self, now: Mono, out: &mut Outputs) {
-        // J3: the node may have dropped the request, as under a restore fence, so it is made again.
-        self.merges.right.adopted_in = Epoch::ZERO;
-        let is_due = |at: Mono| now.since(at) >= DRAIN_MAX + DRAIN_PAUSE;
-        if self.merges.right.drained_at.is_none_or(is_due)
-            && let Some(plan) = self.sealable_plan()
-        {
-            out.handovers
-                .push(MergeRequest::CheckLeft(plan.clone()).into());
-        }
-    }
-
-    pub(super) fn on_left_ready(&mut self, now: Mono) {
-        (self.merges.right.drained_at, self.merges.right.is_draining) = (Some(now), true);
-    }
-
-    /// Runs the next steps of the right side of a merge.
-    #[inline]
-    pub(in crate::replica) fn advance_seal(&mut self, now: Mono, out: &mut Outputs) {
-        if self.is_draining() {
-            self.try_to_seal(now, out);
-        }
-        if self.seal().is_some() || self.merges.right.offer.is_some() {
-            self.advance_sealed(out);
-        }
-    }
-
-    /// J2: logs the seal once no transaction is open.
-    fn try_to_seal(&mut self, now: Mono, out: &mut Outputs) {
-        let is_in_time = self
-            .merges
-            .right
-            .drained_at
-            .is_some_and(|at| now.since(at) < DRAIN_MAX);
-        let plan = match self.sealable_plan() {
-            Some(plan) if is_in_time => plan.clone(),
-            _ => {
-                self.merges.right.is_draining = false;
-                return;
-            }
-        };
-        // J2: no record follows the seal, so a prepare that is open now could never be resolved.
-        if !self.drain_transactions(now, out) && !self.has_mutant(Mutant::SealIgnoresLocks) {
-            return;
-        }
-        self.merges.right.is_draining = false;
-        let at = self.clock.tick(now);
-        let mut batch = self.begin_batch(at);
-        self.push_seal(batch.change_range(|builder| builder.seal(&plan, at)));
-        self.append_batch(batch, out);
-        self.update_pause();
-        // Its waiting requests are refused, and go to the left shard.
-        self.end_term(now, out);
-        out.events.push(Event::Sealed { at: self.last() });
-    }
-
-    fn advance_sealed(&mut self, out: &mut Outputs) {
-        // The left log has the merge record, which proves that the seal is committed. This
-        // replica's own chain has stopped, and will not report that.
-        if self.merges.right.taken.is_some() && self.seal().is_some() {
-            self.positions.commit_to(self.log.durable());
-        }
-        let offer = self.current_offer();
-        if offer != self.merges.right.offer {
-            let old = std::mem::replace(&mut self.merges.right.offer, offer.clone());
-            let left = offer
-                .as_ref()
-                .or(old.as_ref())
-                .map(|offer| offer.seal.plan.left());
-            out.handovers
-                .extend(left.map(|left| MergeRequest::Offer(left, offer).into()));
-        }
-        if let Some(merged) = self.merged_config() {
-            self.merges.right.adopted_in = self.epoch();
-            out.handovers.push(MergeRequest::Adopt(merged).into());
-        }
-    }
-
     /// Returns the offer that the log and the state allow now.
-    fn current_offer(&self) -> Option<Offer> {
+    pub(super) fn current_offer(&self) -> Option<Offer> {
         let (seal, meta) = self.seal().zip(self.meta.newest())?;
         let has_rows = meta.has_chain_history()
             && meta.data_end == seal.plan.merged.range.end
@@ -233,7 +215,7 @@ impl Replica {
 
     /// J3: returns the left chain's next config, if this head has committed the seal and has not
     /// passed that on yet. Being in sync proves that every member of this epoch has the seal.
-    fn merged_config(&self) -> Option<ChainConfig> {
+    pub(super) fn merged_config(&self) -> Option<ChainConfig> {
         let (seal, chain) = self.seal().zip(self.chain())?;
         let is_committed = self.acknowledgeable() >= Some(seal.position.seq)
             || self.has_mutant(Mutant::MergeBeforeSealCommits);
@@ -250,28 +232,9 @@ impl Replica {
             .map_or(last, |seal| last.min(seal.position.seq.prev()))
     }
 
-    /// Asks the engine not to delay the last records, because both shards wait for them.
-    #[inline]
-    pub(in crate::replica) fn expedite_last_records(&mut self, out: &mut Outputs) {
-        let is_sent = |seal: &Seal| self.positions.applying().next() == seal.position.seq;
-        if self.seal().is_some_and(is_sent)
-            && !std::mem::replace(&mut self.merges.right.is_expedited, true)
-        {
-            out.apply.push(Apply::Hurry);
-        }
-    }
-
-    fn is_void_under(&self, chain: &ChainConfig) -> bool {
+    pub(super) fn is_void_under(&self, chain: &ChainConfig) -> bool {
         self.seal().is_some_and(|seal| seal.plan.is_void_in(chain))
             && !self.has_mutant(Mutant::VoidSealKept)
-    }
-
-    /// J7: removes a seal that the config in force has made void. Every member does the same before
-    /// it opens a link in that epoch, so their logs still agree.
-    pub(in crate::replica) fn drop_void_seal(&mut self, out: &mut Outputs) {
-        if self.chain().is_some_and(|chain| self.is_void_under(chain)) && !self.is_merged() {
-            self.drop_merge_records(out);
-        }
     }
 }
 

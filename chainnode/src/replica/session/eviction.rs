@@ -10,11 +10,13 @@
 //! decides: it moves a write to a new session only if no earlier attempt can have been executed.
 
 use catena_proto::access::SessionOwner;
-use catena_proto::ids::{LogTime, Seq};
+use catena_proto::ids::{LogTime, Seq, ShardId};
 use catena_proto::limits;
 use catena_proto::op::RequestId;
 
 use super::sessions::{Candidate, Resource, Sessions};
+use crate::replica::Refusal;
+use crate::replica::write::appender::Appender;
 
 /// Log time for which a session without a write is not evicted. Otherwise more clients than
 /// sessions would evict each other between opening and writing, and none would ever write.
@@ -38,6 +40,64 @@ impl Default for SessionLimits {
             sessions_max: limits::SESSIONS_PER_SHARD_MAX,
             slots_max: limits::SLOTS_PER_SHARD_MAX,
         }
+    }
+}
+
+/// The facts by which a head evicts sessions in one step.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::replica) struct Eviction {
+    pub(in crate::replica) shard: ShardId,
+    pub(in crate::replica) limits: SessionLimits,
+    pub(in crate::replica) commit: Seq,
+    pub(in crate::replica) is_clock_stopped: bool,
+}
+
+impl Eviction {
+    /// Evicts sessions until one more can be opened for `owner`.
+    pub(in crate::replica) fn for_session(
+        self,
+        mut log: Appender<'_>,
+        owner: Option<SessionOwner>,
+    ) -> Result<(), Refusal> {
+        let (shard, max) = (self.shard, self.limits.sessions_max);
+        while log.sessions().len() >= max {
+            let victim = log.sessions().victim_for_session(owner, log.batch.at);
+            if !victim.is_some_and(|victim| self.evict(&mut log, &victim)) {
+                return Err(Refusal::SessionsExhausted { shard, max });
+            }
+        }
+        Ok(())
+    }
+
+    /// Evicts other sessions until the result of `request` has a slot.
+    #[inline]
+    pub(in crate::replica) fn for_result(
+        self,
+        mut log: Appender<'_>,
+        request: RequestId,
+    ) -> Result<(), Refusal> {
+        let (shard, max) = (self.shard, self.limits.slots_max);
+        while log.sessions().lacks_slot_for(request, max) {
+            let victim = log.sessions().victim_for_result(request);
+            if !victim.is_some_and(|victim| self.evict(&mut log, &victim)) {
+                return Err(Refusal::SlotsExhausted { shard, max });
+            }
+        }
+        Ok(())
+    }
+
+    /// Closes `victim`. Returns false instead if its newest write has waited too long for a commit.
+    fn evict(self, log: &mut Appender<'_>, victim: &Candidate) -> bool {
+        // X1: log time stops during an outage, so the write's age alone might never show it.
+        let is_late =
+            victim.used.plus_ms(STALLED_AFTER_MS) <= log.batch.at || self.is_clock_stopped;
+        // E1: the client of a stalled write is about to retry it, and only its session can return
+        // the outcome. The chain is not committing then, so an eviction would help no client.
+        let is_stalled = log.sessions().last_write(victim.id) > self.commit && is_late;
+        if !is_stalled {
+            log.close_session(victim.id);
+        }
+        !is_stalled
     }
 }
 
@@ -67,19 +127,5 @@ impl Sessions {
         // Closing a session without results would free no slot.
         let is_eligible = |session: &Candidate| session.has_slots && session.id != request.session;
         self.victim(&self.shares(Resource::Slots), is_eligible)
-    }
-
-    /// Returns true if a session's newest write has waited too long for its commit. The chain is
-    /// not committing then, so an eviction would help no client.
-    pub(in crate::replica) fn has_stalled_write(
-        &self,
-        session: &Candidate,
-        commit: Seq,
-        now: LogTime,
-        is_clock_stopped: bool,
-    ) -> bool {
-        // X1: log time stops during an outage, so the write's age alone might never show it.
-        self.last_write(session.id) > commit
-            && (session.used.plus_ms(STALLED_AFTER_MS) <= now || is_clock_stopped)
     }
 }

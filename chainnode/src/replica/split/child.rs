@@ -1,6 +1,6 @@
 //! The child's part of a split: waiting for the parent's fork, and starting from it (rules P4, P6).
 //!
-//! The child serves from the moment of the fork. Its rows are then only in the parent's log and
+//! The child serves as soon as it is forked. Its rows are then only in the parent's log and
 //! overlay, so it keeps its part of that overlay and writes nothing to the engine until the engine
 //! reports the split.
 
@@ -188,7 +188,7 @@ impl Replica {
             inherited: fork.at,
             ..meta
         };
-        self.forget_take_over();
+        self.merges.forget_take_over();
         self.state = EngineState::new(fork.progress(), false);
         // The parent's log has these records until the engine has flushed them.
         self.positions = Positions::flushed_at(fork.at);

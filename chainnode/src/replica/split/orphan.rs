@@ -3,7 +3,7 @@
 //! The masters then give the parent its old range back, in an epoch above all of the child's. The
 //! child's replica is an *orphan*: it stops for good, unless the masters list its shard again, and
 //! keeps any rows until another replica needs their keys. A parent that has begun the split cannot
-//! serve the whole range, and leaves its chain's history.
+//! serve the entire range, and leaves its chain's history.
 //!
 //! A merge makes orphans in the same way, of the right shard's replicas (J3). Those that have the
 //! seal give their rows to the left replica.
@@ -75,7 +75,7 @@ impl Replica {
         self.sync.leave();
         self.sync.set_barrier(None);
         self.learner.set_wanted(false);
-        self.lease = Lease::default();
+        self.rounds.lease = Lease::default();
         self.down.clear();
         self.announcements.stop();
         self.interrupt_waiters(out);
@@ -98,13 +98,6 @@ impl Replica {
         }
     }
 
-    /// Begins to delete an orphan's data, because its keys are about to be replaced.
-    pub(in crate::replica) fn on_evict(&mut self, out: &mut Outputs) {
-        if self.orphaned_rows().is_some() && self.deletion == Deletion::None {
-            self.record_deletion(out);
-        }
-    }
-
     /// Invalidates log and state if `meta`'s config undoes a split or a merge that they have begun,
     /// or shows a merge that they have missed (J6).
     pub(in crate::replica) fn diverge_if_range_undone(&self, meta: &mut Meta) {
@@ -121,16 +114,8 @@ impl Replica {
     }
 
     /// Returns the position of the first split or merge record that `meta`'s config undoes.
-    fn first_undone(&self, meta: &Meta) -> Option<Seq> {
+    pub(in crate::replica) fn first_undone(&self, meta: &Meta) -> Option<Seq> {
         let split = self.splits.first_logged_in(&meta.chain.range);
         split.into_iter().chain(self.undone_merge(meta)).min()
-    }
-
-    /// Truncates the log before an undone split or merge, when a recovery chooses this replica.
-    pub(in crate::replica) fn drop_undone_records(&mut self, meta: &Meta, out: &mut Outputs) {
-        if let Some(at) = self.first_undone(meta) {
-            self.positions.uncommit_after(at.prev());
-            self.truncate_log(at.prev(), out);
-        }
     }
 }

@@ -15,6 +15,7 @@ use catena_proto::time::Mono;
 
 use super::child::Fork;
 use super::past_forks;
+use super::salvage::Salvage;
 use super::splits::{Logged, UnsentFork};
 use crate::replica::log::descent::Descent;
 use crate::replica::{Apply, Event, MergeRequest, Mutant, Outputs, Replica};
@@ -159,12 +160,7 @@ impl Replica {
         }
     }
 
-    pub(in crate::replica) fn append_split(
-        &mut self,
-        now: Mono,
-        child: &ChainConfig,
-        out: &mut Outputs,
-    ) {
+    fn append_split(&mut self, now: Mono, child: &ChainConfig, out: &mut Outputs) {
         let at = self.clock.tick(now);
         let mut batch = self.begin_batch(at);
         self.splits
@@ -309,6 +305,48 @@ impl Replica {
         self.splits.are_ceded_keys_durable(&self.meta)
     }
 
+    /// P8: forks the rows of `child`, which a recovery has put on this node, without the chain. The
+    /// split record is only in this log, so the replica leaves its chain's history first.
+    pub(in crate::replica) fn on_salvage(
+        &mut self,
+        now: Mono,
+        child: &ChainConfig,
+        out: &mut Outputs,
+    ) {
+        let start = &child.range.start;
+        let mut meta = match self.salvage_for(start) {
+            Salvage::Ignore => return,
+            Salvage::Cede => return self.cede(start, out),
+            Salvage::Fork(meta) => *meta,
+        };
+        if !self.has_mutant(Mutant::SalvageKeepsHistory) {
+            meta.set_descent(Descent::Diverged);
+        }
+        self.invalidate_superseded_data(&mut meta);
+        self.meta.change(out, |held| *held = meta);
+        self.up = None;
+        // It cannot commit a merge record or a seal without its chain.
+        self.drop_void_records(self.pending_merge_record(), out);
+        if !self.splits.has_logged_up_to(start) {
+            // Time without a head does not count as log time.
+            self.clock.restart(now);
+            self.append_split(now, child, out);
+        }
+        self.splits.begin_salvage(self.log.last());
+    }
+
+    /// P8: commits the log up to the split record once that is durable. Returns true if it did.
+    fn commit_salvaged(&mut self) -> bool {
+        // P8: the replica must have left its chain's history durably. Otherwise a restart could
+        // rejoin the chain with a committed record that no member has.
+        if !self.meta.is_all_durable() {
+            return false;
+        }
+        let salvaged = self.splits.finish_salvage(self.log.durable());
+        self.positions.commit_to(salvaged.unwrap_or_default());
+        salvaged.is_some()
+    }
+
     /// P5: handles another replica's claim. A member or learner keeps its keys, because it will
     /// reach the split record, which saves that replica a state transfer.
     pub(in crate::replica) fn on_cede(
@@ -349,7 +387,7 @@ impl Replica {
     }
 
     /// P5: gives up the keys from `start` on. Later records no longer change their rows.
-    pub(in crate::replica) fn cede(&mut self, start: &Bytes, out: &mut Outputs) {
+    fn cede(&mut self, start: &Bytes, out: &mut Outputs) {
         let Some(end) = self.meta.newest().map(|meta| meta.data_end.clone()) else {
             return;
         };

@@ -1,4 +1,4 @@
-//! The start of a node whose engine lacks forks, or has lost its whole state (rule P4).
+//! The start of a node whose engine lacks forks, or has lost all its state (rule P4).
 //!
 //! A child's first rows are only in its parent's log, so the parent replays that log with its
 //! former data range and forks again. This module decides which forks may be repeated.

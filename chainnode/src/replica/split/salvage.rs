@@ -4,14 +4,23 @@
 //! history than the one that the child had on other nodes, so it counts only if a recovery of the
 //! child chooses it.
 
-use catena_proto::config::ChainConfig;
+use bytes::Bytes;
 use catena_proto::ids::{Epoch, Seq};
-use catena_proto::time::Mono;
 
 use super::child::Fork;
 use super::parent::is_before;
 use crate::replica::log::descent::Descent;
-use crate::replica::{Meta, Mutant, Outputs, Replica};
+use crate::replica::{Meta, Mutant, Replica};
+
+/// A parent's response to a child that a recovery has chosen, and that has no data (P8).
+pub(super) enum Salvage {
+    /// The parent does nothing now. The child repeats its request.
+    Ignore,
+    /// There is nothing to fork, so the child starts empty once its keys are ceded (M3).
+    Cede,
+    /// The parent, which has this metadata, forks without its chain.
+    Fork(Box<Meta>),
+}
 
 impl Replica {
     /// Returns the history of log and state. Before the first config, that is the chain's first.
@@ -44,62 +53,26 @@ impl Replica {
         }
     }
 
-    /// P8: forks the rows of `child`, which a recovery has put on this node, without the chain.
-    ///
-    /// The split record is only in this log, so the replica leaves its chain's history first. A
-    /// member does not do that: it reaches the chain's split record, or its own chain is recovered.
-    pub(in crate::replica) fn on_salvage(
-        &mut self,
-        now: Mono,
-        child: &ChainConfig,
-        out: &mut Outputs,
-    ) {
-        let start = &child.range.start;
-        // The child repeats its request.
-
+    /// P8: decides on a request for the rows from `start` on, for a child that a recovery has put
+    /// on this node. A member keeps them: it reaches the chain's split record, or its own chain is
+    /// recovered.
+    pub(super) fn salvage_for(&self, start: &Bytes) -> Salvage {
         if !self.meta.is_all_durable() || self.has_unflushed_merge() {
-            return;
+            return Salvage::Ignore;
         }
         let Some(meta) = self.meta.newest() else {
-            return;
+            return Salvage::Ignore;
         };
         if meta.chain.range.contains(start) || !is_before(start, meta.data_end.as_ref()) {
-            return;
+            return Salvage::Ignore;
         }
         let has_rows = self.has_complete_state();
         if self.role().is_some() && (has_rows || self.awaits_fork()) {
-            return;
+            Salvage::Ignore
+        } else if !has_rows || self.log.last() == Seq::ZERO {
+            Salvage::Cede
+        } else {
+            Salvage::Fork(Box::new(meta.clone()))
         }
-        // M3: there is nothing to fork, so the child starts empty once these keys are ceded.
-        if !has_rows || self.log.last() == Seq::ZERO {
-            return self.cede(start, out);
-        }
-        let mut meta = meta.clone();
-        if !self.has_mutant(Mutant::SalvageKeepsHistory) {
-            meta.set_descent(Descent::Diverged);
-        }
-        self.invalidate_superseded_data(&mut meta);
-        self.meta.change(out, |held| *held = meta);
-        self.up = None;
-        // It cannot commit a merge record or a seal without its chain.
-        self.drop_merge_records(out);
-        if !self.splits.has_logged_up_to(start) {
-            // Time without a head does not count as log time.
-            self.clock.restart(now);
-            self.append_split(now, child, out);
-        }
-        self.splits.begin_salvage(self.log.last());
-    }
-
-    /// P8: commits the log up to the split record once that is durable. Returns true if it did.
-    pub(in crate::replica) fn commit_salvaged(&mut self) -> bool {
-        // P8: the replica must have left its chain's history durably. Otherwise a restart could
-        // rejoin the chain with a committed record that no member has.
-        if !self.meta.is_all_durable() {
-            return false;
-        }
-        let salvaged = self.splits.finish_salvage(self.log.durable());
-        self.positions.commit_to(salvaged.unwrap_or_default());
-        salvaged.is_some()
     }
 }

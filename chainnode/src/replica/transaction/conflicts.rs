@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 use catena_proto::internal::transaction::{LockSet, batch_of};
+use catena_proto::internal::turn::concerns_turn;
 use catena_proto::level::Level;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
@@ -11,8 +12,8 @@ use catena_proto::time::Mono;
 use super::lock_index::locks_of;
 use super::queue::{Blocker, Queue, Rank, Waiter, Work};
 use super::table::Table;
-use crate::replica::Mutant;
 use crate::replica::mutant::ActiveMutant;
+use crate::replica::{Mutant, Replica};
 
 /// A view of the locks that prepares hold, and of those that waiters request.
 #[derive(Clone, Copy)]
@@ -162,5 +163,35 @@ impl<'a> Conflicts<'a> {
             rank.since == Mono::ZERO && matches!(work, Some(Work::Pause(..)))
         };
         self.held_lock(locks).is_some() || queue.claims.conflicts(locks).any(is_pause)
+    }
+}
+
+impl Replica {
+    #[inline]
+    pub(super) const fn conflicts(&self) -> Conflicts<'_> {
+        Conflicts {
+            table: &self.transactions.table,
+            queue: &self.transactions.head.queue,
+            level: self.level,
+            mutant: self.mutant,
+        }
+    }
+
+    /// Returns true if a command needs the two-phase commit.
+    #[inline]
+    pub(crate) fn spans_shards(&self, command: &Command) -> bool {
+        let Command::Transaction(transaction) = command else {
+            return false;
+        };
+        !transaction.ranges.is_empty() || transaction.batch.keys().any(|key| !self.accepts_key(key))
+    }
+
+    /// Returns true if a request cannot be evaluated at once, and [`Self::queue_or_coordinate`]
+    /// must take it.
+    #[inline]
+    pub(in crate::replica) fn needs_queue_or_coordinator(&self, command: &Command) -> bool {
+        concerns_turn(command)
+            || self.spans_shards(command)
+            || self.conflicts().has_conflict(command)
     }
 }

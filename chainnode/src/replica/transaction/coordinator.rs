@@ -55,6 +55,11 @@ impl Coordinator {
         &self.attempts
     }
 
+    #[cfg(test)]
+    pub(super) const fn attempts_mut(&mut self) -> &mut Attempts {
+        &mut self.attempts
+    }
+
     pub(super) const fn aborted_attempts(&self) -> u64 {
         self.aborted_attempts
     }

@@ -3,23 +3,26 @@
 
 use bytes::Bytes;
 
-use catena_proto::ids::Seq;
+use catena_proto::ids::{Seq, ShardId};
 use catena_proto::internal::transaction::{
     AttemptId, Branch, DECISION_BYTES_MAX, Decision, Prepared, TransactionBody, TransactionRecord,
     Verdict, Vote,
 };
 use catena_proto::op::{Found, Outcome};
-use catena_proto::record::Record;
+use catena_proto::record::{Effects, Record};
 use catena_proto::time::Mono;
 
+use super::Transactions;
 use super::attempt::{Attempt, Progress};
-use super::empty_record;
 use super::io::Sender;
 use super::participant::REPEAT_EVERY;
 use super::parts::Part;
 use super::resolutions::{Resolution, committed};
-use crate::replica::write::record_batch::RecordBatch;
-use crate::replica::{Mutant, Outputs, Refusal, Replica, Reply};
+use super::table::Table;
+use super::term::Term;
+use super::term_log::TermLog;
+use crate::replica::write::waiters::PendingReply;
+use crate::replica::{Mutant, Outputs, Refusal, Reply};
 
 /// Returns the parts that hold locks.
 fn prepared(attempt: &Attempt) -> impl Iterator<Item = (&Part, &Prepared)> {
@@ -34,7 +37,7 @@ fn prepared(attempt: &Attempt) -> impl Iterator<Item = (&Part, &Prepared)> {
 
 /// Returns the outcome of the votes, and its branch if that has effects. The keys get their
 /// versions from the resolves, so the outcome has none.
-fn tally(attempt: &Attempt) -> (Outcome, Option<Branch>) {
+fn outcome_of(attempt: &Attempt) -> (Outcome, Option<Branch>) {
     let failures = attempt.parts.iter().filter_map(|(part, progress)| {
         let failed = match progress {
             Progress::Voted(Vote::Prepared(prepared)) => prepared.failed?,
@@ -79,101 +82,85 @@ fn found(attempt: &Attempt) -> Found {
     (!rows.is_empty()).then(|| rows.into())
 }
 
-impl Replica {
-    /// T6: logs the outcome of an attempt whose votes are complete. The reply follows the commit.
-    pub(super) fn decide(
-        &mut self,
-        now: Mono,
-        batch: &mut RecordBatch,
-        mut attempt: Attempt,
-        out: &mut Outputs,
-    ) {
-        self.mutant.require(
-            || attempt.id.origin == self.origin() && !attempt.awaits_vote(),
+/// The result of an attempt's votes.
+pub(super) struct Tally {
+    outcome: Outcome,
+    /// The decision and its encoding. An outcome without effects needs none.
+    decision: Option<(Decision, Bytes)>,
+}
+
+impl Tally {
+    /// T6: counts the votes of an attempt, which must be complete.
+    pub(super) fn of(attempt: &Attempt, term: Term) -> Self {
+        term.mutant.require(
+            || attempt.id.origin == term.origin && !attempt.awaits_vote(),
             "T6: an attempt is decided in its own term, after its last vote",
         );
-        let (outcome, branch) = tally(&attempt);
-        self.mutant.require(
-            || branch.is_none() || prepared(&attempt).count() == attempt.parts.len(),
+        let (outcome, branch) = outcome_of(attempt);
+        term.mutant.require(
+            || branch.is_none() || prepared(attempt).count() == attempt.parts.len(),
             "T6: a decision has the locks of all parts",
         );
-        let (request, to) = (
-            attempt.submission.request.id,
-            attempt.submission.request.reply_to,
-        );
-        let decision = branch.map(|branch| Decision {
-            attempt: attempt.id,
-            home: attempt.transaction.home_key(),
-            branch,
-            parts: Vec::from_iter(
-                prepared(&attempt).map(|(part, vote)| (part.span.clone(), vote.position)),
-            ),
+        let decision = branch.map(|branch| {
+            let parts = prepared(attempt).map(|(part, vote)| (part.span.clone(), vote.position));
+            let decision = Decision {
+                attempt: attempt.id,
+                home: attempt.transaction.home_key(),
+                branch,
+                parts: parts.collect(),
+            };
+            let bytes = TransactionRecord::Decision(decision.clone()).encode();
+            (decision, bytes)
         });
-        let bytes = decision
-            .clone()
-            .map(|decision| TransactionRecord::Decision(decision).encode());
-        match self.admit_outcome(batch, &attempt, bytes.as_ref(), out) {
-            Ok(true) => {}
-            Ok(false) => return attempt.release(out),
-            Err(refusal) => return attempt.refuse(refusal, out),
+        Self { outcome, decision }
+    }
+
+    /// Checks that the decision fits into a record, and among the open ones.
+    pub(super) fn check_size(&self, table: &Table, shard: ShardId) -> Result<(), Refusal> {
+        match self.decision.as_ref().map(|(_, bytes)| bytes.len()) {
+            Some(bytes) if bytes > DECISION_BYTES_MAX => Err(Refusal::TooManyShards),
+            Some(bytes) if !table.has_room_for(bytes) => Err(Refusal::Overloaded { shard }),
+            _ => Ok(()),
         }
+    }
+}
+
+impl Transactions {
+    /// T6: logs the outcome of an attempt, and returns the reply that must wait for the commit.
+    pub(super) fn log_outcome(
+        &mut self,
+        now: Mono,
+        log: &mut TermLog<'_>,
+        mut attempt: Attempt,
+        Tally { outcome, decision }: Tally,
+        out: &mut Outputs,
+    ) -> Option<PendingReply> {
         let found = found(&attempt);
+        let request = attempt.submission.request.id;
         let record = Record {
             request,
             outcome,
-            ..empty_record(batch)
+            ..log.empty_record()
         };
-        let seq = batch.next;
-        self.transactions.counts.decided += 1;
-        if let Some((decision, bytes)) = decision.zip(bytes) {
+        let seq = log.records.batch.next;
+        self.counts.decided += 1;
+        if let Some((decision, bytes)) = decision {
             // T6: the commit of this record commits the transaction. It also holds the session's
             // result, so no failover can leave one without the other.
-            self.add_opening(batch, record, &bytes);
-            self.begin_resolution(now, batch, &decision, seq);
-        } else if self.has_mutant(Mutant::ReadOnlySkipsDecision) {
+            log.open(&mut self.table, record, &bytes);
+            self.begin_resolution(now, log, &decision, seq);
+        } else if log.term.mutant.is(Mutant::ReadOnlySkipsDecision) {
             attempt.release(out);
-            return out.replies.push(Reply::done(to, outcome, found));
+            let to = attempt.submission.request.reply_to;
+            out.replies.push(Reply::done(to, outcome, found));
+            return None;
         } else {
             // T6: if this record commits, no other head has responded to a query before it, so all
             // locks were held at once. The parts have nothing to apply, and can release them now.
-            self.add(batch, record);
+            log.records.add(record, None);
             attempt.release(out);
         }
-        self.waiters.push(to, (seq, outcome, found));
-    }
-
-    /// Checks that an attempt's outcome can be logged. Returns false if its session has one
-    /// already.
-    fn admit_outcome(
-        &mut self,
-        batch: &mut RecordBatch,
-        attempt: &Attempt,
-        decision: Option<&Bytes>,
-        out: &mut Outputs,
-    ) -> Result<bool, Refusal> {
-        let (shard, request) = (self.id.shard, &attempt.submission.request);
-        // T6: the session is checked again, because it may have been closed, or have got a result,
-        // while the votes were outstanding.
-        if let Some(id) = request.id
-            && !self.has_mutant(Mutant::RetryRunsAgain)
-            && self.reply_to_retry(id, request.reply_to, out)?
-        {
-            return Ok(false);
-        }
-        self.write_refusal().map_or(Ok(()), Err)?;
-        if decision.is_some_and(|bytes| bytes.len() > DECISION_BYTES_MAX) {
-            return Err(Refusal::TooManyShards);
-        }
-        if decision.is_some_and(|bytes| !self.transactions.table.has_room_for(bytes.len()))
-            || (!attempt.transaction.batch.reads.is_empty()
-                && self.waiters.found_bytes() > self.memory.pending)
-        {
-            return Err(Refusal::Overloaded { shard });
-        }
-        if let Some(id) = request.id {
-            self.evict_for_result(batch, id)?;
-        }
-        Ok(true)
+        Some((seq, outcome, found))
     }
 
     /// T7: resolves the home's own part at once, since its record follows the decision in one log.
@@ -181,74 +168,65 @@ impl Replica {
     fn begin_resolution(
         &mut self,
         now: Mono,
-        batch: &mut RecordBatch,
+        log: &mut TermLog<'_>,
         decision: &Decision,
         seq: Seq,
     ) {
         let attempt = decision.attempt;
         let repeat_at = now.plus(REPEAT_EVERY);
-        let mut resolution = Resolution::new(decision, self.position_at(seq), repeat_at);
-        if !self.has_unlogged_split()
-            && self.resolve(batch, attempt, resolution.verdict())
-            && let Some(chain) = self.chain()
+        let mut resolution = Resolution::new(decision, log.position_at(seq), repeat_at);
+        if !log.has_unlogged_split
+            && self.resolve(log, attempt, resolution.verdict())
+            && let Some(chain) = log.config.chain()
         {
-            resolution.acknowledge(&chain.range, self.position_at(batch.next.prev()));
+            resolution.acknowledge(&chain.range, log.position_at(log.last()));
         }
-        let head = &mut self.transactions.head;
         // T7: a failover could still truncate the decision, so no other shard may get it before its
         // commit.
         for message in resolution.messages(attempt) {
-            head.outbox.push(batch.next.prev(), message);
+            self.head.outbox.push(log.last(), message);
         }
-        head.resolutions.insert(attempt, resolution);
+        self.head.resolutions.insert(attempt, resolution);
     }
 
     /// T9: takes up the decisions that this head has inherited, and repeats overdue resolves.
-    pub(super) fn resume_resolutions(&mut self, now: Mono, out: &mut Outputs) {
-        // T7: only a committed decision may be delivered, and a new head knows which ones are
-        // committed only after its barrier (S2).
-        let Some(committed) = self.acknowledgeable() else {
-            return;
-        };
-        let table = &self.transactions.table;
+    pub(super) fn resume_resolutions(
+        &mut self,
+        now: Mono,
+        log: &TermLog<'_>,
+        committed: Seq,
+        out: &mut Outputs,
+    ) {
+        let table = &self.table;
         for attempt in table.decisions() {
-            if !self.transactions.head.resolutions.contains(attempt)
+            if !self.head.resolutions.contains(attempt)
                 && let Some((seq, decision)) = table.decision(attempt)
                 && seq <= committed
                 && table.is_open(seq)
-                && !self.has_mutant(Mutant::DecisionNotResumed)
+                && !log.term.mutant.is(Mutant::DecisionNotResumed)
             {
-                if self.accepts_key(&decision.home) {
-                    let resolution = Resolution::new(decision, self.position_at(seq), now);
-                    self.transactions
-                        .head
-                        .resolutions
-                        .insert(attempt, resolution);
+                if log.accepts_key(&decision.home) {
+                    let resolution = Resolution::new(decision, log.position_at(seq), now);
+                    self.head.resolutions.insert(attempt, resolution);
                 } else {
                     // T10: the other half of a split has a copy, and delivers it.
-                    self.transactions.head.resolutions.insert_complete(attempt);
+                    self.head.resolutions.insert_complete(attempt);
                 }
             }
         }
-        self.transactions
-            .head
-            .resolutions
-            .repeat(now, committed, out);
+        self.head.resolutions.repeat(now, committed, out);
     }
 
     /// T9: closes the decisions that no shard can ask for any more.
-    pub(super) fn forget_resolved(&mut self, batch: &mut RecordBatch) {
+    pub(super) fn forget_resolved(&mut self, log: &mut TermLog<'_>) {
         // T10: the child of a split must inherit the decisions whose home key it takes.
-        if self.has_unlogged_split() {
+        if log.has_unlogged_split {
             return;
         }
-        while let Some((attempt, resolves)) = self.transactions.head.resolutions.pop_complete() {
-            if let Some((opened, _)) = self.transactions.table.decision(attempt) {
-                let (record, forget) = (
-                    empty_record(batch),
-                    TransactionRecord::Forget { attempt, resolves },
-                );
-                self.add_closing(batch, record, opened, &forget);
+        while let Some((attempt, resolves)) = self.head.resolutions.pop_complete() {
+            if let Some((opened, _)) = self.table.decision(attempt) {
+                let forget = TransactionRecord::Forget { attempt, resolves };
+                log.close(&mut self.table, opened, &forget, Effects::new());
             }
         }
     }
@@ -256,36 +234,36 @@ impl Replica {
     /// T8: sends the verdict of an attempt that is not active, once a new record is committed.
     pub(super) fn on_query(
         &mut self,
-        batch: &mut RecordBatch,
+        log: &mut TermLog<'_>,
         from: Sender,
         attempt: AttemptId,
         home: &Bytes,
         out: &mut Outputs,
     ) {
-        let is_active = self.transactions.coordinator.attempts().is_active(attempt)
-            && !self.has_mutant(Mutant::ActiveReportedAborted)
-            && (attempt.origin == self.origin()
-                || !self.has_mutant(Mutant::DecideAfterEpochChange));
+        let is_active = self.coordinator.attempts().is_active(attempt)
+            && !log.term.mutant.is(Mutant::ActiveReportedAborted)
+            && (attempt.origin == log.term.origin
+                || !log.term.mutant.is(Mutant::DecideAfterEpochChange));
         // T8: an active attempt may still commit, and only the shard with the home key can have its
         // decision. The participant asks again.
-        if is_active || !self.accepts_key(home) || self.is_outbox_full() {
+        if is_active || !log.accepts_key(home) || self.is_outbox_full(log.term) {
             return;
         }
-        let verdict = match self.transactions.table.decision(attempt) {
-            Some((seq, decision)) => committed(decision, self.position_at(seq)),
+        let verdict = match self.table.decision(attempt) {
+            Some((seq, decision)) => committed(decision, log.position_at(seq)),
             // Presumed abort: an attempt that is not active never gets a decision (T2), and a
             // decision is forgotten only after every shard has resolved it (T9).
             None => Verdict::Undecided {
-                at: self.prove_epoch_with_new_record(batch),
+                at: log.prove_epoch_with_new_record(),
             },
         };
         let response = from.respond(TransactionBody::Resolve { attempt, verdict });
-        if self.has_mutant(Mutant::StatusBeforeCommit) {
+        if log.term.mutant.is(Mutant::StatusBeforeCommit) {
             return out.transactions.push(response);
         }
         // T8: this replica may have been replaced by a head that has logged the decision. The
         // response waits for a new commit, which a replaced head cannot achieve.
-        let seq = self.prove_epoch(batch);
-        self.transactions.head.outbox.push(seq, response);
+        let seq = log.prove_epoch();
+        self.head.outbox.push(seq, response);
     }
 }

@@ -6,20 +6,18 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use catena_proto::internal::transaction::{
-    AttemptId, LockMode, LockSet, Prepare, PreparePart, Prepared, RECORD_BYTES_MAX,
+    AttemptId, FailedCondition, LockSet, Prepare, PreparePart, Prepared, RECORD_BYTES_MAX,
     TransactionBody, TransactionRecord, Verdict, Vote,
 };
 use catena_proto::level::Level;
-use catena_proto::record::{Effects, Record};
-use catena_proto::time::Mono;
+use catena_proto::record::Effects;
 
+use super::Transactions;
 use super::evaluate::Evaluation;
 use super::io::{Rows, Sender};
-use super::lock_index::locks_of_batch;
 use super::parts::span_of;
-use super::queue::{Blocker, RANGE_LOCKS_MAX, Waiter, Work};
-
-use super::{empty_record, memory_of};
+use super::queue::{Blocker, RANGE_LOCKS_MAX, Work};
+use super::term_log::TermLog;
 use crate::replica::write::batch::RecordContext;
 use crate::replica::write::record_batch::RecordBatch;
 use crate::replica::write::shortage::batch_adds_data;
@@ -31,16 +29,21 @@ pub(super) const PREPARE_WAIT: Duration = Duration::from_secs(1);
 /// Interval at which a query or `Resolve` without a response is repeated.
 pub(super) const REPEAT_EVERY: Duration = Duration::from_millis(400);
 
+/// The vote on a part, before its record is logged.
+#[allow(
+    clippy::large_enum_variant,
+    reason = "it is returned once, and never stored"
+)]
+pub(super) enum PendingVote {
+    /// A condition has failed, and the part takes no locks.
+    Failed(FailedCondition),
+    /// The part takes its locks with this encoded record.
+    Prepared(Bytes, Evaluation),
+}
+
 impl Replica {
-    pub(super) fn on_prepare(
-        &mut self,
-        now: Mono,
-        batch: &mut RecordBatch,
-        from: Sender,
-        mut prepare: PreparePart,
-        out: &mut Outputs,
-    ) {
-        self.fail_conditions_on_lost_rows(&mut prepare.part);
+    /// Returns true if this head may lock the keys of a part.
+    pub(super) fn accepts_prepare(&self, prepare: &PreparePart) -> bool {
         let span = span_of(&prepare.part);
         let own = self.chain().zip(span.as_ref());
         let is_own =
@@ -50,53 +53,17 @@ impl Replica {
         // The home's route may be outdated, so the range is checked here. T10: no prepare may fall
         // between a split's epoch and its record. J2: a head that is about to seal takes no new
         // locks.
-        if !is_own || is_repeated || self.has_unlogged_split() || self.is_draining() {
-            self.transactions.head.queue.end_turns(&prepare.part);
-            return out
-                .transactions
-                .push(from.vote(&prepare, Vote::Unavailable));
-        }
-        let mut locks = locks_of_batch(&prepare.part.batch, &prepare.part.ranges);
-        if self.has_mutant(Mutant::ReadsNotLocked) {
-            locks.keys.retain(|(_, mode)| *mode == LockMode::Exclusive);
-        }
-        if self.has_mutant(Mutant::RangeNotLocked) {
-            locks.ranges.clear();
-        }
-        // Q2: a reader that has passed the turn may be in the way of a first attempt, which does
-        // not wait. The turn then stays for the next attempt, or the writers behind it would go
-        // first.
-        let is_refused = prepare.age.is_none() && self.conflicts().is_blocked_for_holder(&locks);
-        let turn_since = if is_refused {
-            None
-        } else {
-            self.transactions.head.queue.end_turns(&prepare.part)
-        };
-        let age = prepare.age.unwrap_or_default();
-        let (rank, since) = self
-            .transactions
-            .ranks
-            .next_with_start(now, age, turn_since);
-        let bytes = memory_of(&prepare.part);
-        let waiter = Waiter::new(
-            Work::Prepare(from, prepare),
-            locks,
-            since,
-            now.plus(PREPARE_WAIT),
-            bytes,
-        );
-        self.admit(now, batch, rank, waiter, out);
+        is_own && !is_repeated && !self.has_unlogged_split() && !self.is_draining()
     }
 
-    /// T3: evaluates and logs a part whose locks are free. The vote follows the commit.
-    pub(super) fn prepare(
-        &mut self,
-        batch: &mut RecordBatch,
-        from: Sender,
+    /// T3: evaluates a part whose locks are free, as the next record of `batch`.
+    pub(super) fn choose_vote(
+        &self,
+        batch: &RecordBatch,
         prepare: &PreparePart,
         locks: &LockSet,
         rows: Option<&Rows>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<PendingVote, Refusal> {
         let shard = self.id.shard;
         self.mutant.require(
             || self.conflicts().held_lock(locks).is_none(),
@@ -108,7 +75,7 @@ impl Replica {
         }
         self.check_space_for(batch_adds_data(&prepare.part.batch))?;
         let ranges = self.transactions.table.locks.range_count() + locks.ranges.len();
-        if self.is_outbox_full() || ranges > RANGE_LOCKS_MAX {
+        if self.transactions.is_outbox_full(self.term()) || ranges > RANGE_LOCKS_MAX {
             return Err(Refusal::Overloaded { shard });
         }
         let context = RecordContext {
@@ -117,31 +84,25 @@ impl Replica {
             full_value_max: self.full_value_max(),
         };
         let evaluation = self.evaluate(&prepare.part, context, rows)?;
-        let (seq, vote) = match evaluation.failed {
-            // The failure holds at this position whatever the other parts find, and changes
-            // nothing.
-            Some(failed) if prepare.stops_at_failure => {
-                (self.prove_epoch(batch), Vote::Failed(failed))
-            }
-            _ => {
-                let as_suffixes = RecordContext {
-                    full_value_max: 0,
-                    ..context
-                };
-                let record = self.encode_prepare(prepare, locks, &evaluation, || {
-                    self.evaluate(&prepare.part, as_suffixes, rows)
-                })?;
-                // T3: the effects are logged with the locks, so that any later head can resolve the
-                // part without the request or the rows.
-                let prepared = self.log_prepare(batch, &record, evaluation)?;
-                (prepared.position.seq, Vote::Prepared(prepared))
-            }
+        // The failure holds at this position whatever the other parts find, and changes nothing.
+        if let Some(failed) = evaluation.failed
+            && prepare.stops_at_failure
+        {
+            return Ok(PendingVote::Failed(failed));
+        }
+        let as_suffixes = RecordContext {
+            full_value_max: 0,
+            ..context
         };
-        self.transactions
-            .head
-            .outbox
-            .push(seq, from.vote(prepare, vote));
-        Ok(())
+        let record = self.encode_prepare(prepare, locks, &evaluation, || {
+            self.evaluate(&prepare.part, as_suffixes, rows)
+        })?;
+        // T10: every member keeps the open records in memory, and a state transfer sends them all
+        // in its first chunk.
+        if !self.transactions.table.has_room_for(record.len()) {
+            return Err(Refusal::Overloaded { shard });
+        }
+        Ok(PendingVote::Prepared(record, evaluation))
     }
 
     /// Encodes a prepare, in a shorter form if it would exceed a record.
@@ -183,42 +144,40 @@ impl Replica {
         let shard = self.id.shard;
         encode(&evaluate_as_suffixes()?).ok_or(Refusal::PartTooLarge { shard })
     }
+}
 
-    fn log_prepare(
+impl Transactions {
+    /// T3: logs the record of a vote, which is sent after the commit.
+    pub(super) fn vote(
         &mut self,
-        batch: &mut RecordBatch,
-        bytes: &Bytes,
-        evaluation: Evaluation,
-    ) -> Result<Prepared, Refusal> {
-        let shard = self.id.shard;
-        let branches = evaluation.branches.each_ref().map(|branch| match branch {
-            Ok(effects) => Ok(!effects.is_empty()),
-            Err(outcome) => Err(*outcome),
-        });
-        // T10: every member keeps the open records in memory, and a state transfer sends them all
-        // in its first chunk.
-        if !self.transactions.table.has_room_for(bytes.len()) {
-            return Err(Refusal::Overloaded { shard });
-        }
-        let record = empty_record(batch);
-        let seq = self.add_opening(batch, record, bytes);
-        Ok(Prepared {
-            position: self.position_at(seq),
-            found: evaluation.found,
-            failed: evaluation.failed,
-            branches,
-        })
-    }
-
-    /// Returns true if too many messages wait for a commit.
-    pub(super) const fn is_outbox_full(&self) -> bool {
-        self.transactions.head.outbox.bytes() > self.memory.pending
+        log: &mut TermLog<'_>,
+        from: Sender,
+        prepare: &PreparePart,
+        vote: PendingVote,
+    ) {
+        let (seq, vote) = match vote {
+            PendingVote::Failed(failed) => (log.prove_epoch(), Vote::Failed(failed)),
+            PendingVote::Prepared(bytes, evaluation) => {
+                // T3: the effects are logged with the locks, so that any later head can resolve the
+                // part without the request or the rows.
+                let seq = log.open(&mut self.table, log.empty_record(), &bytes);
+                let has_effects = |effects: Effects| !effects.is_empty();
+                let prepared = Prepared {
+                    position: log.position_at(seq),
+                    found: evaluation.found,
+                    failed: evaluation.failed,
+                    branches: evaluation.branches.map(|branch| branch.map(has_effects)),
+                };
+                (seq, Vote::Prepared(prepared))
+            }
+        };
+        self.head.outbox.push(seq, from.vote(prepare, vote));
     }
 
     /// T7: ends an attempt in this shard, and acknowledges a commit for the shard's keys.
     pub(super) fn on_resolve(
         &mut self,
-        batch: &mut RecordBatch,
+        log: &mut TermLog<'_>,
         from: Sender,
         (attempt, verdict): (AttemptId, Verdict),
         out: &mut Outputs,
@@ -229,44 +188,41 @@ impl Replica {
                 |work: &Work| matches!(work, Work::Prepare(_, part) if part.attempt == attempt);
             // A prepare that still waits for its locks would otherwise take them for an attempt
             // that has ended, and keep them until its first query (T8).
-            for work in self.transactions.head.queue.cancel_where(is_its_own) {
+            for work in self.head.queue.cancel_where(is_its_own) {
                 // Q7: without a vote, the home would take this shard for silent.
-                let (shard, awaited) = (self.id.shard, self.id.shard);
-                self.refuse_waiter(work, Refusal::Locked { shard, awaited }, out);
+                let (shard, awaited) = (log.term.shard, log.term.shard);
+                work.refuse(Refusal::Locked { shard, awaited }, out);
             }
         }
         // T10: the child must inherit the prepare unresolved. The sender repeats its message, or
         // the lock's next query brings the verdict again.
-        if self.has_unlogged_split() {
+        if log.has_unlogged_split {
             return;
         }
-        let Some(range) = self.chain().map(|chain| chain.range.clone()) else {
+        let Some(range) = log.config.chain().map(|chain| chain.range.clone()) else {
             return;
         };
-        let has_resolved = self.resolve(batch, attempt, verdict);
+        let has_resolved = self.resolve(log, attempt, verdict);
         // Presumed abort: the home keeps nothing for an aborted attempt, so it needs no
         // acknowledgment.
-        if is_aborted || (!has_resolved && self.is_outbox_full()) {
+        if is_aborted || (!has_resolved && self.is_outbox_full(log.term)) {
             return;
         }
         // T7: a head without the prepare may have been replaced, and have missed it. It commits a
         // new record first, which a replaced head cannot do.
         let position = if has_resolved {
-            self.position_at(batch.next.prev())
-        } else if self.has_mutant(Mutant::AckWithoutCommit) {
-            self.position_at(self.commit())
+            log.position_at(log.last())
+        } else if log.term.mutant.is(Mutant::AckWithoutCommit) {
+            log.position_at(log.term.commit)
         } else {
-            self.prove_epoch_with_new_record(batch)
+            log.prove_epoch_with_new_record()
         };
         let resolved = TransactionBody::Resolved {
             attempt,
             range,
             position,
         };
-        self.transactions
-            .head
-            .outbox
-            .push(position.seq, from.respond(resolved));
+        self.head.outbox.push(position.seq, from.respond(resolved));
     }
 
     /// Logs the resolve of an attempt's open prepare. Returns false if there is none.
@@ -275,15 +231,15 @@ impl Replica {
     /// split that the config shows. The child then resolves its own copy of the prepare.
     pub(super) fn resolve(
         &mut self,
-        batch: &mut RecordBatch,
+        log: &mut TermLog<'_>,
         attempt: AttemptId,
         verdict: Verdict,
     ) -> bool {
-        self.mutant.require(
-            || !self.has_unlogged_split(),
+        log.term.mutant.require(
+            || !log.has_unlogged_split,
             "T10: a resolve follows the record of a split",
         );
-        let table = &self.transactions.table;
+        let table = &self.table;
         // A `Resolve` can arrive twice, and a second record would write the effects over later
         // writes.
         let Some((opened, prepare)) = table
@@ -297,30 +253,22 @@ impl Replica {
             Verdict::Committed { branch, .. } => {
                 let effects = prepare.effects[branch as usize].iter();
                 effects
-                    .filter(|effect| self.accepts_key(&effect.key))
+                    .filter(|effect| log.accepts_key(&effect.key))
                     .cloned()
                     .collect()
             }
         };
         let earliest = effects.iter().filter_map(|effect| effect.expires).min();
-        if let Some(expires) = earliest.filter(|expires| *expires < batch.at) {
+        if let Some(expires) = earliest.filter(|expires| *expires < log.records.batch.at) {
             // The key has been locked for longer than its TTL.
-            self.expiry.note(batch.next, expires, expires);
+            log.records.note_overdue(expires);
         }
-        let record = Record {
-            effects,
-            ..empty_record(batch)
-        };
-        self.add_closing(
-            batch,
-            record,
-            opened,
-            &TransactionRecord::Resolve { attempt, verdict },
-        );
+        let resolve = TransactionRecord::Resolve { attempt, verdict };
+        log.close(&mut self.table, opened, &resolve, effects);
         // Writes need not wait for the commit, because their records follow this one. Reads do
         // (T11).
-        self.transactions.head.queue.wake(Blocker::Prepare(opened));
-        self.transactions.head.lock_ages.remove(opened);
+        self.head.queue.wake(Blocker::Prepare(opened));
+        self.head.lock_ages.remove(opened);
         true
     }
 }

@@ -82,16 +82,8 @@ impl Replica {
 
     /// Returns the shard that must act to release the exclusive lock on `key`.
     pub(crate) fn awaited_for_key(&self, key: &[u8]) -> ShardId {
-        self.awaited_shard(self.transactions.table.locks.exclusive_on(key).min())
-    }
-
-    /// Returns the shard that must act to release the locks of the prepare at `holder`: its home,
-    /// unless this shard has yet to commit the prepare or its resolve.
-    pub(super) fn awaited_shard(&self, holder: Option<Seq>) -> ShardId {
         let table = &self.transactions.table;
-        let voted = holder.filter(|seq| *seq <= self.commit() && table.is_open(*seq));
-        let prepare = voted.and_then(|seq| table.prepare_at(seq));
-        prepare.map_or(self.id.shard, |prepare| prepare.attempt.shard)
+        table.awaited_shard(table.locks.exclusive_on(key).min(), self.term())
     }
 
     /// Returns the prepares whose resolves are not committed.

@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
-use catena_proto::ids::Seq;
+use catena_proto::ids::{Seq, ShardId};
 use catena_proto::internal::transaction::{
     AttemptId, Decision, OPEN_BYTES_MAX, OPEN_RECORDS_MAX, OpenRecord, Prepare, TransactionPayload,
     TransactionRecord,
 };
 
 use super::lock_index::LockIndex;
+use super::term::Term;
 
 const CHECKED: &str = "records are checked before they enter the log or the state";
 
@@ -193,6 +194,14 @@ impl Table {
             TransactionRecord::Decision(decision) => Some((seq, decision)),
             _ => None,
         }
+    }
+
+    /// Returns the shard that must act to release the locks of the prepare at `holder`: its home,
+    /// unless this shard has yet to commit the prepare or its resolve.
+    pub(super) fn awaited_shard(&self, holder: Option<Seq>, term: Term) -> ShardId {
+        let voted = holder.filter(|seq| *seq <= term.commit && self.is_open(*seq));
+        let prepare = voted.and_then(|seq| self.prepare_at(seq));
+        prepare.map_or(term.shard, |prepare| prepare.attempt.shard)
     }
 
     /// Returns the positions of all prepares.

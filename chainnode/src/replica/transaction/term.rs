@@ -1,17 +1,21 @@
 //! The facts about a head that its coordinator and its queue read, and cannot change.
 
-use catena_proto::ids::{Origin, ShardId};
+use catena_proto::ids::{Origin, Seq, ShardId};
 use catena_proto::level::Level;
 use catena_proto::rng::mix;
 
+use crate::replica::Replica;
 use crate::replica::mutant::ActiveMutant;
 
-/// One process as the head of one shard in one epoch, with the limits that apply in this step.
+/// One process as the head of one shard in one epoch, with its current positions and limits.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Term {
     pub(super) shard: ShardId,
     pub(super) origin: Origin,
     pub(super) level: Level,
+    pub(super) commit: Seq,
+    /// The end of the log, without the batch that this step is building.
+    pub(super) appended: Seq,
     /// Memory for the requests that wait, in bytes.
     pub(super) pending_bytes_max: usize,
     pub(super) mutant: ActiveMutant,
@@ -22,5 +26,20 @@ impl Term {
     pub(super) fn id(self) -> u64 {
         let shard_and_epoch = mix(self.shard.get()) ^ self.origin.epoch.get();
         mix(mix(shard_and_epoch) ^ self.origin.incarnation.get())
+    }
+}
+
+impl Replica {
+    #[inline]
+    pub(super) fn term(&self) -> Term {
+        Term {
+            shard: self.id.shard,
+            origin: self.origin(),
+            level: self.level,
+            commit: self.commit(),
+            appended: self.log.last(),
+            pending_bytes_max: self.memory.pending,
+            mutant: self.mutant,
+        }
     }
 }

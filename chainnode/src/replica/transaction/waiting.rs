@@ -2,27 +2,33 @@
 //! pauses and turns. None overtakes an older one that it conflicts with (rule Q1), unless that one
 //! waits behind a stalled lock or turn (Q6). In return, a stalled turn delays no older request
 //! (Q8). See `docs/internals/contention.md`.
+//!
+//! This module logs nothing. `handlers` runs the requests that it releases.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq};
-use catena_proto::internal::transaction::{LockSet, TransactionBody, Vote};
-use catena_proto::internal::turn::Token;
+use catena_proto::internal::transaction::{LockMode, LockSet, PreparePart, Vote};
+use catena_proto::internal::turn::{Token, TurnRequest};
 use catena_proto::level::Level;
-use catena_proto::op::{Command, Outcome};
+use catena_proto::op::Command;
 use catena_proto::time::Mono;
 
+use super::conflicts::Conflicts;
 use super::coordinator::VOTE_TIMEOUT_MAX;
-use super::io::{RowRead, Rows, Sender, TransactionOutput};
-use super::lock_index::{exclusive_locks, locks_of};
-use super::queue::{Blocker, Queue, Rank, Waiter, Work};
-use super::turns::holder_of;
-use super::{REQUEST_WAIT_MAX, give_up_at};
-use crate::replica::write::head::Arrival;
-use crate::replica::write::record_batch::RecordBatch;
-use crate::replica::{Mutant, Outputs, PrereadRows, Refusal, Replica, Reply, Submission};
+use super::io::{RowRead, Sender, TransactionOutput};
+use super::lock_index::{exclusive_locks, locks_of, locks_of_batch};
+use super::participant::PREPARE_WAIT;
+use super::queue::{Blocker, Holder, Queue, Rank, Waiter, Work};
+use super::ranks::Ranks;
+use super::status::TransactionCounts;
+use super::table::Table;
+use super::term::Term;
+use super::{REQUEST_WAIT_MAX, Transactions, give_up_at, memory_of};
+use crate::replica::expiry::Expiry;
+use crate::replica::{Mutant, Outputs, Refusal, Replica, Reply, Submission};
 
 /// Maximum reads of the engine for one waiter. If its rows are outdated this often, it is refused
 /// as overloaded.
@@ -34,38 +40,102 @@ const PAUSE_WAIT: Duration = Duration::from_millis(500);
 /// Time after which a pause ends, if its reader has not ended it.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-impl Replica {
-    /// Runs a write within this shard or a request for a turn once nothing blocks it.
-    pub(super) fn admit_request(
-        &mut self,
-        now: Mono,
-        batch: &mut RecordBatch,
-        submission: Submission,
-        out: &mut Outputs,
-    ) {
+/// The queue of a head, with the state that its waiters change while they cannot run.
+pub(in crate::replica) struct Waiting<'a> {
+    queue: &'a mut Queue,
+    ranks: &'a mut Ranks,
+    counts: &'a mut TransactionCounts,
+    expiry: &'a mut Expiry,
+    table: &'a Table,
+    term: Term,
+}
+
+impl Transactions {
+    #[inline]
+    pub(super) const fn waiting<'a>(
+        &'a mut self,
+        term: Term,
+        expiry: &'a mut Expiry,
+    ) -> Waiting<'a> {
+        Waiting {
+            queue: &mut self.head.queue,
+            ranks: &mut self.ranks,
+            counts: &mut self.counts,
+            expiry,
+            table: &self.table,
+            term,
+        }
+    }
+}
+
+impl Waiting<'_> {
+    const fn conflicts(&self) -> Conflicts<'_> {
+        Conflicts {
+            table: self.table,
+            queue: self.queue,
+            level: self.term.level,
+            mutant: self.term.mutant,
+        }
+    }
+
+    /// Returns the rank and the waiter of a write within this shard, or of a request for a turn.
+    pub(super) fn rank_request(&mut self, now: Mono, submission: Submission) -> (Rank, Waiter) {
         let (request, bytes) = (&submission.request, submission.bytes());
-        let (locks, until) = (
-            locks_of(&request.command),
-            give_up_at(now, request.deadline),
-        );
-        let age = self.transactions.ranks.take_age(request.id, now);
+        let locks = locks_of(&request.command);
+        let until = give_up_at(now, request.deadline);
+        let age = self.ranks.take_age(request.id, now);
         let (age, turn_since) = match &request.command {
             Command::Turn(turn) => (turn.age.min(REQUEST_WAIT_MAX), None),
-            Command::Transaction(transaction) => {
-                (age, self.transactions.head.queue.end_turns(transaction))
-            }
+            Command::Transaction(transaction) => (age, self.queue.end_turns(transaction)),
             _ => (age, None),
         };
-        let (rank, since) = self
-            .transactions
-            .ranks
-            .next_with_start(now, age, turn_since);
+        let (rank, since) = self.ranks.next_with_start(now, age, turn_since);
         let work = match request.command {
             Command::Turn(_) => Work::Turn(submission),
             _ => Work::Write(submission),
         };
-        let waiter = Waiter::new(work, locks, since, until, bytes);
-        self.admit(now, batch, rank, waiter, out);
+        (rank, Waiter::new(work, locks, since, until, bytes))
+    }
+
+    /// Returns the rank and the waiter of a prepare, and ends the turns that it holds.
+    pub(super) fn rank_prepare(
+        &mut self,
+        now: Mono,
+        from: Sender,
+        prepare: PreparePart,
+    ) -> (Rank, Waiter) {
+        let mut locks = locks_of_batch(&prepare.part.batch, &prepare.part.ranges);
+        if self.term.mutant.is(Mutant::ReadsNotLocked) {
+            locks.keys.retain(|(_, mode)| *mode == LockMode::Exclusive);
+        }
+        if self.term.mutant.is(Mutant::RangeNotLocked) {
+            locks.ranges.clear();
+        }
+        // Q2: a reader that has passed the turn may be in the way of a first attempt, which does
+        // not wait. The turn then stays for the next attempt, or the writers behind it would go
+        // first.
+        let is_refused = prepare.age.is_none() && self.conflicts().is_blocked_for_holder(&locks);
+        let turn_since = if is_refused {
+            None
+        } else {
+            self.queue.end_turns(&prepare.part)
+        };
+        let age = prepare.age.unwrap_or_default();
+        let (rank, since) = self.ranks.next_with_start(now, age, turn_since);
+        let bytes = memory_of(&prepare.part);
+        let (work, until) = (Work::Prepare(from, prepare), now.plus(PREPARE_WAIT));
+        (rank, Waiter::new(work, locks, since, until, bytes))
+    }
+
+    /// T12: returns the rank and the waiter of a reader's pause, which holds back the writes to
+    /// `range`. The pause is refused if the range has a stalled lock.
+    pub(super) fn rank_pause(&mut self, now: Mono, pause: Work, range: KeyRange) -> (Rank, Waiter) {
+        let locks = LockSet {
+            keys: Vec::new(),
+            ranges: vec![range],
+        };
+        let waiter = Waiter::new(pause, locks, now, now.plus(PAUSE_WAIT), 0);
+        (self.ranks.next(now, Duration::ZERO), waiter)
     }
 
     /// Queues the expiration of a key if that is locked. Returns false if it is not.
@@ -76,7 +146,7 @@ impl Replica {
         as_of: Seq,
         out: &mut Outputs,
     ) -> bool {
-        if !self.conflicts().is_claimed(key) || self.has_mutant(Mutant::ExpiryIgnoresLock) {
+        if !self.conflicts().is_claimed(key) || self.term.mutant.is(Mutant::ExpiryIgnoresLock) {
             return false;
         }
         let work = Work::Expiry {
@@ -89,48 +159,13 @@ impl Replica {
         let Some(blocker) = self.conflicts().blocker(Rank::LAST, &waiter) else {
             return false;
         };
-        let rank = self.transactions.ranks.next(now, Duration::ZERO);
+        let rank = self.ranks.next(now, Duration::ZERO);
         self.enqueue(now, rank, waiter, Some(blocker), out);
         true
     }
 
-    /// T12: holds back the writes to `range` for a reader. The pause is refused if the range has a
-    /// stalled lock.
-    pub(super) fn on_pause(
-        &mut self,
-        now: Mono,
-        batch: &mut RecordBatch,
-        from: Sender,
-        id: u64,
-        range: KeyRange,
-        out: &mut Outputs,
-    ) {
-        let locks = LockSet {
-            keys: Vec::new(),
-            ranges: vec![range],
-        };
-        let waiter = Waiter::new(Work::Pause(from, id), locks, now, now.plus(PAUSE_WAIT), 0);
-        let rank = self.transactions.ranks.next(now, Duration::ZERO);
-        self.admit(now, batch, rank, waiter, out);
-    }
-
-    /// Runs a new request, or queues it.
-    pub(super) fn admit(
-        &mut self,
-        now: Mono,
-        batch: &mut RecordBatch,
-        rank: Rank,
-        waiter: Waiter,
-        out: &mut Outputs,
-    ) {
-        match self.conflicts().blocker(rank, &waiter) {
-            None => self.run(now, batch, rank, waiter, out),
-            blocker => self.enqueue(now, rank, waiter, blocker, out),
-        }
-    }
-
     /// Queues a request behind `blocker`, or until its rows arrive. Refuses it if it must not wait.
-    fn enqueue(
+    pub(super) fn enqueue(
         &mut self,
         now: Mono,
         rank: Rank,
@@ -138,36 +173,33 @@ impl Replica {
         blocker: Option<Blocker>,
         out: &mut Outputs,
     ) {
-        let shard = self.id.shard;
+        let shard = self.term.shard;
         if blocker.is_some_and(|blocker| !self.conflicts().may_wait(&waiter.work, blocker)) {
             return self.refuse_locked(now, waiter, out);
         }
         // Q6: the longer a request is likely to wait, the less of the queue its kind may fill.
         let share = match blocker {
-            Some(blocker) if self.transactions.head.queue.is_stalled(blocker) => 4,
+            Some(blocker) if self.queue.is_stalled(blocker) => 4,
             Some(_) => 2,
             None => 1,
         };
-        let queue = &mut self.transactions.head.queue;
-        if !queue.has_room_for(&waiter.locks, self.memory.pending, share) {
-            return self.refuse_waiter(waiter.work, Refusal::Overloaded { shard }, out);
+        let bytes_max = self.term.pending_bytes_max;
+        if !self.queue.has_room_for(&waiter.locks, bytes_max, share) {
+            return self.refuse(waiter.work, Refusal::Overloaded { shard }, out);
         }
-        queue.insert(rank, waiter);
+        self.queue.insert(rank, waiter);
         if let Some(blocker) = blocker {
-            queue.block(rank, blocker);
-            self.transactions.counts.lock_waits += 1;
+            self.queue.block(rank, blocker);
+            self.counts.lock_waits += 1;
         }
     }
 
-    /// Runs the waiters that nothing blocks any more, the oldest first.
-    pub(in crate::replica) fn run_waiters(
-        &mut self,
-        now: Mono,
-        batch: &mut RecordBatch,
-        out: &mut Outputs,
-    ) {
-        while let Some(rank) = self.transactions.head.queue.next_woken() {
-            let Some(waiter) = self.transactions.head.queue.get(rank) else {
+    /// Removes and returns the oldest woken waiter that nothing blocks any more. The caller runs
+    /// it, and then calls [`Self::wake_behind`].
+    #[inline]
+    pub(super) fn next_runnable(&mut self, now: Mono, out: &mut Outputs) -> Option<(Rank, Waiter)> {
+        while let Some(rank) = self.queue.next_woken() {
+            let Some(waiter) = self.queue.get(rank) else {
                 continue;
             };
             // These have begun, and only wait for their end.
@@ -175,194 +207,98 @@ impl Replica {
                 continue;
             }
             let blocker = self.conflicts().blocker(rank, waiter);
-            let awaited =
-                blocker.filter(|blocker| self.conflicts().may_wait(&waiter.work, *blocker));
-            let queue = &mut self.transactions.head.queue;
-            if let Some(blocker) = awaited {
-                queue.block(rank, blocker);
+            if let Some(blocker) = blocker
+                && self.conflicts().may_wait(&waiter.work, blocker)
+            {
+                self.queue.block(rank, blocker);
                 continue;
             }
-            let Some(waiter) = queue.remove(rank) else {
+            let Some(waiter) = self.queue.remove(rank) else {
                 continue;
             };
-            match blocker {
-                None => self.run(now, batch, rank, waiter, out),
-                Some(_) => self.enqueue(now, rank, waiter, blocker, out),
+            if blocker.is_none() {
+                return Some((rank, waiter));
             }
-            let queue = &mut self.transactions.head.queue;
-            // Q1: a request that is back in the queue, as for a read, still blocks those behind it.
-            if queue.get(rank).is_none() {
-                queue.wake(Blocker::Waiter(rank));
-            }
+            self.enqueue(now, rank, waiter, blocker, out);
+            self.wake_behind(rank);
+        }
+        None
+    }
+
+    /// Wakes the requests behind the one of this rank, if that has left the queue.
+    pub(super) fn wake_behind(&mut self, rank: Rank) {
+        // Q1: a request that is back in the queue, as for a read, still blocks those behind it.
+        if self.queue.get(rank).is_none() {
+            self.queue.wake(Blocker::Waiter(rank));
         }
     }
 
-    /// Runs a request that nothing blocks. One that needs rows keeps its rank until they arrive.
-    fn run(
+    /// T12: begins a pause that nothing blocks. From now on it blocks older requests too.
+    pub(super) fn begin_pause(
         &mut self,
         now: Mono,
-        batch: &mut RecordBatch,
         rank: Rank,
-        mut waiter: Waiter,
+        mut pause: Waiter,
         out: &mut Outputs,
     ) {
-        assert!(self.is_head(), "Q1: only a head runs requests");
-        let rows = waiter.rows.take().transpose();
-        let done = match self.write_refusal() {
-            Some(refusal) => Err(refusal),
-            None => rows.and_then(|rows| self.try_work(now, batch, &waiter, rows, out)),
-        };
-        let shard = self.id.shard;
-        match done {
-            Ok(()) if let Work::Pause(from, id) = waiter.work => {
-                // T12: the reader takes its snapshot at a commit point, so the writes before the
-                // pause must be committed first.
-                let paused = from.respond(TransactionBody::Paused(id));
-                self.transactions
-                    .head
-                    .outbox
-                    .push(batch.next.prev(), paused);
-                // From now on it blocks older requests too.
-                waiter.until = now.plus(PAUSE_MAX);
-                self.enqueue(now, Rank::first(rank.no), waiter, None, out);
-            }
-            Ok(()) => {}
-            // Q1: the request keeps its rank while the node reads, so no younger write changes its
-            // rows meanwhile.
-            Err(Refusal::ReadAgain) => match self.row_read(rank, &waiter) {
-                Some(mut read) if waiter.reads < READS_MAX => {
-                    if !read.ranges.is_empty() {
-                        // A search may take far longer than the overlay keeps applied records.
-                        waiter.search_from = Some(read.as_of);
-                        if !std::mem::replace(&mut waiter.has_searched, true) {
-                            waiter.until = now.plus(VOTE_TIMEOUT_MAX);
-                        }
-                        read.deadline = waiter.until;
-                    }
-                    waiter.reads += 1;
-                    out.transactions
-                        .push(TransactionOutput::Read(Box::new(read)));
-                    self.enqueue(now, rank, waiter, None, out);
-                }
-                _ => self.refuse_waiter(waiter.work, Refusal::Overloaded { shard }, out),
-            },
-            Err(refusal) => self.refuse_waiter(waiter.work, refusal, out),
-        }
+        pause.until = now.plus(PAUSE_MAX);
+        self.enqueue(now, Rank::first(rank.no), pause, None, out);
     }
 
-    fn try_work(
+    /// Q2: begins a turn that nothing blocks. Its request began at `since`.
+    pub(super) fn begin_turn(
         &mut self,
         now: Mono,
-        batch: &mut RecordBatch,
-        waiter: &Waiter,
-        rows: Option<Rows>,
-        out: &mut Outputs,
-    ) -> Result<(), Refusal> {
-        match &waiter.work {
-            // The write takes the usual path, with all its checks: its deadline may have passed, or
-            // a retry may have been executed, while it waited.
-            Work::Write(submission) => {
-                let mut submission = submission.clone();
-                if let Some(rows) = rows {
-                    submission.request.prior = rows.preread;
-                }
-                let to = submission.request.reply_to;
-                if let Some(decision) =
-                    self.execute(now, batch, submission, Arrival::FromQueue, out)?
-                {
-                    self.waiters.push(to, decision);
-                }
-                Ok(())
-            }
-            Work::Prepare(from, prepare) => {
-                self.prepare(batch, *from, prepare, &waiter.locks, rows.as_ref())
-            }
-            Work::Expiry {
-                key,
-                expires,
-                as_of,
-            } => self.expire_unlocked(batch, key, *expires, *as_of),
-            Work::Turn(request) => {
-                let rows = rows
-                    .as_ref()
-                    .map_or(&request.request.prior, |rows| &rows.preread);
-                self.grant_turn(now, batch, (request, waiter.since), rows.as_ref(), out)
-            }
-            Work::Pause(..) | Work::Held(_) => Ok(()),
+        turn: &TurnRequest,
+        holder: Holder,
+        since: Mono,
+    ) -> Token {
+        let (no, term) = (self.ranks.next_no(), self.term);
+        self.counts.turns += 1;
+        Token {
+            id: self
+                .queue
+                .begin_turn(now, no, turn, (holder, since), term.mutant),
+            term: term.id(),
+            committed: term.commit,
         }
     }
 
-    /// Q2: grants a turn that nothing blocks, and delivers its rows. Its request began at `since`.
-    fn grant_turn(
+    /// Q1: asks the node for a request's rows. The request keeps its rank meanwhile, so that no
+    /// younger write changes them.
+    pub(super) fn await_rows(
         &mut self,
         now: Mono,
-        batch: &RecordBatch,
-        (submission, since): (&Submission, Mono),
-        preread: Option<&PrereadRows>,
+        mut waiter: Waiter,
+        mut read: RowRead,
         out: &mut Outputs,
-    ) -> Result<(), Refusal> {
-        let Command::Turn(turn) = &submission.request.command else {
-            unreachable!("Q2: only a request for a turn waits for one");
-        };
-        let queue = &self.transactions.head.queue;
-        if !queue.has_room_for_turn(&turn.locks, self.memory.pending) {
-            return Err(Refusal::Overloaded {
-                shard: self.id.shard,
-            });
-        }
-        let rows = self.rows_to_deliver(turn.delivered(), batch.at, preread)?;
-        let no = self.transactions.ranks.next_no();
-        let queue = &mut self.transactions.head.queue;
-        let token = Token {
-            id: queue.begin_turn(now, no, turn, (holder_of(submission), since), self.mutant),
-            term: self.term().id(),
-            committed: self.commit(),
-        };
-        self.transactions.counts.turns += 1;
-        let (to, granted) = (submission.request.reply_to, Outcome::Granted(token));
-        // Q3: a holder that reads for itself sees only committed rows. And before level 5, its
-        // batch may reach a head that does not know Q4.
-        if rows.is_some() && !turn.has_ranges && self.level() >= Level::RELEASE_0_5 {
-            out.replies.push(Reply::done(to, granted, rows));
-        } else {
-            self.waiters.push(to, (batch.next.prev(), granted, rows));
-        }
-        Ok(())
-    }
-
-    fn row_read(&self, rank: Rank, waiter: &Waiter) -> Option<RowRead> {
-        let (command, ranges) = match &waiter.work {
-            Work::Write(submission) | Work::Turn(submission) => {
-                (submission.request.command.clone(), Vec::new())
+    ) {
+        let rank = read.waiter;
+        if !read.ranges.is_empty() {
+            // A search may take far longer than the overlay keeps applied records.
+            waiter.search_from = Some(read.as_of);
+            if !std::mem::replace(&mut waiter.has_searched, true) {
+                waiter.until = now.plus(VOTE_TIMEOUT_MAX);
             }
-            Work::Prepare(_, prepare) => {
-                let command = Command::Batch(prepare.part.batch.clone());
-                (command, self.ranges_to_read(&prepare.part))
-            }
-            Work::Expiry { .. } | Work::Pause(..) | Work::Held(_) => return None,
-        };
-        Some(RowRead {
-            waiter: rank,
-            command,
-            ranges,
-            as_of: self.applied(),
-            full_value_max: self.full_value_max(),
-            deadline: waiter.until,
-        })
+            read.deadline = waiter.until;
+        }
+        waiter.reads += 1;
+        out.transactions
+            .push(TransactionOutput::Read(Box::new(read)));
+        self.enqueue(now, rank, waiter, None, out);
     }
 
     /// Refuses the waiters that have timed out, and ends the pauses and turns that have.
     pub(super) fn expire_waiters(&mut self, now: Mono, out: &mut Outputs) {
-        let queue = &self.transactions.head.queue;
-        for rank in queue.find(|waiter| waiter.until <= now) {
-            let Some(waiter) = self.transactions.head.queue.cancel(rank) else {
+        for rank in self.queue.find(|waiter| waiter.until <= now) {
+            let Some(waiter) = self.queue.cancel(rank) else {
                 continue;
             };
             match waiter.work {
                 Work::Held(held) => {
-                    self.transactions.counts.expired_turns += 1;
-                    let queue = &mut self.transactions.head.queue;
-                    queue.refuse_turns_of(held.holder, &waiter.locks, self.id.shard, out);
+                    self.counts.expired_turns += 1;
+                    self.queue
+                        .refuse_turns_of(held.holder, &waiter.locks, self.term.shard, out);
                 }
                 _ => self.refuse_locked(now, waiter, out),
             }
@@ -374,14 +310,14 @@ impl Replica {
     fn refuse_locked(&mut self, now: Mono, waiter: Waiter, out: &mut Outputs) {
         // Q8: with age zero, the retry would again be younger than the turn that has blocked it.
         if let Work::Write(write) = &waiter.work {
-            let ranks = &mut self.transactions.ranks;
-            ranks.keep_age(write.request.id, waiter.since, now);
+            self.ranks.keep_age(write.request.id, waiter.since, now);
         }
-        let table = &self.transactions.table;
+        let table = self.table;
         let holders = table.locks.conflicts(&waiter.locks);
-        let awaited = self.awaited_shard(holders.filter(|seq| table.is_open(*seq)).min());
+        let oldest = holders.filter(|seq| table.is_open(*seq)).min();
+        let awaited = table.awaited_shard(oldest, self.term);
         if let Work::Prepare(from, prepare) = &waiter.work
-            && self.level() >= Level::RELEASE_0_5
+            && self.term.level >= Level::RELEASE_0_5
             && let Some((key, _)) = self.conflicts().stalled_blocker(&waiter)
         {
             // Q7: with the key, the home holds back only the attempts that need it.
@@ -389,30 +325,63 @@ impl Replica {
             let vote = from.vote(prepare, Vote::Stalled { awaited, key });
             return out.transactions.push(vote);
         }
-        let shard = self.id.shard;
+        let shard = self.term.shard;
         let refusal = match (&waiter.work, self.conflicts().stalled_blocker(&waiter)) {
             (Work::Write(_) | Work::Turn(_), Some((_, Blocker::Waiter(_)))) => {
                 Refusal::TurnIsTaken { shard }
             }
             _ => Refusal::Locked { shard, awaited },
         };
-        self.refuse_waiter(waiter.work, refusal, out);
+        self.refuse(waiter.work, refusal, out);
     }
 
-    pub(super) fn refuse_waiter(&mut self, work: Work, refusal: Refusal, out: &mut Outputs) {
-        match work {
-            Work::Write(Submission { request, .. }) | Work::Turn(Submission { request, .. }) => {
+    pub(super) fn refuse(&mut self, work: Work, refusal: Refusal, out: &mut Outputs) {
+        // The schedule counts this deadline as searched, and would not return to it before its
+        // sweep.
+        if let Work::Expiry { expires, .. } = work {
+            self.expiry.note(self.term.appended, expires, expires);
+        }
+        work.refuse(refusal, out);
+    }
+}
+
+impl Work {
+    /// Sends `refusal` to the client or the home that waits for this work, if there is one.
+    pub(super) fn refuse(self, refusal: Refusal, out: &mut Outputs) {
+        match self {
+            Self::Write(Submission { request, .. }) | Self::Turn(Submission { request, .. }) => {
                 out.replies.push(Reply::refused(request.reply_to, refusal));
             }
-            Work::Prepare(from, prepare) => {
+            Self::Prepare(from, prepare) => {
                 out.transactions
                     .push(from.vote(&prepare, Vote::from(&refusal)));
             }
-            // The schedule counts this deadline as searched, and would not return to it before its
-            // sweep.
-            Work::Expiry { expires, .. } => self.search_expiry_again(expires),
-            Work::Pause(..) | Work::Held(_) => {}
+            Self::Expiry { .. } | Self::Pause(..) | Self::Held(_) => {}
         }
+    }
+}
+
+impl Replica {
+    /// Returns the read of a waiter's rows; `None` if it has none, or has read too often.
+    pub(super) fn row_read(&self, rank: Rank, waiter: &Waiter) -> Option<RowRead> {
+        let (command, ranges) = match &waiter.work {
+            Work::Write(submission) | Work::Turn(submission) => {
+                (submission.request.command.clone(), Vec::new())
+            }
+            Work::Prepare(_, prepare) => {
+                let command = Command::Batch(prepare.part.batch.clone());
+                (command, self.ranges_to_read(&prepare.part))
+            }
+            Work::Expiry { .. } | Work::Pause(..) | Work::Held(_) => return None,
+        };
+        (waiter.reads < READS_MAX).then(|| RowRead {
+            waiter: rank,
+            command,
+            ranges,
+            as_of: self.applied(),
+            full_value_max: self.full_value_max(),
+            deadline: waiter.until,
+        })
     }
 }
 

@@ -4,13 +4,14 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use catena_proto::ids::{LogTime, Origin, Seq};
-use catena_proto::internal::transaction::{Transaction, TransactionPayload};
+use catena_proto::internal::transaction::Transaction;
 use catena_proto::level::Level;
 use catena_proto::limits;
 use catena_proto::op::{Command, Outcome, RequestId, WriteOp};
 use catena_proto::record::{Effect, NewValue, Record, SessionChange};
 use catena_proto::time::Mono;
 
+use super::appender::Appender;
 use super::batch::{RecordContext, decide_batch};
 use super::decide::{CurrentRow, ValueRef, decide, expires_after};
 use super::record_batch::{RecordBatch, session_record};
@@ -161,10 +162,11 @@ impl Replica {
         if let Some(id) = request.id {
             // E1: a write is executed only if its result has a slot. Otherwise its retry would look
             // new.
-            self.evict_for_result(batch, id)?;
+            self.eviction().for_result(self.appender(batch), id)?;
         }
         if matches!(request.command, Command::OpenSession) {
-            self.evict_for_session(batch, self.opening_for(caller).owner())?;
+            let owner = self.opening_for(caller).owner();
+            self.eviction().for_session(self.appender(batch), owner)?;
         }
         let seq = batch.next;
         let mut found = None;
@@ -246,7 +248,7 @@ impl Replica {
             Command::Turn(_) => unreachable!("Q2: the queue grants a turn, and logs nothing"),
         };
         let outcome = record.outcome;
-        self.add(batch, record);
+        self.appender(batch).add(record, None);
         Ok(Some((seq, outcome, found)))
     }
 
@@ -369,10 +371,7 @@ impl Replica {
     /// P2: returns true if the config in force gives `key` to this shard.
     #[inline]
     pub(in crate::replica) fn accepts_key(&self, key: &[u8]) -> bool {
-        self.chain().is_some_and(|chain| {
-            chain.range.contains(key)
-                || (self.has_mutant(Mutant::WriteForWrongHalf) && key >= &chain.range.start[..])
-        })
+        self.config.accepts_key(key, self.mutant)
     }
 
     /// Checks that all keys of a batch are in this shard.
@@ -398,36 +397,18 @@ impl Replica {
         }
     }
 
-    /// Assigns the record its `seq`, and makes it visible to later requests of the batch.
-    pub(in crate::replica) fn add(&mut self, batch: &mut RecordBatch, record: Record) {
-        self.add_with(batch, record, None);
-    }
-
-    /// Like [`Self::add`], for a record that may belong to a transaction. Returns its position.
+    /// Lends the state that a new record of `batch` changes.
     #[inline]
-    pub(in crate::replica) fn add_with(
-        &mut self,
-        batch: &mut RecordBatch,
-        record: Record,
-        payload: Option<TransactionPayload<'_>>,
-    ) -> Seq {
-        if let Some(payload) = payload {
-            self.transactions.table.add(batch.next, payload);
-        }
-        let seq = batch.push(&record, payload);
-        // The result is part of the record. Every member derives the same session table from its
-        // log, so the next head recognizes the retry.
-        self.sessions.add(seq, &record);
-        for effect in record.effects {
-            if let Some(expires) = effect.expires
-                && !effect.value.is_gone()
-            {
-                self.expiry.note(seq, record.at, expires);
-            }
-            self.overlay.add(seq, effect);
-        }
-
-        seq
+    pub(in crate::replica) const fn appender<'a>(
+        &'a mut self,
+        batch: &'a mut RecordBatch,
+    ) -> Appender<'a> {
+        Appender::new(
+            batch,
+            &mut self.sessions,
+            &mut self.overlay,
+            &mut self.expiry,
+        )
     }
 
     /// Appends a step's records to the log, and requests their write.

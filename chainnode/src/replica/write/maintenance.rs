@@ -1,28 +1,66 @@
-//! The records that a head logs without a request: it removes expired keys, and closes sessions
-//! (rule E1). `expiry` and `session::eviction` choose them.
+//! A head's work without a request: at each round timer it starts a lease round (rule R1), removes
+//! expired keys and closes idle sessions (E1). `expiry` and `session` choose those.
 //!
-//! Both depend on a clock or a limit that only the head applies. The other members follow the log,
-//! so they drop a key or a session at the same position.
+//! Both depend on a clock that only the head applies. The other members follow the log, so they
+//! drop a key or a session at the same position.
 
 use bytes::Bytes;
-use catena_proto::access::SessionOwner;
-use catena_proto::ids::{LogTime, Seq, SessionId};
+use catena_proto::ids::{LogTime, Seq};
 use catena_proto::limits;
-use catena_proto::op::{Outcome, RequestId};
+use catena_proto::op::Outcome;
 use catena_proto::record::{Effect, Effects, NewValue, Record, SessionChange};
 use catena_proto::time::Mono;
 
-use super::record_batch::{RecordBatch, session_record};
-use crate::replica::session::sessions::Candidate;
-use crate::replica::{ExpiryResponse, Mutant, Outputs, Refusal, Replica};
+use super::record_batch::RecordBatch;
+use crate::replica::epoch::usage::Activity;
+use crate::replica::session::eviction::Eviction;
+use crate::replica::{ExpiryResponse, Mutant, Outputs, Refusal, Replica, Timer};
 
 /// Idle sessions closed in one round; the rest follow in the next.
 const IDLE_CLOSED_PER_ROUND_MAX: usize = 64;
 
 impl Replica {
+    /// Handles the head's round timer: starts a lease round (R1), closes idle sessions and expires
+    /// keys.
+    pub(in crate::replica) fn on_round_timer(&mut self, now: Mono, out: &mut Outputs) {
+        if !self.starts_rounds() {
+            return;
+        }
+        self.start_round(now);
+        self.poll_merge(now, out);
+        if self.write_refusal().is_none() {
+            self.close_idle_sessions(now, out);
+            self.poll_expiry(now, out);
+        }
+    }
+
+    /// Arms the round timer. Rounds of all shards are aligned in time, so that they share frames
+    /// (R1).
+    pub(in crate::replica) fn arm_round(&mut self, now: Mono, out: &mut Outputs) {
+        if self.starts_rounds() && !self.timers.is_armed(Timer::Round) {
+            let activity = self.usage.begin_interval(now, self.commit(), self.last());
+            let at = now.next(self.settings.round_every(activity));
+            self.timers.arm(Timer::Round, at, out);
+        }
+    }
+
+    fn starts_rounds(&self) -> bool {
+        self.is_head() && self.serving_phase() && !self.is_fenced()
+    }
+
+    /// Records a request or an epoch change. An idle chain then gets shorter leases, so its next
+    /// round is brought forward.
+    pub(in crate::replica) fn record_activity(&mut self, now: Mono, out: &mut Outputs) {
+        let was_idle = self.usage.on_use(now);
+        if was_idle && self.starts_rounds() {
+            let at = now.next(self.settings.round_every(Activity::Quiet));
+            self.timers.arm(Timer::Round, at, out);
+        }
+    }
+
     /// Runs at the head once per lease round. Searches for expired keys regardless of backpressure,
     /// and keeps log time advancing while keys have a TTL.
-    pub(in crate::replica) fn poll_expiry(&mut self, now: Mono, out: &mut Outputs) {
+    fn poll_expiry(&mut self, now: Mono, out: &mut Outputs) {
         self.renew_expiry(now);
         self.expiry.resume();
         let has_waiting_keys = self.expiry.has_waiting_keys();
@@ -90,7 +128,9 @@ impl Replica {
             // T5: a prepare has checked its conditions against a locked key, so the removal waits
             // for the lock like any write.
             if self.is_due(&key, expires)
-                && !self.queue_expiry(now, (&key, expires), due.as_of, out)
+                && !self
+                    .waiting()
+                    .queue_expiry(now, (&key, expires), due.as_of, out)
             {
                 effects.push(expiration(key, expires));
             }
@@ -128,11 +168,6 @@ impl Replica {
         Ok(())
     }
 
-    /// Makes the next search start at a deadline whose key could not be removed.
-    pub(in crate::replica) fn search_expiry_again(&mut self, expires: LogTime) {
-        self.expiry.note(self.log.last(), expires, expires);
-    }
-
     /// Logs one record with all expirations. A record without any only advances log time.
     fn log_expirations(&mut self, now: Mono, effects: Effects, out: &mut Outputs) {
         let at = self.clock.tick(now);
@@ -153,7 +188,7 @@ impl Replica {
             effects,
             session: SessionChange::None,
         };
-        self.add(batch, record);
+        self.appender(batch).add(record, None);
     }
 
     /// Sets the capacity that this replica enforces while it is the head.
@@ -162,57 +197,19 @@ impl Replica {
         self.session_limits = limits;
     }
 
-    /// Evicts sessions until one more can be opened for `owner`.
-    pub(in crate::replica) fn evict_for_session(
-        &mut self,
-        batch: &mut RecordBatch,
-        owner: Option<SessionOwner>,
-    ) -> Result<(), Refusal> {
-        let (shard, max) = (self.id.shard, self.session_limits.sessions_max);
-        while self.sessions.len() >= max {
-            if !self.evict(batch, self.sessions.victim_for_session(owner, batch.at)) {
-                return Err(Refusal::SessionsExhausted { shard, max });
-            }
+    /// Returns the limits and the progress by which sessions are evicted now.
+    #[inline]
+    pub(in crate::replica) fn eviction(&self) -> Eviction {
+        Eviction {
+            shard: self.id.shard,
+            limits: self.session_limits,
+            commit: self.commit(),
+            is_clock_stopped: self.clock.is_stopped(),
         }
-        Ok(())
-    }
-
-    /// Evicts other sessions until the result of `request` has a slot.
-    pub(in crate::replica) fn evict_for_result(
-        &mut self,
-        batch: &mut RecordBatch,
-        request: RequestId,
-    ) -> Result<(), Refusal> {
-        let (shard, max) = (self.id.shard, self.session_limits.slots_max);
-        while self.sessions.lacks_slot_for(request, max) {
-            if !self.evict(batch, self.sessions.victim_for_result(request)) {
-                return Err(Refusal::SlotsExhausted { shard, max });
-            }
-        }
-        Ok(())
-    }
-
-    /// Closes `victim`. Returns false if there is none, or if it has a stalled write.
-    fn evict(&mut self, batch: &mut RecordBatch, victim: Option<Candidate>) -> bool {
-        let Some(victim) = victim else {
-            return false;
-        };
-        // E1: the client of a stalled write is about to retry it, and only its session can return
-        // the outcome.
-        let is_stalled = self.sessions.has_stalled_write(
-            &victim,
-            self.commit(),
-            batch.at,
-            self.clock.is_stopped(),
-        );
-        if !is_stalled {
-            self.close_session(batch, victim.id);
-        }
-        !is_stalled
     }
 
     /// Closes sessions that made no request for [`limits::SESSION_IDLE_LOG_MS`].
-    pub(in crate::replica) fn close_idle_sessions(&mut self, now: Mono, out: &mut Outputs) {
+    fn close_idle_sessions(&mut self, now: Mono, out: &mut Outputs) {
         let at = self.clock.at(now);
         let idle = self.sessions.idle(at, IDLE_CLOSED_PER_ROUND_MAX);
         if idle.is_empty() {
@@ -221,15 +218,9 @@ impl Replica {
         let at = self.clock.tick(now);
         let mut batch = self.begin_batch(at);
         for session in idle {
-            self.close_session(&mut batch, session);
+            self.appender(&mut batch).close_session(session);
         }
         self.append_batch(batch, out);
-    }
-
-    fn close_session(&mut self, batch: &mut RecordBatch, session: SessionId) {
-        let change = SessionChange::Close(session);
-        let record = session_record(batch.at, Outcome::SessionClosed, change);
-        self.add(batch, record);
     }
 }
 

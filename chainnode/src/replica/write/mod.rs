@@ -1,6 +1,7 @@
 //! The write path at the head: admission, deciding each request, and its reply.
 
 pub(super) mod append_delta;
+pub(super) mod appender;
 pub(super) mod batch;
 pub(super) mod decide;
 pub(super) mod head;

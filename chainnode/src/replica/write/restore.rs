@@ -45,7 +45,7 @@ impl Replica {
             let expires = row.ttl_ms().map(|ms| batch.at.plus_ms(ms));
             let (key, value, version) = (row.key, row.value, row.version);
             // V2: a version is a log position. One that is still to come would be given to a later
-            // write, and a condition could not tell the two apart.
+            // write, and a condition could not distinguish the two.
             if version == Seq::ZERO || version >= batch.next {
                 return Err(Refusal::VersionOutOfRange {
                     version,

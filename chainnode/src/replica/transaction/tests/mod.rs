@@ -1,5 +1,6 @@
 //! Cases that need inputs or state which scenario scripts do not offer.
 
+mod invariants;
 mod progress;
 
 use catena_proto::config::KeyRange;

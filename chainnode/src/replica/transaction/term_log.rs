@@ -1,0 +1,99 @@
+//! The log of a head, as the participant and the home of a transaction append to it.
+
+use catena_proto::ids::{Epoch, Seq};
+use catena_proto::internal::transaction::{LogPosition, TransactionPayload, TransactionRecord};
+use catena_proto::op::Outcome;
+use catena_proto::record::{Effects, Record, SessionChange};
+
+use super::table::Table;
+use super::term::Term;
+use crate::replica::epoch::in_force::InForce;
+use crate::replica::write::appender::Appender;
+use crate::replica::write::record_batch::session_record;
+
+/// The records of one step, and the facts that decide which of them may be logged.
+pub(super) struct TermLog<'a> {
+    pub(super) term: Term,
+    pub(super) config: &'a InForce,
+    /// True between the epoch of a split and its record (T10).
+    pub(super) has_unlogged_split: bool,
+    pub(super) records: Appender<'a>,
+}
+
+impl TermLog<'_> {
+    pub(super) fn accepts_key(&self, key: &[u8]) -> bool {
+        self.config.accepts_key(key, self.term.mutant)
+    }
+
+    /// Returns the position of the last record, counting those of this step.
+    pub(super) fn last(&self) -> Seq {
+        self.records.batch.next.prev()
+    }
+
+    /// Returns the next record, without a request or effects.
+    pub(super) const fn empty_record(&self) -> Record {
+        let (at, version) = (self.records.batch.at, self.records.batch.next);
+        session_record(at, Outcome::Written { version }, SessionChange::None)
+    }
+
+    /// Adds a prepare or a decision, whose encoding is `bytes`, and returns its position.
+    pub(super) fn open(&mut self, table: &mut Table, record: Record, bytes: &[u8]) -> Seq {
+        let closes = None;
+        self.add(table, record, TransactionPayload { closes, bytes })
+    }
+
+    /// Adds a record that closes the one at `opened`.
+    pub(super) fn close(
+        &mut self,
+        table: &mut Table,
+        opened: Seq,
+        closing: &TransactionRecord,
+        effects: Effects,
+    ) {
+        self.term.mutant.require(
+            || table.is_open(opened),
+            "T10: a record is closed once, and after it was opened",
+        );
+        let (closes, bytes) = (Some(opened), &closing.encode()[..]);
+        let record = Record {
+            effects,
+            ..self.empty_record()
+        };
+        self.add(table, record, TransactionPayload { closes, bytes });
+    }
+
+    fn add(&mut self, table: &mut Table, record: Record, payload: TransactionPayload<'_>) -> Seq {
+        table.add(self.records.batch.next, payload);
+        self.records.add(record, Some(payload))
+    }
+
+    /// Returns the position of a record created in this step, and adds an empty one if there is
+    /// none. Its commit proves that this replica was still the head, and had every committed
+    /// record.
+    pub(super) fn prove_epoch(&mut self) -> Seq {
+        // Any record of this step will do, because it is newer than the request that needs the
+        // proof.
+        if self.last() == self.term.appended {
+            self.prove_epoch_with_new_record();
+        }
+        self.last()
+    }
+
+    /// Like [`Self::prove_epoch`], for a position that other shards log. It adds a record in any
+    /// case, because a backup leaves out some others, and a restore would wait for them (T13).
+    pub(super) fn prove_epoch_with_new_record(&mut self) -> LogPosition {
+        let seq = self.records.add(self.empty_record(), None);
+        self.position_at(seq)
+    }
+
+    /// Returns the position of a record that this head has logged in this epoch.
+    pub(super) fn position_at(&self, seq: Seq) -> LogPosition {
+        let chain = self.config.chain();
+        LogPosition {
+            shard: self.term.shard,
+            recovered: chain.map_or(Epoch::ZERO, |chain| chain.recovered),
+            epoch: self.term.origin.epoch,
+            seq,
+        }
+    }
+}
