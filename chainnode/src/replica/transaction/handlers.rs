@@ -7,13 +7,13 @@ use catena_proto::level::Level;
 use catena_proto::op::{Command, Outcome};
 use catena_proto::time::Mono;
 
-use super::attempt::Attempt;
-use super::decisions::Tally;
+use super::coordinator::attempt::Attempt;
+use super::coordinator::decisions::Tally;
 use super::io::{Rows, Sender, TransactionInput};
+use super::queue::turns::holder_of;
+use super::queue::waiting::{self, Waiting};
 use super::queue::{Rank, Waiter, Work};
 use super::term_log::TermLog;
-use super::turns::holder_of;
-use super::waiting::{self, Waiting};
 use super::{TICK, Transactions};
 use crate::replica::write::appender::Appender;
 use crate::replica::write::head::Arrival;

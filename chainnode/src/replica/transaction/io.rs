@@ -14,7 +14,7 @@ use catena_proto::message::StateRow;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
 
-use super::parts::{Divide, DivideError, Part};
+use super::coordinator::parts::{Divide, DivideError, Part};
 use super::queue::Rank;
 use crate::replica::{PrereadRows, Refusal};
 

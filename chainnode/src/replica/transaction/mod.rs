@@ -4,45 +4,28 @@
 //! | module | purpose |
 //! |---|---|
 //! | `handlers` | the replica's inputs; no other module here can change the rest of the replica |
-//! | `io` | what a replica asks of its node, and the responses |
+//! | `coordinator` | the home: its attempts, decisions and their delivery (T2, T4 to T9, Q7) |
+//! | `participant` | preparing and resolving one part, and the queries for old locks (T3, T7, T8) |
+//! | `queue` | the requests that wait at the head for locks, turns or rows, and their order (Q) |
 //! | `table`, `lock_index` | the open prepares and decisions, and their locks (T10) |
-//! | `parts` | the home's division of a transaction |
-//! | `attempt`, `coordinator` | the home's attempts to commit it (T2, T4, T5) |
-//! | `decisions`, `resolutions` | the home's records, and their delivery (T6 to T9) |
-//! | `participant`, `evaluate` | preparing and resolving one part (T3, T7) |
-//! | `lock_ages` | the queries for locks that are not resolved in time (T8) |
-//! | `queue`, `waiting` | the requests that wait at the head for locks, turns or rows (Q1, Q6) |
-//! | `ranks`, `conflicts` | the order of those requests, and who waits for whom (Q1, Q8) |
-//! | `turns` | the turns of clients on contended keys (Q2 to Q4) |
-//! | `obstacles` | the home's memory of shards and locks that have failed attempts (Q7) |
+//! | `io` | what a replica asks of its node, and the responses |
 //! | `term`, `term_log` | the head's identity and limits, and its log as transactions see it |
 //! | `outbox` | the messages that wait for a commit |
 //! | `status` | the locks as reads and operators see them (T11, T12) |
 
-mod attempt;
-mod conflicts;
 mod coordinator;
-mod decisions;
-mod evaluate;
 mod handlers;
 pub(super) mod io;
-mod lock_ages;
 mod lock_index;
-mod obstacles;
 mod outbox;
 mod participant;
-pub(super) mod parts;
 mod queue;
-mod ranks;
-mod resolutions;
 pub(super) mod status;
 pub(super) mod table;
 mod term;
 mod term_log;
 #[cfg(test)]
 mod tests;
-mod turns;
-mod waiting;
 
 use std::time::Duration;
 
@@ -51,11 +34,11 @@ use catena_proto::internal::transaction::{OpenRecord, Transaction};
 use catena_proto::time::Mono;
 
 use self::coordinator::Coordinator;
-use self::lock_ages::LockAges;
+use self::coordinator::resolutions::Resolutions;
 use self::outbox::Outbox;
+use self::participant::lock_ages::LockAges;
 use self::queue::Queue;
-use self::ranks::Ranks;
-use self::resolutions::Resolutions;
+use self::queue::ranks::Ranks;
 use self::status::TransactionCounts;
 use self::table::Table;
 use self::term::Term;

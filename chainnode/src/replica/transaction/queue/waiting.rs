@@ -17,17 +17,17 @@ use catena_proto::op::Command;
 use catena_proto::time::Mono;
 
 use super::conflicts::Conflicts;
-use super::coordinator::VOTE_TIMEOUT_MAX;
-use super::io::{RowRead, Sender, TransactionOutput};
-use super::lock_index::{exclusive_locks, locks_of, locks_of_batch};
-use super::participant::PREPARE_WAIT;
-use super::queue::{Blocker, Holder, Queue, Rank, Waiter, Work};
 use super::ranks::Ranks;
-use super::status::TransactionCounts;
-use super::table::Table;
-use super::term::Term;
-use super::{REQUEST_WAIT_MAX, Transactions, give_up_at, memory_of};
+use super::{Blocker, Holder, Queue, Rank, Waiter, Work};
 use crate::replica::expiry::Expiry;
+use crate::replica::transaction::coordinator::VOTE_TIMEOUT_MAX;
+use crate::replica::transaction::io::{RowRead, Sender, TransactionOutput};
+use crate::replica::transaction::lock_index::{exclusive_locks, locks_of, locks_of_batch};
+use crate::replica::transaction::participant::PREPARE_WAIT;
+use crate::replica::transaction::status::TransactionCounts;
+use crate::replica::transaction::table::Table;
+use crate::replica::transaction::term::Term;
+use crate::replica::transaction::{REQUEST_WAIT_MAX, Transactions, give_up_at, memory_of};
 use crate::replica::{Mutant, Outputs, Refusal, Replica, Reply, Submission};
 
 /// Maximum reads of the engine for one waiter. If its rows are outdated this often, it is refused
@@ -52,7 +52,7 @@ pub(in crate::replica) struct Waiting<'a> {
 
 impl Transactions {
     #[inline]
-    pub(super) const fn waiting<'a>(
+    pub(in crate::replica::transaction) const fn waiting<'a>(
         &'a mut self,
         term: Term,
         expiry: &'a mut Expiry,
@@ -79,7 +79,11 @@ impl Waiting<'_> {
     }
 
     /// Returns the rank and the waiter of a write within this shard, or of a request for a turn.
-    pub(super) fn rank_request(&mut self, now: Mono, submission: Submission) -> (Rank, Waiter) {
+    pub(in crate::replica::transaction) fn rank_request(
+        &mut self,
+        now: Mono,
+        submission: Submission,
+    ) -> (Rank, Waiter) {
         let (request, bytes) = (&submission.request, submission.bytes());
         let locks = locks_of(&request.command);
         let until = give_up_at(now, request.deadline);
@@ -98,7 +102,7 @@ impl Waiting<'_> {
     }
 
     /// Returns the rank and the waiter of a prepare, and ends the turns that it holds.
-    pub(super) fn rank_prepare(
+    pub(in crate::replica::transaction) fn rank_prepare(
         &mut self,
         now: Mono,
         from: Sender,
@@ -129,7 +133,12 @@ impl Waiting<'_> {
 
     /// T12: returns the rank and the waiter of a reader's pause, which holds back the writes to
     /// `range`. The pause is refused if the range has a stalled lock.
-    pub(super) fn rank_pause(&mut self, now: Mono, pause: Work, range: KeyRange) -> (Rank, Waiter) {
+    pub(in crate::replica::transaction) fn rank_pause(
+        &mut self,
+        now: Mono,
+        pause: Work,
+        range: KeyRange,
+    ) -> (Rank, Waiter) {
         let locks = LockSet {
             keys: Vec::new(),
             ranges: vec![range],
@@ -165,7 +174,7 @@ impl Waiting<'_> {
     }
 
     /// Queues a request behind `blocker`, or until its rows arrive. Refuses it if it must not wait.
-    pub(super) fn enqueue(
+    pub(in crate::replica::transaction) fn enqueue(
         &mut self,
         now: Mono,
         rank: Rank,
@@ -197,7 +206,11 @@ impl Waiting<'_> {
     /// Removes and returns the oldest woken waiter that nothing blocks any more. The caller runs
     /// it, and then calls [`Self::wake_behind`].
     #[inline]
-    pub(super) fn next_runnable(&mut self, now: Mono, out: &mut Outputs) -> Option<(Rank, Waiter)> {
+    pub(in crate::replica::transaction) fn next_runnable(
+        &mut self,
+        now: Mono,
+        out: &mut Outputs,
+    ) -> Option<(Rank, Waiter)> {
         while let Some(rank) = self.queue.next_woken() {
             let Some(waiter) = self.queue.get(rank) else {
                 continue;
@@ -226,7 +239,7 @@ impl Waiting<'_> {
     }
 
     /// Wakes the requests behind the one of this rank, if that has left the queue.
-    pub(super) fn wake_behind(&mut self, rank: Rank) {
+    pub(in crate::replica::transaction) fn wake_behind(&mut self, rank: Rank) {
         // Q1: a request that is back in the queue, as for a read, still blocks those behind it.
         if self.queue.get(rank).is_none() {
             self.queue.wake(Blocker::Waiter(rank));
@@ -234,7 +247,7 @@ impl Waiting<'_> {
     }
 
     /// T12: begins a pause that nothing blocks. From now on it blocks older requests too.
-    pub(super) fn begin_pause(
+    pub(in crate::replica::transaction) fn begin_pause(
         &mut self,
         now: Mono,
         rank: Rank,
@@ -246,7 +259,7 @@ impl Waiting<'_> {
     }
 
     /// Q2: begins a turn that nothing blocks. Its request began at `since`.
-    pub(super) fn begin_turn(
+    pub(in crate::replica::transaction) fn begin_turn(
         &mut self,
         now: Mono,
         turn: &TurnRequest,
@@ -266,7 +279,7 @@ impl Waiting<'_> {
 
     /// Q1: asks the node for a request's rows. The request keeps its rank meanwhile, so that no
     /// younger write changes them.
-    pub(super) fn await_rows(
+    pub(in crate::replica::transaction) fn await_rows(
         &mut self,
         now: Mono,
         mut waiter: Waiter,
@@ -289,7 +302,7 @@ impl Waiting<'_> {
     }
 
     /// Refuses the waiters that have timed out, and ends the pauses and turns that have.
-    pub(super) fn expire_waiters(&mut self, now: Mono, out: &mut Outputs) {
+    pub(in crate::replica::transaction) fn expire_waiters(&mut self, now: Mono, out: &mut Outputs) {
         for rank in self.queue.find(|waiter| waiter.until <= now) {
             let Some(waiter) = self.queue.cancel(rank) else {
                 continue;
@@ -335,7 +348,12 @@ impl Waiting<'_> {
         self.refuse(waiter.work, refusal, out);
     }
 
-    pub(super) fn refuse(&mut self, work: Work, refusal: Refusal, out: &mut Outputs) {
+    pub(in crate::replica::transaction) fn refuse(
+        &mut self,
+        work: Work,
+        refusal: Refusal,
+        out: &mut Outputs,
+    ) {
         // The schedule counts this deadline as searched, and would not return to it before its
         // sweep.
         if let Work::Expiry { expires, .. } = work {
@@ -347,7 +365,7 @@ impl Waiting<'_> {
 
 impl Work {
     /// Sends `refusal` to the client or the home that waits for this work, if there is one.
-    pub(super) fn refuse(self, refusal: Refusal, out: &mut Outputs) {
+    pub(in crate::replica::transaction) fn refuse(self, refusal: Refusal, out: &mut Outputs) {
         match self {
             Self::Write(Submission { request, .. }) | Self::Turn(Submission { request, .. }) => {
                 out.replies.push(Reply::refused(request.reply_to, refusal));
@@ -363,7 +381,11 @@ impl Work {
 
 impl Replica {
     /// Returns the read of a waiter's rows; `None` if it has none, or has read too often.
-    pub(super) fn row_read(&self, rank: Rank, waiter: &Waiter) -> Option<RowRead> {
+    pub(in crate::replica::transaction) fn row_read(
+        &self,
+        rank: Rank,
+        waiter: &Waiter,
+    ) -> Option<RowRead> {
         let (command, ranges) = match &waiter.work {
             Work::Write(submission) | Work::Turn(submission) => {
                 (submission.request.command.clone(), Vec::new())
@@ -387,7 +409,10 @@ impl Replica {
 
 /// Refuses the prepares of a queue whose epoch has ended, and returns its clients' requests. The
 /// next epoch searches for all expired keys again.
-pub(super) fn withdraw(queue: Queue, out: &mut Outputs) -> Vec<Submission> {
+pub(in crate::replica::transaction) fn withdraw(
+    queue: Queue,
+    out: &mut Outputs,
+) -> Vec<Submission> {
     let mut writes = Vec::new();
     for waiter in queue.into_waiters() {
         match waiter.work {

@@ -4,6 +4,11 @@
 //! shard therefore does not wait as long again in the next, while it holds the locks of the first.
 //! Each waiter names one blocker, and is looked at again only when that one has gone.
 
+mod conflicts;
+pub(super) mod ranks;
+pub(super) mod turns;
+pub(super) mod waiting;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -12,15 +12,15 @@ use catena_proto::op::{Found, Outcome};
 use catena_proto::record::{Effects, Record};
 use catena_proto::time::Mono;
 
-use super::Transactions;
 use super::attempt::{Attempt, Progress};
-use super::io::Sender;
-use super::participant::REPEAT_EVERY;
 use super::parts::Part;
 use super::resolutions::{Resolution, committed};
-use super::table::Table;
-use super::term::Term;
-use super::term_log::TermLog;
+use crate::replica::transaction::Transactions;
+use crate::replica::transaction::io::Sender;
+use crate::replica::transaction::participant::REPEAT_EVERY;
+use crate::replica::transaction::table::Table;
+use crate::replica::transaction::term::Term;
+use crate::replica::transaction::term_log::TermLog;
 use crate::replica::write::waiters::PendingReply;
 use crate::replica::{Mutant, Outputs, Refusal, Reply};
 
@@ -83,7 +83,7 @@ fn found(attempt: &Attempt) -> Found {
 }
 
 /// The result of an attempt's votes.
-pub(super) struct Tally {
+pub(in crate::replica::transaction) struct Tally {
     outcome: Outcome,
     /// The decision and its encoding. An outcome without effects needs none.
     decision: Option<(Decision, Bytes)>,
@@ -91,7 +91,7 @@ pub(super) struct Tally {
 
 impl Tally {
     /// T6: counts the votes of an attempt, which must be complete.
-    pub(super) fn of(attempt: &Attempt, term: Term) -> Self {
+    pub(in crate::replica::transaction) fn of(attempt: &Attempt, term: Term) -> Self {
         term.mutant.require(
             || attempt.id.origin == term.origin && !attempt.awaits_vote(),
             "T6: an attempt is decided in its own term, after its last vote",
@@ -116,7 +116,11 @@ impl Tally {
     }
 
     /// Checks that the decision fits into a record, and among the open ones.
-    pub(super) fn check_size(&self, table: &Table, shard: ShardId) -> Result<(), Refusal> {
+    pub(in crate::replica::transaction) fn check_size(
+        &self,
+        table: &Table,
+        shard: ShardId,
+    ) -> Result<(), Refusal> {
         match self.decision.as_ref().map(|(_, bytes)| bytes.len()) {
             Some(bytes) if bytes > DECISION_BYTES_MAX => Err(Refusal::TooManyShards),
             Some(bytes) if !table.has_room_for(bytes) => Err(Refusal::Overloaded { shard }),
@@ -127,7 +131,7 @@ impl Tally {
 
 impl Transactions {
     /// T6: logs the outcome of an attempt, and returns the reply that must wait for the commit.
-    pub(super) fn log_outcome(
+    pub(in crate::replica::transaction) fn log_outcome(
         &mut self,
         now: Mono,
         log: &mut TermLog<'_>,
@@ -190,7 +194,7 @@ impl Transactions {
     }
 
     /// T9: takes up the decisions that this head has inherited, and repeats overdue resolves.
-    pub(super) fn resume_resolutions(
+    pub(in crate::replica::transaction) fn resume_resolutions(
         &mut self,
         now: Mono,
         log: &TermLog<'_>,
@@ -218,7 +222,7 @@ impl Transactions {
     }
 
     /// T9: closes the decisions that no shard can ask for any more.
-    pub(super) fn forget_resolved(&mut self, log: &mut TermLog<'_>) {
+    pub(in crate::replica::transaction) fn forget_resolved(&mut self, log: &mut TermLog<'_>) {
         // T10: the child of a split must inherit the decisions whose home key it takes.
         if log.has_unlogged_split {
             return;
@@ -232,7 +236,7 @@ impl Transactions {
     }
 
     /// T8: sends the verdict of an attempt that is not active, once a new record is committed.
-    pub(super) fn on_query(
+    pub(in crate::replica::transaction) fn on_query(
         &mut self,
         log: &mut TermLog<'_>,
         from: Sender,

@@ -1,6 +1,9 @@
 //! A head's part in the transactions that touch its shard: the prepare (rule T3) and the resolve
 //! (T7).
 
+mod evaluate;
+pub(super) mod lock_ages;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,10 +15,10 @@ use catena_proto::internal::transaction::{
 use catena_proto::level::Level;
 use catena_proto::record::Effects;
 
+use self::evaluate::Evaluation;
 use super::Transactions;
-use super::evaluate::Evaluation;
+use super::coordinator::parts::span_of;
 use super::io::{Rows, Sender};
-use super::parts::span_of;
 use super::queue::{Blocker, RANGE_LOCKS_MAX, Work};
 use super::term_log::TermLog;
 use crate::replica::write::batch::RecordContext;

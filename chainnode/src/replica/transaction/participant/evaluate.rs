@@ -11,13 +11,13 @@ use catena_proto::internal::transaction::{FailedCondition, Transaction};
 use catena_proto::op::Row;
 use catena_proto::record::Effects;
 
-use super::io::Rows;
+use crate::replica::transaction::io::Rows;
 use crate::replica::write::batch::{RecordContext, change_all, first_failed, read};
 use crate::replica::write::decide::Changed;
 use crate::replica::{KeyState, Mutant, Refusal, Replica};
 
 /// The result of a part.
-pub(super) struct Evaluation {
+pub(in crate::replica::transaction) struct Evaluation {
     pub(super) found: Vec<Option<Row>>,
     pub(super) failed: Option<FailedCondition>,
     /// The effects of each branch. The first has none if a condition has failed here.
@@ -57,7 +57,10 @@ impl Replica {
 
     /// Returns the ranges of a part, each with the stored keys that do not fail its condition: the
     /// named ones, and those that the engine has yet to delete.
-    pub(super) fn ranges_to_read(&self, part: &Transaction) -> Vec<(KeyRange, BTreeSet<Bytes>)> {
+    pub(in crate::replica::transaction) fn ranges_to_read(
+        &self,
+        part: &Transaction,
+    ) -> Vec<(KeyRange, BTreeSet<Bytes>)> {
         let with_ignored = |range: &KeyRange| {
             let mut ignored = named_keys(&part.batch, range);
             let recent = self.recent_keys(range);

@@ -16,11 +16,11 @@ use catena_proto::range::KeyRange;
 use catena_proto::rng::mix;
 use catena_proto::time::Mono;
 
-use super::participant::PREPARE_WAIT;
-use super::queue::{Blocker, Held, Holder, Queue, Rank, Waiter, Work};
-use super::term::Term;
-use super::{OPERATION_BYTES, TICK};
+use super::{Blocker, Held, Holder, Queue, Rank, Waiter, Work};
 use crate::replica::mutant::ActiveMutant;
+use crate::replica::transaction::participant::PREPARE_WAIT;
+use crate::replica::transaction::term::Term;
+use crate::replica::transaction::{OPERATION_BYTES, TICK};
 use crate::replica::write::batch::read;
 use crate::replica::{Mutant, Outputs, PrereadRows, Refusal, Replica, Reply, Submission};
 
@@ -31,7 +31,7 @@ const TURN_STALLED_AFTER: Duration = PREPARE_WAIT.saturating_sub(TICK);
 /// A version that no row has.
 const NO_VERSION: Seq = Seq::new(u64::MAX);
 
-pub(super) const fn holder_of(submission: &Submission) -> Holder {
+pub(in crate::replica::transaction) const fn holder_of(submission: &Submission) -> Holder {
     (submission.request.reply_to.connection, submission.caller)
 }
 
@@ -46,7 +46,11 @@ fn memory_of_locks(locks: &LockSet) -> usize {
 
 impl Queue {
     /// Returns true if one more turn may hold `locks`.
-    pub(super) fn has_room_for_turn(&self, locks: &LockSet, bytes_max: usize) -> bool {
+    pub(in crate::replica::transaction) fn has_room_for_turn(
+        &self,
+        locks: &LockSet,
+        bytes_max: usize,
+    ) -> bool {
         self.turn_count() < TURNS_MAX && self.has_room_for(locks, bytes_max, 2)
     }
 
@@ -86,7 +90,7 @@ impl Queue {
     ///
     /// The request's locks are those that its user may write now. They must equal the turn's, so
     /// that a user who has lost a right cannot keep the key (Q5).
-    pub(super) fn renew_turn(
+    pub(in crate::replica::transaction) fn renew_turn(
         &mut self,
         now: Mono,
         term: Term,
@@ -105,7 +109,10 @@ impl Queue {
 
     /// Ends the turns of a batch that has arrived. If it still had one, returns the time at which
     /// the request for that began.
-    pub(super) fn end_turns(&mut self, transaction: &Transaction) -> Option<Mono> {
+    pub(in crate::replica::transaction) fn end_turns(
+        &mut self,
+        transaction: &Transaction,
+    ) -> Option<Mono> {
         let turns = transaction.turns().iter();
         let ended = turns.filter_map(|turn| self.cancel(self.turn(turn.token.id)?));
         ended.map(|turn| turn.since).min()
@@ -113,7 +120,7 @@ impl Queue {
 
     /// Q6: marks each turn older than [`TURN_STALLED_AFTER`] as stalled. Other requests then pass
     /// its waiters, and older ones pass the turn itself (Q8).
-    pub(super) fn stall_long_turns(&mut self, now: Mono) {
+    pub(in crate::replica::transaction) fn stall_long_turns(&mut self, now: Mono) {
         let is_long = |waiter: &Waiter| match waiter.work {
             Work::Held(held) => now.since(held.granted_at) >= TURN_STALLED_AFTER,
             _ => false,
@@ -155,7 +162,10 @@ impl Queue {
 
 impl Replica {
     /// Checks that all keys of a turn are in this shard.
-    pub(super) fn check_span(&self, turn: &TurnRequest) -> Result<(), Refusal> {
+    pub(in crate::replica::transaction) fn check_span(
+        &self,
+        turn: &TurnRequest,
+    ) -> Result<(), Refusal> {
         let shard = self.id.shard;
         match self
             .chain()
@@ -168,7 +178,7 @@ impl Replica {
     }
 
     /// Returns the rows of `keys` at the end of the log, or none if they are too large.
-    pub(super) fn rows_to_deliver(
+    pub(in crate::replica::transaction) fn rows_to_deliver(
         &self,
         keys: &[Bytes],
         at: LogTime,
@@ -188,7 +198,10 @@ impl Replica {
     ///
     /// An earlier head may have delivered a row that it had logged at position 7, and that never
     /// committed. This head can have logged another value at 7, which would pass for it.
-    pub(super) fn fail_conditions_on_lost_rows(&self, transaction: &mut Transaction) {
+    pub(in crate::replica::transaction) fn fail_conditions_on_lost_rows(
+        &self,
+        transaction: &mut Transaction,
+    ) {
         let turns = transaction
             .queueing
             .iter()

@@ -10,7 +10,7 @@ use catena_proto::internal::transaction::Transaction;
 use catena_proto::internal::turn::{self, Queueing, Turn};
 use catena_proto::time::Mono;
 
-use super::io::TransactionInput;
+use crate::replica::transaction::io::TransactionInput;
 
 /// A request to divide the transaction of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -182,7 +182,7 @@ impl Part {
 }
 
 /// Returns the smallest range that covers a transaction; `None` if it is empty.
-pub(super) fn span_of(transaction: &Transaction) -> Option<KeyRange> {
+pub(in crate::replica::transaction) fn span_of(transaction: &Transaction) -> Option<KeyRange> {
     let keys = || transaction.batch.keys();
     let ends = keys().min().zip(keys().max()).map(Into::into);
     turn::span_of(ends, &transaction.ranges)

@@ -9,15 +9,15 @@ use catena_proto::level::Level;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
 
-use super::lock_index::locks_of;
-use super::queue::{Blocker, Queue, Rank, Waiter, Work};
-use super::table::Table;
+use super::{Blocker, Queue, Rank, Waiter, Work};
 use crate::replica::mutant::ActiveMutant;
+use crate::replica::transaction::lock_index::locks_of;
+use crate::replica::transaction::table::Table;
 use crate::replica::{Mutant, Replica};
 
 /// A view of the locks that prepares hold, and of those that waiters request.
 #[derive(Clone, Copy)]
-pub(super) struct Conflicts<'a> {
+pub(in crate::replica::transaction) struct Conflicts<'a> {
     pub(super) table: &'a Table,
     pub(super) queue: &'a Queue,
     pub(super) level: Level,
@@ -50,7 +50,11 @@ impl<'a> Conflicts<'a> {
     }
 
     /// Returns what a waiter of this rank must wait for.
-    pub(super) fn blocker(self, rank: Rank, waiter: &Waiter) -> Option<Blocker> {
+    pub(in crate::replica::transaction) fn blocker(
+        self,
+        rank: Rank,
+        waiter: &Waiter,
+    ) -> Option<Blocker> {
         let (queue, locks) = (self.queue, &waiter.locks);
         // Q6: a stalled blocker comes first. Behind a nearer one, the request would keep claiming
         // its other keys for as long as the outage lasts.
@@ -113,7 +117,7 @@ impl<'a> Conflicts<'a> {
 
     /// Returns a prepare that conflicts with `locks`. It stops blocking once its resolve is in the
     /// log, since later records follow that.
-    pub(super) fn held_lock(self, locks: &LockSet) -> Option<Blocker> {
+    pub(in crate::replica::transaction) fn held_lock(self, locks: &LockSet) -> Option<Blocker> {
         let table = self.table;
         let open = table.locks.conflicts(locks).find(|seq| table.is_open(*seq));
         open.map(Blocker::Prepare)
@@ -168,7 +172,7 @@ impl<'a> Conflicts<'a> {
 
 impl Replica {
     #[inline]
-    pub(super) const fn conflicts(&self) -> Conflicts<'_> {
+    pub(in crate::replica::transaction) const fn conflicts(&self) -> Conflicts<'_> {
         Conflicts {
             table: &self.transactions.table,
             queue: &self.transactions.head.queue,

@@ -10,8 +10,8 @@ use std::time::Duration;
 use catena_proto::op::RequestId;
 use catena_proto::time::Mono;
 
-use super::REQUEST_WAIT_MAX;
-use super::queue::Rank;
+use super::Rank;
+use crate::replica::transaction::REQUEST_WAIT_MAX;
 
 /// Maximum number of remembered requests. The retries of further ones have age zero.
 const REQUESTS_MAX: usize = 16_384;
@@ -20,7 +20,7 @@ const RETRY_WITHIN: Duration = Duration::from_secs(5);
 
 /// The source of the numbers and ranks of attempts and waiters.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Ranks {
+pub(in crate::replica::transaction) struct Ranks {
     /// The last number issued. It outlasts the term, so a late response never matches a newer
     /// request.
     last_no: u64,
@@ -29,13 +29,13 @@ pub(super) struct Ranks {
 }
 
 impl Ranks {
-    pub(super) const fn next_no(&mut self) -> u64 {
+    pub(in crate::replica::transaction) const fn next_no(&mut self) -> u64 {
         self.last_no += 1;
         self.last_no
     }
 
     /// Returns the rank of a request that has the given age at `now`.
-    pub(super) fn next(&mut self, now: Mono, age: Duration) -> Rank {
+    pub(in crate::replica::transaction) fn next(&mut self, now: Mono, age: Duration) -> Rank {
         Rank::aged(now, age, self.next_no())
     }
 
@@ -58,7 +58,12 @@ impl Ranks {
     }
 
     /// Remembers a refused request that began at `since`. One without an ID has no retry.
-    pub(super) fn keep_age(&mut self, id: Option<RequestId>, since: Mono, now: Mono) {
+    pub(in crate::replica::transaction) fn keep_age(
+        &mut self,
+        id: Option<RequestId>,
+        since: Mono,
+        now: Mono,
+    ) {
         if let Some(id) = id
             && self.refused.len() < REQUESTS_MAX
         {
@@ -67,19 +72,23 @@ impl Ranks {
     }
 
     /// Returns the age of a request that has arrived, and forgets it.
-    pub(super) fn take_age(&mut self, id: Option<RequestId>, now: Mono) -> Duration {
+    pub(in crate::replica::transaction) fn take_age(
+        &mut self,
+        id: Option<RequestId>,
+        now: Mono,
+    ) -> Duration {
         let kept = id.and_then(|id| self.refused.remove(&id));
         let age = kept.map(|(since, _)| now.since(since));
         age.unwrap_or_default().min(REQUEST_WAIT_MAX)
     }
 
     /// Forgets the requests whose retry has not come.
-    pub(super) fn expire_ages(&mut self, now: Mono) {
+    pub(in crate::replica::transaction) fn expire_ages(&mut self, now: Mono) {
         self.refused
             .retain(|_, (_, refused_at)| now.since(*refused_at) < RETRY_WITHIN);
     }
 
-    pub(super) fn forget_ages(&mut self) {
+    pub(in crate::replica::transaction) fn forget_ages(&mut self) {
         self.refused.clear();
     }
 }

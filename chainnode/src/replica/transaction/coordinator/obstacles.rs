@@ -11,8 +11,8 @@ use bytes::Bytes;
 use catena_proto::ids::ShardId;
 use catena_proto::time::Mono;
 
-use super::TICK;
 use super::parts::Part;
+use crate::replica::transaction::TICK;
 
 /// Maximum number of stalled keys that are remembered. Forgetting one costs one attempt.
 const KEYS_MAX: usize = 1024;

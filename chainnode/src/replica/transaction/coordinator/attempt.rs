@@ -16,10 +16,10 @@ use catena_proto::op::{Command, RequestId};
 use catena_proto::range::printable;
 use catena_proto::time::Mono;
 
-use super::io::TransactionOutput;
 use super::obstacles::Obstacle;
-use super::participant::PREPARE_WAIT;
 use super::parts::Part;
+use crate::replica::transaction::io::TransactionOutput;
+use crate::replica::transaction::participant::PREPARE_WAIT;
 use crate::replica::{Outputs, Refusal, Reply, Submission};
 
 /// Delay after which a vote or a timer counts as late. A refusal then blames the late shard instead
@@ -30,18 +30,18 @@ const KEY_SHOWN_BYTES_MAX: usize = 64;
 
 /// The transactions that this head coordinates, each with its current attempt.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Attempts {
-    pub(super) by_no: BTreeMap<u64, Attempt>,
+pub(in crate::replica::transaction) struct Attempts {
+    pub(in crate::replica::transaction) by_no: BTreeMap<u64, Attempt>,
     pub(super) by_request: BTreeMap<RequestId, u64>,
     pub(super) bytes: usize,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Attempt {
+pub(in crate::replica::transaction) struct Attempt {
     pub(super) id: AttemptId,
     /// The client's request. Its command has moved to `transaction`.
-    pub(super) submission: Submission,
-    pub(super) transaction: Arc<Transaction>,
+    pub(in crate::replica::transaction) submission: Submission,
+    pub(in crate::replica::transaction) transaction: Arc<Transaction>,
     /// The parts in key order; empty until the transaction is divided.
     pub(super) parts: Vec<(Part, Progress)>,
     /// The arrival of the request, or of its first try if this head has refused that (Q8).
@@ -78,11 +78,11 @@ pub(super) enum Progress {
 
 impl Attempts {
     #[inline]
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::replica::transaction) fn is_empty(&self) -> bool {
         self.by_no.is_empty()
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(in crate::replica::transaction) fn len(&self) -> usize {
         self.by_no.len()
     }
 
@@ -112,7 +112,7 @@ impl Attempts {
 
     /// Asserts that the index and the size fit the attempts, and that the oldest attempt has this
     /// head's `origin`. It visits no other attempt.
-    pub(super) fn check_invariants(&self, origin: Origin) {
+    pub(in crate::replica::transaction) fn check_invariants(&self, origin: Origin) {
         let oldest = self.by_no.first_key_value();
         assert!(
             oldest.is_none_or(|(_, attempt)| attempt.id.origin == origin),
@@ -138,7 +138,7 @@ impl Attempts {
 
 impl Attempt {
     /// Asks the parts that may hold or await locks to release them.
-    pub(super) fn release(&mut self, out: &mut Outputs) {
+    pub(in crate::replica::transaction) fn release(&mut self, out: &mut Outputs) {
         self.found_bytes = 0;
         for (part, progress) in self.parts.drain(..) {
             // A head whose epoch has ended votes `Unavailable` even for a prepare that it has
@@ -155,7 +155,7 @@ impl Attempt {
         }
     }
 
-    pub(super) fn refuse(mut self, refusal: Refusal, out: &mut Outputs) {
+    pub(in crate::replica::transaction) fn refuse(mut self, refusal: Refusal, out: &mut Outputs) {
         self.release(out);
         out.replies
             .push(Reply::refused(self.submission.request.reply_to, refusal));

@@ -1,6 +1,12 @@
 //! The home's attempts to commit a transaction (rules T1, T2, T4 to T6), and its handling of shards
 //! and locks that keep failing them (Q7).
 
+pub(super) mod attempt;
+pub(super) mod decisions;
+mod obstacles;
+pub(super) mod parts;
+pub(super) mod resolutions;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +22,12 @@ use catena_proto::limits;
 
 use catena_proto::time::Mono;
 
-use super::attempt::{Attempt, Attempts, Progress};
+use self::attempt::{Attempt, Attempts, Progress};
+use self::obstacles::{Obstacle, Obstacles};
+use self::parts::{Divide, DivideError, Part};
 use super::io::TransactionOutput;
-use super::obstacles::{Obstacle, Obstacles};
-use super::parts::{Divide, DivideError, Part};
 use super::queue::Rank;
-use super::ranks::Ranks;
+use super::queue::ranks::Ranks;
 use super::term::Term;
 use super::{give_up_at, memory_of};
 use crate::replica::mutant::ActiveMutant;

@@ -12,14 +12,14 @@ use catena_proto::internal::transaction::{
 };
 use catena_proto::time::Mono;
 
-use super::io::TransactionOutput;
-use super::participant::REPEAT_EVERY;
 use crate::replica::mutant::ActiveMutant;
+use crate::replica::transaction::io::TransactionOutput;
+use crate::replica::transaction::participant::REPEAT_EVERY;
 use crate::replica::{Mutant, Outputs};
 
 /// The open decisions that this head works on.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Resolutions {
+pub(in crate::replica::transaction) struct Resolutions {
     pending: BTreeMap<AttemptId, Resolution>,
     /// The decisions whose keys are all acknowledged, with the positions of the acknowledgments.
     complete: BTreeMap<AttemptId, Vec<LogPosition>>,
@@ -118,7 +118,7 @@ impl Resolutions {
     }
 
     /// T9: counts a shard's acknowledgment for `range`.
-    pub(super) fn on_resolved(
+    pub(in crate::replica::transaction) fn on_resolved(
         &mut self,
         attempt: AttemptId,
         range: &KeyRange,

@@ -9,11 +9,11 @@ use catena_proto::ids::Seq;
 use catena_proto::internal::transaction::TransactionBody;
 use catena_proto::time::Mono;
 
-use super::io::TransactionOutput;
-use super::participant::{PREPARE_WAIT, REPEAT_EVERY};
-use super::queue::{Blocker, Queue};
-use super::table::Table;
+use super::{PREPARE_WAIT, REPEAT_EVERY};
 use crate::replica::mutant::ActiveMutant;
+use crate::replica::transaction::io::TransactionOutput;
+use crate::replica::transaction::queue::{Blocker, Queue};
+use crate::replica::transaction::table::Table;
 use crate::replica::{Mutant, Outputs};
 
 /// Age of a lock at which its home is first asked for the verdict. Most locks are resolved long
@@ -24,7 +24,7 @@ const STALLED_AFTER: Duration = PREPARE_WAIT;
 
 /// The open prepares that this head has seen at a tick, by their positions.
 #[derive(Clone, Debug, Default)]
-pub(super) struct LockAges(BTreeMap<Seq, LockAge>);
+pub(in crate::replica::transaction) struct LockAges(BTreeMap<Seq, LockAge>);
 
 #[derive(Clone, Copy, Debug)]
 struct LockAge {
@@ -35,7 +35,7 @@ struct LockAge {
 impl LockAges {
     /// T8: asks the coordinator of each lock older than [`QUERY_AFTER`] whether its transaction
     /// committed. Q6: marks each lock older than [`STALLED_AFTER`] as stalled.
-    pub(super) fn poll(
+    pub(in crate::replica::transaction) fn poll(
         &mut self,
         now: Mono,
         table: &Table,
@@ -83,7 +83,11 @@ impl LockAges {
     }
 
     /// Returns the age of the oldest lock, and the home key of its transaction.
-    pub(super) fn oldest(&self, now: Mono, table: &Table) -> Option<(Duration, Bytes)> {
+    pub(in crate::replica::transaction) fn oldest(
+        &self,
+        now: Mono,
+        table: &Table,
+    ) -> Option<(Duration, Bytes)> {
         let (seq, age) = self.0.first_key_value()?;
         let home = table.prepare_at(*seq)?.home.clone();
         Some((now.since(age.since), home))
