@@ -106,6 +106,7 @@ impl Replica {
             meta.synced_for = None;
             meta.set_descent(Descent::Deleted);
             meta.inherited = Seq::ZERO;
+            // The log that these forks and this merge refer to is about to be reset.
             meta.forks.clear();
             meta.merged = None;
         });

@@ -93,6 +93,7 @@ impl Rounds {
         up: Option<&mut UpLink>,
         down: &mut DownLinks,
     ) {
+        // R4: a longer promise could outlast the wait that follows a restart.
         if lease_of(round) > limits::LEASE_MAX {
             return;
         }

@@ -80,6 +80,7 @@ impl Replica {
         let is_in_time = self.merges.right.is_drain_in_time(now);
         let plan = match self.sealable_plan() {
             Some(plan) if is_in_time => plan.clone(),
+            // A drain refuses new prepares, so it must end as soon as it cannot lead to a seal.
             _ => return self.merges.right.end_drain(),
         };
         // J2: no record follows the seal, so a prepare that is open now could never be resolved.
@@ -131,6 +132,8 @@ impl Replica {
         let Some(meta) = self.meta.newest() else {
             return;
         };
+        // J6: the offer that the take-over relied on is gone, so only a state transfer can bring
+        // those rows.
         if self.lacks_rows(meta) || self.undone_merge(meta).is_some() {
             self.leave_history(out);
         }
@@ -242,6 +245,7 @@ impl Replica {
         let Some((group, merge)) = self.merges.left.unsent() else {
             return true;
         };
+        // The log cannot be applied to an incomplete state, and no rows have changed hands yet.
         if self.merges.left.uncommitted_at().is_some() && !self.state.is_complete() {
             return false;
         }

@@ -173,6 +173,7 @@ impl Left {
                 *stage = Stage::Recorded(meta.last_no());
                 TakeOver::Running
             }
+            // J6: the data range already has these keys, so the merge cannot be taken back.
             Stage::Recorded(_) if !has_offer => TakeOver::Lost,
             Stage::Sent if state.applied() >= at => {
                 *stage = Stage::Applied;

@@ -206,6 +206,7 @@ impl Replica {
             && self.state.is_complete()
             && self.has_consistent_state()
             && !self.is_fenced();
+        // P4: until the engine has applied a fork, `applied` is a position in the parent's log.
         let is_applied = !self.ancestry.is_forking() && self.applied().next() >= seal.position.seq;
         (has_rows && !self.is_void_under(&meta.chain)).then(|| Offer {
             seal: seal.clone(),

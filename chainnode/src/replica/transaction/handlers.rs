@@ -101,6 +101,7 @@ impl Replica {
         if transaction.is_within_one_shard() {
             return Err(Refusal::CrossShard { shard });
         }
+        // Members of an earlier release could not read a prepare or a decision.
         if self.level() < Level::RELEASE_0_4 {
             return Err(Refusal::TransactionsNeedLevel);
         }
@@ -182,6 +183,7 @@ impl Replica {
                     let ranked = self.waiting().rank_prepare(now, from, prepare);
                     self.admit(now, batch, ranked, out);
                 } else {
+                    // Q2: the batch has arrived, so its turns end even though it is refused.
                     self.transactions.head.queue.end_turns(&prepare.part);
                     out.transactions
                         .push(from.vote(&prepare, Vote::Unavailable));
@@ -512,6 +514,7 @@ impl Replica {
     }
 
     fn finish_records(&mut self, now: Mono, batch: RecordBatch, out: &mut Outputs) {
+        // Most steps add no record, and must not move the log time of the newest one.
         if batch.next > self.log.last().next() {
             self.clock.tick(now);
             self.append_batch(batch, out);

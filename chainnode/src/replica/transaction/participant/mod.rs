@@ -78,6 +78,8 @@ impl Replica {
         }
         self.check_space_for(batch_adds_data(&prepare.part.batch))?;
         let ranges = self.transactions.table.locks.range_count() + locks.ranges.len();
+        // Backpressure: votes pile up while the chain does not commit, and each range lock is
+        // compared with every request.
         if self.transactions.is_outbox_full(self.term()) || ranges > RANGE_LOCKS_MAX {
             return Err(Refusal::Overloaded { shard });
         }

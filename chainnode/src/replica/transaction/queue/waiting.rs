@@ -232,6 +232,7 @@ impl Waiting<'_> {
             if blocker.is_none() {
                 return Some((rank, waiter));
             }
+            // The request must not wait for this blocker, so `enqueue` refuses it.
             self.enqueue(now, rank, waiter, blocker, out);
             self.wake_behind(rank);
         }
