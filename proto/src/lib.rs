@@ -4,42 +4,32 @@
 //! between the two.
 
 pub mod access;
-#[doc(hidden)]
-pub mod batch;
-pub mod call;
-pub mod candidate;
+mod cluster;
 pub mod codec;
 mod compat;
-pub mod config;
 pub mod conversion;
 pub mod errors;
 pub mod ids;
 #[doc(hidden)]
 pub mod internal;
-pub mod level;
 pub mod limits;
-pub mod load;
-pub mod masters;
-pub mod message;
 pub mod named;
-pub mod op;
-pub mod range;
-pub mod record;
-pub mod redirect;
-pub mod repair;
-pub mod report;
-pub mod restore;
+mod replication;
+mod request;
 pub mod rng;
-pub mod settings;
 pub mod shared_map;
-pub mod snapshot;
-pub mod split_policy;
-pub mod stats;
 pub mod time;
-pub mod watch;
 
+pub use crate::cluster::{
+    candidate, config, level, load, masters, redirect, report, settings, snapshot, split_policy,
+    stats,
+};
 #[doc(hidden)]
 pub use crate::compat::figures;
+pub use crate::replication::{message, record, repair, restore};
+#[doc(hidden)]
+pub use crate::request::batch;
+pub use crate::request::{call, op, range, watch};
 
 #[allow(missing_docs, unreachable_pub, clippy::all, clippy::allow_attributes_without_reason, reason = "generated")]
 #[rustfmt::skip]

@@ -99,7 +99,7 @@ pub(crate) const EXEMPTIONS: &[Exemption] = &[
         reason: "errors become gRPC statuses with details, which tonic keeps in a `HashMap`",
     },
     Exemption {
-        prefix: "proto/src/redirect",
+        prefix: "proto/src/cluster/redirect",
         may_use: &["tonic", "tonic_types", "std::collections::HashMap"],
         reason: "a master's refusals are gRPC statuses with details, which tonic keeps in a `HashMap`",
     },
@@ -114,7 +114,7 @@ pub(crate) const EXEMPTIONS: &[Exemption] = &[
         reason: "a node asks for a relay in the metadata of its call",
     },
     Exemption {
-        prefix: "proto/src/snapshot",
+        prefix: "proto/src/cluster/snapshot",
         may_use: &["crate::wire", "crate::conversion", "prost"],
         reason: "a snapshot is a wire message in an envelope with a checksum",
     },

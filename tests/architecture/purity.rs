@@ -312,8 +312,8 @@ fn exemptions_allow_only_the_listed_paths() {
     let conversion = "proto/src/conversion/chain.rs";
     assert!(violations_of(conversion, "use crate::wire; use tonic::Status;").is_empty());
     assert!(!violations_of(conversion, "use std::fs;").is_empty());
-    assert!(!violations_of("proto/src/config.rs", "use crate::wire;").is_empty());
-    assert!(!violations_of("proto/src/config.rs", "use tonic::Status;").is_empty());
+    assert!(!violations_of("proto/src/cluster/config.rs", "use crate::wire;").is_empty());
+    assert!(!violations_of("proto/src/cluster/config.rs", "use tonic::Status;").is_empty());
     assert!(
         !violations_of(
             "crates/wal/src/segment.rs",

@@ -1,0 +1,13 @@
+//! What masters decide and nodes report to them. The crate's root exports these modules.
+
+pub mod candidate;
+pub mod config;
+pub mod level;
+pub mod load;
+pub mod masters;
+pub mod redirect;
+pub mod report;
+pub mod settings;
+pub mod snapshot;
+pub mod split_policy;
+pub mod stats;
