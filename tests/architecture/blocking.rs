@@ -81,9 +81,9 @@ const MAY_SPAWN: &[&str] = &[
     "crates/resp/src/info/census.rs",
     "crates/resp/src/store/attempt/commit.rs:learn_routes",
     "crates/resp/src/store/lanes/mod.rs",
-    "crates/transport/src/etcd.rs",
-    "crates/transport/src/grpc.rs",
-    "crates/transport/src/resp/mod.rs",
+    "crates/transport/src/server/etcd.rs",
+    "crates/transport/src/server/grpc.rs",
+    "crates/transport/src/server/resp/mod.rs",
 ];
 
 /// A function and its file. Imports are resolved in the paths of its calls.

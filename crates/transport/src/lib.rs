@@ -16,50 +16,35 @@
     reason = "runtime: owns sockets and their timers"
 )]
 
-mod admission;
-mod authority;
-mod connection;
+mod accept;
 mod delegate;
 mod dial;
 mod dns;
-mod etcd;
-mod grpc;
-mod handshake;
-mod http;
-mod http2;
 mod keepalive;
-mod listener;
-mod local_pipe;
-mod pipe;
-mod pool;
-mod resp;
-mod revocation;
-mod routes;
-mod socket;
+mod server;
 mod stream;
-mod wrong_port;
 
-pub use self::admission::{Admission, Callers, Guarded};
-pub use self::connection::Connection;
+pub use self::accept::connection::Connection;
+pub use self::accept::handshake::LINK_FIRST_BYTE;
+pub use self::accept::listener::{Listener, bind};
+pub use self::accept::pool::{Pool, open_files_max};
 pub use self::delegate::Delegate;
 pub use self::dial::{connect, connect_failure, connect_link, lazy_channel, root_cause};
 pub use self::dns::connect_tcp;
-pub use self::grpc::{call_timeout, serve};
-pub use self::handshake::LINK_FIRST_BYTE;
-pub use self::http::serve_http;
-pub use self::http2::Http2Settings;
 pub use self::keepalive::{Keepalive, endpoint};
-pub use self::listener::{Listener, bind};
-pub use self::pipe::{PIPE_CLOSE_TIMEOUT, PipeHandler, PipeRequests, serve_pipe};
-pub use self::pool::{Pool, open_files_max};
-pub use self::resp::{Login, RespConnection, RespLimits, RespService, serve_resp};
-pub use self::routes::Routes;
+pub use self::server::admission::{Admission, Callers, Guarded};
+pub use self::server::grpc::{call_timeout, serve};
+pub use self::server::http::serve_http;
+pub use self::server::http2::Http2Settings;
+pub use self::server::pipe::{PIPE_CLOSE_TIMEOUT, PipeHandler, PipeRequests, serve_pipe};
+pub use self::server::resp::{Login, RespConnection, RespLimits, RespService, serve_resp};
+pub use self::server::routes::Routes;
 pub use self::stream::Stream;
 
 /// Items for other crates of the workspace, which the compatibility promises do not cover.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::dns::connect_within;
-    pub use crate::etcd::{Credentials, EtcdLimits, EtcdService, PortState, serve_etcd};
-    pub use crate::local_pipe::open_local_pipe;
+    pub use crate::server::etcd::{Credentials, EtcdLimits, EtcdService, PortState, serve_etcd};
+    pub use crate::server::local_pipe::open_local_pipe;
 }

@@ -19,11 +19,11 @@ use tonic::transport::server::Connected;
 
 pub use self::connection::RespConnection;
 pub use self::login::Login;
-use crate::handshake::{Handshakes, TLS_FIRST_BYTE};
-use crate::listener::Listener;
-use crate::pool::Pool;
-use crate::socket::Socket;
-use crate::wrong_port::{GRPC_OPENING, refuse_grpc};
+use crate::accept::handshake::{Handshakes, TLS_FIRST_BYTE};
+use crate::accept::listener::Listener;
+use crate::accept::pool::Pool;
+use crate::accept::socket::Socket;
+use crate::server::wrong_port::{GRPC_OPENING, refuse_grpc};
 
 /// TCP keepalive is the only way to find a dead client, because a server may not ping. It frees the
 /// permit after about a minute and a half, and keeps the entries of NAT gateways alive.

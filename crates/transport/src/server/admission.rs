@@ -22,8 +22,8 @@ use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
 
-use crate::connection::ConnectionInfo;
-use crate::socket::{Activity, OVERFLOW_IDLE_MAX};
+use crate::accept::connection::ConnectionInfo;
+use crate::accept::socket::{Activity, OVERFLOW_IDLE_MAX};
 
 /// Retry delay when a limit on calls or bytes is reached: most calls end within it.
 const RETRY_AFTER: Duration = Duration::from_millis(50);

@@ -17,7 +17,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 
-use crate::connection::{Connection, ConnectionInfo};
+use crate::accept::connection::{Connection, ConnectionInfo};
 
 /// Serves `router` on the connections of `incoming`. It never returns.
 pub fn serve_http(

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::socket::Activity;
+use crate::accept::socket::Activity;
 
 /// A connection is not evicted before it has been idle for this long. Its first request follows
 /// the handshake at once, and its next one a round trip after the response.

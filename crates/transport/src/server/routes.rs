@@ -8,7 +8,7 @@ use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
 
-use crate::http2::Responding;
+use crate::server::http2::Responding;
 
 type Handler = Box<dyn Fn(http::Request<Body>) -> Responding + Send + Sync>;
 

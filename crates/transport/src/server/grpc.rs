@@ -23,11 +23,11 @@ use tonic::codegen::http;
 use tonic::transport::server::Connected;
 use tonic::{Code, Status};
 
-use crate::connection::{Connection, ConnectionInfo};
-use crate::http2::{Http2Settings, Responding, serve_connection};
-use crate::revocation::Revocation;
-use crate::routes::{Routes, fail};
-use crate::wrong_port::{ETCD_PATH_PREFIX, NOT_ETCD, REDIS_OPENING, refuse_redis};
+use crate::accept::connection::{Connection, ConnectionInfo};
+use crate::server::http2::{Http2Settings, Responding, serve_connection};
+use crate::server::revocation::Revocation;
+use crate::server::routes::{Routes, fail};
+use crate::server::wrong_port::{ETCD_PATH_PREFIX, NOT_ETCD, REDIS_OPENING, refuse_redis};
 
 /// The difference between the timers of one deadline, which are rounded at each hop.
 const DEADLINE_SLACK: Duration = Duration::from_millis(5);

@@ -24,15 +24,15 @@ use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
 use tonic::transport::server::Connected;
 
-use crate::authority::AnyAuthority;
-use crate::connection::{Connection, ConnectionInfo};
-use crate::handshake::{Handshakes, TLS_FIRST_BYTE};
-use crate::http2::{Http2Settings, Responding, serve_with_window};
-use crate::listener::Listener;
-use crate::pool::Pool;
-use crate::resp::KEEPALIVE;
-use crate::socket::{OPENING_TIMEOUT, Socket};
-use crate::wrong_port::{GRPC_OPENING, REDIS_OPENING, refuse_redis};
+use crate::accept::connection::{Connection, ConnectionInfo};
+use crate::accept::handshake::{Handshakes, TLS_FIRST_BYTE};
+use crate::accept::listener::Listener;
+use crate::accept::pool::Pool;
+use crate::accept::socket::{OPENING_TIMEOUT, Socket};
+use crate::server::authority::AnyAuthority;
+use crate::server::http2::{Http2Settings, Responding, serve_with_window};
+use crate::server::resp::KEEPALIVE;
+use crate::server::wrong_port::{GRPC_OPENING, REDIS_OPENING, refuse_redis};
 
 /// Idle time after which an HTTP/1.1 connection is closed.
 const HTTP_IDLE_MAX: Duration = Duration::from_secs(120);

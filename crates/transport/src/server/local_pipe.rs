@@ -13,8 +13,8 @@ use catena_security::internal::present_own_certificate;
 use catena_security::{Caller, PeerWatch, Presented, Security};
 use tonic::codegen::http::HeaderMap;
 
-use crate::pipe::{PipeHandler, PipeRequests};
-use crate::revocation::Revocation;
+use crate::server::pipe::{PipeHandler, PipeRequests};
+use crate::server::revocation::Revocation;
 
 struct Checked<H> {
     handler: H,

@@ -19,11 +19,11 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 use tonic::codegen::http::HeaderMap;
 use tonic::transport::server::Connected;
 
-use crate::admission::{Admission, Callers};
-use crate::connection::Connection;
-use crate::http2::SERVER_PING;
-use crate::revocation::Revocation;
-use crate::socket::OPENING_TIMEOUT;
+use crate::accept::connection::Connection;
+use crate::accept::socket::OPENING_TIMEOUT;
+use crate::server::admission::{Admission, Callers};
+use crate::server::http2::SERVER_PING;
+use crate::server::revocation::Revocation;
 
 /// Time without a byte read or written after which the client counts as dead. It pings when idle.
 const SILENCE_MAX: Duration = SERVER_PING.saturating_mul(2);

@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep};
 
-use crate::pool::Slot;
+use crate::accept::pool::Slot;
 
 /// Time limit for the HTTP/2 preface. After the preface, the server's pings take over.
 pub(crate) const OPENING_TIMEOUT: Duration = Duration::from_secs(10);

@@ -11,8 +11,8 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::connection::Connection;
-use crate::revocation::changes;
+use crate::accept::connection::Connection;
+use crate::server::revocation::changes;
 
 /// An admitted connection of a Redis client. A writer must flush.
 pub struct RespConnection {

@@ -10,10 +10,10 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use crate::connection::Connection;
-use crate::handshake::Handshakes;
-use crate::pool::{Pool, Slot, open_files_max};
-use crate::socket::{Activity, Lifetime, Probation, Socket};
+use crate::accept::connection::Connection;
+use crate::accept::handshake::Handshakes;
+use crate::accept::pool::{Pool, Slot, open_files_max};
+use crate::accept::socket::{Activity, Lifetime, Probation, Socket};
 
 /// Connections that the kernel queues for `accept`. Beyond it a handshake is dropped and repeated
 /// a second later, which is as long as a peer's connect timeout. `somaxconn` caps it.

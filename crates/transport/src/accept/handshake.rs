@@ -9,8 +9,8 @@ use catena_security::{ALPN_LINK, Port, Presented, Security, TlsMode};
 use tokio::runtime::{Builder, Runtime};
 use tokio_rustls::TlsAcceptor;
 
-use crate::connection::{Connection, Protocol};
-use crate::socket::Socket;
+use crate::accept::connection::{Connection, Protocol};
+use crate::accept::socket::Socket;
 use crate::stream::{Stream, buffered};
 
 /// The first byte of a TLS handshake record.

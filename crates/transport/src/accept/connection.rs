@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::codegen::http::HeaderMap;
 use tonic::transport::server::Connected;
 
-use crate::socket::{Activity, Socket};
+use crate::accept::socket::{Activity, Socket};
 use crate::stream::Stream;
 
 /// Maximum calls of an unauthenticated connection, which can only be health probes. Each call costs

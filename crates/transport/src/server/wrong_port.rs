@@ -8,7 +8,7 @@ use futures::FutureExt;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tonic::Status;
 
-use crate::http2::{Http2Settings, serve_connection};
+use crate::server::http2::{Http2Settings, serve_connection};
 
 /// The start of a command from any Redis client library: an array.
 pub(crate) const REDIS_OPENING: &[u8] = b"*";

@@ -3,7 +3,7 @@
 use catena_proto::errors::{Reason, Refusal};
 use catena_security::{Caller, Presented, Security};
 
-use crate::connection::ConnectionInfo;
+use crate::accept::connection::ConnectionInfo;
 
 /// The credentials of one connection: its certificate, or the token that it sent last.
 #[derive(Debug)]

@@ -1,0 +1,7 @@
+//! The way from a listening socket to a connection whose protocol and caller are known.
+
+pub(crate) mod connection;
+pub(crate) mod handshake;
+pub(crate) mod listener;
+pub(crate) mod pool;
+pub(crate) mod socket;
