@@ -15,8 +15,8 @@ use catena_proto::internal::audit::SOURCE_BYTES_MAX;
 use catena_proto::wire::{self, OperationKind, audit_client::AuditClient};
 use tokio::time::Instant;
 
+use crate::call::unary::{timed, unary_call};
 use crate::node::Node;
-use crate::unary::{timed, unary_call};
 use crate::{Client, KeyRange};
 
 /// The time limit of a call, and the number of nodes that are tried.

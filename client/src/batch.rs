@@ -12,8 +12,8 @@ use catena_proto::internal::transaction::Transaction;
 use catena_proto::internal::turn::Queueing;
 use catena_proto::op::{Command, Expect, Outcome, Row};
 
+use crate::call::response::{Previous, Swap, Value, Written};
 use crate::client::{unexpected, written};
-use crate::response::{Previous, Swap, Value, Written};
 use crate::{Cause, Client, Error};
 
 /// A strictly serializable transaction: if all conditions hold, all changes are applied.

@@ -13,11 +13,11 @@ use futures::{StreamExt, TryStreamExt};
 
 use crate::audit::OperationRecord;
 use crate::batch::Batch;
+use crate::call::request::{Consistency, ScanRange, at_least_spans_shards};
+use crate::call::response::{Counter, Deleted, Location, ScanRow, Swap, Value, Written};
 use crate::context::ClientContext;
 use crate::limits::CONCURRENT_READS_MAX;
 use crate::plan::retry::Kind;
-use crate::request::{Consistency, ScanRange, at_least_spans_shards};
-use crate::response::{Counter, Deleted, Location, ScanRow, Swap, Value, Written};
 use crate::routing::discovery::{self, ClientInner};
 use crate::scan::Scan;
 use crate::watch::{Watch, WatchRange};

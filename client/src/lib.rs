@@ -70,14 +70,12 @@ pub mod admin;
 mod audit;
 mod batch;
 mod builder;
+mod call;
 mod client;
 mod compat;
 mod connector;
-mod consistent_scan;
 mod context;
 mod error;
-mod execute;
-mod get_each;
 mod io_task;
 mod limits;
 mod lock;
@@ -85,15 +83,11 @@ mod node;
 mod options;
 mod pipe;
 pub mod plan;
-mod request;
-mod response;
 mod routing;
 mod scan;
 mod session;
-mod short_scan;
 mod transaction;
 mod turn;
-mod unary;
 mod watch;
 
 pub use admin::{
@@ -102,6 +96,8 @@ pub use admin::{
 };
 pub use batch::{Batch, BatchOutcome, BatchResponse};
 pub use builder::ClientBuilder;
+pub use call::request::{Consistency, ScanRange};
+pub use call::response::{Counter, Deleted, Location, Previous, ScanRow, Swap, Value, Written};
 pub use catena_proto::call::Freshness;
 pub use catena_proto::config::{ChainConfig, KeyRange, NodeInfo};
 pub use catena_proto::ids::{ClusterId, NodeId, Seq, ShardId};
@@ -113,21 +109,18 @@ pub use compat::root::*;
 #[doc(hidden)]
 pub use connector::{ByteStream, Transport};
 pub use connector::{Channel, Connector, ConnectorBuilder};
-pub use consistent_scan::ConsistentScan;
 pub use error::{Cause, Error, SecurityFailure};
 pub use lock::{Election, Holder, Leadership, Lock, LockLoss, LockRequest, Observer};
 pub use options::{Options, ReadFrom};
-pub use request::{Consistency, ScanRange};
-pub use response::{Counter, Deleted, Location, Previous, ScanRow, Swap, Value, Written};
-pub use scan::Scan;
+pub use scan::{ConsistentScan, Scan};
 pub use transaction::Transaction;
 pub use watch::{Watch, WatchEvent, WatchRange};
 
 /// Items for other crates of the workspace, which the compatibility promises do not cover.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::call::get_each::get_each;
     pub use crate::connector::LocalPipe;
-    pub use crate::get_each::get_each;
     pub use crate::lock::follower::Follower;
     pub use crate::lock::{is_lock_row, is_waiter_key};
     pub use crate::routing::range_changes;

@@ -25,6 +25,7 @@ use catena_proto::wire;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+use crate::call::unary::{chain_call, invalid_response, routed, timed};
 use crate::context::ClientContext;
 use crate::limits::{
     PAUSE_MAX, PIPE_REQUEST_BYTES_MAX, REQUEST_OVERHEAD_BYTES_MAX, TURN_ATTEMPTS_MAX,
@@ -33,7 +34,6 @@ use crate::limits::{
 use crate::node::Node;
 use crate::plan::retry::AttemptError;
 use crate::routing::topology::ChainHandle;
-use crate::unary::{chain_call, invalid_response, routed, timed};
 use crate::{Batch, Client, KeyRange, Value};
 
 /// The keys that a batch is expected to name.

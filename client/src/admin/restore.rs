@@ -23,13 +23,13 @@ pub use catena_proto::restore::RestoredRow;
 
 #[doc(hidden)]
 pub use crate::audit::OperationRecord;
+use crate::call::unary::{chain_call, timed};
 use crate::context::{ClientContext, Step};
 use crate::limits::RESTORE_TIMEOUT;
 use crate::node::Node;
 use crate::plan::retry::{AttemptError, Kind};
 use crate::routing::topology::ChainHandle;
 use crate::session::RequestIdGuard;
-use crate::unary::{chain_call, timed};
 use crate::{Cause, Client, Error, KeyRange};
 
 /// Raises the log of every shard to at least `floor`, so that each later write gets a higher

@@ -19,6 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Message, NO_POSITION, shard_dropped};
+use crate::call::unary::from_status;
 use crate::connector::Progress;
 use crate::context::{ClientContext, Operation, Target};
 use crate::plan::retry::{AttemptError, Kind};
@@ -26,7 +27,6 @@ use crate::plan::routes::RouteTable;
 use crate::plan::split::{self, WatchPart};
 use crate::plan::watch::Cursor;
 use crate::routing::topology::{ChainHandle, Topology};
-use crate::unary::from_status;
 use crate::{Cause, Client, Error};
 
 /// The number of nodes that must not know a shard whose route was dropped, before its position

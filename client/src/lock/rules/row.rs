@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-use crate::response::Value;
+use crate::call::response::Value;
 
 const TAG: &str = "catena-lock/1";
 /// The token of a claim that is not confirmed yet. No write has this version.

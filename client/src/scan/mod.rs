@@ -2,6 +2,9 @@
 
 #![allow(clippy::disallowed_methods, reason = "runtime: timeout for each page")]
 
+mod consistent;
+mod short;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -15,14 +18,15 @@ use futures::Stream;
 use tokio::time::Instant;
 use tonic::Streaming;
 
+pub use self::consistent::ConsistentScan;
+use crate::call::request::{ScanRange, at_least_spans_shards};
+use crate::call::response::ScanRow;
+use crate::call::unary::{from_status, routed};
 use crate::connector::Progress;
 use crate::context::{ClientContext, Operation, Target};
 use crate::node::Node;
 use crate::plan::retry::{AttemptError, Kind};
-use crate::request::{ScanRange, at_least_spans_shards};
-use crate::response::ScanRow;
 use crate::routing::topology::ChainHandle;
-use crate::unary::{from_status, routed};
 use crate::{Cause, Client, Consistency, Error};
 
 /// A running scan, from [`Client::scan`].
@@ -536,11 +540,7 @@ fn intersect(a: &KeyRange, b: &KeyRange) -> KeyRange {
 
 /// Checks that a page is sorted and within the remaining range. Otherwise rows could be silently
 /// lost or duplicated.
-pub(crate) fn check_order(
-    page: &ScanPage,
-    remaining: &KeyRange,
-    reverse: bool,
-) -> Result<(), AttemptError> {
+fn check_order(page: &ScanPage, remaining: &KeyRange, reverse: bool) -> Result<(), AttemptError> {
     let rising = |pair: &[catena_proto::call::ScanRow]| pair[0].key < pair[1].key;
     let falling = |pair: &[catena_proto::call::ScanRow]| pair[0].key > pair[1].key;
     let ordered = if reverse {
@@ -561,6 +561,6 @@ pub(crate) fn check_order(
 }
 
 /// Returns the error for an invalid page. The scan retries from its current position.
-pub(crate) fn invalid_page(what: &str) -> AttemptError {
+fn invalid_page(what: &str) -> AttemptError {
     AttemptError::Refused(Box::new(Refusal::new(Reason::Interrupted, what)))
 }

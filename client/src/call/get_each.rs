@@ -6,12 +6,12 @@ use catena_proto::conversion::frames::{CallBodyRef, Route};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
+use crate::call::execute::{Retry, check_key, pipe_request};
+use crate::call::request::Consistency::Linearizable;
 use crate::context::{ClientContext, Operation, Step};
-use crate::execute::{Retry, check_key, pipe_request};
 use crate::limits::REQUEST_OVERHEAD_BYTES_MAX;
 use crate::node::Node;
 use crate::plan::retry::{AttemptError, Kind};
-use crate::request::Consistency::Linearizable;
 use crate::routing::topology::ChainHandle;
 use crate::{Client, Error, Value};
 

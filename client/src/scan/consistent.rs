@@ -16,14 +16,14 @@ use futures::Stream;
 use tokio::time::Instant;
 use tonic::Streaming;
 
+use super::{check_order, invalid_page};
+use crate::call::request::ScanRange;
+use crate::call::response::ScanRow;
+use crate::call::unary::{from_status, timed};
 use crate::connector::Progress;
 use crate::context::{ClientContext, Target};
 use crate::node::Node;
 use crate::plan::retry::{AttemptError, Kind};
-use crate::request::ScanRange;
-use crate::response::ScanRow;
-use crate::scan::{check_order, invalid_page};
-use crate::unary::{from_status, timed};
 use crate::{Cause, Client, Consistency, Error};
 
 impl Client {

@@ -14,12 +14,12 @@ use catena_proto::internal::SHORT_SCAN_ROWS_MAX;
 use catena_proto::limits::KEY_BYTES_MAX;
 use tokio::time::Instant;
 
+use super::invalid_page;
 use crate::context::ClientContext;
 use crate::limits::REQUEST_OVERHEAD_BYTES_MAX;
 use crate::node::Node;
 use crate::plan::retry::AttemptError;
 use crate::routing::topology::ChainHandle;
-use crate::scan::invalid_page;
 
 /// Time for which scans at a node use streams after it has refused the operation, in milliseconds.
 /// It may have been upgraded by then.

@@ -22,6 +22,9 @@ use catena_proto::op::{Command, Expect, Outcome, WriteOp};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
+use crate::call::request::Consistency;
+use crate::call::response::Value;
+use crate::call::unary::{invalid_response, waiting_permit};
 use crate::context::{ClientContext, Operation, Step, Target};
 use crate::limits::{
     CLOSE_TIMEOUT, LATE_AFTER, PIPE_REQUEST_BYTES_MAX, REQUEST_OVERHEAD_BYTES_MAX,
@@ -29,11 +32,8 @@ use crate::limits::{
 use crate::node::Node;
 use crate::pipe::Request;
 use crate::plan::retry::{AttemptError, Kind};
-use crate::request::Consistency;
-use crate::response::Value;
 use crate::routing::topology::{ChainHandle, Topology};
 use crate::session::RequestIdGuard;
-use crate::unary::{invalid_response, waiting_permit};
 use crate::{Cause, Error};
 
 /// A read whose first attempt has failed.
