@@ -7,7 +7,7 @@ use super::super::store::Change;
 use super::error::Error;
 use super::keys;
 use super::sample::{SampleChanges, Sampler};
-use super::table_dir::{TableDir, TableOptions};
+use super::sstable::{TableDir, TableOptions};
 use super::version::SortedRun;
 
 /// Entries that are prefetched together, since adjacent keys are scattered across the memtable.

@@ -26,8 +26,7 @@ use bytes::{Buf, BufMut, Bytes};
 use super::super::open;
 use super::error::Error;
 use super::keys::KeySpan;
-use super::sstable::{Format, TableInfo};
-use super::table_dir::TableDir;
+use super::sstable::{Format, TableDir, TableInfo};
 use super::version::{Fragment, SortedRun, Version};
 
 /// The format versions of the manifest, which are the levels that introduced them.

@@ -6,23 +6,16 @@
 
 mod compaction;
 mod cursor;
-mod deferral;
 mod error;
 mod flush;
 mod gaps;
 mod keys;
 mod manifest;
-mod outline;
-mod policy;
 mod residency;
-mod reuse;
 mod sample;
 mod snapshot;
 mod sstable;
 mod state;
-mod step;
-mod table_dir;
-mod table_files;
 #[cfg(test)]
 mod tests;
 mod version;
@@ -35,7 +28,7 @@ use bytes::Bytes;
 use catena_proto::level::Level;
 use smallvec::SmallVec;
 
-use self::compaction::CompactionThread;
+use self::compaction::{CompactionThread, policy};
 use self::error::Error;
 use self::snapshot::LsmSnapshot;
 use self::state::Storage;

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use catena_table::internal::Part;
 
 use super::super::EngineOptions;
-use super::table_dir::TableDir;
+use super::sstable::TableDir;
 use super::version::Version;
 
 /// Divisor of the row cache's size that gives the memory which tables may borrow from it.

@@ -19,17 +19,16 @@ use parking_lot::{Mutex, RwLock};
 
 use super::super::EngineOptions;
 use super::super::store::{Change, ChangeList, Space, Span};
-use super::deferral::Deferral;
+use super::compaction::deferral::Deferral;
+use super::compaction::policy::{self, DiskSize};
 use super::error::Error;
 use super::flush::RunWriter;
 use super::gaps::Gaps;
 use super::keys::{self, KeySpan};
 use super::manifest::Manifest;
-use super::policy::{self, DiskSize};
 use super::residency::Residency;
 use super::sample::ByteSample;
-use super::sstable::entry_bytes;
-use super::table_dir::{TableDir, TableOptions};
+use super::sstable::{TableDir, TableOptions, entry_bytes};
 use super::version::Version;
 use crate::engine::memtable::Memtable;
 

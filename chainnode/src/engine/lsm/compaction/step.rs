@@ -1,20 +1,19 @@
 //! One step of a compaction: reuses the next tables that need no merge, and writes at most one.
 //!
-//! A step only produces fragments. [`super::compaction`] puts them into the version.
+//! A step only produces fragments. The parent module puts them into the version.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
-use super::cursor::{Merge, is_sample};
-use super::error::Error;
-use super::keys::KeySpan;
 use super::reuse::{self, SeamFinder};
-use super::sstable::{Format, JobNo, entry_bytes};
-use super::state::Storage;
-use super::table_dir::TableOptions;
-use super::version::{Fragment, Version};
+use crate::engine::lsm::cursor::{Merge, is_sample};
+use crate::engine::lsm::error::Error;
+use crate::engine::lsm::keys::KeySpan;
+use crate::engine::lsm::sstable::{Format, JobNo, TableOptions, entry_bytes};
+use crate::engine::lsm::state::Storage;
+use crate::engine::lsm::version::{Fragment, Version};
 
 /// Maximum size of the tombstones that one step drops, as a multiple of the table size.
 const INPUT_TABLES_MAX: u64 = 4;

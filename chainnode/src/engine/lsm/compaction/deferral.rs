@@ -35,15 +35,15 @@ struct Times {
 
 /// The recent load of one store.
 #[derive(Debug, Default)]
-pub(super) struct Deferral(Mutex<Times>);
+pub(in crate::engine::lsm) struct Deferral(Mutex<Times>);
 
 impl Deferral {
-    pub(super) fn on_first_commit(&self, now: Instant) {
+    pub(in crate::engine::lsm) fn on_first_commit(&self, now: Instant) {
         self.0.lock().filling_since = Some(now);
     }
 
     /// Measures the rate at which a memtable of `bytes` was filled.
-    pub(super) fn on_flush(&self, now: Instant, bytes: u64) {
+    pub(in crate::engine::lsm) fn on_flush(&self, now: Instant, bytes: u64) {
         let mut times = self.0.lock();
         let Some(since) = times.filling_since.take() else {
             return;
@@ -58,19 +58,24 @@ impl Deferral {
     }
 
     /// Records how long the rewrite of a table took, and how much of that it waited for a core.
-    pub(super) fn on_rewrite(&self, now: Instant, elapsed: Duration, cpu_wait: Duration) {
+    pub(in crate::engine::lsm) fn on_rewrite(
+        &self,
+        now: Instant,
+        elapsed: Duration,
+        cpu_wait: Duration,
+    ) {
         if cpu_wait > elapsed / CONTENDED_DIVISOR {
             self.0.lock().contended_until = Some(now + CONTENDED_PAUSE);
         }
     }
 
     /// Returns true if flushes and merges should leave compression for later.
-    pub(super) fn is_busy(&self, now: Instant) -> bool {
+    pub(in crate::engine::lsm) fn is_busy(&self, now: Instant) -> bool {
         self.0.lock().busy_until.is_some_and(|until| now < until)
     }
 
     /// Returns true if compressing a table now would not slow down writes.
-    pub(super) fn may_rewrite(&self, now: Instant) -> bool {
+    pub(in crate::engine::lsm) fn may_rewrite(&self, now: Instant) -> bool {
         !self.is_busy(now) || (self.0.lock().contended_until).is_none_or(|until| now >= until)
     }
 }

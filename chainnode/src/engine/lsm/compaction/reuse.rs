@@ -12,10 +12,10 @@ use std::iter::Peekable;
 use bytes::Bytes;
 use catena_proto::config::key_after;
 
-use super::cursor::Merge;
-use super::error::Error;
-use super::keys::KeySpan;
-use super::version::{Fragment, SortedRun};
+use crate::engine::lsm::cursor::Merge;
+use crate::engine::lsm::error::Error;
+use crate::engine::lsm::keys::KeySpan;
+use crate::engine::lsm::version::{Fragment, SortedRun};
 
 /// The share of a table that must be reused, in percent. The rest stays on disk as garbage until a
 /// full compaction, and must not be enough to trigger one.

@@ -8,6 +8,11 @@
     reason = "runtime: owns the compaction thread and paces it by the clock"
 )]
 
+pub(super) mod deferral;
+pub(super) mod policy;
+mod reuse;
+mod step;
+
 use std::io;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -19,13 +24,13 @@ use catena_daemon::essential::spawn_thread;
 use catena_platform::internal::ThreadStats;
 use parking_lot::{FairMutex, Mutex};
 
+use self::policy::{DiskSize, Garbage, ScanCredit};
+use self::step::Step;
 use super::super::{CompactionProgress, EngineStats};
 use super::error::Error;
 use super::keys::{self, KeySpan, SAMPLE};
-use super::policy::{self, DiskSize, Garbage, ScanCredit};
 use super::sstable::{JobNo, TableInfo};
 use super::state::Storage;
-use super::step::Step;
 use super::version::{self, Fragment, SortedRun, Version};
 
 /// Nice value of the compaction thread, which gives it a tenth of a contended core. With a smaller

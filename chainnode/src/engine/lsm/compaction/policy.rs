@@ -13,7 +13,7 @@ const SCAN_MERGE_RUNS_MIN: usize = 3;
 /// The least that a merge costs, in bytes rewritten: it syncs a table and a manifest.
 const MERGE_BYTES_MIN: u64 = 1 << 20;
 /// The number of runs that causes a write stall: a flush first runs compaction steps itself.
-pub(super) const RUNS_MAX: usize = 32;
+pub(in crate::engine::lsm) const RUNS_MAX: usize = 32;
 /// All runs are merged when they exceed this percentage of the live data. The documented bound is
 /// 200; the rest is margin for the error of the estimate.
 const SPACE_PERCENT_MAX: u64 = 160;
@@ -38,31 +38,31 @@ const SHORT_BYTES_MAX: u64 = 1 << 30;
 
 /// The size of a file system.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct DiskSize {
-    pub(super) free_bytes: u64,
-    pub(super) total_bytes: u64,
+pub(in crate::engine::lsm) struct DiskSize {
+    pub(in crate::engine::lsm) free_bytes: u64,
+    pub(in crate::engine::lsm) total_bytes: u64,
 }
 
 /// Returns the target size of a table.
-pub(super) fn table_bytes(buffer_bytes: u64, disk: DiskSize) -> u64 {
+pub(in crate::engine::lsm) fn table_bytes(buffer_bytes: u64, disk: DiskSize) -> u64 {
     let of_disk = (disk.total_bytes / TABLE_DISK_DIVISOR).clamp(1 << 20, TABLE_BYTES_MAX);
     buffer_bytes.clamp(1, of_disk)
 }
 
 /// Returns the free space that compactions of a state of `state_bytes` need.
-pub(super) fn headroom_bytes(state_bytes: u64, table_bytes: u64) -> u64 {
+pub(in crate::engine::lsm) fn headroom_bytes(state_bytes: u64, table_bytes: u64) -> u64 {
     state_bytes.min(HEADROOM_TABLES * table_bytes)
 }
 
 /// Returns true if space is so short that even a little garbage is worth a full compaction.
-pub(super) fn is_short(disk: DiskSize, headroom_bytes: u64) -> bool {
+pub(in crate::engine::lsm) fn is_short(disk: DiskSize, headroom_bytes: u64) -> bool {
     let margin = (disk.total_bytes / SHORT_DISK_DIVISOR).min(SHORT_BYTES_MAX);
     disk.free_bytes < margin + 2 * headroom_bytes
 }
 
 /// Given the sizes of the runs, oldest first, returns the index of the oldest run to merge with all
 /// newer ones; `None` if no merge is needed.
-pub(super) fn tier_to_merge(run_bytes: &[u64]) -> Option<usize> {
+pub(in crate::engine::lsm) fn tier_to_merge(run_bytes: &[u64]) -> Option<usize> {
     let (mut total, mut largest) = (0, 1);
     let (mut tier, mut smallest) = (None, None);
     for (position, &bytes) in run_bytes.iter().enumerate().rev() {
@@ -84,17 +84,17 @@ pub(super) fn tier_to_merge(run_bytes: &[u64]) -> Option<usize> {
 /// Scans earn it with their seeks beyond the first, so these merges cost no more than the seeks
 /// have.
 #[derive(Debug, Default)]
-pub(super) struct ScanCredit(u64);
+pub(in crate::engine::lsm) struct ScanCredit(u64);
 
 impl ScanCredit {
     /// Adds the credit of `seeks`, up to `bytes_max`, which also limits the size of a merge.
-    pub(super) fn earn(&mut self, seeks: u64, bytes_max: u64) {
+    pub(in crate::engine::lsm) fn earn(&mut self, seeks: u64, bytes_max: u64) {
         let earned = seeks.saturating_mul(SEEK_BYTES);
         self.0 = self.0.saturating_add(earned).min(bytes_max);
     }
 
     /// Like [`tier_to_merge`], for the most runs that the credit covers. Deducts their cost.
-    pub(super) fn spend(&mut self, run_bytes: &[u64]) -> Option<usize> {
+    pub(in crate::engine::lsm) fn spend(&mut self, run_bytes: &[u64]) -> Option<usize> {
         let firsts = 0..=run_bytes.len().checked_sub(SCAN_MERGE_RUNS_MIN)?;
         let cost = |first: usize| run_bytes[first..].iter().sum::<u64>().max(MERGE_BYTES_MIN);
         let first = firsts.into_iter().find(|first| cost(*first) <= self.0)?;
@@ -105,25 +105,25 @@ impl ScanCredit {
 
 /// The inputs of [`Garbage::needs_full_compaction`].
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Garbage {
+pub(in crate::engine::lsm) struct Garbage {
     /// Size of all tables without compression, like all sizes but the next.
-    pub(super) state_bytes: u64,
+    pub(in crate::engine::lsm) state_bytes: u64,
     /// Size of all tables as they are stored.
-    pub(super) disk_bytes: u64,
+    pub(in crate::engine::lsm) disk_bytes: u64,
     /// Estimated size of the live entries.
-    pub(super) live_bytes: u64,
+    pub(in crate::engine::lsm) live_bytes: u64,
     /// Estimated garbage made since the last full compaction started; `None` if there was none.
-    pub(super) dead_bytes: Option<u64>,
+    pub(in crate::engine::lsm) dead_bytes: Option<u64>,
     /// Bytes of garbage that are tolerated without a compaction, unless disk space is short.
-    pub(super) slack_bytes: u64,
+    pub(in crate::engine::lsm) slack_bytes: u64,
     /// See [`is_short`].
-    pub(super) is_short: bool,
+    pub(in crate::engine::lsm) is_short: bool,
 }
 
 impl Garbage {
     /// Returns true if all runs should be merged. Another full compaction needs new garbage, so an
     /// estimate that is too low cannot cause a loop.
-    pub(super) fn needs_full_compaction(self) -> bool {
+    pub(in crate::engine::lsm) fn needs_full_compaction(self) -> bool {
         let has_died = |bytes| self.dead_bytes.is_none_or(|dead| dead > bytes);
         if self.is_short {
             // The live data may compress far better than the garbage.

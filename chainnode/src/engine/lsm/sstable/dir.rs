@@ -15,13 +15,13 @@ use bytes::Bytes;
 use catena_proto::config::key_after;
 use catena_table::internal::{self as table, Compression, Value};
 
-use super::super::EngineOptions;
-use super::error::Error;
-use super::keys::{KeySpan, SAMPLE};
+use super::files::{self, TableFiles};
 use super::outline::OutlineBuilder;
-use super::sstable::{Format, SsTable, TableInfo, entry_bytes};
-use super::table_files::{self, TableFiles};
+use super::{Format, SsTable, TableInfo, entry_bytes};
+use crate::engine::EngineOptions;
 use crate::engine::legacy::table as legacy;
+use crate::engine::lsm::error::Error;
+use crate::engine::lsm::keys::{KeySpan, SAMPLE};
 
 /// Divisor of a table's target size. A table below that size also takes the byte sample's entries;
 /// a larger one ends before them.
@@ -31,30 +31,30 @@ const DEFERRED_DIVISOR: u64 = 8;
 
 /// Parameters of a new table.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct TableOptions {
+pub(in crate::engine::lsm) struct TableOptions {
     /// Target size of the table without compression, in bytes.
-    pub(super) bytes_max: u64,
+    pub(in crate::engine::lsm) bytes_max: u64,
     /// Expected mean length of the keys, which sizes the blocks of a legacy table.
-    pub(super) key_bytes_mean: u64,
+    pub(in crate::engine::lsm) key_bytes_mean: u64,
     /// Bytes between two fsyncs. Each fsync of the log waits for all earlier writes to the disk.
-    pub(super) unsynced_bytes_max: u64,
+    pub(in crate::engine::lsm) unsynced_bytes_max: u64,
     /// True to leave compression to a later rewrite.
-    pub(super) defers_compression: bool,
+    pub(in crate::engine::lsm) defers_compression: bool,
 }
 
 /// The directory of a store's tables, and the state that they share.
-pub(super) struct TableDir {
+pub(in crate::engine::lsm) struct TableDir {
     path: PathBuf,
-    pub(super) compression: Compression,
-    pub(super) legacy_cache: legacy::BlockCache,
+    pub(in crate::engine::lsm) compression: Compression,
+    pub(in crate::engine::lsm) legacy_cache: legacy::BlockCache,
     /// True while the previous release must be able to read new tables.
     writes_legacy: AtomicBool,
     /// Each open table holds a clone.
-    pub(super) open_token: Arc<()>,
+    pub(in crate::engine::lsm) open_token: Arc<()>,
 }
 
 impl TableDir {
-    pub(super) fn new(path: &Path, options: EngineOptions) -> Self {
+    pub(in crate::engine::lsm) fn new(path: &Path, options: EngineOptions) -> Self {
         Self {
             path: path.to_owned(),
             compression: Compression::default(),
@@ -65,20 +65,20 @@ impl TableDir {
     }
 
     /// Returns the number of open tables, including those that only a snapshot still uses.
-    pub(super) fn open_tables(&self) -> usize {
+    pub(in crate::engine::lsm) fn open_tables(&self) -> usize {
         Arc::strong_count(&self.open_token) - 1
     }
 
-    pub(super) fn writes_legacy(&self) -> bool {
+    pub(in crate::engine::lsm) fn writes_legacy(&self) -> bool {
         self.writes_legacy.load(Ordering::Relaxed)
     }
 
     /// Makes all later tables have the current format.
-    pub(super) fn stop_writing_legacy(&self) {
+    pub(in crate::engine::lsm) fn stop_writing_legacy(&self) {
         self.writes_legacy.store(false, Ordering::Relaxed);
     }
 
-    pub(super) fn path(&self) -> &Path {
+    pub(in crate::engine::lsm) fn path(&self) -> &Path {
         &self.path
     }
 
@@ -87,7 +87,7 @@ impl TableDir {
     }
 
     /// Returns the ids of all tables on disk, including those that no manifest names.
-    pub(super) fn list(&self) -> io::Result<Vec<u64>> {
+    pub(in crate::engine::lsm) fn list(&self) -> io::Result<Vec<u64>> {
         let mut ids = Vec::new();
         for entry in fs::read_dir(&self.path)? {
             let name = entry?.file_name();
@@ -98,19 +98,19 @@ impl TableDir {
     }
 
     /// Removes a table that is not open.
-    pub(super) fn remove(&self, id: u64) -> io::Result<()> {
-        table_files::remove(&self.table_path(id))
+    pub(in crate::engine::lsm) fn remove(&self, id: u64) -> io::Result<()> {
+        files::remove(&self.table_path(id))
     }
 
     /// Opens a table of the manifest.
-    pub(super) fn open(&self, info: TableInfo) -> Result<SsTable, Error> {
+    pub(in crate::engine::lsm) fn open(&self, info: TableInfo) -> Result<SsTable, Error> {
         SsTable::open(self, info, TableFiles::new(self.table_path(info.id), false))
     }
 
     /// Writes a durable table with the entries that `fill` adds, at least one, and returns it with
     /// the range of its keys. Dropping the table removes it, until [`SsTable::set_obsolete`] clears
     /// that flag.
-    pub(super) fn write(
+    pub(in crate::engine::lsm) fn write(
         &self,
         options: TableOptions,
         fill: impl FnOnce(&mut TableWriter<'_>) -> Result<(), Error>,
@@ -175,7 +175,7 @@ impl TableDir {
 type Append<'a> = &'a mut dyn FnMut(&[u8], Option<Value<'_>>) -> io::Result<()>;
 
 /// A table that is being written.
-pub(super) struct TableWriter<'a> {
+pub(in crate::engine::lsm) struct TableWriter<'a> {
     append: Append<'a>,
     bytes_max: u64,
     first: Bytes,
@@ -186,7 +186,11 @@ pub(super) struct TableWriter<'a> {
 
 impl TableWriter<'_> {
     /// Appends an entry; a `value` of `None` is a tombstone. Keys must ascend.
-    pub(super) fn add(&mut self, key: &[u8], value: Option<Value<'_>>) -> Result<(), Error> {
+    pub(in crate::engine::lsm) fn add(
+        &mut self,
+        key: &[u8],
+        value: Option<Value<'_>>,
+    ) -> Result<(), Error> {
         if key <= &self.last[..] {
             let why = "the keys of a table are out of order";
             return Err(Error::Corrupt(why.into()));
@@ -202,7 +206,7 @@ impl TableWriter<'_> {
     }
 
     /// Returns the size of the entries so far, without compression.
-    pub(super) const fn bytes(&self) -> u64 {
+    pub(in crate::engine::lsm) const fn bytes(&self) -> u64 {
         self.bytes
     }
 
@@ -210,7 +214,7 @@ impl TableWriter<'_> {
     ///
     /// A large table ends before the byte sample's entries. Those few entries sort last, and would
     /// keep the whole table on disk until the end of a compaction.
-    pub(super) fn has_room_for(&self, prefix: u8) -> bool {
+    pub(in crate::engine::lsm) fn has_room_for(&self, prefix: u8) -> bool {
         let starts_sample = prefix == SAMPLE && self.last.first() != Some(&SAMPLE);
         let part = if starts_sample {
             BEFORE_SAMPLE_DIVISOR

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 
-use super::keys::KeySpan;
+use crate::engine::lsm::keys::KeySpan;
 
 /// Marks in a table of the target size. An estimate is off by at most two of their intervals.
 const MARKS_PER_TABLE: u64 = 64;
@@ -17,16 +17,16 @@ const ENTRIES_PER_TOMBSTONE_MIN: u64 = 64;
 /// Ascending keys of a table, each with the bytes of the entries before it. The last mark is the
 /// last key, with the bytes of all entries.
 #[derive(Debug, Default)]
-pub(super) struct Outline(Vec<(Bytes, u64)>);
+pub(in crate::engine::lsm) struct Outline(Vec<(Bytes, u64)>);
 
 impl Outline {
     /// Returns the size of all entries.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(in crate::engine::lsm) fn bytes(&self) -> u64 {
         self.0.last().map_or(0, |(_, bytes)| *bytes)
     }
 
     /// Returns a key that every range with most of the entries contains.
-    pub(super) fn middle(&self) -> Option<&Bytes> {
+    pub(in crate::engine::lsm) fn middle(&self) -> Option<&Bytes> {
         let at = self
             .0
             .partition_point(|(_, before)| 2 * before <= self.bytes());
@@ -34,12 +34,12 @@ impl Outline {
     }
 
     /// Returns a lower bound of the size of the entries in a range.
-    pub(super) fn bytes_within(&self, keys: &KeySpan) -> u64 {
+    pub(in crate::engine::lsm) fn bytes_within(&self, keys: &KeySpan) -> u64 {
         self.intervals(keys).map(|(_, bytes)| bytes).sum()
     }
 
     /// Iterates over the intervals between the marks in a range: the end key and size of each.
-    pub(super) fn intervals<'a>(
+    pub(in crate::engine::lsm) fn intervals<'a>(
         &'a self,
         keys: &KeySpan,
     ) -> impl Iterator<Item = (&'a Bytes, u64)> + use<'a> {
@@ -51,7 +51,7 @@ impl Outline {
 }
 
 /// Collects the [`Outline`] of a table that is being written.
-pub(super) struct OutlineBuilder {
+pub(in crate::engine::lsm) struct OutlineBuilder {
     marks: Vec<(Bytes, u64)>,
     interval_bytes: u64,
     entries: u64,
@@ -59,7 +59,7 @@ pub(super) struct OutlineBuilder {
 }
 
 impl OutlineBuilder {
-    pub(super) const fn new(table_bytes: u64) -> Self {
+    pub(in crate::engine::lsm) const fn new(table_bytes: u64) -> Self {
         Self {
             marks: Vec::new(),
             interval_bytes: table_bytes / MARKS_PER_TABLE,
@@ -69,7 +69,12 @@ impl OutlineBuilder {
     }
 
     /// Notes the next entry, which follows `before_bytes` of others.
-    pub(super) fn add(&mut self, key: &[u8], is_tombstone: bool, before_bytes: u64) {
+    pub(in crate::engine::lsm) fn add(
+        &mut self,
+        key: &[u8],
+        is_tombstone: bool,
+        before_bytes: u64,
+    ) {
         let is_due = |(_, marked): &(Bytes, u64)| before_bytes - marked >= self.interval_bytes;
         if self.marks.last().is_none_or(is_due) {
             self.marks.push((Bytes::copy_from_slice(key), before_bytes));
@@ -78,7 +83,7 @@ impl OutlineBuilder {
         self.tombstones += u64::from(is_tombstone);
     }
 
-    pub(super) fn finish(mut self, last_key: &[u8], bytes: u64) -> Outline {
+    pub(in crate::engine::lsm) fn finish(mut self, last_key: &[u8], bytes: u64) -> Outline {
         if self.tombstones * ENTRIES_PER_TOMBSTONE_MIN > self.entries {
             return Outline::default();
         }

@@ -4,6 +4,10 @@
     reason = "runtime: opens the engine's files"
 )]
 
+mod dir;
+mod files;
+mod outline;
+
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
@@ -12,12 +16,12 @@ use bytes::Bytes;
 use catena_table::internal::{self as table, Compression, HashedKey, Part, ResidentFilter};
 use parking_lot::Mutex;
 
+pub(super) use self::dir::{TableDir, TableOptions};
+use self::files::{Stamp, TableFiles};
+use self::outline::Outline;
 use super::cursor::TableCursor;
 use super::error::Error;
 use super::keys::KeySpan;
-use super::outline::Outline;
-use super::table_dir::TableDir;
-use super::table_files::{Stamp, TableFiles};
 use crate::engine::legacy::table as legacy;
 
 /// Space that an entry takes beyond its key and value: lengths, index and filter bits.
