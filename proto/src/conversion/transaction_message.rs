@@ -10,9 +10,8 @@ use super::write::{found_row, parse_found_row};
 use super::{ParseError, counted, invalid};
 use crate::ids::{NodeId, Seq, ShardId};
 use crate::internal::transaction::{
-    FailedCondition, PreparePart, Prepared, TransactionBody, TransactionMessage, Vote,
+    BranchResult, FailedCondition, PreparePart, Prepared, TransactionBody, TransactionMessage, Vote,
 };
-use crate::op::Outcome;
 use crate::wire::transaction_message::Body as Wire;
 use crate::wire::{PartRefusal, part_vote};
 use crate::{limits, wire};
@@ -111,10 +110,7 @@ pub(super) fn message_in(from: wire::TransactionMessage) -> Result<TransactionMe
 fn vote_out(vote: Vote) -> part_vote::Vote {
     let refusal = match vote {
         Vote::Prepared(prepared) => {
-            let [changes, otherwise] = prepared.branches.map(|branch| wire::BranchResult {
-                has_effects: branch == Ok(true),
-                error: branch.err().map(Into::into),
-            });
+            let [changes, otherwise] = prepared.branches.map(branch_out);
             return part_vote::Vote::Prepared(wire::PartPrepared {
                 position: position_out(prepared.position),
                 found: prepared.found.into_iter().map(found_row).collect(),
@@ -173,10 +169,22 @@ fn vote_in(from: part_vote::Vote) -> Result<Vote, ParseError> {
     })
 }
 
-fn branch_in(from: Option<wire::BranchResult>) -> Result<Result<bool, Outcome>, ParseError> {
+fn branch_out(branch: BranchResult) -> wire::BranchResult {
+    let error = match branch {
+        BranchResult::Failed(outcome) => Some(outcome.into()),
+        BranchResult::NoEffects | BranchResult::HasEffects => None,
+    };
+    let has_effects = branch == BranchResult::HasEffects;
+    wire::BranchResult { has_effects, error }
+}
+
+fn branch_in(from: Option<wire::BranchResult>) -> Result<BranchResult, ParseError> {
     let from = from.ok_or(ParseError::Missing("branch"))?;
-    let error = from.error.map(Outcome::try_from).transpose()?;
-    Ok(error.map_or(Ok(from.has_effects), Err))
+    Ok(match from.error {
+        Some(error) => BranchResult::Failed(error.try_into()?),
+        None if from.has_effects => BranchResult::HasEffects,
+        None => BranchResult::NoEffects,
+    })
 }
 
 fn failed_out(failed: FailedCondition) -> wire::FailedCondition {

@@ -194,7 +194,7 @@ proptest! {
             position: POSITION,
             found: vec![None, Some(row)],
             failed: Some(failed),
-            branches: [Ok(true), Err(outcome)],
+            branches: [BranchResult::HasEffects, BranchResult::Failed(outcome)],
         };
         let votes = [
             Vote::Prepared(prepared),

@@ -5,8 +5,8 @@ use bytes::Bytes;
 
 use catena_proto::ids::Seq;
 use catena_proto::internal::transaction::{
-    AttemptId, Branch, DECISION_BYTES_MAX, Decision, Prepared, TransactionBody, TransactionRecord,
-    Verdict, Vote,
+    AttemptId, Branch, BranchResult, DECISION_BYTES_MAX, Decision, Prepared, TransactionBody,
+    TransactionRecord, Verdict, Vote,
 };
 use catena_proto::op::{Found, Outcome};
 use catena_proto::record::Record;
@@ -61,11 +61,15 @@ fn tally(attempt: &Attempt) -> (Outcome, Option<Branch>) {
         }
     };
     // A change that fails in one part, such as an overflow, discards the effects of all parts.
-    let mut results = prepared(attempt).map(|(_, vote)| vote.branches[branch as usize]);
-    match results.try_fold(false, |any, has_effects| Ok(any | has_effects?)) {
-        Ok(has_effects) => (outcome, has_effects.then_some(branch)),
-        Err(error) => (error, None),
+    let mut with_effects = None;
+    for (_, vote) in prepared(attempt) {
+        match vote.branches[branch as usize] {
+            BranchResult::NoEffects => {}
+            BranchResult::HasEffects => with_effects = Some(branch),
+            BranchResult::Failed(error) => return (error, None),
+        }
     }
+    (outcome, with_effects)
 }
 
 /// Returns the rows that the parts have read, in the order of the request.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use catena_proto::internal::transaction::{
-    AttemptId, LockMode, LockSet, Prepare, PreparePart, Prepared, RECORD_BYTES_MAX,
+    AttemptId, BranchResult, LockMode, LockSet, Prepare, PreparePart, Prepared, RECORD_BYTES_MAX,
     TransactionBody, TransactionRecord, Verdict, Vote,
 };
 use catena_proto::level::Level;
@@ -192,8 +192,9 @@ impl Replica {
     ) -> Result<Prepared, Refusal> {
         let shard = self.id.shard;
         let branches = evaluation.branches.each_ref().map(|branch| match branch {
-            Ok(effects) => Ok(!effects.is_empty()),
-            Err(outcome) => Err(*outcome),
+            Ok(effects) if effects.is_empty() => BranchResult::NoEffects,
+            Ok(_) => BranchResult::HasEffects,
+            Err(outcome) => BranchResult::Failed(*outcome),
         });
         // T10: every member keeps the open records in memory, and a state transfer sends them all
         // in its first chunk.

@@ -131,8 +131,19 @@ pub struct Prepared {
     pub found: Vec<Option<Row>>,
     /// The part's first failed condition.
     pub failed: Option<FailedCondition>,
-    /// For each [`super::Branch`], whether it has effects, or the outcome that aborts it.
-    pub branches: [Result<bool, Outcome>; 2],
+    /// The result of each [`super::Branch`].
+    pub branches: [BranchResult; 2],
+}
+
+/// The result of evaluating one branch of a part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum BranchResult {
+    /// The branch changes no row of the part.
+    NoEffects,
+    /// The branch changes rows of the part.
+    HasEffects,
+    /// A change fails with this outcome, which aborts the branch in all parts.
+    Failed(Outcome),
 }
 
 /// A condition that does not hold.

@@ -19,7 +19,7 @@ use crate::op::{Command, RequestId};
 use crate::range::KeyRange;
 
 pub use self::message::{
-    FailedCondition, PreparePart, Prepared, TransactionBody, TransactionMessage, Vote,
+    BranchResult, FailedCondition, PreparePart, Prepared, TransactionBody, TransactionMessage, Vote,
 };
 pub use self::record::{
     Decision, LockMode, LockSet, OpenRecord, Prepare, TransactionPayload, TransactionRecord,
