@@ -2,12 +2,10 @@
 //! own, with etcd's codes (K13).
 
 use catena_client::Cause;
+use catena_proto::internal::LOG_FULL;
 use tonic::{Code, Status};
 
 use crate::limits::{KEY_BYTES_MAX, MESSAGE_BYTES_MAX};
-
-/// A part of the head's refusal while a member's log is full. Its code is that of any overload.
-const LOG_FULL: &str = "its log has no room left";
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 

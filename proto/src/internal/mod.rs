@@ -33,6 +33,9 @@ pub const SHARD_STARTS_MAX: usize = 64;
 /// The retry delay in the refusals of a shard that is being merged, by which clients and other
 /// nodes recognize them. A merge takes a few commits, and a doubling delay would outlast it.
 pub const MERGE_RETRY_AFTER: std::time::Duration = std::time::Duration::from_millis(2);
+/// The words by which a listener recognizes the refusal of a shard with a full log. The refusal has
+/// the reason of any overload, and released nodes send nothing else to identify it.
+pub const LOG_FULL: &str = "its log has no room left";
 
 /// Returns the rights with which a node's listeners keep their own rows.
 #[must_use]

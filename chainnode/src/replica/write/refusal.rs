@@ -120,7 +120,8 @@ pub enum Refusal {
     },
     /// A member cannot log any record until it has trimmed its log. The request was not executed.
     #[error(
-        "the disk of node {node} is full and its log has no room left: retry, and free space on it if this persists"
+        "the disk of node {node} is full and {}: retry, and free space on it if this persists",
+        catena_proto::internal::LOG_FULL
     )]
     LogFull {
         /// The member that is out of disk space.
