@@ -56,7 +56,7 @@ pub fn table(data: &[u8]) {
         drop([Part::Filter, Part::Index].map(|part| table.set_resident(part, is_resident)));
         for no in (0..=u8::MAX).step_by(5) {
             if let Ok(found) = table.get(HashedKey::new(&[b'k', no])) {
-                assert!(cfg!(fuzzing) || found == Some(value(no).map(Bytes::from)));
+                assert!(cfg!(fuzzing) || found == value(no).map(Bytes::from).into());
             }
         }
         let mut cursor = Cursor::new(&table, Bytes::from_static(b"k"), None, is_resident);

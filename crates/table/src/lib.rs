@@ -45,6 +45,6 @@ pub mod internal {
     pub use crate::compression::{Compression, Value};
     pub use crate::cursor::Cursor;
     pub use crate::filter::HashedKey;
-    pub use crate::reader::{Part, ResidentFilter, Table};
+    pub use crate::reader::{Lookup, Part, ResidentFilter, Table};
     pub use crate::writer::Writer;
 }

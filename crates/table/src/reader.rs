@@ -34,6 +34,24 @@ pub enum Part {
     Index,
 }
 
+/// The entry that a table has for a key.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Lookup {
+    /// The table has no entry, so an older table may have one.
+    Absent,
+    /// The key was deleted, which hides the entries of older tables.
+    Tombstone,
+    /// The key has this value.
+    Value(Bytes),
+}
+
+/// Converts an entry that exists, in which `None` is a tombstone.
+impl From<Option<Bytes>> for Lookup {
+    fn from(entry: Option<Bytes>) -> Self {
+        entry.map_or(Self::Tombstone, Self::Value)
+    }
+}
+
 /// The filter of a table, locked in memory.
 pub struct ResidentFilter<'a>(RwLockReadGuard<'a, Option<Filter>>);
 
@@ -175,19 +193,19 @@ impl Table {
         self.filter.try_read().map(ResidentFilter)
     }
 
-    /// Returns the entry under `key`: a value, or `Some(None)` for a tombstone.
+    /// Returns the entry under `key`.
     ///
     /// # Errors
     /// Those of the disk, and corruption of a block that the read needs.
-    pub fn get(&self, key: HashedKey<'_>) -> io::Result<Option<Option<Bytes>>> {
+    pub fn get(&self, key: HashedKey<'_>) -> io::Result<Lookup> {
         let may_have = (self.filter.read().as_ref()).map(|filter| filter.contains_hash(key.hash));
         if may_have == Some(false) {
-            return Ok(None);
+            return Ok(Lookup::Absent);
         }
         BUFFER.with_borrow_mut(|buffer| {
             let section = &self.footer.filter;
             if may_have.is_none() && !filter::probe_stored(&self.file, section, key.hash, buffer)? {
-                return Ok(None);
+                return Ok(Lookup::Absent);
             }
             let found = self.find(key.bytes, buffer);
             if buffer.len() > BUFFER_BYTES_MAX {
@@ -197,7 +215,7 @@ impl Table {
         })
     }
 
-    fn find(&self, key: &[u8], buffer: &mut Vec<u8>) -> io::Result<Option<Option<Bytes>>> {
+    fn find(&self, key: &[u8], buffer: &mut Vec<u8>) -> io::Result<Lookup> {
         let root = self.root()?;
         let extent = self.with_leaf(&root.child(root.find(key)), buffer, |contents| {
             // The CPU fetches all cache lines at once. The search would wait for one after another.
@@ -207,15 +225,15 @@ impl Table {
         })??;
         let block = self.file.read(&extent, buffer)?;
         let Some(data::Entry { kind, value, .. }) = data::find(block, key)? else {
-            return Ok(None);
+            return Ok(Lookup::Absent);
         };
         self.check_kind(kind)?;
         if kind == PLAIN && value.len() > BUFFER_BYTES_MAX {
             let buffer = Bytes::from(std::mem::take(buffer));
-            return Ok(Some(Some(buffer.slice(value))));
+            return Ok(Lookup::Value(buffer.slice(value)));
         }
         let value = self.value(kind, &block[value]).map(Value::decode);
-        Ok(Some(value.transpose()?.map(Bytes::from)))
+        Ok(value.transpose()?.map(Bytes::from).into())
     }
 
     /// Reads the whole file, and checks every block.

@@ -60,8 +60,11 @@ fn file_with(bytes: &[u8]) -> File {
 }
 
 fn get(table: &Table, key: &[u8]) -> io::Result<Option<Option<Vec<u8>>>> {
-    let found = table.get(HashedKey::new(key))?;
-    Ok(found.map(|value| value.map(Vec::from)))
+    Ok(match table.get(HashedKey::new(key))? {
+        Lookup::Absent => None,
+        Lookup::Tombstone => Some(None),
+        Lookup::Value(value) => Some(Some(value.into())),
+    })
 }
 
 fn scan(mut cursor: Cursor<'_>) -> io::Result<Vec<Entry>> {

@@ -22,6 +22,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use catena_table::internal::Lookup;
 use lsm_tree::config::{BlockSizePolicy, PartitioningPolicy, PinningPolicy};
 use lsm_tree::{AbstractTree, AnyIngestion, AnyTree, Cache, Config, Guard, IterGuardImpl};
 use lsm_tree::{SeqNo, SequenceNumberCounter, Slice};
@@ -206,13 +207,13 @@ impl Table {
         is_own.then_some(&self.tree).ok_or_else(foreign_block)
     }
 
-    /// Returns the entry under `key`: a value, or `Some(None)` for a tombstone.
-    pub(in crate::engine) fn get(&self, key: &[u8]) -> io::Result<Option<Option<Bytes>>> {
+    /// Returns the entry under `key`.
+    pub(in crate::engine) fn get(&self, key: &[u8]) -> io::Result<Lookup> {
         let Some(raw) = self.own_tree()?.get(key, SeqNo::MAX).map_err(convert)? else {
-            return Ok(None);
+            return Ok(Lookup::Absent);
         };
         check_tag(self.id, &raw)?;
-        Ok(Some(untagged(&raw).map(Bytes::copy_from_slice)))
+        Ok(untagged(&raw).map(Bytes::copy_from_slice).into())
     }
 
     /// Returns a cursor over a non-empty range, through the block cache.

@@ -30,6 +30,7 @@ use smallvec::SmallVec;
 
 use self::compaction::{CompactionThread, policy};
 use self::error::Error;
+use self::flush::RunWriter;
 use self::snapshot::LsmSnapshot;
 use self::state::Storage;
 use self::version::Version;
@@ -99,7 +100,7 @@ impl LsmStore {
         read: impl FnOnce(&mut Import<'_>) -> Result<(), EngineError>,
     ) -> Result<(), EngineError> {
         let failed = |why: Error| why.during(super::MIGRATION);
-        let imported = self.storage.add_run(|run| {
+        let write_run = |run: &mut RunWriter<'_>| {
             let mut write = |chunk: ChangeList, is_last| {
                 let key_bytes: usize = chunk.iter().map(|change| change.key.len()).sum();
                 let key_bytes_mean = key_bytes / chunk.iter().count().max(1);
@@ -118,9 +119,10 @@ impl LsmStore {
                 Ok(())
             })?;
             write(chunk, true)
-        });
+        };
+        let imported = self.storage.add_run(write_run, failed);
         self.sample.extend(self.storage.sampled_rows());
-        imported.map_err(failed)?
+        imported
     }
 }
 

@@ -225,7 +225,7 @@ impl Storage {
         }
         (self.deferral).on_flush(Instant::now(), memtable.bytes() as u64);
         let options = self.table_options(memtable.key_bytes_mean());
-        self.add_run(|run| run.write(options, changes(), true))?
+        self.add_run(|run| run.write(options, changes(), true), |why| why)
     }
 
     pub(super) fn table_options(&self, key_bytes_mean: usize) -> TableOptions {
@@ -244,28 +244,28 @@ impl Storage {
             && !policy::is_short(self.disk_size(), headroom_bytes())
     }
 
-    /// Replaces the memtable with the run that `write` produces. The inner error is `write`'s.
+    /// Replaces the memtable with the run that `write` produces. `convert` turns a failure to
+    /// write the manifest into the caller's error.
     pub(super) fn add_run<E>(
         &self,
         write: impl FnOnce(&mut RunWriter<'_>) -> Result<(), E>,
-    ) -> Result<Result<(), E>, Error> {
+        convert: impl FnOnce(Error) -> E,
+    ) -> Result<(), E> {
         let mut sample = self.sample.lock();
         let mut writer = RunWriter::new(&self.dir, sample.sampler());
-        if let Err(why) = write(&mut writer) {
-            return Ok(Err(why));
-        }
+        write(&mut writer)?;
         let (run, sample_changes) = writer.finish();
         let mut manifest = self.manifest.lock();
         let mut version = self.version();
         Arc::make_mut(&mut version).runs.push(run);
-        manifest.write(&self.dir, &version)?;
+        manifest.write(&self.dir, &version).map_err(convert)?;
         sample.apply(sample_changes);
         self.publish(version, |state| {
             state.flushes += 1;
             (state.live_bytes, state.dead_bytes) = (sample.live_bytes(), sample.dead_bytes());
             std::mem::take(&mut state.memtable)
         });
-        Ok(Ok(()))
+        Ok(())
     }
 
     /// Removes key ranges, which must not be empty, by hiding them in all tables. The memtable must

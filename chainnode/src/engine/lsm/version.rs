@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catena_table::internal::HashedKey;
+use catena_table::internal::{HashedKey, Lookup};
 use foldhash::fast::FixedState;
 
 use super::error::Error;
@@ -100,8 +100,10 @@ impl Version {
             }
             drop(filters);
             for table in tables.into_iter().flatten() {
-                if let Some(newest) = table.get(hashed)? {
-                    return Ok(newest);
+                match table.get(hashed)? {
+                    Lookup::Absent => {}
+                    Lookup::Tombstone => return Ok(None),
+                    Lookup::Value(value) => return Ok(Some(value)),
                 }
             }
         }

@@ -57,12 +57,13 @@ enum Admission {
     Stale(StaleBound, Seq),
 }
 
-/// The reason why a page must be read again.
-enum Obstacle {
-    /// An optimistic page covers a pending record.
+/// The result of one attempt to read a page.
+enum PageAttempt {
+    Read(ReadPage, Freshness),
+    /// An optimistic page covers a pending record, and must be read again.
     Pending,
     /// A key is locked in this range, which the page would cover.
-    Lock(KeyRange),
+    Locked(KeyRange),
 }
 
 /// Returns the first key of `range` that the replica's config in force excludes (rule P2).
@@ -276,9 +277,9 @@ impl ReadPath {
             let (of, keys) = (Arc::clone(shard), range.clone());
             let read = move |reads: &Self| reads.read_page(&of, &keys, limit, reverse, admission);
             match self.in_pool(Lane::Scan, late, read).await? {
-                Ok(page) => return Ok(page),
-                Err(Obstacle::Pending) => {}
-                Err(Obstacle::Lock(covered)) => {
+                PageAttempt::Read(page, freshness) => return Ok((page, freshness)),
+                PageAttempt::Pending => {}
+                PageAttempt::Locked(covered) => {
                     self.outwait_locks(shard, &covered, &mut waits, late)
                         .await?
                 }
@@ -286,7 +287,7 @@ impl ReadPath {
         }
     }
 
-    /// Makes one try at a page. Blocks.
+    /// Makes one attempt to read a page. Blocks.
     fn read_page(
         &self,
         shard: &Shard,
@@ -294,7 +295,7 @@ impl ReadPath {
         limit: PageLimit,
         reverse: bool,
         admission: Admission,
-    ) -> Result<Result<(ReadPage, Freshness), Obstacle>, Refusal> {
+    ) -> Result<PageAttempt, Refusal> {
         let mut is_still_locked = false;
         if let Admission::Stale(bound, _) = admission {
             is_still_locked = shard
@@ -326,11 +327,11 @@ impl ReadPath {
             let pending = pending.filter(|_| matches!(admission, Admission::Optimistic(_)));
             let covered = || page.covered(range.clone(), reverse);
             if pending.is_some_and(|key| covered().contains(&key)) {
-                return Ok(Err(Obstacle::Pending));
+                return Ok(PageAttempt::Pending);
             } else if locked.is_some_and(|key| covered().contains(&key)) {
-                return Ok(Err(Obstacle::Lock(covered())));
+                return Ok(PageAttempt::Locked(covered()));
             }
         }
-        Ok(Ok((page, freshness)))
+        Ok(PageAttempt::Read(page, freshness))
     }
 }

@@ -19,12 +19,16 @@ use crate::runtime::base::clock;
 use crate::runtime::state::work::Work;
 use crate::runtime::storage::read_pool::Lane;
 
-/// The reason why a read from memory has no rows: `None` if one of them is not there.
-struct NotRead(Option<Refusal>);
+/// The reason why a read from memory has no rows.
+enum NotRead {
+    /// A row is not cached, or the read must search a range.
+    NeedsDisk,
+    Refused(Refusal),
+}
 
 impl From<Refusal> for NotRead {
     fn from(refusal: Refusal) -> Self {
-        Self(Some(refusal))
+        Self::Refused(refusal)
     }
 }
 
@@ -35,12 +39,17 @@ impl ReadPath {
             return None;
         }
         let get = |key: &Bytes| {
-            let row = self.storage.engine.get_cached(key).ok_or(NotRead(None))?;
+            let row = self
+                .storage
+                .engine
+                .get_cached(key)
+                .ok_or(NotRead::NeedsDisk)?;
             Ok(row.map(|row| row.with_key(key.clone())))
         };
-        match read.run(get, |_, _| Err(NotRead(None))) {
+        match read.run(get, |_, _| Err(NotRead::NeedsDisk)) {
             Ok(rows) => Some(Ok(rows)),
-            Err(NotRead(refusal)) => refusal.map(Err),
+            Err(NotRead::Refused(refusal)) => Some(Err(refusal)),
+            Err(NotRead::NeedsDisk) => None,
         }
     }
 
@@ -65,42 +74,46 @@ impl ReadPath {
     }
 
     fn rows_from_disk(&self, shard: ShardId, read: &RowRead) -> Result<Rows, Refusal> {
-        let failed = |why: EngineError| {
-            self.on_engine_error(&why);
-            unread(shard)
-        };
+        let failed = |why| self.refuse_unread(shard, &why);
         let get = |key: &Bytes| {
             let row = self.storage.engine.get(key).map_err(failed)?;
             Ok(row.map(|row| row.with_key(key.clone())))
         };
         read.run(get, |range, ignored| {
-            let found = self.find_other_key(range, ignored, read.deadline);
-            found.map_err(failed)?.ok_or_else(|| unread(shard))
+            self.find_other_key(shard, range, ignored, read.deadline)
         })
     }
 
-    /// Returns a stored key of `range` that is not in `ignored`, if there is one. Returns `None` if
-    /// the deadline passes first.
+    /// Returns a stored key of `range` that is not in `ignored`, if there is one. Refuses the
+    /// read if the deadline passes first.
     fn find_other_key(
         &self,
+        shard: ShardId,
         range: &KeyRange,
         ignored: &BTreeSet<Bytes>,
         deadline: Mono,
-    ) -> Result<Option<Option<Bytes>>, EngineError> {
+    ) -> Result<Option<Bytes>, Refusal> {
+        let failed = |why| self.refuse_unread(shard, &why);
         let limit = PageLimit {
             rows: (ignored.len() + 1).min(limits::SCAN_PAGE_ROWS_MAX),
             bytes: limits::SCAN_PAGE_BYTES_MAX,
         };
-        let (view, mut rest) = (self.storage.engine.view()?, range.clone());
+        let (view, mut rest) = (self.storage.engine.view().map_err(failed)?, range.clone());
         while clock::now() < deadline {
-            let page = view.page_step(&rest, limit, false, PAGE_TOMBSTONES_MAX)?;
+            let page = view.page_step(&rest, limit, false, PAGE_TOMBSTONES_MAX);
+            let page = page.map_err(failed)?;
             let mut keys = page.rows.into_iter().map(|(key, _)| key);
             match (keys.find(|key| !ignored.contains(key)), page.resume) {
                 (None, Some(last)) => rest.start = key_after(&last),
-                (found, _) => return Ok(Some(found)),
+                (found, _) => return Ok(found),
             }
         }
-        Ok(None)
+        Err(unread(shard))
+    }
+
+    fn refuse_unread(&self, shard: ShardId, why: &EngineError) -> Refusal {
+        self.on_engine_error(why);
+        unread(shard)
     }
 }
 

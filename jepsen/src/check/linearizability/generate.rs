@@ -103,11 +103,17 @@ impl Key {
     }
 }
 
+/// The state of an operation that has not returned.
+enum Progress {
+    Invoked,
+    Applied(Response),
+    Failed,
+}
+
 struct Pending {
     process: Process,
     op: Op,
-    /// The response once the operation has taken effect; the inner `None` means that it failed.
-    applied: Option<Option<Response>>,
+    progress: Progress,
     /// True if the client has abandoned the operation.
     is_abandoned: bool,
 }
@@ -136,7 +142,7 @@ pub(in crate::check) fn linearizable(seed: u64, shape: Shape) -> History {
             pending.push(Pending {
                 process,
                 op,
-                applied: None,
+                progress: Progress::Invoked,
                 is_abandoned: false,
             });
             left -= 1;
@@ -166,13 +172,15 @@ fn step_pending(
     idle: &mut Vec<u64>,
 ) {
     let op = &mut pending[at];
-    if op.applied.is_none() && (!op.is_abandoned || chance(rng, 20)) {
+    if matches!(op.progress, Progress::Invoked) && (!op.is_abandoned || chance(rng, 20)) {
         let gap = rng.below(3);
-        op.applied = Some(key.apply(&op.op, gap));
+        op.progress = key
+            .apply(&op.op, gap)
+            .map_or(Progress::Failed, Progress::Applied);
         return;
     }
     if op.is_abandoned {
-        if op.applied.is_some() || chance(rng, 5) {
+        if !matches!(op.progress, Progress::Invoked) || chance(rng, 5) {
             pending.swap_remove(at);
         }
         return;
@@ -190,9 +198,9 @@ fn step_pending(
         }
         return;
     }
-    let outcome = match pending.swap_remove(at).applied.flatten() {
-        Some(response) => Outcome::Ok(hide_version(rng, shape, response)),
-        None => Outcome::Failed,
+    let outcome = match pending.swap_remove(at).progress {
+        Progress::Applied(response) => Outcome::Ok(hide_version(rng, shape, response)),
+        Progress::Invoked | Progress::Failed => Outcome::Failed,
     };
     history
         .complete(process, outcome, None)

@@ -13,7 +13,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catena_table::internal::{self as table, Compression, HashedKey, Part, ResidentFilter};
+use catena_table::internal::{self as table, Compression, HashedKey, Lookup, Part, ResidentFilter};
 use parking_lot::Mutex;
 
 pub(super) use self::dir::{TableDir, TableOptions};
@@ -169,8 +169,8 @@ impl SsTable {
         }
     }
 
-    /// Returns the entry under `key`: a value, or `Some(None)` for a tombstone.
-    pub(super) fn get(&self, key: HashedKey<'_>) -> Result<Option<Option<Bytes>>, Error> {
+    /// Returns the entry under `key`.
+    pub(super) fn get(&self, key: HashedKey<'_>) -> Result<Lookup, Error> {
         let found = match &self.reader {
             Reader::Current(table) => table.get(key),
             Reader::Legacy(table) => table.get(key.bytes),
