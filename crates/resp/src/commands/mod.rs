@@ -62,7 +62,7 @@ pub(crate) enum Handler {
     /// Runs in a transaction. The function gets row keys in place of keys.
     Data(Effect, fn(&mut Buffer<'_>, &[Bytes]) -> Outcome),
     Eval {
-        by_hash: bool,
+        by: ScriptBy,
         is_read_only: bool,
     },
     /// Scans a database, which no transaction can.
@@ -96,10 +96,24 @@ pub(crate) enum Local {
     Script,
     Select,
     Sentinel,
-    /// `SUBSCRIBE`, `UNSUBSCRIBE` and their forms for patterns.
-    Subscription,
+    Subscribe(Topic),
+    Unsubscribe(Topic),
     Unwatch,
     Wait,
+}
+
+/// The kind of the names in a subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Topic {
+    Channel,
+    Pattern,
+}
+
+/// The way in which a command names its script.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ScriptBy {
+    Source,
+    Hash,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

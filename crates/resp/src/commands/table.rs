@@ -2,7 +2,10 @@
 
 use super::Effect::{Overwrite, Read, Update};
 use super::Handler::Data;
-use super::{Control, Handler, Keys, Local, Range, Spec, expiry, introspection, keys, strings};
+use super::{
+    Control, Effect, Handler, Keys, Local, Range, ScriptBy, Spec, Topic, expiry, introspection,
+    keys, strings,
+};
 
 /// The length of the longest name.
 const NAME_BYTES_MAX: usize = 12;
@@ -16,11 +19,9 @@ const fn spec(name: &'static str, arity: i8, keys: Keys, handler: Handler) -> Sp
     }
 }
 
-const fn eval(name: &'static str, by_hash: bool, is_read_only: bool) -> Spec {
-    let handler = Handler::Eval {
-        by_hash,
-        is_read_only,
-    };
+const fn eval(name: &'static str, by: ScriptBy, effect: Effect) -> Spec {
+    let is_read_only = matches!(effect, Read);
+    let handler = Handler::Eval { by, is_read_only };
     spec(name, -3, Keys::None, handler)
 }
 
@@ -51,10 +52,10 @@ pub(crate) static COMMANDS: &[Spec] = &[
     spec("del", -2, Keys::All, Data(Update, keys::delete)),
     control("discard", 1, Control::Discard),
     spec("echo", 2, Keys::None, Data(Read, introspection::echo)),
-    eval("eval", false, false),
-    eval("eval_ro", false, true),
-    eval("evalsha", true, false),
-    eval("evalsha_ro", true, true),
+    eval("eval", ScriptBy::Source, Update),
+    eval("eval_ro", ScriptBy::Source, Read),
+    eval("evalsha", ScriptBy::Hash, Update),
+    eval("evalsha_ro", ScriptBy::Hash, Read),
     control("exec", 1, Control::Exec),
     spec("exists", -2, Keys::All, Data(Read, keys::count)),
     spec("expire", -3, Keys::First, Data(Update, expiry::expire::<1000, false>)),
@@ -86,9 +87,9 @@ pub(crate) static COMMANDS: &[Spec] = &[
     spec("pexpiretime", 2, Keys::First, Data(Read, expiry::ttl::<1, true>)),
     spec("ping", -1, Keys::None, Data(Read, introspection::ping)),
     spec("psetex", 4, Keys::First, Data(Overwrite, strings::setex::<1>)),
-    local("psubscribe", -2, Local::Subscription),
+    local("psubscribe", -2, Local::Subscribe(Topic::Pattern)),
     spec("pttl", 2, Keys::First, Data(Read, expiry::ttl::<1, false>)),
-    local("punsubscribe", -1, Local::Subscription),
+    local("punsubscribe", -1, Local::Unsubscribe(Topic::Pattern)),
     control("quit", -1, Control::Quit),
     spec("rename", 3, Keys::FirstTwo, Data(Update, keys::rename)),
     spec("renamenx", 3, Keys::FirstTwo, Data(Update, keys::renamenx)),
@@ -103,14 +104,14 @@ pub(crate) static COMMANDS: &[Spec] = &[
     spec("setnx", 3, Keys::First, Data(Update, strings::msetnx)),
     spec("setrange", 4, Keys::First, Data(Update, strings::setrange)),
     spec("strlen", 2, Keys::First, Data(Read, strings::strlen)),
-    local("subscribe", -2, Local::Subscription),
+    local("subscribe", -2, Local::Subscribe(Topic::Channel)),
     spec("substr", 4, Keys::First, Data(Read, strings::getrange)),
     spec("time", 1, Keys::None, Data(Read, introspection::time)),
     spec("touch", -2, Keys::All, Data(Read, keys::count)),
     spec("ttl", 2, Keys::First, Data(Read, expiry::ttl::<1000, false>)),
     spec("type", 2, Keys::First, Data(Read, keys::type_of)),
     spec("unlink", -2, Keys::All, Data(Update, keys::delete)),
-    local("unsubscribe", -1, Local::Subscription),
+    local("unsubscribe", -1, Local::Unsubscribe(Topic::Channel)),
     local("unwatch", 1, Local::Unwatch),
     local("wait", 3, Local::Wait),
     spec("watch", -2, Keys::All, Handler::Control(Control::Watch)),

@@ -57,7 +57,7 @@ impl Connection {
                 Ok(Reply::OK)
             }
             Local::Sentinel => Box::pin(self.sentinel(args)).await,
-            Local::Subscription => {
+            Local::Subscribe(_) | Local::Unsubscribe(_) => {
                 Err(Reply::error("ERR Command not allowed inside a transaction"))
             }
             Local::Unwatch => {

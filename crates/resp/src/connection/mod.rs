@@ -225,9 +225,9 @@ impl Connection {
             _ if self.multi.is_open() => self.multi.queue(spec, args).map(Unit::Ready),
             Handler::Data(..) => Call::new(spec, args, self.session.database).map(Unit::Call),
             Handler::Eval { .. } => Box::pin(self.unit(spec, args, self.session.database)).await,
-            Handler::Local(Local::Subscription) => {
+            Handler::Local(Local::Subscribe(topic) | Local::Unsubscribe(topic)) => {
                 Box::pin(self.execute_pending()).await?;
-                return Box::pin(self.change_subscriptions(spec.name, &args[1..])).await;
+                return Box::pin(self.change_subscriptions(spec, topic, &args[1..])).await;
             }
             Handler::Range(_) | Handler::Local(_) => {
                 Box::pin(self.execute_pending()).await?;
@@ -288,10 +288,7 @@ impl Connection {
         database: Database,
     ) -> Result<Unit, Reply> {
         match spec.handler {
-            Handler::Eval {
-                by_hash,
-                is_read_only,
-            } => self.eval(args, by_hash, is_read_only, database).await,
+            Handler::Eval { by, is_read_only } => self.eval(args, by, is_read_only, database).await,
             _ => Call::new(spec, args, database).map(Unit::Call),
         }
     }

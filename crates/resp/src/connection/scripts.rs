@@ -1,4 +1,4 @@
-//! `EVAL` and its kin, and `SCRIPT`.
+//! `EVAL`, `EVALSHA`, their read-only forms, and `SCRIPT`.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use catena_proto::range::KeyRange;
 
 use super::Connection;
 use crate::commands::introspection::script_keys;
-use crate::commands::{Outcome, bad_subcommand, word};
+use crate::commands::{Outcome, ScriptBy, bad_subcommand, word};
 use crate::keyspace::Database;
 use crate::lua::Script;
 use crate::reply::Reply;
@@ -25,19 +25,19 @@ impl Connection {
     pub(super) async fn eval(
         &mut self,
         args: Vec<Bytes>,
-        by_hash: bool,
+        by: ScriptBy,
         is_read_only: bool,
         database: Database,
     ) -> Result<Unit, Reply> {
         let no_script = || Reply::error("NOSCRIPT No matching script. Please use EVAL.");
-        if by_hash && args[1].len() != 40 {
+        if by == ScriptBy::Hash && args[1].len() != 40 {
             return Err(no_script());
         }
         let keys = script_keys(&args)?.to_vec();
-        let script = match (by_hash, &self.recent_script) {
-            (true, _) => self.find_script(&args[1]).await?.ok_or_else(no_script)?,
-            (false, Some(recent)) if recent.source == args[1] => Arc::clone(recent),
-            (false, _) => {
+        let script = match (by, &self.recent_script) {
+            (ScriptBy::Hash, _) => self.find_script(&args[1]).await?.ok_or_else(no_script)?,
+            (ScriptBy::Source, Some(recent)) if recent.source == args[1] => Arc::clone(recent),
+            (ScriptBy::Source, _) => {
                 let script = Arc::new(Script::new(args[1].clone()));
                 let (executor, owner) = (self.executor()?, self.access.script_owner());
                 match executor

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Connection;
 use crate::Denied;
-use crate::commands::{Spec, glob, wrong_arity};
+use crate::commands::{Handler, Local, Spec, Topic, glob, wrong_arity};
 use crate::reply::{Protocol, Reply};
 use crate::sentinel::{Event, View};
 use crate::store::is_blocked;
@@ -59,16 +59,15 @@ impl Subscriptions {
         }
     }
 
-    fn of(&mut self, command: &str) -> &mut BTreeSet<Bytes> {
-        if command.starts_with('p') {
-            &mut self.patterns
-        } else {
-            &mut self.channels
+    fn of(&mut self, topic: Topic) -> &mut BTreeSet<Bytes> {
+        match topic {
+            Topic::Channel => &mut self.channels,
+            Topic::Pattern => &mut self.patterns,
         }
     }
 
     /// Returns the reason to refuse a subscription to `names`.
-    fn check(&mut self, command: &str, names: &[Bytes]) -> Result<(), Reply> {
+    fn check(&mut self, command: &str, topic: Topic, names: &[Bytes]) -> Result<(), Reply> {
         let too_many = || {
             Reply::error(format!(
                 "ERR a connection may have at most {SUBSCRIPTIONS_MAX} subscriptions: use \
@@ -78,14 +77,14 @@ impl Subscriptions {
         if names.len() > SUBSCRIPTIONS_MAX {
             return Err(too_many());
         }
-        let is_pattern = command.starts_with('p');
+        let is_pattern = topic == Topic::Pattern;
         if !names.iter().all(|name| is_event(name, is_pattern)) {
             return Err(Reply::error(format!(
                 "ERR unknown command '{command}': Catena does not support pub/sub, except for \
                  Sentinel's events; follow keys with `catena watch`, or the watches of the gRPC API"
             )));
         }
-        let subscribed = self.of(command);
+        let subscribed = self.of(topic);
         let added = names.iter().filter(|name| !subscribed.contains(*name));
         if added.count() + self.count() > SUBSCRIPTIONS_MAX {
             return Err(too_many());
@@ -176,11 +175,13 @@ impl Connection {
     /// name. No unit may be pending.
     pub(super) async fn change_subscriptions(
         &mut self,
-        command: &'static str,
+        spec: &Spec,
+        topic: Topic,
         names: &[Bytes],
     ) -> io::Result<()> {
-        let is_adding = !command.contains("unsubscribe");
-        if is_adding && let Err(refusal) = self.session.subscriptions.check(command, names) {
+        let command = spec.name;
+        let is_adding = matches!(spec.handler, Handler::Local(Local::Subscribe(_)));
+        if is_adding && let Err(refusal) = self.session.subscriptions.check(command, topic, names) {
             self.send(Err(refusal));
             return Ok(());
         }
@@ -189,13 +190,13 @@ impl Connection {
             self.session.subscriptions.seen = Some(self.listener.sentinel.view());
         }
         self.tally.on_reply(&Reply::OK, Instant::now());
-        let subscribed = Vec::from_iter(self.session.subscriptions.of(command).iter().cloned());
+        let subscribed = Vec::from_iter(self.session.subscriptions.of(topic).iter().cloned());
         let names = if names.is_empty() { &subscribed } else { names };
         if names.is_empty() {
             self.confirm(command, Reply::Null);
         }
         for name in names {
-            let subscribed = self.session.subscriptions.of(command);
+            let subscribed = self.session.subscriptions.of(topic);
             if is_adding {
                 // A copy, because an argument may share the buffer of a large input.
                 subscribed.insert(Bytes::copy_from_slice(name));
@@ -222,9 +223,11 @@ impl Connection {
         if self.session.subscriptions.count() == 0 || self.session.protocol == Protocol::Resp3 {
             return None;
         }
+        if let Handler::Local(Local::Subscribe(_) | Local::Unsubscribe(_)) = spec.handler {
+            return None;
+        }
         Some(match spec.name {
             "quit" | "reset" => return None,
-            name if name.ends_with("subscribe") => return None,
             "ping" if args.len() > 2 => wrong_arity("ping"),
             "ping" => {
                 let message = args.get(1).cloned().unwrap_or_default();

@@ -99,6 +99,14 @@ pub struct Parser {
     searched: usize,
 }
 
+/// The line that starts a command or an argument, such as `*3` or `$5`.
+enum Header {
+    /// The end of the line has not arrived.
+    Incomplete,
+    Number(i64),
+    NotANumber,
+}
+
 impl Parser {
     /// Removes the next command from `input`. Returns `None` if it needs more input, and never an
     /// empty command.
@@ -115,10 +123,16 @@ impl Parser {
                 return Ok(None);
             };
             if first == b'*' {
-                let Some(count) = self.header(input, "too big mbulk count string")? else {
-                    return Ok(None);
-                };
-                self.begin_command(count, limits)?;
+                match self.header(input, "too big mbulk count string")? {
+                    Header::Incomplete => return Ok(None),
+                    Header::Number(count) if count <= limits.arguments_max => {
+                        self.begin_command(count);
+                    }
+                    Header::Number(..=0x7fff_ffff) => {
+                        return malformed("unauthenticated multibulk length");
+                    }
+                    _ => return malformed("invalid multibulk length"),
+                }
                 continue;
             }
             let Some(end) = self.line_end(input, "too big inline request")? else {
@@ -170,16 +184,9 @@ impl Parser {
         }
     }
 
-    fn begin_command(&mut self, count: Option<i64>, limits: &Limits) -> Result<(), ProtocolError> {
-        match count {
-            Some(count) if count <= limits.arguments_max => {
-                self.args_left = usize::try_from(count).unwrap_or(0);
-                self.args = Vec::with_capacity(self.args_left.min(16));
-                Ok(())
-            }
-            Some(..=0x7fff_ffff) => malformed("unauthenticated multibulk length"),
-            _ => malformed("invalid multibulk length"),
-        }
+    fn begin_command(&mut self, count: i64) {
+        self.args_left = usize::try_from(count).unwrap_or(0);
+        self.args = Vec::with_capacity(self.args_left.min(16));
     }
 
     /// Consumes the next argument in one step if it is small, valid and complete, as most are.
@@ -239,15 +246,15 @@ impl Parser {
             return Ok(None);
         };
         let length = match self.header(input, "too big bulk count string")? {
-            None => return Ok(None),
-            Some(_) if first != b'$' => {
+            Header::Incomplete => return Ok(None),
+            _ if first != b'$' => {
                 return malformed(format!("expected '$', got '{}'", char::from(first)));
             }
-            Some(Some(length)) if (0..=limits.argument_bytes_max).contains(&length) => {
+            Header::Number(length) if (0..=limits.argument_bytes_max).contains(&length) => {
                 length as usize
             }
-            Some(Some(0..=0x2000_0000)) => return malformed("unauthenticated bulk length"),
-            Some(_) => return malformed("invalid bulk length"),
+            Header::Number(0..=0x2000_0000) => return malformed("unauthenticated bulk length"),
+            _ => return malformed("invalid bulk length"),
         };
         if length > VALUE_BYTES_MAX {
             self.skip(ProtocolError::ArgumentTooLarge);
@@ -259,19 +266,15 @@ impl Parser {
         Ok(Some(length))
     }
 
-    /// Consumes a line of a type byte and a number. The inner `None` means that it is no number.
-    fn header(
-        &mut self,
-        input: &mut BytesMut,
-        too_long: &str,
-    ) -> Result<Option<Option<i64>>, ProtocolError> {
+    /// Consumes a line of a type byte and a number.
+    fn header(&mut self, input: &mut BytesMut, too_long: &str) -> Result<Header, ProtocolError> {
         let Some(end) = self.line_end(input, too_long)? else {
-            return Ok(None);
+            return Ok(Header::Incomplete);
         };
         let digits = input.get(1..end).and_then(|line| line.strip_suffix(b"\r"));
         let number = digits.and_then(parse_integer);
         input.advance(end + 1);
-        Ok(Some(number))
+        Ok(number.map_or(Header::NotANumber, Header::Number))
     }
 
     /// Returns the position of the first line feed.
