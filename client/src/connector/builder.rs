@@ -7,7 +7,7 @@ use catena_proto::access::Token;
 use rustls::pki_types::ServerName;
 use tonic::codegen::http::HeaderValue;
 
-use super::reload::{Input, Reloading, Source};
+use super::reload::{Input, LoadError, Reloading, Source};
 use super::tls::Tls;
 use super::{Connector, Secure};
 use crate::{Cause, Error};
@@ -102,26 +102,25 @@ impl ConnectorBuilder {
             return Ok(Connector::default());
         }
         let secure = self.into_secure();
-        let secure = secure.map_err(|why| Error::Failed(Cause::Invalid(why)))?;
+        let secure = secure.map_err(|why| Error::Failed(Cause::Invalid(why.to_string())))?;
         Ok(Connector {
             secure: Some(Arc::new(secure)),
             transport: None,
         })
     }
 
-    fn into_secure(self) -> Result<Secure, String> {
+    fn into_secure(self) -> Result<Secure, LoadError> {
         if !self.has_ca() {
             let what = match (&self.token, &self.identity) {
                 (Some(_), _) => "a token is never sent in plaintext",
                 (None, Some(_)) => "a client certificate needs TLS",
                 (None, None) => "a server name needs TLS",
             };
-            return Err(format!("{what}: give the cluster's CA certificate too"));
+            return Err(LoadError::NoCa(what));
         }
-        let server_name = self.server_name.map(|name| {
-            super::tls::server_name(name.trim())
-                .ok_or("the server name is not a host name or an IP address: omit scheme and port")
-        });
+        let server_name = self
+            .server_name
+            .map(|name| super::tls::server_name(name.trim()).ok_or(LoadError::ServerName));
         let server_name: Option<ServerName<'static>> = server_name.transpose()?;
         let token = self
             .token
@@ -135,7 +134,7 @@ impl ConnectorBuilder {
 }
 
 /// Returns the `authorization` header of a token.
-fn bearer(input: &Input) -> Result<HeaderValue, String> {
+fn bearer(input: &Input) -> Result<HeaderValue, LoadError> {
     let token = input.text.parse::<Token>();
     let token = token.map_err(|why| input.error(format_args!("expected one token; {why}")))?;
     let header = HeaderValue::from_str(&format!("Bearer {}", token.expose()));

@@ -16,6 +16,26 @@ use tokio::time::Instant;
 
 use crate::limits::RELOAD_TIMEOUT;
 
+/// The reason why a connector's certificates, key or token cannot be used.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) enum LoadError {
+    #[error("cannot read {0:?}: {1}")]
+    Unreadable(Source, String),
+    #[error("{0:?}: {1}")]
+    Invalid(Source, String),
+    /// A setting needs TLS, for this reason.
+    #[error("{0}: give the cluster's CA certificate too")]
+    NoCa(&'static str),
+    #[error("this system has no CA certificates: give the cluster's CA certificate")]
+    NoSystemCas,
+    #[error("the server name is not a host name or an IP address: omit scheme and port")]
+    ServerName,
+    #[error(transparent)]
+    Rustls(#[from] rustls::Error),
+    #[error(transparent)]
+    Panicked(Arc<tokio::task::JoinError>),
+}
+
 /// A file or a constant that holds a certificate, key or token. `Debug` hides the contents.
 #[derive(Clone)]
 pub(super) struct Source {
@@ -41,12 +61,12 @@ impl Source {
         Self { kind, origin }
     }
 
-    fn to_input(&self) -> Result<Input, String> {
+    fn to_input(&self) -> Result<Input, LoadError> {
         let text = match &self.origin {
             Origin::File(path) => text::read_file(path, limits::CONFIG),
             Origin::Memory(bytes) => text::read(&bytes[..], limits::CONFIG),
         };
-        let text = text.map_err(|why| format!("cannot read {self:?}: {why}"))?;
+        let text = text.map_err(|why| LoadError::Unreadable(self.clone(), why.to_string()))?;
         Ok(Input {
             source: self.clone(),
             text: catena_input::pem::normalize(&text),
@@ -82,13 +102,13 @@ pub(super) struct Input {
 }
 
 impl Input {
-    /// Returns an error message that names the source.
-    pub(super) fn error(&self, why: impl fmt::Display) -> String {
-        format!("{:?}: {why}", self.source)
+    /// Returns the error for a text that cannot be used.
+    pub(super) fn error(&self, why: impl fmt::Display) -> LoadError {
+        LoadError::Invalid(self.source.clone(), why.to_string())
     }
 
     /// Returns the current text. A pipe can be read only once, so it keeps its first text.
-    fn reread(&self) -> Result<Self, String> {
+    fn reread(&self) -> Result<Self, LoadError> {
         match &self.source.origin {
             Origin::File(path)
                 if path
@@ -103,7 +123,7 @@ impl Input {
     }
 }
 
-type Parse<T> = Box<dyn Fn(&[Input]) -> Result<T, String> + Send + Sync>;
+type Parse<T> = Box<dyn Fn(&[Input]) -> Result<T, LoadError> + Send + Sync>;
 
 /// A value that follows its files. While they are unusable, it keeps the last good value.
 pub(super) struct Reloading<T> {
@@ -131,8 +151,8 @@ impl<T: Clone + Send + 'static> Reloading<T> {
     /// Reads and parses the sources. This function blocks.
     pub(super) fn load(
         sources: Vec<Source>,
-        parser: impl Fn(&[Input]) -> Result<T, String> + Send + Sync + 'static,
-    ) -> Result<Self, String> {
+        parser: impl Fn(&[Input]) -> Result<T, LoadError> + Send + Sync + 'static,
+    ) -> Result<Self, LoadError> {
         let inputs: Result<Vec<_>, _> = sources.iter().map(Source::to_input).collect();
         let inputs = inputs?;
         let latest = Latest {
@@ -193,7 +213,7 @@ impl<T: Clone + Send + 'static> Reloading<T> {
 impl<T> Reloader<T> {
     fn reload(&mut self, latest: &Mutex<Latest<T>>) {
         let started = Instant::now();
-        match self.parse_if_changed() {
+        match self.parse_if_changed().map_err(|why| why.to_string()) {
             Ok(value) => {
                 self.logged = None;
                 if let Some(value) = value {
@@ -209,7 +229,7 @@ impl<T> Reloader<T> {
         latest.lock().checked = Some(started);
     }
 
-    fn parse_if_changed(&mut self) -> Result<Option<T>, String> {
+    fn parse_if_changed(&mut self) -> Result<Option<T>, LoadError> {
         let inputs: Result<Vec<_>, _> = self.inputs.iter().map(Input::reread).collect();
         let inputs = inputs?;
         if inputs
@@ -238,7 +258,7 @@ mod tests {
                 .text
                 .trim()
                 .parse::<u8>()
-                .map_err(|why| why.to_string())
+                .map_err(|why| inputs[0].error(why))
         };
         write("\u{feff}  1\r\n");
         let number = Reloading::load(vec![Source::file("number", &path)], parser).expect("valid");

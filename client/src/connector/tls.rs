@@ -15,7 +15,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{CertificateError, ClientConfig, RootCertStore};
 use tokio::sync::OnceCell;
 
-use super::reload::{Input, Reloading, Source};
+use super::reload::{Input, LoadError, Reloading, Source};
 use crate::SecurityFailure;
 
 /// The source of a connector's rustls configuration.
@@ -32,7 +32,7 @@ impl Tls {
         cas: Vec<Source>,
         with_system_roots: bool,
         identity: Option<[Source; 2]>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, LoadError> {
         let base = if with_system_roots {
             system_roots()
         } else {
@@ -49,15 +49,17 @@ impl Tls {
 
     /// Returns the configuration as of at most `age_max` ago. It is the same `Arc` until a file
     /// changes.
-    pub(super) async fn config(&self, age_max: Duration) -> Result<Arc<ClientConfig>, String> {
-        static SYSTEM: OnceCell<Result<Arc<ClientConfig>, String>> = OnceCell::const_new();
+    pub(super) async fn config(&self, age_max: Duration) -> Result<Arc<ClientConfig>, LoadError> {
+        static SYSTEM: OnceCell<Result<Arc<ClientConfig>, LoadError>> = OnceCell::const_new();
         match self {
             Self::Configured(config) => Ok(config.current(age_max).await),
             Self::System => {
                 let load = async || {
                     let config =
                         tokio::task::spawn_blocking(|| client_config(system_roots(), &[], &[]));
-                    config.await.unwrap_or_else(|why| Err(why.to_string()))
+                    config
+                        .await
+                        .unwrap_or_else(|why| Err(LoadError::Panicked(why.into())))
                 };
                 SYSTEM.get_or_init(load).await.clone()
             }
@@ -83,7 +85,7 @@ fn client_config(
     mut roots: RootCertStore,
     cas: &[Input],
     identity: &[Input],
-) -> Result<Arc<ClientConfig>, String> {
+) -> Result<Arc<ClientConfig>, LoadError> {
     for ca in cas {
         for der in certificates(ca)? {
             let added = roots.add(der);
@@ -91,12 +93,11 @@ fn client_config(
         }
     }
     if roots.is_empty() {
-        return Err("this system has no CA certificates: give the cluster's CA certificate".into());
+        return Err(LoadError::NoSystemCas);
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|why| why.to_string())?
+        .with_safe_default_protocol_versions()?
         .with_root_certificates(roots);
     let mut config = match identity {
         [cert, key] => {
@@ -127,7 +128,7 @@ fn client_config(
 /// The PEM reader's own error is left out, because it can quote a line of a key.
 const MALFORMED: &str = "a PEM block is truncated or corrupt: copy the file again";
 
-fn certificates(input: &Input) -> Result<Vec<CertificateDer<'static>>, String> {
+fn certificates(input: &Input) -> Result<Vec<CertificateDer<'static>>, LoadError> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(input.text.as_bytes()).collect();
     match all {
         Ok(all) if all.is_empty() => Err(input
@@ -137,7 +138,7 @@ fn certificates(input: &Input) -> Result<Vec<CertificateDer<'static>>, String> {
     }
 }
 
-fn private_key(input: &Input) -> Result<PrivateKeyDer<'static>, String> {
+fn private_key(input: &Input) -> Result<PrivateKeyDer<'static>, LoadError> {
     if input.text.contains("ENCRYPTED PRIVATE KEY") || input.text.contains("4,ENCRYPTED") {
         return Err(input.error("the private key is encrypted: remove its passphrase"));
     }

@@ -39,22 +39,33 @@ pub(crate) fn seal(path: &str, format: u8, payload: &[u8]) -> Bytes {
     out.into()
 }
 
-/// Checks the envelope and decodes its payload. The error describes the corruption.
-pub(crate) fn open<M: Message + Default>(path: &str, bytes: &Bytes) -> Result<M, String> {
+/// The reason why an object is corrupt.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OpenError {
+    #[error("it does not start like a backup object")]
+    Magic,
+    #[error("it has format {0}, and this release reads formats {FORMAT} to {FORMAT_MERGES}")]
+    Format(u8),
+    #[error("its checksum does not match")]
+    Checksum,
+    #[error(transparent)]
+    Payload(#[from] prost::DecodeError),
+}
+
+/// Checks the envelope and decodes its payload.
+pub(crate) fn open<M: Message + Default>(path: &str, bytes: &Bytes) -> Result<M, OpenError> {
     if bytes.len() < HEADER_BYTES || !bytes.starts_with(MAGIC) {
-        return Err("it does not start like a backup object".into());
+        return Err(OpenError::Magic);
     }
     let format = bytes[MAGIC.len()];
     if !(FORMAT..=FORMAT_MERGES).contains(&format) {
-        return Err(format!(
-            "it has format {format}, and this release reads formats {FORMAT} to {FORMAT_MERGES}"
-        ));
+        return Err(OpenError::Format(format));
     }
     let payload = bytes.slice(HEADER_BYTES..);
     if bytes[MAGIC.len() + 1..HEADER_BYTES] != checksum(path, &payload) {
-        return Err("its checksum does not match".into());
+        return Err(OpenError::Checksum);
     }
-    M::decode(payload).map_err(|why| why.to_string())
+    Ok(M::decode(payload)?)
 }
 
 /// A log segment.

@@ -31,6 +31,21 @@ pub(super) struct SignedTable {
     pub(super) signature: Bytes,
 }
 
+/// The reason why the file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Unusable {
+    #[error(transparent)]
+    Unreadable(#[from] io::Error),
+    #[error("it has format {0}, and this release reads up to {FORMAT}")]
+    NewerFormat(u8),
+    #[error("it is corrupt")]
+    Corrupt,
+    #[error("it belongs to another cluster")]
+    OtherCluster,
+    #[error("its contents are invalid")]
+    Invalid,
+}
+
 /// The table file of one data directory.
 #[derive(Clone, Debug)]
 pub(super) struct TableFile {
@@ -48,20 +63,18 @@ impl TableFile {
         self.dir.join(NAME)
     }
 
-    /// Returns the stored table, `None` if there is no file, or the reason why it is unusable.
-    pub(super) fn read_table(&self) -> Result<Option<SignedTable>, String> {
-        let Some(bytes) = read_if_exists(&self.dir, NAME).map_err(|why| why.to_string())? else {
+    /// Returns the stored table, or `None` if there is no file.
+    pub(super) fn read_table(&self) -> Result<Option<SignedTable>, Unusable> {
+        let Some(bytes) = read_if_exists(&self.dir, NAME)? else {
             return Ok(None);
         };
         if let Some(format) = newer_format(&bytes) {
-            return Err(format!(
-                "it has format {format}, and this release reads up to {FORMAT}"
-            ));
+            return Err(Unusable::NewerFormat(format));
         }
-        let contents = verified_contents(&bytes).ok_or("it is corrupt")?;
+        let contents = verified_contents(&bytes).ok_or(Unusable::Corrupt)?;
         let contents = contents.strip_prefix(&self.cluster.to_bytes());
-        let contents = contents.ok_or("it belongs to another cluster")?;
-        Ok(Some(parse(contents).ok_or("its contents are invalid")?))
+        let contents = contents.ok_or(Unusable::OtherCluster)?;
+        Ok(Some(parse(contents).ok_or(Unusable::Invalid)?))
     }
 
     /// Replaces the file atomically and durably. A file of a newer release is kept under another
@@ -124,7 +137,7 @@ mod tests {
     fn stored() -> (tempfile::TempDir, TableFile, SignedTable) {
         let dir = tempfile::tempdir().expect("a directory");
         let file = TableFile::new(dir.path(), ClusterId::new(5));
-        assert_eq!(file.read_table(), Ok(None));
+        assert_eq!(file.read_table().expect("no error"), None);
         let mut table = AccessTable::default();
         table.version.number = 7;
         let table = SignedTable {
@@ -138,20 +151,19 @@ mod tests {
     #[test]
     fn table_is_private_and_loads_only_intact_and_in_its_cluster() {
         let (dir, file, table) = stored();
-        assert_eq!(file.read_table(), Ok(Some(table)));
+        assert_eq!(file.read_table().expect("usable"), Some(table));
         let permissions = file.path().metadata().expect("a file").permissions();
         assert_eq!(permissions.mode() & 0o077, 0);
         let foreign = TableFile::new(dir.path(), ClusterId::new(6)).read_table();
-        assert_eq!(foreign, Err("it belongs to another cluster".to_owned()));
+        assert!(matches!(foreign, Err(Unusable::OtherCluster)));
         let intact = std::fs::read(file.path()).expect("readable");
         for at in 0..intact.len() {
             let mut flipped = intact.clone();
             flipped[at] ^= 1;
             for corrupt in [&flipped[..], &intact[..at]] {
                 std::fs::write(file.path(), corrupt).expect("written");
-                assert_eq!(
-                    file.read_table(),
-                    Err("it is corrupt".to_owned()),
+                assert!(
+                    matches!(file.read_table(), Err(Unusable::Corrupt)),
                     "byte {at}"
                 );
             }
@@ -163,9 +175,9 @@ mod tests {
         let (dir, file, table) = stored();
         let newer = [MAGIC, &[FORMAT + 1], b"anything"].concat();
         std::fs::write(file.path(), &newer).expect("written");
-        assert!(file.read_table().is_err_and(|why| why.contains("format 2")));
+        assert!(matches!(file.read_table(), Err(Unusable::NewerFormat(2))));
         file.write_table(&table).expect("written");
-        assert_eq!(file.read_table(), Ok(Some(table)));
+        assert_eq!(file.read_table().expect("usable"), Some(table));
         let aside = std::fs::read(dir.path().join("access.format-2"));
         assert_eq!(aside.expect("kept"), newer);
     }

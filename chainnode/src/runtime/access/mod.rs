@@ -50,7 +50,7 @@ impl AccessStore {
             .unwrap_or_else(|why| {
                 tracing::error!(
                     file = %file.path().display(),
-                    why,
+                    why = why.to_string(),
                     "cannot use the stored access table; this node knows no users or revoked \
                      certificates until a master or a peer sends the table"
                 );
@@ -84,6 +84,7 @@ impl AccessStore {
                 () = lifecycle.closed() => return,
             }
             while let Err(why) = self.write_newest(&storage).await {
+                let why = why.to_string();
                 if logged.is_new(&why) {
                     tracing::error!(
                         why,
@@ -100,7 +101,7 @@ impl AccessStore {
         }
     }
 
-    async fn write_newest(&self, storage: &Arc<Storage>) -> Result<(), String> {
+    async fn write_newest(&self, storage: &Arc<Storage>) -> std::io::Result<()> {
         let newest = self.newest.lock().clone();
         let Some(table) = newest.filter(|latest| self.written.lock().as_ref() != Some(latest))
         else {
@@ -113,8 +114,7 @@ impl AccessStore {
                 .lend_to_file(|| file.write_table(&table))
                 .map(|()| table)
         });
-        let written = writing.await.map_err(|panicked| panicked.to_string())?;
-        let written = written.map_err(|why| why.to_string())?;
+        let written = writing.await.map_err(std::io::Error::other)??;
         let table = Arc::clone(&written.table);
         *self.written.lock() = Some(written);
         self.stored.send_replace(Some(table));

@@ -15,7 +15,7 @@ use catena_proto::conversion::config::ParsedDelta;
 use catena_proto::ids::{ClusterId, Generation, NodeId};
 use catena_proto::report::ItemRefused;
 use catena_proto::{limits, snapshot};
-use catena_snapshots::SnapshotStore;
+use catena_snapshots::{SnapshotStore, StoreError};
 use parking_lot::Mutex;
 
 use super::fault_switch::{FaultSwitch, Mode};
@@ -38,6 +38,17 @@ const POLL_CREATING_EVERY: Duration = Duration::from_millis(100);
 /// The file that holds the restore fence: the generation beyond which the restored masters
 /// continue. It exists only while the node waits for their first config.
 const RESTORE_FENCE_FILE: &str = "testimony";
+
+/// The reason why a full config was not loaded.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LoadError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Refused(#[from] AcceptError),
+    #[error(transparent)]
+    Panicked(#[from] tokio::task::JoinError),
+}
 
 /// Returns the newest intact config in `dir`. Corrupt files are logged and skipped.
 pub(crate) fn load_newest_config(dir: &Path, cluster: ClusterId) -> Option<ClusterConfig> {
@@ -327,7 +338,7 @@ impl ConfigStore {
                     Err(why) if !has_logged => {
                         has_logged = true;
                         tracing::warn!(
-                            why,
+                            why = why.to_string(),
                             "cannot read the snapshot store; serving with the current config"
                         );
                     }
@@ -344,16 +355,14 @@ impl ConfigStore {
     }
 
     /// Accepts the store's newest config. Returns true if it was newer than the current one.
-    ///
-    /// # Errors
-    /// A message if the store is unreachable or its config is refused. Serving is not affected.
+    /// An error does not affect serving.
     pub(crate) async fn read_store(
         self: &Arc<Self>,
         store: &SnapshotStore,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, LoadError> {
         let held = self.ctx.topology.config().position;
         let found = store.newest(self.ctx.identity.cluster, held).await;
-        match found.map_err(|why| why.to_string())? {
+        match found? {
             None => Ok(false),
             Some(newer) => self.accept_async(newer, "snapshot").await,
         }
@@ -361,28 +370,28 @@ impl ConfigStore {
 
     /// Like [`ConfigStore::read_store`] with a short timeout, for a caller that falls back to a
     /// master.
-    pub(crate) async fn try_store(self: &Arc<Self>, store: &SnapshotStore) -> Result<bool, String> {
+    pub(crate) async fn try_store(
+        self: &Arc<Self>,
+        store: &SnapshotStore,
+    ) -> Result<bool, LoadError> {
         let read = tokio::time::timeout(store.head_start(), self.read_store(store));
-        let slow = |_| catena_snapshots::StoreError::Slow(store.head_start()).to_string();
+        let slow = |_| StoreError::Slow(store.head_start());
         read.await.map_err(slow)?
     }
 
     /// Runs [`ConfigStore::accept`] on a blocking thread. Returns true if the config was accepted.
-    ///
-    /// # Errors
-    /// A message with the reason. A config that has been superseded meanwhile is not an error.
+    /// A config that has been superseded meanwhile is not an error.
     pub(crate) async fn accept_async(
         self: &Arc<Self>,
         offered: ClusterConfig,
         source: &'static str,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, LoadError> {
         let configs = Arc::clone(self);
         let accepting = tokio::task::spawn_blocking(move || configs.accept(&offered, source));
-        match accepting.await {
-            Ok(Ok(())) => Ok(true),
-            Ok(Err(AcceptError::Older { .. })) => Ok(false),
-            Ok(Err(why)) => Err(why.to_string()),
-            Err(panicked) => Err(panicked.to_string()),
+        match accepting.await? {
+            Ok(()) => Ok(true),
+            Err(AcceptError::Older { .. }) => Ok(false),
+            Err(why) => Err(why.into()),
         }
     }
 }

@@ -203,7 +203,7 @@ impl Control {
         let reading = self.configs.try_store(store);
         tokio::select! {
             read = reading => if let Err(why) = read {
-                tracing::warn!(why, "cannot read the first config from the snapshot store; requesting it from a master");
+                tracing::warn!(why = why.to_string(), "cannot read the first config from the snapshot store; requesting it from a master");
             },
             () = self.ctx.lifecycle.closed() => {}
         }
@@ -298,7 +298,7 @@ impl Control {
                     );
                 }
                 Err(why) => tracing::warn!(
-                    why,
+                    why = why.to_string(),
                     "cannot read the snapshot store; fetching the config from the master"
                 ),
             }

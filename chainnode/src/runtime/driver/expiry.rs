@@ -16,7 +16,7 @@ use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::topology::{Shard, Topology};
 use crate::runtime::state::work::DriverInbox;
 use crate::runtime::storage::Storage;
-use crate::runtime::storage::read_pool::Lane;
+use crate::runtime::storage::read_pool::{Lane, PoolError};
 
 /// Interval between checks for garbage while there is none.
 const COLLECT_EVERY: Duration = Duration::from_secs(1);
@@ -45,7 +45,7 @@ pub(crate) async fn serve(ctx: Arc<ExpiryContext>, shard: ShardId, read: ExpiryR
     let found = in_pool(&ctx, search).await.inspect_err(|why| {
         tracing::error!(
             shard = shard.get(),
-            why,
+            why = why.to_string(),
             "cannot search the expiry index; retrying"
         );
     });
@@ -53,18 +53,27 @@ pub(crate) async fn serve(ctx: Arc<ExpiryContext>, shard: ShardId, read: ExpiryR
         .send_input(shard, Input::Due(read.response(found.ok())));
 }
 
+/// The reason why a job on the expiry index failed.
+#[derive(Debug, thiserror::Error)]
+enum JobError {
+    #[error(transparent)]
+    Pool(#[from] PoolError),
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+}
+
 async fn in_pool<T: Send + 'static>(
     ctx: &Arc<ExpiryContext>,
     job: impl FnOnce(&dyn Engine) -> Result<T, EngineError> + Send + 'static,
-) -> Result<T, String> {
+) -> Result<T, JobError> {
     let owner = Arc::clone(ctx);
-    let job = move || job(&*owner.storage.engine).map_err(|why| why.to_string());
+    let job = move || job(&*owner.storage.engine);
     let done = ctx
         .storage
         .read_pool
         .run_background(Lane::Expiry, job)
         .await;
-    done.map_err(|why| why.to_string())?
+    Ok(done??)
 }
 
 /// The garbage collector of one shard's expiry index.
@@ -104,7 +113,10 @@ pub(crate) async fn collect_garbage(ctx: Arc<ExpiryContext>) {
             && std::mem::take(&mut unflushed) >= FLUSH_ENTRIES_MIN
             && let Err(why) = in_pool(&ctx, |engine| engine.flush()).await
         {
-            tracing::warn!(why, "cannot flush removed entries of the expiry index");
+            tracing::warn!(
+                why = why.to_string(),
+                "cannot flush removed entries of the expiry index"
+            );
         }
         if collectors
             .values()
@@ -130,7 +142,11 @@ impl Collector {
                 collected.removed
             }
             Err(why) => {
-                tracing::warn!(shard = id.get(), why, "cannot clean the expiry index");
+                tracing::warn!(
+                    shard = id.get(),
+                    why = why.to_string(),
+                    "cannot clean the expiry index"
+                );
                 0
             }
         }

@@ -12,7 +12,7 @@ use futures::StreamExt;
 use super::ends::Ends;
 use super::fetch::CopyCheck;
 use super::fetch::LogSegment;
-use super::ledger::{Ledger, decode};
+use super::ledger::{InvalidTransaction, Ledger, decode};
 use super::pieces::{Piece, Planner};
 use super::{Backup, ShardPlan, unless_unavailable};
 use crate::catalog::Catalog;
@@ -249,13 +249,16 @@ impl Backup {
         Ok(ledger)
     }
 
-    /// Visits the records in (`after`, `last`]. An error of `visit` describes a corruption.
+    /// Visits the records in (`after`, `last`].
     async fn visit_log(
         &self,
         plan: &ShardPlan,
         mut after: Seq,
         last: Seq,
-        mut visit: impl FnMut(&RecordView<'_>, &LogSegment) -> Result<ControlFlow<()>, String>,
+        mut visit: impl FnMut(
+            &RecordView<'_>,
+            &LogSegment,
+        ) -> Result<ControlFlow<()>, InvalidTransaction>,
     ) -> Result<(), BackupError> {
         let listed = self.list_log(plan, after, last).await?;
         let mut segments = self.segments(&plan.owners, &listed);

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use catena_proto::conversion::ParseError;
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::internal::merge::MergeRecord;
 use catena_proto::internal::transaction::{
@@ -99,13 +100,12 @@ impl Ledger {
         self.named_by_copy.positions().chain(logged)
     }
 
-    /// Adds the next record, which is in `segment`. Returns the log time after it. The error
-    /// describes a malformed one.
+    /// Adds the next record, which is in `segment`. Returns the log time after it.
     pub(super) fn push(
         &mut self,
         view: &RecordView<'_>,
         segment: &LogSegment,
-    ) -> Result<LogTime, String> {
+    ) -> Result<LogTime, InvalidTransaction> {
         // A split or a merge record ends its segment.
         let (name, group) = (segment.name, segment.groups.last());
         let group = group.filter(|_| view.seq == name.last);
@@ -125,7 +125,7 @@ impl Ledger {
         self.push_transaction(view).map(|()| view.header.at)
     }
 
-    fn push_transaction(&mut self, view: &RecordView<'_>) -> Result<(), String> {
+    fn push_transaction(&mut self, view: &RecordView<'_>) -> Result<(), InvalidTransaction> {
         let Some(record) = decode(view)? else {
             return Ok(());
         };
@@ -178,14 +178,21 @@ impl Ledger {
     }
 }
 
-/// Returns a record's part in a transaction, if it has one. The error describes a malformed one.
-pub(super) fn decode(view: &RecordView<'_>) -> Result<Option<TransactionRecord>, String> {
+/// A record whose part in a transaction cannot be decoded, which makes its segment corrupt.
+#[derive(Debug, thiserror::Error)]
+#[error("its transaction at seq {0} is invalid: {1}")]
+pub(super) struct InvalidTransaction(Seq, ParseError);
+
+/// Returns a record's part in a transaction, if it has one.
+pub(super) fn decode(
+    view: &RecordView<'_>,
+) -> Result<Option<TransactionRecord>, InvalidTransaction> {
     let Some(payload) = view.transaction() else {
         return Ok(None);
     };
     // A copy, because a slice would keep its whole segment in memory.
     let record = TransactionRecord::decode(Bytes::copy_from_slice(payload.bytes));
-    let malformed = |why| format!("its transaction at seq {} is invalid: {why}", view.seq);
+    let malformed = |why| InvalidTransaction(view.seq, why);
     record.map(Some).map_err(malformed)
 }
 

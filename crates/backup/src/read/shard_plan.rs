@@ -11,7 +11,7 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 
 use super::fetch::{CopyCheck, LogSegment};
-use super::ledger::{Ledger, Merge};
+use super::ledger::{InvalidTransaction, Ledger, Merge};
 use super::{Backup, unless_unavailable};
 use crate::catalog::{Catalog, LogRun, log_time_before};
 use crate::lineage::{History, Owners};
@@ -127,8 +127,12 @@ struct Scan {
 }
 
 impl Scan {
-    /// Advances over the segment's records up to the time `to_ms`. The error describes a corruption.
-    fn advance(&mut self, segment: &LogSegment, to_ms: Option<u64>) -> Result<(), String> {
+    /// Advances over the segment's records up to the time `to_ms`.
+    fn advance(
+        &mut self,
+        segment: &LogSegment,
+        to_ms: Option<u64>,
+    ) -> Result<(), InvalidTransaction> {
         let plan = &mut self.plan;
         self.writer = segment.writer;
         for record in segment.groups.iter().flat_map(|group| group.views()) {

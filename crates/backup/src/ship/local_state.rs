@@ -18,7 +18,12 @@ pub(super) fn load(source: &dyn Source, store: &BackupStore) -> LocalState {
     let saved = source.saved_state().and_then(|bytes| {
         let opened = objects::open::<LocalState>(NAME, &bytes.into());
         opened
-            .inspect_err(|why| tracing::warn!(why, "ignoring the backup's corrupt state file"))
+            .inspect_err(|why| {
+                tracing::warn!(
+                    why = why.to_string(),
+                    "ignoring the backup's corrupt state file"
+                )
+            })
             .ok()
     });
     let saved = saved.filter(|saved| saved.store == store.address());
