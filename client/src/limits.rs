@@ -36,7 +36,8 @@ pub(crate) const WRITE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time after which an attempt is late, and the client asks other nodes whether its node has been
 /// removed. The masters remove a silent node soon after this time.
 pub(crate) const LATE_AFTER: Duration = Duration::from_millis(700);
-/// Interval between those requests. It bounds the delay that a client adds to such a failover.
+/// Interval between the requests for routes while an attempt is late. It bounds the delay that a
+/// client adds to such a failover.
 pub(crate) const LATE_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// Time after which a node with late responses is taken to be overloaded, since the masters would
 /// have removed a faulty one. Each further request for routes then waits for the pause first.
@@ -44,7 +45,8 @@ pub(crate) const LATE_REFRESH_FAST_FOR: Duration = Duration::from_secs(4);
 pub(crate) const LATE_REFRESH_PAUSE: Duration = Duration::from_secs(1);
 /// Maximum concurrent unary calls per chain, because each may hold a few MiB. Further calls wait.
 pub(crate) const UNARY_PER_CHAIN_MAX: usize = 64;
-/// The same per node. Calls to a blocked chain must leave room for the node's other chains.
+/// Maximum concurrent unary calls per node. Calls to a blocked chain must leave room for the node's
+/// other chains.
 pub(crate) const UNARY_IN_FLIGHT_MAX: usize = 4 * UNARY_PER_CHAIN_MAX;
 /// Maximum unary writes per node that may wait there for a stalled lock or an unavailable shard.
 /// Further ones wait in the client, so that a healthy chain always has permits left.
@@ -58,7 +60,8 @@ pub const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// Time after the client has learned of a split during which it expects refusals from it. A split
 /// normally takes a few commits.
 pub(crate) const SPLIT_GRACE: Duration = Duration::from_millis(250);
-/// The constant backoff during that time. A doubling one would outlast the split by as much again.
+/// The constant backoff during [`SPLIT_GRACE`]. A doubling backoff would outlast the split by as
+/// much again.
 pub(crate) const SPLIT_PAUSE: Duration = Duration::from_millis(4);
 /// Initial backoff before reconnecting.
 pub(crate) const RECONNECT_MIN: Duration = Duration::from_millis(20);
@@ -80,7 +83,8 @@ pub(crate) const REFUSAL_GRACE: Duration = Duration::from_secs(1);
 /// Maximum age of the certificates and token that a call on an open connection uses. A new
 /// connection always reads the files.
 pub(crate) const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// Time to wait for those files, after which their previous contents are used.
+/// Time to wait for a reload of the certificate and token files, after which their previous
+/// contents are used.
 pub(crate) const RELOAD_TIMEOUT: Duration = Duration::from_millis(250);
 /// The buffer between a socket and TLS. Without it, rustls reads 4 KiB per system call.
 pub(crate) const TLS_READ_BUFFER_BYTES: usize = 32 << 10;
@@ -131,10 +135,10 @@ pub(crate) const LOCK_WAIT_RETRY_MIN: Duration = Duration::from_millis(200);
 pub(crate) const TRANSACTION_SCAN_ROWS_MAX: usize = 10_000;
 /// Time by which a turn is prolonged if its holder still has to wait for one in a later shard.
 pub(crate) const TURN_NEXT_SHARD_WAIT: Duration = Duration::from_millis(250);
-/// The same for each later shard, after [`TURN_NEXT_SHARD_WAIT`] has been too short. It covers the
-/// second for which a younger turn can delay a request (rule Q8).
+/// Time by which a turn is prolonged for each later shard, after [`TURN_NEXT_SHARD_WAIT`] has been
+/// too short. It covers the second for which a younger turn can delay a request (rule Q8).
 pub(crate) const TURN_BUSY_SHARD_WAIT: Duration = Duration::from_millis(1250);
-/// Interval between the renewals of a long turn. The turn outlasts two that fail.
+/// Interval between the renewals of a long turn. A turn survives two failed renewals.
 pub(crate) const TURN_RENEWAL_INTERVAL: Duration = Duration::from_millis(700);
 /// Requests for one turn. A head sends a client's requests away if one of its turns has run out.
 pub(crate) const TURN_ATTEMPTS_MAX: u32 = 4;

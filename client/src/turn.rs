@@ -47,7 +47,7 @@ pub struct Claim {
     pub ranges: Vec<KeyRange>,
 }
 
-/// One request's standing in the queues of the heads, over all its tries.
+/// The age and past turns of one request, which it keeps across its attempts at the heads' queues.
 #[derive(Debug)]
 pub struct Contender {
     /// The time from which its age counts.
@@ -81,7 +81,7 @@ pub fn no_wait(mut batch: Batch) -> Batch {
 }
 
 impl Contender {
-    /// Creates the standing of a request whose first try began at `since`.
+    /// Creates the state of a request whose first attempt began at `since`.
     #[must_use]
     pub const fn new(since: Instant) -> Self {
         Self {

@@ -42,8 +42,8 @@ pub(crate) struct IndexGc {
     expired_to: ExpiryPosition,
     /// The cursor of the pass over the whole index; `None` between passes.
     pass: Option<ExpiryPosition>,
-    /// Estimated number of live entries: those that the last pass met, less those removed since by
-    /// the cursor that follows expiry.
+    /// Estimated number of live entries: the count of the last pass, minus the entries that the
+    /// expiry cursor has removed since.
     live: u64,
     /// Writes since the last pass began, weighted by [`garbage_weight`].
     garbage: u64,

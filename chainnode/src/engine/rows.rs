@@ -28,9 +28,9 @@ pub(super) fn checksum(key: &[u8], rest: &[u8]) -> u32 {
 /// Returns the error for a corrupt row under `key`.
 pub(super) fn corrupt(key: &[u8]) -> EngineError {
     let shown = &key[..key.len().min(KEY_SHOWN_BYTES_MAX)];
-    let cut = if shown.len() < key.len() { "…" } else { "" };
+    let ellipsis = if shown.len() < key.len() { "…" } else { "" };
     EngineError::Damaged {
-        key: format!("key \"{}\"{cut}", shown.escape_ascii()),
+        key: format!("key \"{}\"{ellipsis}", shown.escape_ascii()),
         row: Some(Bytes::copy_from_slice(key)),
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! Replicas of a busy shard are never at the same position. The caller therefore compares a key
 //! only if the local row stayed unchanged while the local position passed those of the peers, so
-//! that all digests describe the same moment. Each replica repairs only itself.
+//! that all digests describe the same state. Each replica repairs only itself.
 
 mod rate_limit;
 mod slots;

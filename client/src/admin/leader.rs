@@ -91,17 +91,18 @@ impl Masters {
                         last = located(&addr, &message);
                         refused.extend(api.unsupported.map(|why| (addr, why.to_owned())));
                     }
-                    MasterResult::TryNext(hint, message) => {
+                    MasterResult::TryNext(leader, message) => {
                         last = located(&addr, &message);
                         if SecurityFailure::of_message(&last).is_some() {
                             refused.insert(addr.clone(), last.clone());
                         }
-                        leaders.extend(hint.clone());
-                        if let Some(hint) = hint.filter(|hint| *hint != addr && redirects_left > 0)
+                        leaders.extend(leader.clone());
+                        if let Some(leader) =
+                            leader.filter(|leader| *leader != addr && redirects_left > 0)
                         {
                             redirects_left -= 1;
-                            next.retain(|other| *other != hint);
-                            next.push_front(hint);
+                            next.retain(|other| *other != leader);
+                            next.push_front(leader);
                         }
                     }
                 }
@@ -159,8 +160,8 @@ async fn call_master<C, T>(
         Ok(Err(status)) => status,
         Err(_) => Status::deadline_exceeded(format!("no response within {wait:?}")),
     };
-    if let Some(hint) = redirect::leader_of(&status) {
-        return MasterResult::TryNext(hint, status.message().to_owned());
+    if let Some(leader) = redirect::leader_of(&status) {
+        return MasterResult::TryNext(leader, status.message().to_owned());
     }
     let refusal = Refusal::from_status(&status);
     match SecurityFailure::of_reason(refusal.reason).filter(|_| !refusal.indefinite) {

@@ -1,4 +1,5 @@
-//! Attempts as unary calls: for what does not fit on a pipe, and for what a node must forward.
+//! Attempts as unary calls: for requests that are too large for a pipe, or that a node must
+//! forward.
 
 #![allow(clippy::disallowed_methods, reason = "runtime: timeouts")]
 

@@ -1,4 +1,4 @@
-//! Tells a response that arrives slowly from one that does not arrive.
+//! Distinguishes a response that arrives slowly from one that does not arrive.
 
 #![allow(clippy::disallowed_methods, reason = "runtime: timeouts")]
 

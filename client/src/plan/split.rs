@@ -60,7 +60,7 @@ pub enum Unassigned {
     MissingRoute,
     /// The table lacks a shard that has a position.
     UnknownShard(ShardId),
-    /// No position stands for the first keys of the range.
+    /// No position covers the first keys of the range.
     NoPosition,
 }
 

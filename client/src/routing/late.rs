@@ -1,5 +1,5 @@
-//! Attempts whose response is late. The node may be silent or wait for its disk, and then cannot say
-//! that it has been removed. Other nodes can.
+//! Attempts whose response is late. The node may be silent or wait for its disk, and then cannot
+//! report that it has been removed. Other nodes can.
 
 #![allow(clippy::disallowed_methods, reason = "runtime: timers")]
 

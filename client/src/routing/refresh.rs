@@ -104,7 +104,8 @@ impl Refresher {
         self.fetch_with_starts(shared, start, &[]).await
     }
 
-    /// Like [`Self::fetch`], and also asks for the first keys of the first of `shards`.
+    /// Like [`Self::fetch`], and also requests the start keys of as many of `shards` as fit into
+    /// one request.
     pub(crate) async fn fetch_with_starts(
         &self,
         shared: &ClientContext,

@@ -90,7 +90,7 @@ struct ShardWatcher {
 
 /// The reason why other streams must replace a stream that has not failed.
 enum Turn {
-    /// It has reached this merge record.
+    /// The stream has reached this merge record.
     Merge(wire::WatchMerge, WatchPosition),
     /// See [`Start::Outdated`].
     Outdated,
@@ -128,7 +128,8 @@ impl ShardWatcher {
         parts.into_iter().map(watcher).collect()
     }
 
-    /// Streams until an error ends the watch, or other streams must take over. Returns those.
+    /// Streams until an error ends the watch, or other streams must take over. Returns the streams
+    /// that replace this one.
     async fn run(mut self) -> Vec<Self> {
         let client = self.output.client.clone();
         let shared = client.shared();
@@ -342,7 +343,7 @@ impl ShardWatcher {
     }
 
     /// Starts a watch from a key's version again, if an old route has sent it to a shard that the
-    /// key has left. Only the key's own shard can tell that it has not changed since.
+    /// key has left. Only the key's own shard can confirm that it has not changed since.
     async fn restart_in_own_shard(&mut self, shared: &ClientContext, op: &Operation) -> bool {
         let Some(from) = self.version else {
             return false;

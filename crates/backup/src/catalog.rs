@@ -259,8 +259,8 @@ impl<'a> Retained<'a> {
         (!copies.is_empty()).then_some(Self { copies })
     }
 
-    /// Returns what must stay so that the shard that `split` created can be restored from these
-    /// `copies` too; `None` if that is everything.
+    /// Extends the retained objects by the parent's `copies` that the child of `split` needs for a
+    /// restore. Returns `None` if all objects must stay.
     pub(crate) fn extended_for(&self, split: SegmentName, copies: &'a [CopyName]) -> Option<Self> {
         let is_before =
             |other: &CopyName| (other.id.recovered, other.ceiling) < (split.recovered, split.last);

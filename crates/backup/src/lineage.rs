@@ -45,7 +45,8 @@ impl Owners {
         self.of_record((segment.recovered, segment.last))
     }
 
-    /// A parent's copy that reaches the split record may lack the child's keys, or have later ones.
+    /// Returns the shard under which `copy` is stored. A parent's copy that reaches the split
+    /// record may lack the child's keys, or have later ones.
     pub(crate) fn of_copy(&self, copy: CopyName) -> ShardId {
         let position = (copy.id.recovered, copy.ceiling);
         let ancestor = self.ancestors.iter().find(|ancestor| position < ancestor.1);

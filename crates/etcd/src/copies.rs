@@ -30,7 +30,8 @@ pub struct DeletedValues {
 }
 
 impl DeletedValues {
-    /// Returns the rows that the filter must see before those of `range`, if that lacks them.
+    /// Returns the range of tombstones that the filter must receive before the rows of `range`,
+    /// unless `range` includes it.
     #[must_use]
     pub fn tombstones_before(range: &KeyRange) -> Option<KeyRange> {
         let rows = Rows::containing(&range.start)?;
@@ -80,7 +81,7 @@ impl DeletedValues {
 /// value was unmoved between two reads that return the same `Finished`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deletions {
-    /// Some rows may be those of deleted keys.
+    /// Some rows may still hold the values of deleted keys.
     Pending,
     /// No value is unmoved. This is the revision of the last large deletion, if there was one.
     Finished(Option<Seq>),

@@ -1,8 +1,8 @@
 //! The service `Lease` (K12). A lease is a row with its TTL, and a timer that expires with it.
 //!
 //! Once the timer is gone, no key can be attached and no renewal succeeds. Any listener may then
-//! delete the keys, and the lease's row with the last of them. No client is told that a lease has
-//! ended before that.
+//! delete the keys, and the lease's row with the last of them. No response reports the end of a
+//! lease before that.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +39,7 @@ struct Lease {
     id: i64,
     /// In seconds.
     ttl: i64,
-    /// Tells the lease from an earlier one with its ID.
+    /// Distinguishes the lease from an earlier one with its ID.
     version: Expect,
 }
 
@@ -376,7 +376,7 @@ pub(crate) async fn time_to_live(
         }
         // Last, so that the keys are those of a lease that had not ended.
         if let Some(timer) = store.client.get(store.rows().timer(id)).await? {
-            // The figure may be high by a fraction of a second, and is rounded down as in etcd.
+            // The TTL may be high by a fraction of a second, and is rounded down as in etcd.
             let left = timer
                 .ttl
                 .unwrap_or_default()

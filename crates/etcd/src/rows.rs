@@ -146,7 +146,8 @@ impl Rows {
         [&self.prefix[..], MEMBERS, node.as_bytes()].concat().into()
     }
 
-    /// Returns the row of one read of `revision`. `nonce` tells it from the others.
+    /// Returns the row of one read of `revision`. `nonce` distinguishes it from the rows of other
+    /// reads.
     pub(crate) fn pin(&self, revision: i64, nonce: u64) -> Bytes {
         let name = format!("{revision:016x}/{nonce:016x}");
         [&self.prefix[..], PINS, name.as_bytes()].concat().into()

@@ -15,9 +15,9 @@ pub fn throttled_periods() -> u64 {
 #[must_use]
 pub fn available_cores() -> f64 {
     // This has regard to the quotas of one core or more.
-    let whole = std::thread::available_parallelism().map_or(1, NonZero::get);
+    let available = std::thread::available_parallelism().map_or(1, NonZero::get);
     let quotas = small_quotas(&|path| read_to_string(path).ok());
-    (quotas.iter().map(|(cores, _)| *cores)).fold(whole as f64, f64::min)
+    (quotas.iter().map(|(cores, _)| *cores)).fold(available as f64, f64::min)
 }
 
 fn count(read: impl Fn(&Path) -> Option<String>) -> u64 {

@@ -9,7 +9,7 @@ pub(crate) const DATABASES: u8 = 16;
 /// Time for which a command is retried before it gets `UNAVAILABLE` or `UNKNOWN`. It outlasts a
 /// failover, and is shorter than the 5 s after which common clients give up and resend.
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for which commands that run together wait for their rows. One of those may be locked, so
+/// Time for which commands that run together wait for their rows. One of the rows may be locked, so
 /// each command then continues alone.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
 

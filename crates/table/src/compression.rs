@@ -306,7 +306,7 @@ impl<'a> Compressor<'a> {
             self.deferred_bytes += value.len() as u64;
             return Ok(None);
         }
-        // Small incompressible values say nothing about a large one.
+        // Small incompressible values do not predict whether a large one compresses.
         if self.skips_left > 0 && !was_compressed && value.len() <= 2 * self.missed_bytes {
             self.skips_left -= 1;
             return Ok(None);

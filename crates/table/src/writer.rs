@@ -13,7 +13,8 @@ use crate::index::IndexBuilder;
 /// The size that a data block exceeds only for a single entry. Reading 2 KiB from the page cache
 /// costs a quarter more than 1 KiB, and halves the index.
 const BLOCK_BYTES: usize = 2 << 10;
-/// The same as a multiple of its first key's length. A block and the index both repeat that key.
+/// The block size as a multiple of the length of its first key, for long keys. A block and the
+/// index both repeat that key.
 const BLOCK_KEYS: usize = 16;
 /// The data blocks of one index leaf, which then has about ten CPU cache lines.
 const LEAF_BLOCKS: usize = 64;

@@ -112,7 +112,7 @@ impl ShardIndex {
                 last,
             } => self.group(at, bytes, origin, (first, last)),
             Kind::Cut { after } => {
-                self.cut(after);
+                self.truncate(after);
                 self.anchor_segment = Some(at.segment);
             }
             Kind::Reset { base, origin, .. } => {
@@ -129,7 +129,7 @@ impl ShardIndex {
                 intact_to,
             } => {
                 if self.truncate_to_frame(intact_to) && self.end() >= end {
-                    self.cut(end);
+                    self.truncate(end);
                 } else {
                     // The intact records were trimmed, or there were none.
                     self.reset(end, origin);
@@ -176,7 +176,7 @@ impl ShardIndex {
         }
     }
 
-    fn cut(&mut self, after: Seq) {
+    fn truncate(&mut self, after: Seq) {
         let keep = self.extents.partition_point(|e| e.first <= after);
         self.extents.truncate(keep);
         if let Some(last) = self.extents.last_mut() {

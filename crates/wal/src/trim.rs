@@ -233,11 +233,11 @@ impl<D: Disk> Log<D> {
                 payload,
             });
         };
-        let cuts = groups.iter().filter(|g| g.valid_to < g.last).count();
+        let truncations = groups.iter().filter(|g| g.valid_to < g.last).count();
         let reset = Kind::Reset {
             base,
             origin,
-            copied: u32::try_from(groups.len() + cuts).ok()?,
+            copied: u32::try_from(groups.len() + truncations).ok()?,
         };
         copy(reset, Bytes::new());
         for group in groups {

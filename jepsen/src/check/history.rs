@@ -228,10 +228,10 @@ impl History {
         self.expire(time_ns)?;
         let batch = self.open_batches.remove(&process);
         let batch = batch.ok_or(HistoryError::NotOpen(process.get()))?;
-        let moment = self.next_event()?;
+        let event_no = self.next_event()?;
         let operations = self.operations.get_mut(batch).unwrap_or_default();
         for (at, operation) in operations.iter_mut().enumerate() {
-            operation.end = Some(moment);
+            operation.end = Some(event_no);
             operation.end_time_ns = time_ns;
             let has_condition = matches!(operation.op, Op::Cas { .. });
             operation.outcome = match end {
@@ -484,9 +484,9 @@ impl History {
         if self.event_count >= EVENTS_MAX {
             return Err(HistoryError::TooLong);
         }
-        let moment = EventIndex::new(self.event_count);
+        let event_no = EventIndex::new(self.event_count);
         self.event_count += 1;
-        Ok(moment)
+        Ok(event_no)
     }
 }
 

@@ -84,7 +84,7 @@ pub struct Measurement {
     pub stopped: u64,
     /// The kind of request.
     pub request: String,
-    /// Its throughput during the outage, as a share of that before.
+    /// The throughput during the outage, as a share of the throughput before it.
     pub kept: f64,
     /// The number of each error.
     pub errors: BTreeMap<String, u64>,

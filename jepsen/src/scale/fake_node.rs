@@ -18,7 +18,7 @@ use super::store::Snapshot;
 /// The config state of one fake node.
 #[derive(Debug)]
 pub(super) struct FakeNode {
-    /// It keeps only the chains that include this node.
+    /// The node's config, with only the chains that include this node.
     model: NodeModel,
     /// The source of the current config, as named in reports.
     source: &'static str,

@@ -228,8 +228,8 @@ impl Cluster {
     }
 
     /// Returns the membership rule (M1 to M5) that the script itself has violated, unless the
-    /// mutant intends that. After such a violation, a broken invariant says nothing about the code
-    /// under test.
+    /// mutant intends that. After such a violation, a broken invariant is no evidence against the
+    /// code under test.
     pub(super) fn invalid_step(&self) -> Option<&'static str> {
         let is_intended =
             |rule: &&str| self.appends_while_joining() && rule.starts_with("M1: no member");

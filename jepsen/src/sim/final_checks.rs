@@ -95,7 +95,7 @@ pub(super) fn violate(cluster: &mut Cluster, rule: &'static str, what: String) -
 
 /// Ends all network, process and disk faults.
 fn heal(cluster: &mut Cluster) -> Checked {
-    for (a, b) in faults::cuts(cluster) {
+    for (a, b) in faults::partitions(cluster) {
         play(cluster, &format!("heal {a}-{b}"))?;
     }
     let nodes: Vec<u64> = cluster.nodes.keys().copied().collect();

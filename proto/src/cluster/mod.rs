@@ -1,4 +1,5 @@
-//! What masters decide and nodes report to them. The crate's root exports these modules.
+//! The configs that masters distribute, and the reports of nodes. The crate's root exports these
+//! modules.
 
 pub mod candidate;
 pub mod config;

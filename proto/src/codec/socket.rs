@@ -22,7 +22,8 @@ use crate::limits::PIPE_FRAME_BYTES_MAX;
 use crate::wire;
 
 /// The first bytes in each direction. As long as the HTTP/2 preface, so that a server without this
-/// protocol rejects it at once. The first byte tells it from the other protocols of the port.
+/// protocol rejects it at once. The first byte distinguishes it from the other protocols of the
+/// port.
 pub const PIPE_GREETING: &[u8; 24] = b"kv.catena.v1/Pipe/01\r\n\r\n";
 /// The ALPN name of this protocol.
 pub const ALPN_PIPE: &[u8] = b"catena-pipe";
@@ -117,7 +118,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> PipeSocket<S> {
         self.bytes_written
     }
 
-    /// Returns true if a whole frame's worth of bytes waits to be written.
+    /// Returns true if at least a full frame waits to be written.
     pub const fn is_full(&self) -> bool {
         self.unsent.len() >= PIPE_FRAME_BYTES_MAX
     }

@@ -246,11 +246,11 @@ impl TryFrom<wire::Settings> for Settings {
 }
 
 impl From<&ProtocolRange> for wire::Speaks {
-    fn from(speaks: &ProtocolRange) -> Self {
+    fn from(range: &ProtocolRange) -> Self {
         Self {
-            oldest_level: speaks.oldest.get(),
-            newest_level: speaks.newest.get(),
-            program: speaks.program.clone(),
+            oldest_level: range.oldest.get(),
+            newest_level: range.newest.get(),
+            program: range.program.clone(),
         }
     }
 }
@@ -263,21 +263,21 @@ pub fn protocol_range(from: Option<wire::Speaks>) -> Result<ProtocolRange, Parse
     let Some(from) = from else {
         return Ok(ProtocolRange::first_release(String::new()));
     };
-    let speaks = ProtocolRange {
+    let range = ProtocolRange {
         program: bounded("program", from.program, limits::ZONE_BYTES_MAX)?,
         oldest: Level::new(from.oldest_level),
         newest: Level::new(from.newest_level),
     };
-    if speaks.oldest > speaks.newest {
+    if range.oldest > range.newest {
         return Err(ParseError::Invalid {
             field: "speaks",
             why: format!(
                 "empty range from level {} to {}",
-                speaks.oldest, speaks.newest
+                range.oldest, range.newest
             ),
         });
     }
-    Ok(speaks)
+    Ok(range)
 }
 
 impl From<&Candidate> for wire::Candidate {

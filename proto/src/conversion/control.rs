@@ -217,11 +217,11 @@ fn millis(span: Duration) -> u64 {
 }
 
 impl From<RequestStats> for wire::Figures {
-    fn from(figures: RequestStats) -> Self {
+    fn from(stats: RequestStats) -> Self {
         Self {
-            failed: figures.failed,
-            reads: figures.reads.counts().to_vec(),
-            writes: figures.writes.counts().to_vec(),
+            failed: stats.failed,
+            reads: stats.reads.counts().to_vec(),
+            writes: stats.writes.counts().to_vec(),
         }
     }
 }

@@ -108,7 +108,7 @@ impl MergePlan {
 /// keys now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetiredShard {
-    /// Its first key.
+    /// The shard's first key.
     pub start: Bytes,
     /// The shard that took over its keys. That one may have been split or merged since.
     pub into: ShardId,

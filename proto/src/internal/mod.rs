@@ -15,7 +15,7 @@ use crate::range::KeyRange;
 
 /// The prefix of the namespaces that the listeners for etcd clients serve.
 pub const ETCD_PREFIX: &str = "etcd/";
-/// The keep-together pattern that matches each of those namespaces.
+/// The keep-together pattern that matches each namespace under [`ETCD_PREFIX`].
 pub const ETCD_NAMESPACES: &str = "etcd/*/";
 /// The key that exists while a restore loads the cluster. The listeners refuse clients meanwhile.
 pub const RESTORE_KEY: &str = "resp/internal/restore";

@@ -1,4 +1,4 @@
-//! What the replicas of a shard log and exchange. The crate's root exports these modules.
+//! The records and messages of a shard's replicas. The crate's root exports these modules.
 
 pub mod message;
 pub mod record;

@@ -1,4 +1,4 @@
-//! What clients ask of nodes, and the responses. The crate's root exports these modules.
+//! The requests of clients, and their responses. The crate's root exports these modules.
 
 #[doc(hidden)]
 pub mod batch;

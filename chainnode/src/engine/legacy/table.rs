@@ -1,8 +1,8 @@
 //! Tables of format levels 3 and 4. A node reads them until it has rewritten them, and writes them
 //! only below level 5, while the previous release must be able to open its directory.
 //!
-//! Each is an `lsm-tree` tree in a directory of its own. The library's checksums do not say where a
-//! block belongs, so the format has these additions:
+//! Each is an `lsm-tree` tree in a directory of its own. The library's checksums do not cover where
+//! a block belongs, so the format has these additions:
 //!
 //! - Every value starts with a four-byte tag: 31 bits of the table's random id, and one bit that
 //!   marks a tombstone. The id exposes a valid block of another table.

@@ -34,7 +34,7 @@ pub(super) const FORMAT: u32 = 5;
 const LEGACY_FORMAT: u32 = 3;
 /// The mark of a table in the current format. No mean length of keys is that large.
 const CURRENT_TABLE: u64 = u64::MAX;
-/// The same for a table that is still to be compressed.
+/// The mark of a table that is still to be compressed.
 const DEFERRED_TABLE: u64 = u64::MAX - 1;
 const NAME: &str = "manifest";
 const NEW_NAME: &str = "manifest.new";

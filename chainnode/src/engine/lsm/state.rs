@@ -132,7 +132,8 @@ impl Storage {
     pub(super) fn check_tables(&self, first: usize, count: usize) -> usize {
         let (version, mut checked) = (self.version(), 0);
         for part in version.fragments().skip(first).take(count) {
-            // Any other error, such as a lack of descriptors, says nothing about the table.
+            // Any other error, such as a lack of descriptors, does not show that the table is
+            // corrupt.
             drop(part.table.check(None));
             checked += 1;
         }

@@ -20,7 +20,8 @@ const MISSED_MASK: u32 = (1 << MISSED_BITS) - 1;
 const MISSES_PER_KEPT: u32 = 4;
 /// The index starts with fewer buckets than this, unless it would double too often.
 const INITIAL_BUCKETS_MAX: usize = 1 << 13;
-/// The most doublings. Each takes one bit from those that tell the tags of a bucket apart.
+/// Maximum number of times that the index doubles. Each doubling leaves one bit fewer to
+/// distinguish the tags in a bucket.
 const DOUBLINGS_MAX: u32 = 9;
 /// Insertions per bucket at which the index doubles. Fewer than 1 in 1,000 then find theirs full.
 const LOAD_MAX: usize = 2;

@@ -55,7 +55,7 @@ const PREFETCHED_BYTES: usize = 128;
 /// A cache of decoded rows with a bounded size.
 pub(super) struct RowCache {
     hasher: RandomState,
-    /// Their number is a power of two.
+    /// The independently locked parts of the cache. Their number is a power of two.
     shards: Box<[ShardLock]>,
     lent_bytes: AtomicU64,
 }

@@ -2,7 +2,7 @@
 //!
 //! sled keeps a large page update in `blobs/<number>`, and removes that file once the page has been
 //! replaced. Its recovery therefore skips an update whose file is missing, and after a real loss
-//! returns the page's old rows without an error. Only the log tells the two cases apart.
+//! returns the page's old rows without an error. Only the log distinguishes the two cases.
 //!
 //! The log `db` consists of segments, in any order. Fixed-size numbers are little-endian:
 //!

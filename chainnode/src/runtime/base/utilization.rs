@@ -1,5 +1,5 @@
-//! The share of its capacity that this node uses, from which the masters tell whether a split could
-//! raise the throughput.
+//! The share of its capacity that this node uses, from which the masters decide whether a split
+//! could raise the throughput.
 //!
 //! A request passes several resources, and the first that is full limits the node. On 16 cores, the
 //! driver can be full while the process uses a fifth of the CPU. The node's utilization is therefore

@@ -137,7 +137,7 @@ async fn wait_until(holds: impl Fn() -> bool) {
 
 /// Returns the time since the master's last frame.
 fn silence(ctx: &ControlContext) -> Duration {
-    clock::now().since(*ctx.master_heard.lock())
+    clock::now().since(*ctx.last_master_contact.lock())
 }
 
 fn is_overdue(ctx: &ControlContext, current: &str) -> bool {

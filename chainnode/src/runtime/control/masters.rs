@@ -29,7 +29,7 @@ pub struct MasterSelector {
     addrs: Vec<String>,
     at: usize,
     /// The address to try next, for example from a redirect. It need not be in `addrs`.
-    hint: Option<String>,
+    preferred: Option<String>,
     redirects: u32,
     /// The upper bound of the next random delay.
     backoff_max: Backoff,
@@ -44,7 +44,7 @@ impl MasterSelector {
             at,
             configured: addrs.clone(),
             addrs,
-            hint: None,
+            preferred: None,
             redirects: 0,
             backoff_max: Backoff::new(BACKOFF_MAX_INITIAL, BACKOFF_MAX),
         }
@@ -68,8 +68,8 @@ impl MasterSelector {
         reason = "the selection never ends, so it is not an iterator"
     )]
     pub fn next(&mut self) -> Option<String> {
-        if let Some(hint) = self.hint.take() {
-            return Some(hint);
+        if let Some(preferred) = self.preferred.take() {
+            return Some(preferred);
         }
         if self.addrs.is_empty() {
             return None;
@@ -88,7 +88,7 @@ impl MasterSelector {
     pub fn follow_redirect(&mut self, leader: String) -> Duration {
         self.redirects += 1;
         if leader.len() <= limits::ADDR_BYTES_MAX {
-            self.hint = Some(leader);
+            self.preferred = Some(leader);
         }
         if self.redirects <= REDIRECTS_MAX {
             return Duration::ZERO;
@@ -98,13 +98,13 @@ impl MasterSelector {
 
     /// Selects `addr` again. Returns a short random delay.
     pub fn reconnect(&mut self, addr: String) -> Duration {
-        self.hint = Some(addr);
+        self.preferred = Some(addr);
         jitter(Duration::ZERO, BACKOFF_MIN)
     }
 
     /// Selects `addr` again. Returns the next backoff delay.
     pub fn retry(&mut self, addr: String) -> Duration {
-        self.hint = Some(addr);
+        self.preferred = Some(addr);
         self.backoff()
     }
 

@@ -91,7 +91,8 @@ impl Reporter {
         }
         self.throttle.sample(now, throttled_periods);
         let (health, silence) = (self.health(now), self.link_silence());
-        // Its peers may hear nothing from an overloaded node, so the leader must.
+        // The peers of an overloaded node may report it as silent, so its own reports must reach
+        // the leader in time.
         let interval = if health.is_overloaded {
             silence.min(REPORT_EVERY)
         } else {

@@ -83,7 +83,7 @@ pub(crate) struct ControlContext {
     pub(crate) space: Arc<SpaceState>,
     pub(crate) backup: Option<Arc<Shipper>>,
     /// The time of the master's last frame, or of the attempt to connect to it.
-    pub(crate) master_heard: Mutex<Mono>,
+    pub(crate) last_master_contact: Mutex<Mono>,
     pub(crate) reach: MasterReach,
 }
 
@@ -133,7 +133,7 @@ impl Control {
             let Some(addr) = self.masters.next() else {
                 return;
             };
-            *ctx.master_heard.lock() = clock::now();
+            *ctx.last_master_contact.lock() = clock::now();
             ctx.reach.set_relayed(false);
             let mut ended = tokio::select! {
                 ended = self.connect(&addr) => ended,
@@ -426,7 +426,7 @@ impl Session<'_> {
         let was_stalled = now.since(self.last_frame) >= MASTER_TIMEOUT;
         self.last_frame = now;
         let ctx = &self.control.ctx;
-        *ctx.master_heard.lock() = now;
+        *ctx.last_master_contact.lock() = now;
         ctx.reach.record(self.addr, true);
         if self.held_report.is_some() {
             ctx.restore_fence.lock().renew(self.last_frame);

@@ -40,7 +40,8 @@ pub(crate) struct WriteBatcher {
     queued: Vec<Vec<(ShardId, Submission)>>,
     count: usize,
     bytes: usize,
-    /// True if a queued request asks for a turn or ends one. Its keys stand still until it has run.
+    /// True if a queued request asks for a turn or ends one. No other request can change its keys
+    /// until it has run.
     has_turn: bool,
     /// The arrival time of the oldest queued request.
     since: Mono,

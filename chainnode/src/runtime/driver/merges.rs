@@ -9,7 +9,7 @@ use crate::replica::{MemoryBudget, MergeInput};
 use crate::runtime::storage::log_thread::LogWork;
 
 impl Driver {
-    /// Tells each replica whether the masters want to merge it into its left neighbor (J1).
+    /// Notifies each replica whether the masters want to merge it into its left neighbor (J1).
     pub(super) fn pass_merge_plans(&mut self, config: &ClusterConfig) {
         for shard in Vec::from_iter(self.shards.keys().copied()) {
             let plan = config.merges.get(&shard).cloned();

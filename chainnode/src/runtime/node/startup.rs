@@ -113,14 +113,14 @@ fn open_disk(data_dir: &DataDir) -> Result<RealDisk, StartError> {
 
 /// Fails if the cluster's level is too new for this program, which would misread newer records as
 /// corrupt.
-pub(crate) fn check_level(level: Level, speaks: &ProtocolRange) -> Result<(), StartError> {
-    if level <= speaks.newest {
+pub(crate) fn check_level(level: Level, supported: &ProtocolRange) -> Result<(), StartError> {
+    if level <= supported.newest {
         Ok(())
     } else {
         Err(StartError::TooOld {
             level,
-            program: speaks.program.clone(),
-            newest: speaks.newest,
+            program: supported.program.clone(),
+            newest: supported.newest,
         })
     }
 }

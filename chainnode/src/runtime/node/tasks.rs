@@ -279,7 +279,7 @@ pub(super) fn new_control(
         audit: Arc::clone(&parts.audit),
         space: Arc::clone(&parts.space),
         backup: parts.backup.clone(),
-        master_heard: Default::default(),
+        last_master_contact: Default::default(),
         reach: Default::default(),
     };
     let reporter = Reporter::new(ReportContext {

@@ -29,7 +29,8 @@ const REFILL_EVERY: Duration = Duration::from_millis(500);
 /// Interval at which a node without a master replaces its oldest stream, because all of its
 /// partners may be cut off too.
 const ROTATE_EVERY: Duration = Duration::from_secs(10);
-/// The same interval for a node without a table, which refuses all users.
+/// Interval at which the oldest stream is replaced on a node without a table, which refuses all
+/// users.
 const ROTATE_WITHOUT_TABLE_EVERY: Duration = Duration::from_secs(1);
 
 /// The open streams, oldest first. Each resolves with the reason for its end.

@@ -63,12 +63,12 @@ impl LinkHealth {
         self.broken.swap(false, Ordering::Relaxed) || before == 0
     }
 
-    /// Records the nodes that the peer has lost. Returns true if that is news.
+    /// Records the nodes that the peer has lost. Returns true if it had lost none before.
     pub(crate) fn on_lost_peers(&self, lost: Vec<NodeId>) -> bool {
         let mut known = self.lost.lock();
-        let is_news = known.is_empty() && !lost.is_empty();
+        let is_first_loss = known.is_empty() && !lost.is_empty();
         *known = lost;
-        is_news
+        is_first_loss
     }
 
     /// Records messages that were sent or received.

@@ -1,9 +1,9 @@
 //! Reads that meet the locks of transactions (rules T11, T12).
 //!
-//! A get waits for the locks that it has found, and for no later one. A page needs a moment at which
-//! its keys have none, which a busy range may never have by itself. A scan that keeps meeting locks
-//! therefore asks the head to pause the range's writes. A pause only helps: the scan still checks
-//! for locks.
+//! A get waits for the locks that it has found, and for no later one. A page needs a snapshot in
+//! which its keys have none, which a busy range may never have by itself. A scan that keeps meeting
+//! locks therefore asks the head to pause the range's writes. A pause only helps: the scan still
+//! checks for locks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

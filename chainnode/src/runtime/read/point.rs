@@ -401,8 +401,9 @@ impl ReadPath {
         checked.map_err(|why| self.unreadable(shard, why))
     }
 
-    /// Checks a stale read against its bound, and returns the freshness to report. The last argument
-    /// says whether its keys are locked by a prepare up to `bound.seen`, and by any committed one.
+    /// Checks a stale read against its bound, and returns the freshness to report. The last
+    /// argument states whether its keys are locked by a prepare up to `bound.seen`, and by any
+    /// committed one.
     pub(crate) fn admit_stale(
         &self,
         shard: &Shard,

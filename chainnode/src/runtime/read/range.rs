@@ -51,7 +51,8 @@ type Snapshots<'a> = (Box<dyn View + 'a>, Vec<Snapshot>);
 enum Admission {
     /// The view that admitted a linearizable read.
     Lease(ReadView),
-    /// The same for a read that has not waited for pending records. Its page may cover none.
+    /// The view that admitted a linearizable read without a wait for pending records. Its page must
+    /// not cover one.
     Optimistic(ReadView),
     /// The bound in positions of this shard, and the position that the client has named.
     Stale(StaleBound, Seq),

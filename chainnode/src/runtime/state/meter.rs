@@ -46,7 +46,7 @@ pub(crate) struct Size {
     pub(crate) samples: Vec<Bytes>,
     /// The time of the measurement, and the applied position before it.
     pub(crate) measured: (Mono, Seq),
-    /// The same for the last measurement that could read rows.
+    /// The time and the applied position of the last measurement that could read rows.
     pub(crate) read: Option<(Mono, Seq)>,
     /// The error of the engine's estimate at that read, which corrects later estimates.
     pub(crate) correction_bytes: i64,
@@ -62,7 +62,8 @@ pub(crate) struct Meter {
     window: Mutex<Window>,
     /// True if a batch that a split could make fail has arrived since the last tick.
     has_single_shard_batch: AtomicBool,
-    /// The last tick after such a batch. It outlasts the scope, so a former head still reports it.
+    /// The last tick at which `has_single_shard_batch` was set. It outlasts the scope, so a former
+    /// head still reports it.
     single_shard_batch_at: Mutex<Option<Mono>>,
     pub(crate) size: Mutex<Option<Size>>,
 }

@@ -23,7 +23,7 @@ use crate::runtime::base::clock;
 /// member has just failed.
 pub(crate) const SPLIT_WAIT_MAX: Duration = limits::LEASE_MAX;
 
-/// Chain configs that this node has heard of only from peers, as when all masters are down.
+/// Chain configs that this node has received only from peers, as when all masters are down.
 #[derive(Debug, Default)]
 pub(super) struct PeerRoutes {
     /// The cluster config that lacks these chains. They are ignored once it is replaced.

@@ -1,4 +1,4 @@
-//! The size of the committed records that wait for the engine, by which a restore is paced.
+//! The size of the committed records that wait for the engine, which limits the rate of a restore.
 //!
 //! A restore sends as fast as the log accepts, which is faster than the engine applies. Left to the
 //! replicas' own limits, it would hold far more than the memory budget, and then be refused.

@@ -1,8 +1,8 @@
 //! Carries the row cache over a restart: a node that stops saves the keys that were being read, and
 //! its next start reads their rows in the background.
 //!
-//! The file is only a hint. It has a CRC-32, and then each key after its length (u16), all
-//! little-endian. It is not synced, and a start removes it.
+//! The file only affects performance. It has a CRC-32, and then each key after its length (u16),
+//! all little-endian. It is not synced, and a start removes it.
 #![allow(
     clippy::disallowed_methods,
     reason = "runtime: reads and writes the file of hot keys"

@@ -109,7 +109,7 @@ async fn update_sizes(topology: &Topology, storage: &Arc<Storage>, lifecycle: &L
     }
 }
 
-/// The time that reads may take, as the moment until which earlier reads have used it.
+/// The rate limit of reads: the instant until which earlier reads have used up their share of time.
 #[derive(Clone, Copy, Debug, Default)]
 struct ReadBudget {
     used_until: Option<Mono>,

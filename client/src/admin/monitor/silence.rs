@@ -16,9 +16,9 @@ use crate::admin::ProcessStatus;
 /// The responses that the caller of a poll needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::admin) enum Needs {
-    /// Those of all processes that may be alive.
+    /// The responses of all processes that may be alive.
     LiveProcesses,
-    /// Those of the masters' leader and of a majority.
+    /// The responses of the masters' leader and of a majority.
     Leader,
 }
 
@@ -40,13 +40,13 @@ pub(super) fn are_given_up(
     let Some(leader) = leaders.max_by_key(|master| master.term) else {
         return false;
     };
-    // A leader that is cut off reaches nobody, and says nothing about the others.
+    // A leader that is cut off reaches no process, so its view of the others is no evidence.
     let has_majority = 2 * masters().count() > leader.masters.len();
     let awaits_live = || live_addresses(leader).any(|addr| awaited.contains(addr));
     has_majority && (needs == Needs::Leader || !awaits_live())
 }
 
-/// Returns the addresses of the processes that `leader` hears from.
+/// Returns the addresses of the processes that `leader` reports as alive.
 fn live_addresses(leader: &wire::MasterStatusResponse) -> impl Iterator<Item = &String> {
     let masters = leader.masters.iter().filter(|master| {
         let detail = master_unreachable_detail(MasterId::new(master.master_id));

@@ -22,18 +22,19 @@ use crate::store::BackupError;
 
 /// The planned end of one shard.
 pub(super) struct Cut {
-    /// Its keys include those outside the requested range, and may be none.
+    /// The shard's plan. Its range may exceed the requested one, and may be empty.
     pub(super) plan: ShardPlan,
     pub(super) ledger: Ledger,
     /// The piece with the last keys of the plan.
     pub(super) piece: Piece,
     /// For each of the ledger's merge records, the positions that its right shard names.
     pub(super) named_by_merges: Vec<Dependencies>,
-    /// True if one of those shards has any record of a transaction.
+    /// True if one of the merged right shards has any record of a transaction.
     pub(super) has_merged_records: bool,
-    /// The problems of those shards.
+    /// The problems in the backups of the merged right shards.
     pub(super) unmerged: Vec<BackupError>,
-    /// True if the end has moved back. The ledger's open records are then those of a later one.
+    /// True if the end has moved back. The ledger's open records then still belong to the former
+    /// end.
     pub(super) is_lowered: bool,
     /// A shard of which every usable copy of this one needs an excluded record.
     pub(super) lacks: Option<ShardId>,
@@ -56,7 +57,7 @@ impl Cut {
         }
     }
 
-    /// Returns true if the restore takes keys of `range` from this cut.
+    /// Returns true if the restore takes keys of `range` from this shard.
     pub(super) fn serves(&self, range: &KeyRange) -> bool {
         self.plan.range.overlap(range).is_some()
     }
@@ -87,7 +88,8 @@ impl Cut {
         }
     }
 
-    /// Gives up the keys that the shard lacks at its end. Returns the end of its own, and those.
+    /// Removes from the plan the keys that the shard does not own at its last position. Returns the
+    /// end of the shard's own range, and the removed keys.
     pub(super) fn release(&mut self) -> Option<(Bytes, KeyRange)> {
         let held = self.held();
         let released = KeyRange {

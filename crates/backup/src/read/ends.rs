@@ -11,7 +11,8 @@ use super::cut::Cut;
 use super::family::Family;
 use crate::metadata::has_ended;
 
-/// The forced thaws that a restore knows. Each starts a new history of every shard, like a recovery.
+/// The forced thaws that affect a restore. Each starts a new history of every shard, like a
+/// recovery.
 #[derive(Clone, Copy)]
 pub(super) struct Thaws {
     /// The epoch of the latest one before the restored time.
@@ -53,13 +54,14 @@ pub(super) struct Ends<'a> {
     /// For each other shard of the backup, the last recovery that lies before the restore, if any.
     /// The restore has either all of a recovery's log, through a merge, or none of it.
     bypassed: BTreeMap<ShardId, Option<Epoch>>,
-    /// Tests for the shards that the config knows to have ended.
+    /// Returns true for a shard that has ended according to the config.
     has_ended: Box<dyn Fn(ShardId) -> bool + Send + Sync + 'a>,
     thaws: Thaws,
 }
 
 impl<'a> Ends<'a> {
-    /// Nothing of the `omitted` shards is restored, so they hold no other shard back.
+    /// Collects the ends of `cuts`. The `omitted` shards are not restored, so they do not limit the
+    /// end of any other shard.
     pub(super) fn new(family: &'a Family, cuts: &[Cut], omitted: &[ShardId], thaws: Thaws) -> Self {
         let mut by_shard = BTreeMap::from_iter(omitted.iter().map(|shard| (*shard, Vec::new())));
         for cut in cuts {

@@ -30,7 +30,7 @@ pub(super) const CACHED_SEGMENTS_MAX: usize = 1 << 20;
 /// The end of the recovery epochs of the newest config.
 pub(super) const NO_LATER_THAW: Epoch = Epoch::new(u64::MAX);
 
-/// A merge record, as the shard that it ends knows it.
+/// The merge record that has ended a shard.
 #[derive(Debug)]
 pub(super) struct Ending {
     /// The shard that has the record, and its segment.
@@ -144,7 +144,7 @@ impl Family {
         self.members.entry(shard).or_default()
     }
 
-    /// Adds what the config and the checkpoints know.
+    /// Adds the shards and ranges that the config and the checkpoints name.
     fn add_mentions(&mut self) {
         let config = Arc::clone(&self.config);
         let checkpoints = Arc::clone(&self.backup.checkpoints);

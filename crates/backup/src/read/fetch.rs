@@ -40,9 +40,9 @@ pub(super) struct FullCopy {
 
 /// The result of checking a copy in a store that works.
 pub(super) enum CopyCheck {
-    /// Its manifest, with only the parts that were checked.
+    /// The copy is intact. Holds its manifest, with only the parts that were checked.
     Intact(FullCopy),
-    /// Every object of it that is missing or corrupt.
+    /// The copy is unusable. Holds one error for each missing or corrupt object.
     Corrupt(Vec<BackupError>),
 }
 

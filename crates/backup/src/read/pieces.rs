@@ -116,7 +116,8 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    /// Plans one piece. If a merged shard that it needs is not intact, it ends before that merge.
+    /// Plans one piece. If the backup of a merged shard is not intact, the plan ends before that
+    /// merge.
     async fn plan_piece(&self, piece: Piece) -> Result<(Piece, Option<Cut>, Planned), BackupError> {
         let mut history = self.family.history(piece.shard, piece.to_ms).await?;
         let mut request = Request {
@@ -148,7 +149,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Takes from `cut` the keys that its shard lacks at its end, and returns their next piece.
+    /// Removes from `cut` the keys that its shard does not own at its last position. Returns the
+    /// piece from which to restore them instead.
     pub(super) fn release(&self, cut: &mut Cut, found: &mut Findings) -> Option<Piece> {
         let (start, keys) = cut.release()?;
         let tried = [&cut.piece.tried[..], &[cut.piece.shard]].concat();
@@ -177,8 +179,8 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Plans the right shards of the merge records of `cut`, and those that they have taken over.
-    /// Returns the problems that older copies make up for.
+    /// Plans the right shards of the merge records of `cut`, and the shards that were merged into
+    /// those. Returns the problems that were bypassed with older copies.
     pub(super) async fn follow_merges(
         &self,
         cut: &mut Cut,

@@ -181,7 +181,7 @@ impl Family {
 }
 
 impl Plan {
-    /// Decides what a restore carries of the metadata at the requested time.
+    /// Selects the parts of the metadata at the requested time that a restore carries over.
     fn without_shards(then: Metadata, newest: Metadata, knows_revocations: bool) -> Self {
         // The pattern names every field, so that a new one does not compile until it is decided
         // here whether a restore carries it.

@@ -40,7 +40,7 @@ pub struct ShardPlan {
     pub(super) decided: Arc<[(Seq, Effect)]>,
     /// The merge records after the copy's floor and up to `position`, oldest first.
     pub(super) merges: Arc<[Merge]>,
-    /// The plans of their right shards, and of the shards that those have taken over.
+    /// The plans of the right shards of `merges`, and of the shards that were merged into those.
     pub(super) merged: Arc<BTreeMap<Seal, Arc<ShardPlan>>>,
 }
 
@@ -309,8 +309,8 @@ impl Backup {
         Ok(scan)
     }
 
-    /// Adds what the checkpoints know to a scan. Returns its plan, and the reasons why that falls
-    /// short of the request.
+    /// Completes a scan from the checkpoints. Returns its plan, and the reasons why the plan does
+    /// not reach the requested state.
     async fn finish_scan(
         &self,
         catalog: &Catalog,

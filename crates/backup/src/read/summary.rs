@@ -34,7 +34,8 @@ pub struct ShardSummary {
     pub copies: Vec<CopySummary>,
     /// The number of log segments, also of the shards whose keys it has taken over.
     pub log_segments: usize,
-    /// The size of those segments and of the copies of those shards, in bytes.
+    /// The size of the log segments, and of the copies of the shards merged into this one, in
+    /// bytes.
     pub log_bytes: u64,
 }
 
@@ -132,7 +133,7 @@ impl Backup {
         Ok(summary)
     }
 
-    /// Returns those of a shard's `copies` whose parts are smaller than their names say.
+    /// Returns the copies whose stored parts are smaller than the size in the copy's name.
     async fn incomplete_copies(
         &self,
         shard: ShardId,

@@ -1,5 +1,5 @@
-//! Makes the plans of all shards agree, so that a restore has each transaction whole or not at all
-//! (rule T13).
+//! Makes the plans of all shards agree, so that a restore has each transaction completely or not at
+//! all (rule T13).
 
 use std::collections::BTreeMap;
 
@@ -48,7 +48,7 @@ impl Planner<'_> {
     }
 
     /// Returns a problem if the restore lacks records of a shard that `config` has forgotten. The
-    /// other shards' copies may depend on them without saying so.
+    /// other shards' copies may depend on them without recording that.
     pub(super) fn doubt_forgotten(
         &self,
         cuts: &[Cut],

@@ -21,7 +21,7 @@ const PAGE_OBJECTS: usize = 1000;
 /// Maximum shards per audit of a directory, whose requests are free. For a bucket it is one.
 const DIRECTORY_SHARDS_MAX: usize = 32;
 
-/// The time and the place of the next audit.
+/// The time of the next audit, and the shard after which it continues.
 #[derive(Debug, Default)]
 pub(super) struct AuditSchedule {
     last_ms: u64,

@@ -38,7 +38,7 @@ fn extend(run: Option<Idle>, record: &RecordView<'_>, read_ms: u64) -> Option<Id
     let wall_ms = record.wall_ms().map_or(read_ms, |at| at.min(read_ms));
     let offset_ms = wall_ms.wrapping_sub(header.at.get()).cast_signed();
     let first_offset_ms = run.map_or(offset_ms, |run| run.offset_ms);
-    // The time of a read says nothing about the head's clock.
+    // The time of a read is no evidence of the head's clock.
     let follows_clock =
         record.wall_ms().is_none() || first_offset_ms.abs_diff(offset_ms) <= DRIFT_MS_MAX;
     (is_tick && follows_clock && record.seq.get() <= VERSION_FLOOR_MAX).then_some(Idle {

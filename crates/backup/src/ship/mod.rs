@@ -153,7 +153,8 @@ pub struct Shipper {
     config: tokio::sync::Mutex<Option<StoredConfig>>,
     /// The checkpoint as last written. It is locked during a round, so rounds never overlap.
     checkpoint: tokio::sync::Mutex<Option<Checkpoint>>,
-    /// The cutoff in the stored checkpoint, by which a reader tells expiry from loss.
+    /// The cutoff in the stored checkpoint, by which a reader distinguishes expired objects from
+    /// lost ones.
     announced_cutoff_ms: AtomicU64,
     round_ended: Notify,
     /// Makes a check due: after the first round, and while a deletion waits for one.

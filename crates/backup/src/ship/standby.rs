@@ -1,4 +1,4 @@
-//! The part of a node in the backup of the shards that another node uploads.
+//! The role of a node in the backup of the shards that another node uploads.
 //!
 //! A member that came by a state transfer has no log from before it. When it becomes the tail, the
 //! records between the last upload and its own log are only on the older replicas. So whenever a
@@ -32,7 +32,8 @@ const HOLD_MS_MAX: u64 = 10 * 60 * 1000;
 /// The intervals that the last tail of a merged shard gets before the other replicas step in.
 const ENDED_INTERVALS: u32 = 2;
 
-/// The facts about a chain whose change makes a replica owe its records.
+/// The parts of a chain's config after whose change a replica must check that the backup has its
+/// committed records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Membership {
     /// The epoch in which the newest member joined.
@@ -51,7 +52,7 @@ pub(super) struct Standby {
     tail_since_ms: u64,
     /// The commit point at the last change of membership, until the backup is known to have it.
     owed: Option<Seq>,
-    /// The replica's log has nothing up to here that the store lacks.
+    /// The position up to which the store has every record of this replica's log.
     secured: Seq,
     /// The time for which the tail had not updated the backup when its checkpoint was last read.
     pub(super) lag_ms: u64,
@@ -155,8 +156,8 @@ impl Shipper {
         standby.held_since_ms = None;
     }
 
-    /// Reads the checkpoints of some tails, and uploads what this node owes. Returns true if a
-    /// backlog is left.
+    /// Reads the checkpoints of some tails, and uploads the owed records that the store lacks.
+    /// Returns true if a backlog is left.
     pub(super) async fn stand_by(&self) -> Result<bool, BackupError> {
         let (shards, config) = (self.source.replicas(), self.source.metadata().config);
         let held = BTreeSet::from_iter(shards.iter().copied());
@@ -226,7 +227,8 @@ impl Shipper {
         Ok(())
     }
 
-    /// Settles what a replica owes, as far as the tail has come. Returns true if a backlog is left.
+    /// Compares a replica's log with the tail's checkpoint, and uploads the records that the tail
+    /// has skipped. Returns true if a backlog is left.
     async fn settle(&self, shard: ShardId) -> Result<bool, BackupError> {
         let Some(replica) = self.log_source(shard) else {
             return Ok(false);
@@ -306,7 +308,8 @@ impl Shipper {
         Ok(is_behind)
     }
 
-    /// Uploads what the store lacks of an ended shard's log. Returns true if a backlog is left.
+    /// Uploads the records of an ended shard that are missing from the store. Returns true if a
+    /// backlog is left.
     pub(super) async fn fill_ended(
         &self,
         shard: ShardId,

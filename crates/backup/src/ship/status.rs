@@ -38,7 +38,7 @@ pub(super) struct Loss {
     what: String,
 }
 
-/// The backup of one shard, as this node knows it.
+/// This node's view of one shard's backup.
 struct Known {
     shard: ShardId,
     restorable_ms: u64,
@@ -49,7 +49,7 @@ struct Known {
 }
 
 impl Shipper {
-    /// Records that the store lacks something, which a new copy replaces.
+    /// Records that an object is missing from the store, so that a new copy replaces it.
     pub(super) fn report_loss(&self, what: String) {
         tracing::error!(
             what,

@@ -39,7 +39,7 @@ struct Loader<'a> {
     index: Index,
     /// The rows whose deletion the feed has shown. A page that was read earlier may still have them.
     purged: Vec<(Key, i64)>,
-    /// The same for the tombstones that were replaced by their values.
+    /// The tombstones that the feed has shown to be replaced by their values.
     moved: Vec<(Key, i64)>,
     ended_leases: BTreeSet<i64>,
     /// The highest version of a scanned value.
@@ -219,7 +219,7 @@ impl Loader<'_> {
                 _ => {}
             }
         }
-        // A timer on the next page makes a false hint, which costs one read.
+        // A lease whose timer is on the next page is wrongly listed as ended, which costs one read.
         leases.retain(|id| !timers.contains(id));
         self.ended_leases.extend(leases);
         for rows in impossible.chunks(catena_proto::limits::BATCH_OPS_MAX) {

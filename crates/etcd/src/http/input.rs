@@ -55,7 +55,7 @@ impl Input {
     /// Reads the one request of a unary call.
     pub(super) async fn only(mut self, charge: &mut Charge) -> Result<Bytes> {
         let request = if self.is_json {
-            Box::pin(self.whole_json(charge)).await?
+            Box::pin(self.complete_json(charge)).await?
         } else {
             let bytes = self.grpc_length().await?.ok_or_else(truncated)?;
             charge.add_unread(bytes).await?;
@@ -134,7 +134,7 @@ impl Input {
         }
     }
 
-    async fn whole_json(&mut self, charge: &mut Charge) -> Result<Bytes> {
+    async fn complete_json(&mut self, charge: &mut Charge) -> Result<Bytes> {
         let is_large = self.route.method.may_be_large();
         let bytes_max = if is_large {
             JSON_BYTES_MAX

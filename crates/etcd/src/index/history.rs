@@ -22,19 +22,19 @@ pub(crate) struct Record {
     pub(crate) value_bytes: u32,
     /// The number of changes that preceded the write within its revision.
     pub(crate) position: u16,
-    /// The same for the change that ended the value.
+    /// The number of changes that preceded the end of the value within its revision.
     pub(crate) end_position: u16,
 }
 
 /// A point in the history, which may lie within a revision (K6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Moment {
+pub(crate) struct HistoryPoint {
     pub(crate) revision: i64,
     /// The number of that revision's changes that have happened.
     pub(crate) changes: u16,
 }
 
-impl Moment {
+impl HistoryPoint {
     pub(crate) const fn after(revision: i64) -> Self {
         Self {
             revision,
@@ -88,7 +88,7 @@ impl History {
         Some(&self.latest).filter(|latest| latest.ended == LIVE)
     }
 
-    pub(super) fn at(&self, at: Moment) -> Option<&Record> {
+    pub(super) fn at(&self, at: HistoryPoint) -> Option<&Record> {
         let has_begun = |record: &Record| at.follows(record.modified, record.position);
         let record = if has_begun(&self.latest) {
             &self.latest

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use catena_proto::range::KeyRange;
 
 use self::history::History;
-pub(crate) use self::history::{LIVE, Moment, Record};
+pub(crate) use self::history::{HistoryPoint, LIVE, Record};
 use crate::rows::Compaction;
 
 /// The revision of a namespace without writes, as in etcd. No write has so low a position.
@@ -105,7 +105,7 @@ impl Index {
             + (self.attached.len() + self.unmoved.len()) * ATTACHMENT_BYTES
     }
 
-    pub(crate) fn get(&self, key: &[u8], at: Moment) -> Option<Record> {
+    pub(crate) fn get(&self, key: &[u8], at: HistoryPoint) -> Option<Record> {
         self.keys.get(key)?.at(at).copied()
     }
 
@@ -113,7 +113,7 @@ impl Index {
     pub(crate) fn range<'a>(
         &'a self,
         span: &KeyRange,
-        at: Moment,
+        at: HistoryPoint,
     ) -> impl Iterator<Item = (&'a Key, Option<&'a Record>)> + use<'a> {
         let start = &span.start[..];
         let end = span.end.as_deref().map(|end| end.max(start));

@@ -10,7 +10,7 @@ pub(crate) struct Model {
     /// Each revision with the rows that it wrote.
     pub(crate) commits: Vec<(i64, Vec<(Key, Record)>)>,
     /// The keys after each change.
-    states: Vec<(Moment, BTreeMap<Key, Record>)>,
+    states: Vec<(HistoryPoint, BTreeMap<Key, Record>)>,
     pub(crate) events: Vec<(i64, Key, Option<i64>)>,
 }
 
@@ -51,7 +51,7 @@ pub(crate) fn model() -> impl Strategy<Value = Model> {
                 let changes = position + 1;
                 model
                     .states
-                    .push((Moment { revision, changes }, state.clone()));
+                    .push((HistoryPoint { revision, changes }, state.clone()));
                 model
                     .events
                     .push((revision, key, old.map(|old| old.modified)));

@@ -1,6 +1,6 @@
 //! The deleted values that are still in the rows of their keys (K17).
 
-use super::{Index, Key, Moment, Record};
+use super::{HistoryPoint, Index, Key, Record};
 
 impl Index {
     /// Returns the latest revision that left values unmoved.
@@ -51,7 +51,7 @@ impl Index {
     /// Returns true if it is certain that no tombstone up to the revision `deferred` has ended the
     /// value that the revision `modified` has written.
     pub(crate) fn has_survived(&self, key: &[u8], modified: i64, deferred: i64) -> bool {
-        let current = self.get(key, Moment::after(self.revision));
+        let current = self.get(key, HistoryPoint::after(self.revision));
         modified >= deferred
             || (self.revision >= deferred && current.is_some_and(|now| now.modified == modified))
     }

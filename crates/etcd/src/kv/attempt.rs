@@ -15,7 +15,7 @@ use super::range;
 use super::values::holds_for_all;
 use crate::budget::Charge;
 use crate::error::{Error, Result};
-use crate::index::{Key, Moment, Record};
+use crate::index::{HistoryPoint, Key, Record};
 use crate::limits::REVISION_BYTES_MAX;
 use crate::store::{Changes, Disk, Entry, READS_PER_CALL, Store};
 use crate::wire::request_op::Request;
@@ -24,7 +24,7 @@ use crate::wire::{
     TxnRequest, span,
 };
 
-/// The path that a transaction takes, with all results but those of its reads.
+/// The path that a transaction takes, with the result of each operation except reads.
 pub(super) struct Path<'r> {
     pub(super) succeeded: bool,
     /// Each step with the number of changes up to its end.
@@ -47,7 +47,7 @@ pub(super) struct Attempt<'s, 'a> {
     /// True if the commit requires the revision to be unchanged, and not each key (K7). A value is
     /// then read only if it is needed.
     is_ranged: bool,
-    /// The turn whose rows stand for the latest ones.
+    /// The turn that has delivered the latest rows, which then need no read.
     turn: Option<&'a Turn>,
     /// The single keys that were read.
     pub(super) keys: BTreeMap<Bytes, Option<Entry>>,
@@ -221,9 +221,9 @@ impl<'s, 'a> Attempt<'s, 'a> {
     }
 
     /// Returns the point that a range is read at. A transaction with one always has a revision.
-    fn moment(&self) -> Result<Moment> {
+    fn point(&self) -> Result<HistoryPoint> {
         let missing = || Error::Internal("a range is read without a revision".into());
-        self.revision.map(Moment::after).ok_or_else(missing)
+        self.revision.map(HistoryPoint::after).ok_or_else(missing)
     }
 
     async fn holds(&mut self, compare: &Compare) -> Result<bool> {
@@ -239,7 +239,7 @@ impl<'s, 'a> Attempt<'s, 'a> {
     async fn holds_on_range(&mut self, compare: &Compare) -> Result<bool> {
         let mut result = None;
         if needs_value(compare) {
-            result = holds_for_all(self.store, compare, self.moment()?).await?;
+            result = holds_for_all(self.store, compare, self.point()?).await?;
         } else {
             let visit = |_: &Key, record: &Record| {
                 if *result.insert(holds(compare, record, &[])) {
@@ -249,7 +249,7 @@ impl<'s, 'a> Attempt<'s, 'a> {
                 }
             };
             let span = span(&compare.key, &compare.range_end);
-            self.store.walk(span, self.moment()?, visit).await?;
+            self.store.walk(span, self.point()?, visit).await?;
         }
         Ok(result.unwrap_or_else(|| holds_without_keys(compare)))
     }
@@ -321,7 +321,7 @@ impl<'s, 'a> Attempt<'s, 'a> {
             }
         };
         let span = span(&request.key, &request.range_end);
-        self.store.walk(span, self.moment()?, visit).await?;
+        self.store.walk(span, self.point()?, visit).await?;
         if !footprint.fits() {
             return Err(Error::RequestTooLarge);
         }

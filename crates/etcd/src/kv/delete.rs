@@ -9,7 +9,7 @@ use super::range::{ENTRY_BYTES, encoded_bytes};
 use crate::budget::Charge;
 use crate::call::Call;
 use crate::error::{Error, Result};
-use crate::index::{Key, Moment, Record};
+use crate::index::{HistoryPoint, Key, Record};
 use crate::store::{Disk, Footprint};
 use crate::wire::request_op::Request;
 use crate::wire::response_op::Response;
@@ -104,7 +104,7 @@ async fn end_of_part(call: &Call, rest: &DeleteRangeRequest) -> Result<Option<By
         footprint.add_deletion(key, record.value_bytes);
         ControlFlow::Continue(())
     };
-    let at = Moment::after(call.store.current_revision().await?);
+    let at = HistoryPoint::after(call.store.current_revision().await?);
     call.store
         .walk(span(&rest.key, &rest.range_end), at, visit)
         .await?;
@@ -117,7 +117,7 @@ async fn response_bytes(call: &Call, request: &DeleteRangeRequest) -> Result<usi
         bytes += ENTRY_BYTES + encoded_bytes(key, record, false);
         ControlFlow::Continue(())
     };
-    let at = Moment::after(call.store.current_revision().await?);
+    let at = HistoryPoint::after(call.store.current_revision().await?);
     call.store
         .walk(span(&request.key, &request.range_end), at, visit)
         .await?;

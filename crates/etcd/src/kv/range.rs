@@ -16,7 +16,7 @@ use super::values::first_by_value;
 use crate::budget::{Charge, Chunk};
 use crate::call::{Call, Reply};
 use crate::error::{Error, Result};
-use crate::index::{Key, Moment, Record};
+use crate::index::{HistoryPoint, Key, Record};
 use crate::limits::{PAGE_BYTES, PIN_WAIT, REQUEST_BYTES_MAX, WAIT_TIMEOUT};
 use crate::store::{Entry, Pin, Store};
 use crate::wire::range_request::{SortOrder, SortTarget};
@@ -30,9 +30,9 @@ pub(crate) const GRPC_BYTES_MAX: usize = i32::MAX as usize;
 /// The keys that a request returns in key order.
 #[derive(Debug, Default)]
 struct Selection {
-    /// The first of them, up to one page.
+    /// The first selected keys, up to one page.
     page: Vec<(Key, Record)>,
-    /// Their number, and the size of their encoding.
+    /// The number of selected keys, and the size of their encoding.
     keys: usize,
     bytes: usize,
     count: i64,
@@ -59,7 +59,7 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Reply> {
             }
             check_revision(store, request.revision, revision)?;
         }
-        let at = moment_of(&request, Moment::after(revision));
+        let at = point_of(&request, HistoryPoint::after(revision));
         let (mut charge, header) = (call.charge(), store.header(revision));
         match read_first(store, &request, at, &mut charge).await {
             Ok(Found::All(response)) => {
@@ -106,10 +106,10 @@ pub(super) fn check_revision(store: &Store, requested: i64, current: i64) -> Res
 }
 
 /// Returns the point in the history that a request reads.
-pub(super) const fn moment_of(request: &RangeRequest, current: Moment) -> Moment {
+pub(super) const fn point_of(request: &RangeRequest, current: HistoryPoint) -> HistoryPoint {
     match request.revision {
         ..=0 => current,
-        revision => Moment::after(revision),
+        revision => HistoryPoint::after(revision),
     }
 }
 
@@ -117,7 +117,7 @@ pub(super) const fn moment_of(request: &RangeRequest, current: Moment) -> Moment
 pub(super) async fn read(
     store: &Store,
     request: &RangeRequest,
-    at: Moment,
+    at: HistoryPoint,
     charge: &mut Charge,
 ) -> Result<RangeResponse> {
     let selection = match read_first(store, request, at, charge).await? {
@@ -139,10 +139,10 @@ enum Found {
 async fn read_first(
     store: &Store,
     request: &RangeRequest,
-    at: Moment,
+    at: HistoryPoint,
     charge: &mut Charge,
 ) -> Result<Found> {
-    if request.range_end.is_empty() && at == Moment::after(at.revision) {
+    if request.range_end.is_empty() && at == HistoryPoint::after(at.revision) {
         let expected = store.expected_bytes(&request.key, at.revision)?;
         charge.add(expected).await?;
         let entry = store.entry_at(&request.key, at.revision).await?;
@@ -190,7 +190,7 @@ fn of_one_key(request: &RangeRequest, entry: Option<Entry>) -> RangeResponse {
 async fn select(
     store: &Store,
     request: &RangeRequest,
-    at: Moment,
+    at: HistoryPoint,
     limit: i64,
 ) -> Result<Selection> {
     let mut selection = Selection::default();
@@ -222,7 +222,7 @@ pub(super) async fn page(
     store: &Store,
     request: &RangeRequest,
     span: KeyRange,
-    at: Moment,
+    at: HistoryPoint,
     keys_max: usize,
     bytes_max: usize,
 ) -> Result<Vec<(Key, Record)>> {
@@ -246,7 +246,7 @@ pub(super) async fn page(
 fn stream(
     call: Call,
     request: RangeRequest,
-    at: Moment,
+    at: HistoryPoint,
     revision: i64,
     selection: &Selection,
     pin: Pin,
@@ -281,7 +281,7 @@ fn stream(
 struct Pages {
     call: Call,
     request: RangeRequest,
-    at: Moment,
+    at: HistoryPoint,
     span: KeyRange,
     keys_left: usize,
     pin: Pin,
@@ -313,7 +313,7 @@ impl Pages {
 async fn read_sorted(
     store: &Store,
     request: &RangeRequest,
-    at: Moment,
+    at: HistoryPoint,
     charge: &mut Charge,
 ) -> Result<RangeResponse> {
     let mut selection = select(store, request, at, 0).await?;

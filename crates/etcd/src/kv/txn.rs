@@ -19,7 +19,7 @@ use super::{READ_ATTEMPTS_MAX, range};
 use crate::budget::Charge;
 use crate::call::Call;
 use crate::error::{Error, Result};
-use crate::index::{Key, Moment, Record};
+use crate::index::{HistoryPoint, Key, Record};
 use crate::lease;
 use crate::limits::{KEY_BYTES_MAX, WRITE_TIMEOUT};
 use crate::store::{Commit, Disk, Store, Vacate, first_batch};
@@ -218,10 +218,10 @@ fn respond<'a>(
         let mut responses = Vec::with_capacity(path.steps.len());
         for (step, changes) in path.steps {
             let at = match (is_written, changes) {
-                (false, _) => Moment::after(revision),
+                (false, _) => HistoryPoint::after(revision),
                 // The position before a revision has the state of the previous one.
-                (true, 0) => Moment::after(revision - 1),
-                (true, _) => Moment { revision, changes },
+                (true, 0) => HistoryPoint::after(revision - 1),
+                (true, _) => HistoryPoint { revision, changes },
             };
             let header = Some(ResponseHeader {
                 revision: at.revision,
@@ -229,7 +229,7 @@ fn respond<'a>(
             });
             let response = Some(match step {
                 Step::Range(request) => {
-                    let at = range::moment_of(request, at);
+                    let at = range::point_of(request, at);
                     let response = Box::pin(range::read(store, request, at, charge)).await?;
                     Response::ResponseRange(RangeResponse { header, ..response })
                 }

@@ -7,7 +7,7 @@ use super::compare::holds;
 use super::range::{ENTRY_BYTES, compare, page};
 use crate::budget::Charge;
 use crate::error::{Error, Result};
-use crate::index::{Moment, Record};
+use crate::index::{HistoryPoint, Record};
 use crate::limits::PAGE_BYTES;
 use crate::store::{Entry, Store};
 use crate::wire::{Compare, RangeRequest, span};
@@ -16,7 +16,7 @@ use crate::wire::{Compare, RangeRequest, span};
 struct Values<'a> {
     store: &'a Store,
     request: RangeRequest,
-    at: Moment,
+    at: HistoryPoint,
     rest: KeyRange,
     charge: &'a mut Charge,
     /// The most memory that has been needed at once.
@@ -24,7 +24,12 @@ struct Values<'a> {
 }
 
 impl<'a> Values<'a> {
-    fn new(store: &'a Store, request: RangeRequest, at: Moment, charge: &'a mut Charge) -> Self {
+    fn new(
+        store: &'a Store,
+        request: RangeRequest,
+        at: HistoryPoint,
+        charge: &'a mut Charge,
+    ) -> Self {
         Self {
             store,
             rest: span(&request.key, &request.range_end),
@@ -67,7 +72,7 @@ const fn memory_bytes(key: &[u8], record: &Record) -> usize {
 pub(super) async fn first_by_value(
     store: &Store,
     request: &RangeRequest,
-    at: Moment,
+    at: HistoryPoint,
     limit: usize,
     charge: &mut Charge,
 ) -> Result<Vec<Entry>> {
@@ -96,7 +101,7 @@ pub(super) async fn first_by_value(
 pub(super) async fn holds_for_all(
     store: &Store,
     comparison: &Compare,
-    at: Moment,
+    at: HistoryPoint,
 ) -> Result<Option<bool>> {
     let request = RangeRequest {
         key: comparison.key.clone(),

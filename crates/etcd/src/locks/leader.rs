@@ -12,7 +12,7 @@ use super::changes::Changes;
 use crate::budget::{Charge, Chunk};
 use crate::call::Call;
 use crate::error::{Error, Result};
-use crate::index::{Key, Moment, Record};
+use crate::index::{HistoryPoint, Key, Record};
 use crate::kv::READ_ATTEMPTS_MAX;
 use crate::limits::VISITS_PER_TURN;
 use crate::server::Server;
@@ -56,7 +56,7 @@ async fn leader_at(
         }
         ControlFlow::Continue(())
     };
-    let at = Moment::after(revision);
+    let at = HistoryPoint::after(revision);
     store.walk(candidates.clone(), at, visit).await?;
     let Some((key, record)) = oldest else {
         return Ok(None);

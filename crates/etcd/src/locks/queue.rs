@@ -17,7 +17,7 @@ use super::{branch, candidates, created_at, delete, run_if};
 use crate::budget::Charge;
 use crate::call::Call;
 use crate::error::{Error, Result};
-use crate::index::{Key, Moment, Record};
+use crate::index::{HistoryPoint, Key, Record};
 use crate::server::Server;
 use crate::store::Store;
 use crate::wire::compare::{CompareTarget, TargetUnion};
@@ -218,7 +218,7 @@ async fn wait(server: &Server, call: &Call, ticket: &Ticket) -> Result<i64> {
 /// Returns true if the index has a current key with this create revision.
 fn exists(store: &Store, key: &[u8], created: i64) -> Result<bool> {
     let index = store.index()?;
-    let record = index.get(key, Moment::after(index.revision()));
+    let record = index.get(key, HistoryPoint::after(index.revision()));
     Ok(record.is_some_and(|record| record.created == created))
 }
 
@@ -253,7 +253,7 @@ impl Ticket {
             }
             ControlFlow::Continue(())
         };
-        let at = Moment::after(revision);
+        let at = HistoryPoint::after(revision);
         store.walk(self.candidates.clone(), at, visit).await?;
         Ok(match ahead {
             _ if !is_present => Position::Gone,

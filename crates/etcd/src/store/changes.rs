@@ -22,7 +22,8 @@ const GATE_PAUSE: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disk {
     Free,
-    /// One has refused the write. Deletions then leave only tombstones, which it accepts (K21).
+    /// A full disk has refused the write. Deletions then leave only tombstones, which such a disk
+    /// accepts (K21).
     Full,
 }
 

@@ -79,7 +79,7 @@ pub(crate) struct Store {
     pub(crate) was_deleted: bool,
     /// True while the row `anchor` is missing after a compaction on a full disk (K11).
     pub(crate) is_unanchored: AtomicBool,
-    /// Leases whose timer was seen to end. It is a hint, which the rows must confirm.
+    /// Leases whose timer was seen to end. The set may be wrong, so their rows must confirm it.
     pub(crate) ended_leases: Mutex<BTreeSet<i64>>,
     pub(crate) lease_ended: Notify,
 }

@@ -10,7 +10,7 @@ use futures::{StreamExt, TryStreamExt};
 
 use super::{Store, revision_of};
 use crate::error::{Error, Result};
-use crate::index::{Key, LIVE, Moment, Record};
+use crate::index::{HistoryPoint, Key, LIVE, Record};
 use crate::limits::{KEY_BYTES_MAX, VISITS_PER_TURN};
 use crate::rows::{decode_current, decode_replaced};
 use crate::wire::KeyValue;
@@ -39,7 +39,7 @@ impl Store {
     /// value may be newer than the index, and larger.
     pub(crate) fn expected_bytes(&self, key: &[u8], revision: i64) -> Result<usize> {
         let index = self.index()?;
-        let record = index.get(key, Moment::after(revision.min(index.revision())));
+        let record = index.get(key, HistoryPoint::after(revision.min(index.revision())));
         Ok(record.map_or(0, |record| record.value_bytes as usize))
     }
 
@@ -92,7 +92,7 @@ impl Store {
             if revision < index.purged() {
                 return Err(Error::Purged);
             }
-            index.get(key, Moment::after(revision))
+            index.get(key, HistoryPoint::after(revision))
         };
         let Some(record) = record else {
             return Ok(None);
@@ -110,7 +110,7 @@ impl Store {
     pub(crate) async fn walk(
         &self,
         mut span: KeyRange,
-        at: Moment,
+        at: HistoryPoint,
         mut visit: impl FnMut(&Key, &Record) -> ControlFlow<()>,
     ) -> Result<()> {
         self.wait_for(at.revision).await?;

@@ -275,7 +275,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Sends a frame's worth of a round, and returns the round unless it is complete.
+    /// Sends as much of a round as fits into a frame, and returns the round unless it is complete.
     async fn deliver(&mut self, mut round: Round, charge: &mut Charge) -> Result<Option<Round>> {
         charge.add(round.bytes).await?;
         let store = Arc::clone(&self.call.store);

@@ -150,10 +150,11 @@ impl<T> Watchers<T> {
         let mut end = from;
         let mut bytes = 0;
         let mut events = 0;
-        let mut is_cut = false;
+        let mut is_partial = false;
         for (visited, change) in index.changes_after(from).enumerate() {
-            is_cut = change.revision > end && (visited >= VISITS_PER_TURN || bytes >= ROUND_BYTES);
-            if is_cut {
+            is_partial =
+                change.revision > end && (visited >= VISITS_PER_TURN || bytes >= ROUND_BYTES);
+            if is_partial {
                 break;
             }
             end = change.revision;
@@ -164,7 +165,7 @@ impl<T> Watchers<T> {
         }
         Some(Round {
             from,
-            end: if is_cut { end } else { current },
+            end: if is_partial { end } else { current },
             bytes: bytes.min(events * WINDOW_EVENT_BYTES + WATCH_RESPONSE_BYTES_MAX),
             hull,
             served: Bound::Unbounded,

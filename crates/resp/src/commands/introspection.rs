@@ -145,7 +145,7 @@ pub(crate) fn config(args: &[Bytes]) -> Outcome {
     }
 }
 
-/// Accepts a setting only if Catena already behaves as it says.
+/// Accepts a setting only if Catena already behaves that way.
 fn check_setting(name: &[u8], value: &[u8]) -> Result<(), Reply> {
     let lower = word(name);
     let is_in_effect = settings().contains(&(lower.as_str(), word(value)));

@@ -219,7 +219,7 @@ impl Call {
         self.spec.keys == Keys::All && self.args.len() > 2
     }
 
-    /// Returns the amount that the command adds, if it is `INCR` or one of its kin.
+    /// Returns the amount that the command adds, if it is `INCR`, `DECR`, `INCRBY` or `DECRBY`.
     pub(crate) fn increment(&self) -> Option<i64> {
         strings::amount(self.spec.name, &self.args)?.ok()
     }

@@ -100,8 +100,8 @@ fn describe_replica(node: &Address, master: &Address) -> Reply {
     describe(&node.to_string(), node, &more)
 }
 
-/// Returns the reply to `ROLE`. A listed replica is a master too: it cannot tell a client that a
-/// sentinel has sent from one that connects directly, and checks that it can write.
+/// Returns the reply to `ROLE`. A listed replica is a master too: it cannot report to a client that
+/// a sentinel has sent from one that connects directly, and checks that it can write.
 pub(super) fn role() -> Reply {
     let replicas = Reply::Array(Vec::new());
     Reply::Array(vec![Reply::text("master"), Reply::Integer(0), replicas])

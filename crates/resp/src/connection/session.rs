@@ -42,7 +42,7 @@ fn label(text: &[u8], what: &str) -> Result<String, Reply> {
 /// The connections that `CLIENT LIST` is asked for.
 enum Filter {
     All,
-    /// Those with, or those without, subscriptions.
+    /// The connections with subscriptions if true, and the others if false.
     Subscribed(bool),
     Ids(BTreeSet<i64>),
 }

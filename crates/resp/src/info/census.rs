@@ -32,7 +32,8 @@ const VIEWS_MAX: usize = 256;
 const STEP_ROWS: u64 = 4096;
 /// Scans take one part in this many of the time.
 const TIME_ONE_IN: u32 = 20;
-/// The pause that may be owed before one is taken, which allows 200 ms of scanning at once.
+/// The longest pause that scans may accumulate before they take it, which allows 200 ms of scanning
+/// at once.
 const PAUSE_OWED_MAX: Duration = Duration::from_secs(4);
 /// The most that a step counts for. A longer one has waited for a failover, and not worked.
 const STEP_TIME_MAX: Duration = Duration::from_millis(500);
@@ -84,7 +85,7 @@ impl Count {
     }
 }
 
-/// The time that scans may take, as the moment until which earlier steps have used it.
+/// The rate limit of scans: the instant until which earlier steps have used up their share of time.
 #[derive(Clone, Copy, Debug)]
 struct TimeBudget(Instant);
 

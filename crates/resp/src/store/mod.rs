@@ -313,8 +313,8 @@ impl Executor {
                 None => true,
                 Some(here) => here.is_some_and(|here| *shard.get_or_insert(here) == here),
             };
-            let is_whole = !matches!(unit, Unit::Call(call) if self.must_split(call));
-            is_same_shard && is_whole && ops <= GROUP_OPS_MAX && bytes <= GROUP_BYTES_MAX
+            let is_unsplit = !matches!(unit, Unit::Call(call) if self.must_split(call));
+            is_same_shard && is_unsplit && ops <= GROUP_OPS_MAX && bytes <= GROUP_BYTES_MAX
         };
         units.iter().take_while(fits).count().max(1)
     }

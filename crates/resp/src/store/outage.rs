@@ -1,4 +1,4 @@
-//! The shards and rows for which a command of a pipeline has waited in vain.
+//! The shards and rows for which a command of a pipeline has timed out.
 //!
 //! A connection runs its commands in order, so each later one for the same shard would wait as long
 //! again, and a thousand of them would take most of an hour. They fail at once instead.

@@ -30,7 +30,8 @@ const EVAL_TTL: Duration = Duration::from_secs(7 * 86_400);
 pub(super) const QUOTA_BYTES: usize = 16 << 20;
 /// Age at which a user's usage is counted again, since other nodes and expiry change it too.
 const USAGE_AGE_MAX: Duration = Duration::from_secs(60);
-/// The same before `SCRIPT LOAD` is refused, since the user may just have flushed.
+/// Maximum age of the usage by which `SCRIPT LOAD` is refused. It is short, since the user may just
+/// have flushed.
 const REFUSING_USAGE_AGE_MAX: Duration = Duration::from_secs(1);
 /// Time for which a read of a script serves further calls. `SCRIPT FLUSH` waits longer than this
 /// before it replies, so no node finds a script afterwards.
@@ -58,7 +59,7 @@ impl From<StoreScriptError> for Reply {
     }
 }
 
-/// What a node knows about one user's scripts.
+/// A node's cache of one user's scripts, and their use of the quota.
 #[derive(Debug, Default)]
 pub(super) struct Scripts {
     /// Recent reads, each with the time at which it began.

@@ -79,7 +79,7 @@ pub(crate) struct Buffer<'a> {
     pub(super) work_bytes: usize,
     /// The number of writes so far.
     pub(super) writes: usize,
-    /// The number of those that are no deletes.
+    /// The number of writes so far that are not deletes.
     pub(super) sets: usize,
 }
 

@@ -26,8 +26,8 @@ pub(crate) enum Expiry {
     Later,
     /// The key may have expired.
     Soon,
-    /// The key has expired. No reply may say so before the row is deleted, or another client could
-    /// still read it afterwards.
+    /// The key has expired. No reply may reveal that before the row is deleted, or another client
+    /// could still read it afterwards.
     Passed,
 }
 

@@ -61,7 +61,7 @@ pub struct EtcdLimits {
     pub clients_max: usize,
     /// The HTTP/2 flow control window of a call.
     pub stream_window_bytes: u32,
-    /// The same for a connection.
+    /// The HTTP/2 flow control window of a connection.
     pub connection_window_bytes: u32,
 }
 

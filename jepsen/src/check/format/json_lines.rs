@@ -152,7 +152,7 @@ pub fn to_json_lines(history: &History) -> String {
             events.push((end, ended));
         }
     }
-    events.sort_by_key(|(moment, _)| *moment);
+    events.sort_by_key(|(event_no, _)| *event_no);
     events.into_iter().map(|(_, line)| line + "\n").collect()
 }
 

@@ -332,7 +332,7 @@ pub(in crate::check) fn with_outcome(
             events.push((end, operation, Some(outcome(operation))));
         }
     }
-    events.sort_by_key(|(moment, ..)| *moment);
+    events.sort_by_key(|(event_no, ..)| *event_no);
     let mut again = History::new();
     for (_, operation, outcome) in events {
         match outcome {

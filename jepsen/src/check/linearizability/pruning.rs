@@ -96,14 +96,14 @@ pub(in crate::check) struct Remaining<'a> {
 }
 
 impl Remaining<'_> {
-    /// Returns true if an unplaced operation of `class` was invoked before the event `moment`.
-    fn any_called_before(&self, class: u32, moment: u32) -> bool {
+    /// Returns true if an unplaced operation of `class` was invoked before the event `event_no`.
+    fn any_called_before(&self, class: u32, event_no: u32) -> bool {
         let certain = self.members.first(class);
         let optional = &self.timeline.classes[class as usize].optional;
-        certain.is_some_and(|id| self.timeline.certain[id as usize].call < moment)
+        certain.is_some_and(|id| self.timeline.certain[id as usize].call < event_no)
             || optional
                 .get(self.used[class as usize] as usize)
-                .is_some_and(|call| *call < moment)
+                .is_some_and(|call| *call < event_no)
     }
 }
 

@@ -113,12 +113,12 @@ pub(super) async fn take(
     };
     for (replicas, chain) in retry("reading every replica", read_all).await? {
         for (node, rows) in chain.members.iter().zip(&replicas) {
-            let place = format!("{node} after {after}");
-            store.check(&place, &chain.start, chain.end.as_deref(), rows);
+            let location = format!("{node} after {after}");
+            store.check(&location, &chain.start, chain.end.as_deref(), rows);
             let difference = Vec::from_iter(first_difference(rows, &replicas[0]));
-            let place = format!("{node} and the head after {after}");
+            let location = format!("{node} and the head after {after}");
             let mut observations = store.observations.borrow_mut();
-            observations.on_mismatches(&place, &difference);
+            observations.on_mismatches(&location, &difference);
             checkpoint.replicas_compared += 1;
             checkpoint.rows_compared += rows.len() as u64;
         }

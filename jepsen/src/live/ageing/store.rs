@@ -182,12 +182,12 @@ impl<'a> Store<'a> {
         Ok(rows.into_keys().collect())
     }
 
-    /// Compares the rows of `start..end` with the model, and records each mismatch. `place` names
-    /// the source of the rows in the message.
-    pub(super) fn check(&self, place: &str, start: &[u8], end: Option<&[u8]>, rows: &Rows) {
+    /// Compares the rows of `start..end` with the model, and records each mismatch. `location`
+    /// names the source of the rows in the message.
+    pub(super) fn check(&self, location: &str, start: &[u8], end: Option<&[u8]>, rows: &Rows) {
         let mismatches = self.model.borrow().mismatches(start, end, rows);
         let mut observations = self.observations.borrow_mut();
-        observations.on_mismatches(place, &mismatches);
+        observations.on_mismatches(location, &mismatches);
     }
 
     /// Deletes the keys under `prefix`, which must lie in one shard. A key is kept if `keep`

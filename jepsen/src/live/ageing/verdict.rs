@@ -209,11 +209,11 @@ pub(super) fn millis(duration: Duration) -> u64 {
 }
 
 impl Observations {
-    pub(super) fn on_mismatches(&mut self, place: &str, mismatches: &[String]) {
+    pub(super) fn on_mismatches(&mut self, location: &str, mismatches: &[String]) {
         self.mismatches += mismatches.len() as u64;
         if let Some(first) = mismatches.first() {
             self.first_mismatch
-                .get_or_insert_with(|| format!("{place}: {first}"));
+                .get_or_insert_with(|| format!("{location}: {first}"));
         }
     }
 
@@ -278,24 +278,24 @@ impl Observations {
         let (mut drained, mut expiries, mut resumptions) = (Vec::new(), Vec::new(), Vec::new());
         for phase in &self.phases {
             for (probe, latency) in phase.latency.named() {
-                let place = format!("{probe} in {}", phase.name);
+                let location = format!("{probe} in {}", phase.name);
                 if probe != "put" {
-                    reads.push((latency.max_us, READ_US_MAX, place.clone()));
+                    reads.push((latency.max_us, READ_US_MAX, location.clone()));
                 }
-                medians.push((latency.p50_us, MEDIAN_US_MAX, place));
+                medians.push((latency.p50_us, MEDIAN_US_MAX, location));
             }
-            let place = format!("in {}", phase.name);
+            let location = format!("in {}", phase.name);
             match phase.measurement {
                 Measurement::None => {}
                 Measurement::Queue {
                     drained_us,
                     control_us,
-                } => drained.push((drained_us, drained_scan_us_max(control_us), place)),
+                } => drained.push((drained_us, drained_scan_us_max(control_us), location)),
                 Measurement::Churn { expiry_delay_ms } => {
-                    expiries.push((expiry_delay_ms, millis(EXPIRY_DELAY_MAX), place));
+                    expiries.push((expiry_delay_ms, millis(EXPIRY_DELAY_MAX), location));
                 }
                 Measurement::FullDisk { resumed_ms, .. } => {
-                    resumptions.push((resumed_ms, millis(SETTLE_TIME_MAX), place));
+                    resumptions.push((resumed_ms, millis(SETTLE_TIME_MAX), location));
                 }
             }
         }

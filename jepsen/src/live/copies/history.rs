@@ -24,7 +24,7 @@ pub(super) struct Row {
     pub(super) key: Bytes,
     pub(super) value: Bytes,
     pub(super) version: u64,
-    /// The snapshot that the row is from, if the copy tells.
+    /// The snapshot that the row is from, if the copy records that.
     pub(super) snapshot: Option<u64>,
 }
 

@@ -22,9 +22,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The reason why an attempt produced no copy.
 #[derive(Debug)]
 pub(super) enum NoCopy {
-    /// It reported an error, which is allowed under faults.
+    /// The command reported an error, which is allowed under faults.
     Failed(String),
-    /// It hung, crashed, or reported success with unreadable output.
+    /// The command hung, crashed, or reported success with unreadable output.
     Broken(String),
 }
 

@@ -136,7 +136,7 @@ impl Workload {
     /// Returns a key near `used`, one of the workload's keys, at which a shard may be split: the
     /// keys of a batch within one shard stay together, and so do those whose order a checker
     /// compares.
-    pub(crate) fn cut_near(self, used: &Bytes) -> Option<Bytes> {
+    pub(crate) fn split_key_near(self, used: &Bytes) -> Option<Bytes> {
         let segment_end = self.prefix().len() + "00001/".len();
         match self {
             Self::Watch => Some(
@@ -145,10 +145,10 @@ impl Workload {
                     .into(),
             ),
             Self::RespPipeline => Some(used.clone()),
-            // A namespace is never divided; see `etcd::cut_at`.
+            // A namespace is never divided; see `etcd::split_key_at`.
             Self::Etcd => None,
             Self::ListAppend | Self::CrossShardBank | Self::Phantoms => {
-                cross_shard::cut_near(self, used)
+                cross_shard::split_key_near(self, used)
             }
             _ => used
                 .get(..segment_end + "0001".len())
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn a_cut_divides_no_bank_lock_or_watched_lane() {
-        for (workload, used, cut) in [
+        for (workload, used, split_key) in [
             (Workload::Bank, "bank/00002/0013/c", Some("bank/00002/0013")),
             (
                 Workload::Lock,
@@ -231,7 +231,10 @@ mod tests {
             ),
             (Workload::Register, "register/after", None),
         ] {
-            assert_eq!(workload.cut_near(&used.into()), cut.map(Bytes::from));
+            assert_eq!(
+                workload.split_key_near(&used.into()),
+                split_key.map(Bytes::from)
+            );
         }
     }
 

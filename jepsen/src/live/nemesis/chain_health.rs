@@ -129,7 +129,7 @@ impl ChainHealth {
     }
 
     /// Returns true if every chain serves, and has its full length.
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_healthy(&self) -> bool {
         self.all_serve()
             && self
                 .chains

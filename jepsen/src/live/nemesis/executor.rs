@@ -45,7 +45,7 @@ pub struct FaultContext<'a> {
     pub store: Option<PathBuf>,
     /// The data directory of each process.
     pub dirs: BTreeMap<Member, PathBuf>,
-    /// The faulty disks mounted on some of those directories.
+    /// The faulty disks mounted on some of the data directories.
     pub disks: BTreeMap<Member, FaultyDisk>,
 }
 

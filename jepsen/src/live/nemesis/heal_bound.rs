@@ -18,11 +18,11 @@ use crate::live::testbed::{Member, Testbed};
 const HEALED_WITHIN: Duration = Duration::from_secs(6);
 /// The time for which a pattern waits for complete chains, without which it is not checked. It is
 /// shorter than the recovery time before the next fault.
-const WHOLE_WITHIN: Duration = Duration::from_secs(2);
-/// The masters that tolerate the loss of one.
+const HEALTHY_WITHIN: Duration = Duration::from_secs(2);
+/// The smallest number of masters that tolerates the loss of one.
 const MASTERS_MIN: usize = 3;
 
-/// The numbers of faults that have begun and ended, of those that can delay a repair.
+/// The counts of begun and ended faults that can delay a repair.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
     begun: AtomicUsize,
@@ -94,7 +94,7 @@ pub(super) struct HealCheck<'a> {
 }
 
 impl<'a> HealCheck<'a> {
-    /// Returns the check for a fault that is about to begin, if the cluster is whole and must
+    /// Returns the check for a fault that is about to begin, if the cluster is healthy and must
     /// tolerate it. A pattern lasts until its check ends; another fault must outlast the bound.
     pub(super) async fn prepare(
         testbed: &'a Testbed,
@@ -116,13 +116,13 @@ impl<'a> HealCheck<'a> {
         let goal = match (&fault.pattern, fault.victims.first()) {
             (Some(pattern), _) => {
                 let (mut chains, leader) =
-                    timeout(WHOLE_WITHIN, until_whole(testbed)).await.ok()?;
+                    timeout(HEALTHY_WITHIN, until_healthy(testbed)).await.ok()?;
                 chains.retain(|chain| pattern.can_serve(&chain.members, leader));
                 Goal::Around(pattern, chains.iter().map(|chain| chain.shard).collect())
             }
             (None, Some(Member::Node(node))) if stops_node && lasts > HEALED_WITHIN => {
-                let is_whole = ChainHealth::new(testbed).await.is_whole();
-                is_whole.then_some(Goal::Without(*node))?
+                let is_healthy = ChainHealth::new(testbed).await.is_healthy();
+                is_healthy.then_some(Goal::Without(*node))?
             }
             _ => return None,
         };
@@ -167,11 +167,11 @@ impl<'a> HealCheck<'a> {
 }
 
 /// Waits until every chain is complete and serves. Returns the chains and the leading master.
-async fn until_whole(testbed: &Testbed) -> (Vec<Chain>, u64) {
+async fn until_healthy(testbed: &Testbed) -> (Vec<Chain>, u64) {
     loop {
         if let Some(leader) = probe::leader(testbed).await
             && let health = ChainHealth::new(testbed).await
-            && health.is_whole()
+            && health.is_healthy()
         {
             return (health.chains, leader.master_id);
         }

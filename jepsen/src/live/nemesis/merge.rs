@@ -78,22 +78,28 @@ impl Merge {
         Ok(merge)
     }
 
-    /// Returns a key near those of a workload, and true if it is a boundary that must return.
+    /// Returns a key near those of a workload, and true if it is a shard boundary that a split must
+    /// restore after the merge.
     async fn draw(context: &FaultContext<'_>, rng: &mut Rng) -> Result<(Bytes, bool), String> {
-        let cuts = split::cuts(context.lab, rng).await.map_err(error_text)?;
-        let cut = (cuts.get(rng.index(cuts.len().max(1)))).ok_or("no workload has a key")?;
+        let split_keys = split::split_keys(context.lab, rng)
+            .await
+            .map_err(error_text)?;
+        let split_key =
+            (split_keys.get(rng.index(split_keys.len().max(1)))).ok_or("no workload has a key")?;
         let health = ChainHealth::new(context.lab).await;
-        let own = health.chain_of(cut).ok_or("no node reports any chain")?;
+        let own = health
+            .chain_of(split_key)
+            .ok_or("no node reports any chain")?;
         let starts = health.chains.iter().map(|chain| &chain.start);
-        let next = starts.filter(|start| *start > cut).min();
+        let next = starts.filter(|start| *start > split_key).min();
         let mut boundaries: Vec<&Bytes> = next.into_iter().chain([&own.start]).collect();
         boundaries.retain(|key| !key.is_empty());
         let is_crowded = health.chains.len() >= SHARDS_MAX;
         Ok(match rng.pick(&boundaries) {
-            Some(key) if is_crowded || own.start == cut || rng.one_in(2) => {
+            Some(key) if is_crowded || own.start == split_key || rng.one_in(2) => {
                 (key.clone(), !is_crowded)
             }
-            _ => (cut.clone(), false),
+            _ => (split_key.clone(), false),
         })
     }
 

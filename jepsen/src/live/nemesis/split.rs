@@ -18,7 +18,8 @@ use super::{Fault, FaultContext};
 use crate::live::load::{Workload, etcd};
 use crate::live::testbed::{Member, Testbed};
 
-/// Number of a workload's last rows among which a cut is drawn: about as many as it uses at a time.
+/// Number of a workload's last rows among which a split key is drawn: about as many as it uses at a
+/// time.
 const ROWS_MAX: u64 = 8;
 /// Timeout of the scans that find a key.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,13 +42,13 @@ pub(super) async fn begin(
     Ok(())
 }
 
-/// Returns a workload's cut at which no shard starts.
+/// Returns a workload's split key at which no shard starts.
 async fn draw(context: &FaultContext<'_>, rng: &mut Rng) -> Result<Bytes, String> {
     let health = ChainHealth::new(context.lab).await;
-    let mut cuts = cuts(context.lab, rng).await.map_err(error_text)?;
-    cuts.retain(|key| health.chain_of(key).is_some_and(|chain| chain.start != key));
-    let cut = cuts.get(rng.index(cuts.len().max(1))).cloned();
-    cut.ok_or_else(|| "no workload has a key to split at".into())
+    let mut split_keys = split_keys(context.lab, rng).await.map_err(error_text)?;
+    split_keys.retain(|key| health.chain_of(key).is_some_and(|chain| chain.start != key));
+    let split_key = split_keys.get(rng.index(split_keys.len().max(1))).cloned();
+    split_key.ok_or_else(|| "no workload has a key to split at".into())
 }
 
 /// Requests a split at `key`, unless a shard starts there.
@@ -69,8 +70,8 @@ pub(super) async fn request(context: &FaultContext<'_>, key: &Bytes) -> Result<(
         .map_err(|why| format!("at {}: {why}", printable(key)))
 }
 
-/// Returns a possible cut for each workload that has keys.
-pub(super) async fn cuts(testbed: &Testbed, rng: &mut Rng) -> Result<Vec<Bytes>, Error> {
+/// Returns a possible split key for each workload that has keys.
+pub(super) async fn split_keys(testbed: &Testbed, rng: &mut Rng) -> Result<Vec<Bytes>, Error> {
     let nodes = testbed.members().filter(|m| matches!(m, Member::Node(_)));
     let endpoints = nodes.map(|node| testbed.address(node).grpc.to_string());
     let options = Options {
@@ -80,7 +81,7 @@ pub(super) async fn cuts(testbed: &Testbed, rng: &mut Rng) -> Result<Vec<Bytes>,
     };
     let builder = Client::builder(endpoints.collect::<Vec<_>>()).options(options);
     let client = builder.connector(testbed.connector()).connect().await?;
-    let mut cuts = Vec::new();
+    let mut split_keys = Vec::new();
     for workload in Workload::named() {
         let range = ScanRange::prefix(workload.prefix()).keys_only().reversed();
         let mut scan = client.scan(range.limited(1 + rng.below(ROWS_MAX)));
@@ -88,9 +89,9 @@ pub(super) async fn cuts(testbed: &Testbed, rng: &mut Rng) -> Result<Vec<Bytes>,
         while let Some(row) = scan.next().await? {
             used = Some(row.key);
         }
-        cuts.extend(used.and_then(|key| workload.cut_near(&key)));
+        split_keys.extend(used.and_then(|key| workload.split_key_near(&key)));
     }
     let revision = client.get(etcd::REVISION_ROW).await?;
-    cuts.extend(revision.map(|row| etcd::cut_at(row.version.get(), rng)));
-    Ok(cuts)
+    split_keys.extend(revision.map(|row| etcd::split_key_at(row.version.get(), rng)));
+    Ok(split_keys)
 }

@@ -61,7 +61,7 @@ pub(super) enum Record {
     Seal {
         origin: u8,
     },
-    /// It names its seal, and the position from which the left log continues.
+    /// A merge record, which names its seal and the position from which the left log continues.
     Merge {
         seal: u8,
         position: u8,

@@ -47,9 +47,9 @@ pub(super) enum Record {
 /// The history that a replica's data belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Descent {
-    /// That of the recovery in this epoch; 0 for the first history.
+    /// The history of the recovery in this epoch; 0 for the first history.
     Recovery(u8),
-    /// None that a chain has.
+    /// A history that no chain has.
     Diverged,
     /// The replica is a placeholder without data.
     Empty,

@@ -46,13 +46,14 @@ impl Rules {
     }
 
     fn finds_commit(self, state: &State, id: Id, reads_home: bool) -> bool {
-        let searched = |head: &Head, is_whole: bool| {
-            has_applied(&head.committed, id) || (is_whole && has_applied(&head.latest(), id))
+        let searched = |head: &Head, with_uncommitted: bool| {
+            has_applied(&head.committed, id)
+                || (with_uncommitted && has_applied(&head.latest(), id))
         };
         // Only the home logs a resolve before the decision has committed.
         let at_home = searched(state.head(HOME), self.is(Mutation::HomeResolveIsProof));
-        let is_whole = !self.is(Mutation::SearchSkipsUncommitted);
-        (reads_home && at_home) || others(state).any(|head| searched(head, is_whole))
+        let with_uncommitted = !self.is(Mutation::SearchSkipsUncommitted);
+        (reads_home && at_home) || others(state).any(|head| searched(head, with_uncommitted))
     }
 
     /// Restarts the home from a node that has its committed records, or none of them.

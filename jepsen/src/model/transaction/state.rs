@@ -13,7 +13,7 @@ pub(super) type Values = [u8; 3];
 /// The shard that is split, and the one that it creates.
 pub(super) const PARENT: u8 = 1;
 pub(super) const CHILD: u8 = 2;
-/// The place in [`State::heads`] of the head that a failover has deposed.
+/// The index in [`State::heads`] of the head that a failover has deposed.
 pub(super) const DEPOSED: u8 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,7 +117,8 @@ pub(super) enum Message {
         keys: Keys,
         read: Values,
     },
-    /// It stays in the network while its decision exists, and may arrive any number of times.
+    /// An attempt's outcome, which stays in the network while its decision exists, and may arrive
+    /// any number of times.
     Outcome {
         id: Id,
         is_committed: bool,
@@ -130,7 +131,7 @@ pub(super) struct Reader {
     pub(super) head: u8,
     /// The exclusive locks that it has found.
     pub(super) awaited: Vec<Id>,
-    /// The place in [`State::history`] of the state at its start.
+    /// The index in [`State::history`] of the state at its start.
     pub(super) since: u8,
 }
 

@@ -22,15 +22,15 @@ pub(super) struct Grant {
 /// The progress of a client's one request. A client without a grant writes unconditionally.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Client {
-    /// It is about to ask for a turn, or to send its write.
+    /// The client is about to ask for a turn, or to send its write.
     Idle,
-    /// Its request for a turn, or its write, is in the head's queue.
+    /// The client's request for a turn, or its write, is in the head's queue.
     Waiting,
-    /// It computes its batch. Its turn may have ended.
+    /// The client computes its batch. Its turn may have ended.
     Computing(Grant),
-    /// Its batch has arrived after the end of its turn, and is in the head's queue.
+    /// The client's batch has arrived after the end of its turn, and is in the head's queue.
     Late(Grant),
-    /// Its write is in the log.
+    /// The client's write is in the log.
     Logged(Option<Grant>),
     Done,
     Stopped,

@@ -272,7 +272,7 @@ impl Clients {
             _ => false,
         };
         let attempt = pending.opening.as_mut().unwrap_or(&mut pending.attempt);
-        let moment = RetryContext {
+        let context = RetryContext {
             elapsed: now.since(pending.began),
             timeout: self.timeouts.per_operation,
             pause: sdk.backoff(attempt.backoffs),
@@ -280,7 +280,7 @@ impl Clients {
             learned,
         };
         attempt.backoffs += 1;
-        let next = attempt.tries.decide(error, &moment);
+        let next = attempt.tries.decide(error, &context);
         let due = match next {
             Next::GiveUp(verdict) => return self.finish(w, to_outcome(verdict)),
             Next::NewSession => {

@@ -20,7 +20,7 @@ pub(in crate::sim) struct Merger {
     rng: Rng,
     /// The merger acts once in this many steps.
     steps_one_in: u64,
-    /// It takes one in this many of its chances to end a plan, so that some plans last.
+    /// The merger takes one in this many of its chances to end a plan, so that some plans last.
     ends_one_in: u64,
 }
 

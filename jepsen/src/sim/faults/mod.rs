@@ -168,7 +168,7 @@ pub(super) fn recover(
     if !stopped.is_empty() && rng.one_in(2) {
         return Some((None, format!("resume {}", rng.pick(&stopped)?)));
     }
-    let (a, b) = rng.pick(&cuts(world))?;
+    let (a, b) = rng.pick(&partitions(world))?;
     Some((None, format!("heal {a}-{b}")))
 }
 
@@ -272,7 +272,7 @@ pub(super) fn setting(n: u64, rng: &mut Rng) -> (Fault, String) {
 }
 
 /// Returns the pairs of nodes that are partitioned in at least one direction.
-pub(super) fn cuts(world: &World) -> Vec<(u64, u64)> {
+pub(super) fn partitions(world: &World) -> Vec<(u64, u64)> {
     let nodes: Vec<u64> = world.nodes.keys().copied().collect();
     let pairs = nodes
         .iter()
@@ -288,16 +288,16 @@ fn partition(rng: &mut Rng, nodes: &[u64], both: bool) -> Vec<String> {
     };
     let others: Vec<u64> = nodes.iter().copied().filter(|b| *b != a).collect();
     let reaches = rng.one_in(2);
-    let cut = |b: u64| match (both, reaches) {
+    let command = |b: u64| match (both, reaches) {
         (true, _) => format!("partition {a}-{b}"),
         (false, true) => format!("oneway {a}->{b}"),
         (false, false) => format!("oneway {b}->{a}"),
     };
     if rng.one_in(3) {
         // Isolate the node from all others.
-        return others.into_iter().map(cut).collect();
+        return others.into_iter().map(command).collect();
     }
-    rng.pick(&others).map(cut).into_iter().collect()
+    rng.pick(&others).map(command).into_iter().collect()
 }
 
 /// Returns the commands that partition the network into two random sides.

@@ -404,7 +404,7 @@ impl Agent {
             read_only: false,
             uptime: now.since(self.started),
             alarms: Vec::new(),
-            figures: self.load.figures,
+            figures: self.load.stats,
             settings: self.crash_guard.report(now),
             leaving: false,
             load: Default::default(),

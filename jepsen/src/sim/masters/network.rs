@@ -1,4 +1,4 @@
-//! The masters' place in the network: which connections fail, and what follows for relays, probes and
+//! The masters' connections: which connections fail, and what follows for relays, probes and
 //! elections.
 //!
 //! A connection is named by the host that dials, and by the host and port that it dials. Host N runs

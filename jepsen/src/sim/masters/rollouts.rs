@@ -35,7 +35,7 @@ const DATA_AGE_MAX: Duration = Duration::from_secs(9);
 pub(super) struct Load {
     /// True if the node gets no requests.
     pub(super) idle: bool,
-    pub(super) figures: RequestStats,
+    pub(super) stats: RequestStats,
     iterations: u64,
     /// The time of the last request.
     last_request: Mono,
@@ -53,11 +53,11 @@ impl Load {
         } else {
             LATENCY_NORMAL
         };
-        let mut counts = *self.figures.reads.counts();
+        let mut counts = *self.stats.reads.counts();
         if let Some(count) = counts.get_mut(Latencies::bucket(took)) {
             *count += 1;
         }
-        self.figures.reads = Latencies::new(counts);
+        self.stats.reads = Latencies::new(counts);
         self.last_request = now;
     }
 }

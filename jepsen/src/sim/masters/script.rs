@@ -243,11 +243,17 @@ impl Masters {
         &mut self,
         world: &mut World,
         n: &str,
-        wish: DesiredNodeState,
+        desired: DesiredNodeState,
     ) -> Option<()> {
         let node = NodeId::new(n.parse().ok()?);
-        let wish = Some(wish);
-        self.submit(world, Change::WishNode { node, wish });
+        let desired = Some(desired);
+        self.submit(
+            world,
+            Change::WishNode {
+                node,
+                wish: desired,
+            },
+        );
         Some(())
     }
 

@@ -1,9 +1,10 @@
 //! Runs in which connections fail in a pattern, and stay failed. The masters must make every chain
 //! serve that can, and then leave it alone.
 //!
-//! Three hosts with a node and a master each have twelve connections: from each host to the two ports
-//! of each other one. The first seeds enumerate all 4,096 patterns for each of the three places of
-//! the leader. Later seeds draw patterns among up to nine hosts in three zones, which may change.
+//! Three hosts with a node and a master each have twelve connections: from each host to the two
+//! ports of each other one. The first seeds enumerate all 4,096 patterns for each of the three
+//! positions of the leader. Later seeds draw patterns among up to nine hosts in three zones, which
+//! may change.
 
 pub(super) mod checks;
 

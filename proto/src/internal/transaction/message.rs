@@ -38,7 +38,7 @@ pub enum TransactionBody {
     Resolve {
         /// The attempt.
         attempt: AttemptId,
-        /// Its end.
+        /// Whether the attempt has committed or aborted.
         verdict: Verdict,
     },
     /// The response to the resolve of a committed attempt (T9).
@@ -54,7 +54,7 @@ pub enum TransactionBody {
     Query {
         /// The attempt.
         attempt: AttemptId,
-        /// Its home key.
+        /// The transaction's home key.
         home: Bytes,
     },
     /// Reader → head: delays the writes to a range for a short time (T12).
@@ -79,7 +79,7 @@ pub enum TransactionBody {
 pub struct PreparePart {
     /// The attempt.
     pub attempt: AttemptId,
-    /// Its home key.
+    /// The transaction's home key.
     pub home: Bytes,
     /// The number of the part, in key order.
     pub part_no: u16,

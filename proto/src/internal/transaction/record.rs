@@ -26,7 +26,7 @@ pub enum TransactionRecord {
     Resolve {
         /// The attempt.
         attempt: AttemptId,
-        /// Its end.
+        /// Whether the attempt has committed or aborted.
         verdict: Verdict,
     },
     /// Closes a decision (T9).
@@ -44,7 +44,7 @@ pub enum TransactionRecord {
 pub struct Prepare {
     /// The attempt.
     pub attempt: AttemptId,
-    /// Its home key.
+    /// The transaction's home key.
     pub home: Bytes,
     /// The part's locks.
     pub locks: LockSet,
@@ -57,7 +57,7 @@ pub struct Prepare {
 pub struct Decision {
     /// The attempt.
     pub attempt: AttemptId,
-    /// Its home key.
+    /// The transaction's home key.
     pub home: Bytes,
     /// The branch that applies.
     pub branch: Branch,

@@ -162,14 +162,14 @@ impl Group {
     /// As [`Group::check`].
     pub fn decode(&self) -> Result<Vec<(Seq, Record)>, RecordError> {
         self.check_records()?;
-        let whole = |view: RecordView<'_>| Record {
+        let owned = |view: RecordView<'_>| Record {
             at: view.header.at,
             request: view.header.request,
             outcome: view.header.outcome,
             effects: view.effects().collect(),
             session: view.header.session,
         };
-        Ok(self.views().map(|view| (view.seq, whole(view))).collect())
+        Ok(self.views().map(|view| (view.seq, owned(view))).collect())
     }
 
     /// Returns the effect at an offset that [`RecordView::keys`] returned for this group.

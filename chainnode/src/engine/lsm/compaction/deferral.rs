@@ -19,10 +19,11 @@ const RATE_WINDOW_MIN: Duration = Duration::from_secs(1);
 /// A store stays busy for the filling time of its last memtable plus this margin, by when the next
 /// flush has renewed the state.
 const BUSY_MARGIN: Duration = Duration::from_secs(1);
-/// Divisor of a rewrite's duration. A longer wait for a core means that none is to spare.
+/// A rewrite is contended if it has waited for a CPU core for longer than its duration divided by
+/// this.
 const CONTENDED_DIVISOR: u32 = 4;
-/// The time for which a busy store starts no rewrite: after such a one, and when it becomes
-/// busy, since most bursts end sooner.
+/// The time for which a busy store starts no rewrite: after a contended rewrite, and when it
+/// becomes busy, since most bursts end sooner.
 const CONTENDED_PAUSE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]

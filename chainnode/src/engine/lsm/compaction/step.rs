@@ -176,7 +176,8 @@ impl Step<'_> {
 
 /// The merged entries that a step rewrites.
 struct Input<'a> {
-    /// Its current entry is the first one that the step has not consumed.
+    /// The cursor over the input runs. Its current entry is the first one that the step has not
+    /// consumed.
     merge: Merge<'a>,
     /// True if no older run exists, whose entries a tombstone would have to hide.
     drops_tombstones: bool,

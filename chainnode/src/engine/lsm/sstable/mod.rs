@@ -12,7 +12,6 @@ use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use catena_table::internal::{self as table, Compression, HashedKey, Lookup, Part, ResidentFilter};
 use parking_lot::Mutex;
 
@@ -107,7 +106,7 @@ pub(super) struct SsTable {
 }
 
 impl SsTable {
-    pub(super) fn open(dir: &TableDir, info: TableInfo, files: TableFiles) -> Result<Self, Error> {
+    fn open(dir: &TableDir, info: TableInfo, files: TableFiles) -> Result<Self, Error> {
         let (path, id) = (&files.path, info.id);
         let open = || {
             let stamp = files.stamp()?;
@@ -257,7 +256,7 @@ impl SsTable {
         result
     }
 
-    /// Reads what the next start would find under the table's name.
+    /// Opens the table's files by name, as a restart would, and verifies them.
     fn verify(&self) -> io::Result<()> {
         match &self.reader {
             Reader::Current(_) => {

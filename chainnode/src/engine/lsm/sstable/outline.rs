@@ -1,5 +1,5 @@
-//! The outline of a table: a few of its keys with their offsets, which tell how its bytes are spread
-//! over the key space.
+//! The outline of a table: a few of its keys with their offsets, which show how its bytes are
+//! spread over the key space.
 //!
 //! Outlines live in memory only and never decide what a read returns. A table without one, as after
 //! a restart, is rewritten by its next merge.

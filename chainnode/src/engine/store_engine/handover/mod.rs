@@ -53,7 +53,7 @@ impl Handover {
         changes.meta(&self.key(), Some(&self.encode()));
     }
 
-    /// Returns the position in the child's index before which no entry is still to come.
+    /// Returns the position in the child's index up to which all entries have been moved.
     fn progress(&self) -> ExpiryPosition {
         match self.shift_ms {
             0 => self.cursor.clone(),
@@ -211,7 +211,7 @@ impl<S: Store> StoreEngine<S> {
         all.iter().filter(|h| h.source == source).cloned().collect()
     }
 
-    /// Returns the selected handover that has come least far.
+    /// Returns the selected handover with the least progress.
     fn earliest_handover(&self, select: impl Fn(&Handover) -> bool) -> Option<Handover> {
         let all = self.handovers.lock();
         let selected = all.iter().filter(|handover| select(handover));

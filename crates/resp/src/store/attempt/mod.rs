@@ -31,7 +31,7 @@ const GRACE: Duration = Duration::from_secs(1);
 /// Interval at which a user who may not delete an expired row checks whether the head has.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What a transaction learns from the one before it in its lane.
+/// The state that a transaction inherits from the previous one in its lane.
 #[derive(Debug, Default)]
 pub(super) struct Start {
     /// The number of further groups that expect other writers of the same keys.
@@ -423,7 +423,7 @@ fn reading<T>(
 }
 
 /// Ends a request soon after the deadline, because a client that gets no reply sends its command
-/// again. `outcome` says whether the request may still take effect.
+/// again. `outcome` determines whether the request may still take effect.
 async fn limited<T>(
     deadline: Instant,
     outcome: fn(Cause) -> Error,

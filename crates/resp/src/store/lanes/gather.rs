@@ -5,15 +5,15 @@
 
 use std::time::Duration;
 
-/// Time for which a lane waits for those clients: a round trip, plus the time to send each reply and
-/// to receive each command.
+/// Time for which a lane waits for the clients of its last group: a round trip, plus the time to
+/// send each reply and to receive each command.
 const TIMEOUT_MIN: Duration = Duration::from_millis(2);
 const TIMEOUT_PER_CLIENT: Duration = Duration::from_micros(50);
 const TIMEOUT_MAX: Duration = Duration::from_millis(10);
 /// Groups in a row after which a lane begins to wait, so that a chance meeting on a key delays no
 /// command.
 const GROUPS_BEFORE_GATHERING: u32 = 4;
-/// The most groups for which a lane does not wait, after waits that were in vain.
+/// The most groups for which a lane does not wait, after waits that timed out.
 const BACKOFF_MAX: u32 = 256;
 
 /// Returns the time for which a lane waits for the clients of a group of `jobs` jobs.
@@ -21,13 +21,14 @@ pub(super) fn timeout(jobs: usize) -> Duration {
     (TIMEOUT_MIN + TIMEOUT_PER_CLIENT * jobs as u32).min(TIMEOUT_MAX)
 }
 
-/// Returns the number of those clients that the lane does not wait for. They arrive while the next
-/// group commits, when the listener would otherwise be idle, and one slow client delays no other.
+/// Returns the number of clients of the last group that the lane does not wait for. They arrive
+/// while the next group commits, when the listener would otherwise be idle, and one slow client
+/// delays no other.
 pub(super) const fn dispensable(jobs: usize) -> usize {
     jobs / 4
 }
 
-/// A lane's experience with those waits.
+/// The state that decides whether a lane waits for the clients of its last group.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Gathering {
     /// The number of groups that the lane has run.
@@ -48,7 +49,7 @@ impl Gathering {
         self.groups >= GROUPS_BEFORE_GATHERING && self.backoff_left == 0
     }
 
-    /// Records whether enough of those clients sent their next command in time.
+    /// Records whether enough clients of the last group sent their next command in time.
     pub(super) fn note_wait(&mut self, is_complete: bool) {
         if is_complete {
             self.backoff /= 2;

@@ -23,7 +23,8 @@ use crate::transaction::Unit;
 /// Claims from which overwrites of different rows share commits. With fewer, waiting for a lane
 /// would cost more time than it saves.
 const BUSY_CLAIMS_MIN: usize = 16;
-/// Lanes for those overwrites in each shard. Several keep the chain's pipeline full.
+/// Lanes in each shard that overwrites of different rows share. Several keep the chain's pipeline
+/// full.
 const SHARED_LANES: u64 = 3;
 /// Maximum number of suspect rows. Forgetting them all delays one group for each that is blocked.
 const SUSPECTS_MAX: usize = 16 * GROUP_OPS_MAX;
@@ -31,11 +32,11 @@ const SUSPECTS_MAX: usize = 16 * GROUP_OPS_MAX;
 /// The jobs with which a job may share a lane.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Company {
-    /// Those with a row in common, in this one shard. On a busy node, overwrites need none.
+    /// Jobs with a row in common, in this one shard. On a busy node, overwrites need none.
     Shard(ShardId),
-    /// Those with a row in common, in exactly these shards.
+    /// Jobs with a row in common, in exactly these shards.
     Shards(Vec<ShardId>),
-    /// Those with the same rows.
+    /// Jobs with the same rows.
     Isolated,
 }
 

@@ -98,7 +98,7 @@ impl RealDisk {
             Some((name, appender)) if name == file && appender.end() == at => (name, appender),
             _ => (
                 file.to_owned(),
-                patiently(|| Appender::open(&self.dir.join(file), at))?,
+                retry_open(|| Appender::open(&self.dir.join(file), at))?,
             ),
         };
         appender.append(bytes)?;
@@ -113,7 +113,7 @@ impl RealDisk {
             .create(true)
             .truncate(true)
             .mode(FILE_MODE);
-        let handle = patiently(|| options.open(self.dir.join(file)))?;
+        let handle = retry_open(|| options.open(self.dir.join(file)))?;
         let is_reserved = catena_platform::file::preallocate(&handle, len)?;
         if !is_reserved {
             // Writing zeros below also detects a full disk, only later.
@@ -162,7 +162,7 @@ impl RealDisk {
         let mut open = self.open.borrow_mut();
         if !open.contains_key(file) {
             let path = self.dir.join(file);
-            let handle = patiently(|| OpenOptions::new().read(true).write(true).open(&path))?;
+            let handle = retry_open(|| OpenOptions::new().read(true).write(true).open(&path))?;
             open.insert(file.to_owned(), handle);
         }
         act(&open[file])
@@ -170,7 +170,7 @@ impl RealDisk {
 }
 
 /// Repeats `open` while no file descriptor is free. Connections come and go, so that usually passes.
-fn patiently<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
+fn retry_open<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
     for _ in 1..DESCRIPTOR_ATTEMPTS_MAX {
         match open() {
             Err(why)
@@ -202,7 +202,7 @@ impl Disk for RealDisk {
     fn list(&self) -> Result<Vec<(String, u64)>, DiskError> {
         let read = |e: &io::Error| failed("list", "the directory", e);
         let mut files = Vec::new();
-        for entry in patiently(|| std::fs::read_dir(&self.dir)).map_err(|e| read(&e))? {
+        for entry in retry_open(|| std::fs::read_dir(&self.dir)).map_err(|e| read(&e))? {
             let entry = entry.map_err(|e| read(&e))?;
             let meta = match entry.metadata() {
                 // Another thread has just renamed a spare; a later listing shows its new name.
@@ -247,7 +247,7 @@ impl Disk for RealDisk {
     }
 
     fn sync_folder(&mut self) -> Result<(), DiskError> {
-        patiently(|| File::open(&self.dir))
+        retry_open(|| File::open(&self.dir))
             .and_then(|f| f.sync_all())
             .map_err(|e| failed("sync", "the directory", &e))
     }

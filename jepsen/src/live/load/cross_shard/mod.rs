@@ -39,7 +39,7 @@ pub(super) fn boundaries(workload: Workload) -> Vec<String> {
 }
 
 /// Returns `used` in an arbitrary lane, since the last rows of a workload are all in the last one.
-pub(super) fn cut_near(workload: Workload, used: &[u8]) -> Option<Bytes> {
+pub(super) fn split_key_near(workload: Workload, used: &[u8]) -> Option<Bytes> {
     let prefix = workload.prefix();
     let rest = used.get(prefix.len() + 1..)?;
     let hash = (used.iter()).fold(0, |hash, byte| mix(hash ^ u64::from(*byte)));

@@ -51,7 +51,7 @@ const FINAL_WRITES_PER_SECOND: u32 = 5;
 
 /// Returns a key before or after the namespace, which cannot be divided. It is closer at a higher
 /// `revision`, so that each split hits the shard that has the namespace.
-pub(crate) fn cut_at(revision: u64, rng: &mut Rng) -> Bytes {
+pub(crate) fn split_key_at(revision: u64, rng: &mut Rng) -> Bytes {
     if rng.one_in(2) {
         format!("etcd/a{revision:020}").into()
     } else {
@@ -228,14 +228,14 @@ mod tests {
         let (mut before, mut after) = (Bytes::new(), Bytes::from("f"));
         let mut rng = Rng::new(1);
         for revision in 1..30 {
-            let cut = cut_at(revision * revision, &mut rng);
-            assert!(namespace_divided_by(&cut).is_none());
-            assert!(before < cut && cut < after);
-            *(if cut < REVISION_ROW {
+            let split_key = split_key_at(revision * revision, &mut rng);
+            assert!(namespace_divided_by(&split_key).is_none());
+            assert!(before < split_key && split_key < after);
+            *(if split_key < REVISION_ROW {
                 &mut before
             } else {
                 &mut after
-            }) = cut.clone();
+            }) = split_key.clone();
         }
         assert!(before.starts_with(b"etcd/") && after.starts_with(b"etcd/"));
     }
