@@ -21,7 +21,7 @@ pub(crate) enum AlarmKind {
 }
 
 impl AlarmKind {
-    const ALL: [Self; 2] = [Self::Hold, Self::Alarm];
+    pub(super) const ALL: [Self; 2] = [Self::Hold, Self::Alarm];
 
     /// Returns the name under which `catena status` and the metrics list one of this kind.
     pub(crate) const fn name(self) -> &'static str {
@@ -131,12 +131,18 @@ impl<'a> LoggedAlarms<'a> {
             .contains_key(&(AlarmKind::Alarm, subject.as_str()))
     }
 
-    /// Returns the causes of the open holds and alarms about any of `subjects`.
-    pub(super) fn causes(&self, subjects: impl Iterator<Item = Subject>) -> Vec<&'a str> {
+    /// Returns the causes of the open conditions of these `kinds` about any of `subjects`.
+    pub(super) fn causes(
+        &self,
+        kinds: &[AlarmKind],
+        subjects: impl Iterator<Item = Subject>,
+    ) -> Vec<&'a str> {
         let subjects: Vec<String> = subjects.map(|subject| subject.to_string()).collect();
-        let open = self.open.values();
-        let about = open.filter(|event| subjects.contains(&event.subject));
-        about.map(|event| event.cause.as_str()).collect()
+        self.open
+            .iter()
+            .filter(|((kind, _), event)| kinds.contains(kind) && subjects.contains(&event.subject))
+            .map(|(_, event)| event.cause.as_str())
+            .collect()
     }
 
     /// Counts how often the disk of `node` became full within [`FULL_WINDOW`].

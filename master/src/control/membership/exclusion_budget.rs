@@ -13,7 +13,8 @@ use crate::state::ledger::wall_distance;
 
 /// The prefix of a hold's cause in the event log, which operators search for.
 pub(crate) const HOLD: &str = "SUSPICION_HOLD";
-pub(crate) const OVERRIDE: &str = "`catena chain remove-member SHARD NODE` overrides this";
+/// The end of a hold's cause: the command with which an operator excludes the node anyway.
+pub(super) const OVERRIDE: &str = "`catena chain remove-member SHARD NODE` overrides this";
 /// The maximum number of nodes that a cause lists.
 const LISTED_NODES_MAX: usize = 16;
 

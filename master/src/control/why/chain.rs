@@ -3,9 +3,7 @@
 use catena_proto::config::{ChainConfig, ChainPhase};
 use catena_proto::ids::{NodeId, ShardId};
 
-use super::{
-    Explanation, add_open_alarms, add_paused_controllers, drop_overrides, full_disk, with_age,
-};
+use super::{Explanation, add_open_alarms, add_paused_controllers, full_disk, with_age};
 use crate::control::alarms::Subject;
 use crate::control::discrepancy::{Discrepancy, MergeStage};
 use crate::control::limits::SPARE_AFTER;
@@ -118,10 +116,7 @@ pub(super) fn explain(
     let learners = round.config.learners_of(shard).iter().map(|l| l.node);
     let replicas = members.chain(learners).map(|n| Subject::Replica(shard, n));
     let subjects = replicas.chain((!has_cause).then_some(Subject::Shard(shard)));
-    add_open_alarms(round, &mut explanation, subjects);
-    if is_blocked {
-        drop_overrides(&mut explanation);
-    }
+    add_open_alarms(round, &mut explanation, subjects, is_blocked);
     Some(explanation)
 }
 

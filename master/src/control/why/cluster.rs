@@ -28,7 +28,7 @@ pub(super) fn explain(round: &Round<'_>) -> Explanation {
         explanation.to_do.push(line);
     }
     locks::add_overdue(round, |_| true, &mut explanation);
-    add_open_alarms(round, &mut explanation, []);
+    add_open_alarms(round, &mut explanation, [], false);
     add_paused_controllers(round, &mut explanation);
     explanation
 }

@@ -18,13 +18,12 @@ use std::str::FromStr;
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::time::Mono;
 
-use super::alarms::Subject;
+use super::alarms::{AlarmKind, Subject};
 use super::discrepancy::Discrepancy;
 use super::limits::NEW_LEADER_GRACE;
 use super::membership::MEMBERSHIP;
 use super::membership::blocked;
 use super::membership::budget::TransferBudget;
-use super::membership::exclusion_budget::OVERRIDE;
 use super::observe::DiscrepancyAges;
 use super::observe::Observed;
 use super::placement::PLACEMENT;
@@ -181,25 +180,26 @@ pub(crate) fn blocked_chains(
 }
 
 /// Adds the open holds and alarms that are about one of `subjects`, or cluster-wide.
+///
+/// The holds are left out if `is_blocked`: each suggests `catena chain remove-member`, which a
+/// chain without an in-sync member refuses (M3).
 fn add_open_alarms(
     round: &Round<'_>,
     explanation: &mut Explanation,
     subjects: impl IntoIterator<Item = Subject>,
+    is_blocked: bool,
 ) {
+    let kinds: &[AlarmKind] = if is_blocked {
+        &[AlarmKind::Alarm]
+    } else {
+        &AlarmKind::ALL
+    };
     let subjects = subjects
         .into_iter()
         .chain([Subject::Cluster, Subject::Pushes]);
-    for cause in round.logged_alarms.causes(subjects) {
+    for cause in round.logged_alarms.causes(kinds, subjects) {
         Explanation::add(&mut explanation.blocked_by, cause.to_owned());
     }
-}
-
-/// Removes the holds that suggest `catena chain remove-member`, since a chain without an in-sync
-/// member refuses that command (M3).
-fn drop_overrides(explanation: &mut Explanation) {
-    explanation
-        .blocked_by
-        .retain(|line| !line.ends_with(OVERRIDE));
 }
 
 /// Adds the paused controllers, with the commands that resume them.

@@ -4,9 +4,7 @@ use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::level::Level;
 
 use super::chain::{add_back, explain_join};
-use super::{
-    Explanation, add_open_alarms, add_paused_controllers, drop_overrides, full_disk, with_age,
-};
+use super::{Explanation, add_open_alarms, add_paused_controllers, full_disk, with_age};
 use crate::control::alarms::Subject;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::membership::budget::TransferBudget;
@@ -99,9 +97,9 @@ pub(super) fn explain(round: &Round<'_>, node: NodeId) -> Option<Explanation> {
     let replicas = seen.into_iter().flat_map(|last| &last.report.replicas);
     let replicas = replicas.map(|replica| Subject::Replica(replica.shard, node));
     let own = [Subject::Node, Subject::Disk, Subject::Port].map(|subject| subject(node));
-    add_open_alarms(round, &mut explanation, replicas.chain(own));
+    let subjects = replicas.chain(own);
+    add_open_alarms(round, &mut explanation, subjects, blocked.is_some());
     if let Some(shard) = blocked {
-        drop_overrides(&mut explanation);
         explanation.to_do.push(format!(
             "shard {shard} has no running member that is in sync: see `catena why chain/{shard}`"
         ));
