@@ -104,27 +104,42 @@ impl SecurityConfig {
             ),
             _ => return Ok(()),
         };
-        Err(SecurityError(why))
+        Err(SecurityError::new(why))
     }
 }
 
 /// A problem with the security options or a certificate file. The message names the cause and the
 /// fix, and never quotes a key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct SecurityError(pub(crate) String);
-
-/// The words for a certificate whose validity has not begun.
-pub(crate) const TOO_EARLY: &str = "is not valid before";
+#[error("{message}")]
+pub struct SecurityError {
+    message: String,
+    is_too_early: bool,
+}
 
 impl SecurityError {
-    /// Returns true if a certificate is not valid yet, as before the machine's clock is set.
-    #[must_use]
-    pub fn is_too_early(&self) -> bool {
-        self.0.contains(TOO_EARLY)
+    pub(crate) const fn new(message: String) -> Self {
+        Self {
+            message,
+            is_too_early: false,
+        }
     }
 
     pub(crate) fn file(path: &Path, why: impl std::fmt::Display) -> Self {
-        Self(format!("{}: {why}", path.display()))
+        Self::new(format!("{}: {why}", path.display()))
+    }
+
+    /// Marks the cause as a certificate whose validity has not begun.
+    pub(crate) fn too_early(self) -> Self {
+        Self {
+            is_too_early: true,
+            ..self
+        }
+    }
+
+    /// Returns true if a certificate is not valid yet, as before the machine's clock is set.
+    #[must_use]
+    pub fn is_too_early(&self) -> bool {
+        self.is_too_early
     }
 }

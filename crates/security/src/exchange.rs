@@ -57,6 +57,15 @@ pub enum Side {
     NodeToNode,
 }
 
+/// This end's knowledge of the other end's access table.
+#[derive(Clone, Copy)]
+enum PeerTable {
+    /// The other end has sent no frame yet.
+    Unknown,
+    /// The version in its last frame, if it has a table.
+    Announced(Option<AccessVersion>),
+}
+
 /// Runs one end of a stream until either direction closes.
 ///
 /// # Errors
@@ -67,13 +76,12 @@ pub async fn run(
     mut inbound: BoxStream<'_, Result<AccessFrame, Status>>,
     outbound: mpsc::Sender<AccessFrame>,
 ) -> Result<(), Status> {
-    // `None` until the other end's first frame.
-    let theirs = watch::Sender::new(None::<Option<AccessVersion>>);
+    let theirs = watch::Sender::new(PeerTable::Unknown);
     let receiving = async {
         while let Some(frame) = inbound.next().await.transpose()? {
             let held = frame.held.map(AccessVersion::from);
             store.on_announcement(held);
-            theirs.send_replace(Some(held));
+            theirs.send_replace(PeerTable::Announced(held));
             receive(store, side, frame).await?;
         }
         Ok(())
@@ -119,7 +127,7 @@ async fn receive(store: &dyn TableStore, side: Side, frame: AccessFrame) -> Resu
 async fn send(
     store: &dyn TableStore,
     side: Side,
-    mut theirs: watch::Receiver<Option<Option<AccessVersion>>>,
+    mut theirs: watch::Receiver<PeerTable>,
     outbound: &mpsc::Sender<AccessFrame>,
 ) -> Option<()> {
     let (mut stored, mut certificates) = (store.stored(), store.security().changes());
@@ -128,7 +136,10 @@ async fn send(
         let known = *theirs.borrow_and_update();
         let mut table = stored.borrow_and_update().clone();
         let version = |table: &Option<Arc<AccessTable>>| table.as_ref().map(|table| table.version);
-        let is_wanted = known.is_some_and(|known| version(&table) > known.max(sent));
+        let is_wanted = match known {
+            PeerTable::Unknown => false,
+            PeerTable::Announced(known) => version(&table) > known.max(sent),
+        };
         if is_wanted {
             store.wait_to_send().await;
             // A table that was replaced during the wait is not worth sending.

@@ -73,7 +73,7 @@ impl fmt::Debug for Authority {
 }
 
 fn failed(why: impl fmt::Display) -> SecurityError {
-    SecurityError(format!("cannot create the certificate: {why}"))
+    SecurityError::new(format!("cannot create the certificate: {why}"))
 }
 
 impl Authority {
@@ -186,7 +186,7 @@ fn parameters(
 ) -> Result<CertificateParams, SecurityError> {
     for host in hosts {
         if ServerName::try_from(host.strip_prefix("*.").unwrap_or(host)).is_err() {
-            return Err(SecurityError(format!(
+            return Err(SecurityError::new(format!(
                 "{host:?} is not a DNS name or an IP address: give the host without a port"
             )));
         }

@@ -19,7 +19,6 @@ use webpki::KeyUsage;
 
 use crate::SecurityError;
 use crate::certificate::{CertificateInfo, date, describe, unix_seconds};
-use crate::config::TOO_EARLY;
 use crate::files::{KeyPairPem, TlsPem};
 use crate::trust::Trust;
 use crate::verifier::Verifier;
@@ -79,13 +78,17 @@ impl Keyring {
         )?);
         let own = certified_key(&pem.own, &provider)?;
         for usage in [KeyUsage::server_auth(), KeyUsage::client_auth()] {
-            let holder = trust.verify_member(&own.cert, usage, UnixTime::now());
-            let why = match holder {
-                Ok(holder) if holder.identity == *me => continue,
-                Ok(holder) => format!("names {}, but this process is {me}", holder.identity),
-                Err(why) => why,
-            };
-            return Err(pem.own.cert.error(format!("the certificate {why}")));
+            let refused =
+                |why: &dyn std::fmt::Display| pem.own.cert.error(format!("the certificate {why}"));
+            match trust.verify_member(&own.cert, usage, UnixTime::now()) {
+                Ok(holder) if holder.identity == *me => {}
+                Ok(holder) => {
+                    let why = format!("names {}, but this process is {me}", holder.identity);
+                    return Err(refused(&why));
+                }
+                Err(why) if why.is_too_early() => return Err(refused(&why).too_early()),
+                Err(why) => return Err(refused(&why)),
+            }
         }
         let for_clients = match &pem.server {
             Some(server) => server_key(server, &provider)?,
@@ -106,7 +109,7 @@ impl Keyring {
             loaded.extend(infos.into_iter().flatten().map(|info| (source, info)));
         }
 
-        let unsupported = |why| SecurityError(format!("cannot configure TLS: {why}"));
+        let unsupported = |why| SecurityError::new(format!("cannot configure TLS: {why}"));
         let verifier = Arc::new(Verifier(Arc::clone(&trust)));
         let mut accept = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
@@ -194,16 +197,17 @@ fn server_key(
     let now = UnixTime::now().as_secs();
     if let Some(leaf) = describe(&pem.cert)?.first() {
         let (from, until) = (unix_seconds(leaf.not_before), unix_seconds(leaf.not_after));
-        if !(from..=until).contains(&now) {
-            let (verb, limit) = if now < from {
-                (TOO_EARLY, from)
-            } else {
-                ("has expired at", until)
-            };
+        let outside = |verb, limit| {
             let (limit, now) = (date(limit), date(now));
-            let why =
-                format!("the certificate {verb} {limit}, and this machine's clock shows {now}");
-            return Err(pem.cert.error(why));
+            pem.cert.error(format!(
+                "the certificate {verb} {limit}, and this machine's clock shows {now}"
+            ))
+        };
+        if now < from {
+            return Err(outside("is not valid before", from).too_early());
+        }
+        if now > until {
+            return Err(outside("has expired at", until));
         }
     }
     certified_key(pem, provider)

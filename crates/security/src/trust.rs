@@ -12,8 +12,36 @@ use webpki::{EndEntityCert, KeyUsage};
 
 use crate::SecurityError;
 use crate::certificate::{CertificateInfo, date};
-use crate::config::TOO_EARLY;
 use crate::files::PemFile;
+
+/// The reason why a certificate proves no identity. Its message follows "the certificate".
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Untrusted {
+    #[error("{}", explain(.0))]
+    Chain(webpki::Error),
+    #[error("{0}")]
+    Malformed(String),
+    #[error(
+        "names no identity: it needs a URI such as catena://{0}/node/1 among its subject \
+         alternative names"
+    )]
+    NoIdentity(ClusterId),
+    #[error("names several identities")]
+    SeveralIdentities,
+    #[error("belongs to another cluster, {0}")]
+    OtherCluster(ClusterId),
+    #[error("names {0}, but its CA may vouch only for users")]
+    NotUser(Identity),
+    #[error("has neither a Catena URI nor a user name as its common name")]
+    NoUserName,
+}
+
+impl Untrusted {
+    /// Returns true if the validity of a certificate in the chain has not begun.
+    pub(crate) const fn is_too_early(&self) -> bool {
+        matches!(self, Self::Chain(webpki::Error::CertNotValidYet { .. }))
+    }
+}
 
 /// The holder of a verified certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -104,16 +132,12 @@ impl Trust {
         chain: &[CertificateDer<'_>],
         usage: KeyUsage,
         now: UnixTime,
-    ) -> Result<Holder, String> {
-        let verified = self.verify_chain(&self.cluster_cas, chain, usage, now);
-        let info = CertificateInfo::parse(verified.map_err(explain)?)?;
-        let identity = self.identity(&info)?.ok_or_else(|| {
-            format!(
-                "names no identity: it needs a URI such as catena://{}/node/1 among its subject \
-                 alternative names",
-                self.cluster
-            )
-        })?;
+    ) -> Result<Holder, Untrusted> {
+        let leaf = self.verify_chain(&self.cluster_cas, chain, usage, now);
+        let info = CertificateInfo::parse(leaf.map_err(Untrusted::Chain)?);
+        let info = info.map_err(Untrusted::Malformed)?;
+        let identity = self.identity(&info)?;
+        let identity = identity.ok_or(Untrusted::NoIdentity(self.cluster))?;
         let key = info.key;
         Ok(Holder { identity, key })
     }
@@ -124,25 +148,23 @@ impl Trust {
         &self,
         chain: &[CertificateDer<'_>],
         now: UnixTime,
-    ) -> Result<Holder, String> {
+    ) -> Result<Holder, Untrusted> {
         let usage = KeyUsage::client_auth();
         let member = self.verify_member(chain, usage, now);
         let (Err(_), Some(user_cas)) = (&member, &self.user_cas) else {
             return member;
         };
         let info = match self.verify_chain(user_cas, chain, usage, now) {
-            Ok(leaf) => CertificateInfo::parse(leaf)?,
+            Ok(leaf) => CertificateInfo::parse(leaf).map_err(Untrusted::Malformed)?,
             Err(webpki::Error::UnknownIssuer) => return member,
-            Err(why) => return Err(explain(why)),
+            Err(why) => return Err(Untrusted::Chain(why)),
         };
         let common_name = || info.common_name.as_ref()?.parse().ok().map(Identity::User);
         let key = info.key;
         match self.identity(&info)?.or_else(common_name) {
             Some(identity @ Identity::User(_)) => Ok(Holder { identity, key }),
-            Some(other) => Err(format!(
-                "names {other}, but its CA may vouch only for users"
-            )),
-            None => Err("has neither a Catena URI nor a user name as its common name".to_owned()),
+            Some(other) => Err(Untrusted::NotUser(other)),
+            None => Err(Untrusted::NoUserName),
         }
     }
 
@@ -170,14 +192,14 @@ impl Trust {
     }
 
     /// Returns the one identity that a certificate names in this cluster.
-    fn identity(&self, info: &CertificateInfo) -> Result<Option<Identity>, String> {
+    fn identity(&self, info: &CertificateInfo) -> Result<Option<Identity>, Untrusted> {
         let (mut ours, others): (Vec<_>, Vec<_>) = info
             .identities()
             .partition(|(cluster, _)| *cluster == self.cluster);
         match (ours.pop(), others.first()) {
-            (Some(_), _) if !ours.is_empty() => Err("names several identities".to_owned()),
+            (Some(_), _) if !ours.is_empty() => Err(Untrusted::SeveralIdentities),
             (Some((_, identity)), _) => Ok(Some(identity)),
-            (None, Some((other, _))) => Err(format!("belongs to another cluster, {other}")),
+            (None, Some((other, _))) => Err(Untrusted::OtherCluster(*other)),
             (None, None) => Ok(None),
         }
     }
@@ -192,7 +214,7 @@ fn roots(file: &PemFile) -> Result<RootCertStore, SecurityError> {
     Ok(roots)
 }
 
-fn explain(error: webpki::Error) -> String {
+fn explain(error: &webpki::Error) -> String {
     use webpki::Error;
     match error {
         Error::CertExpired { time, not_after } => format!(
@@ -201,7 +223,7 @@ fn explain(error: webpki::Error) -> String {
             date(time.as_secs())
         ),
         Error::CertNotValidYet { time, not_before } => format!(
-            "{TOO_EARLY} {}, and the verifier's clock shows {}: correct the clock",
+            "is not valid before {}, and the verifier's clock shows {}: correct the clock",
             date(not_before.as_secs()),
             date(time.as_secs())
         ),

@@ -80,7 +80,8 @@ pub(super) fn start(
             reloader.poll(&Security(state));
         }
     });
-    let thread = thread.map_err(|why| SecurityError(format!("cannot start a thread: {why}")))?;
+    let thread =
+        thread.map_err(|why| SecurityError::new(format!("cannot start a thread: {why}")))?;
     security.0.reloader.get_or_init(|| thread.thread().clone());
     Ok(())
 }
