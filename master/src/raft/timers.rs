@@ -159,7 +159,10 @@ impl Timers {
                 "copied the longer log of a master that failed to get elected: check that it can \
                  connect to the other masters"
             ),
-            Err(why) => tracing::warn!(%from, why, "cannot copy the longer log of another master"),
+            Err(error) => {
+                let why = error.to_string();
+                tracing::warn!(%from, why, "cannot copy the longer log of another master");
+            }
         }
     }
 }

@@ -21,12 +21,13 @@ use catena_proto::ids::MasterId;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use openraft::Raft;
+use openraft::error::{Fatal, RaftError};
 use openraft::raft::{AppendEntriesRequest, InstallSnapshotRequest, VoteRequest};
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use super::network::Peer;
-use super::snapshots::SnapshotReceiver;
+use super::snapshots::{ChunkError, SnapshotReceiver};
 use crate::raft::storage::log_store::LogMonitor;
 use crate::raft::types::{Entry, LogId, MasterRaft, SNAPSHOT_CHUNK_BYTES, SnapshotMeta, Vote};
 
@@ -57,32 +58,54 @@ pub(super) enum Part {
     Entry(Entry),
 }
 
+/// The reason why a log was not read or copied.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FetchError {
+    #[error(transparent)]
+    Stopped(#[from] Fatal<MasterId>),
+    #[error(transparent)]
+    Raft(#[from] RaftError<MasterId>),
+    #[error("the snapshot is missing")]
+    NoSnapshot,
+    #[error("the log has changed meanwhile")]
+    LogChanged,
+    #[error("{}", .0.message())]
+    Source(Status),
+    #[error("no response within {0:?}")]
+    TimedOut(Duration),
+    #[error(transparent)]
+    Malformed(#[from] serde_json::Error),
+    #[error("the response does not start with the end of the log")]
+    NoStart,
+    #[error("the response is incomplete or out of order")]
+    OutOfOrder,
+    #[error(transparent)]
+    Chunk(#[from] ChunkError),
+    #[error("this master has taken part in an election or received entries meanwhile")]
+    Overtaken,
+}
+
 /// Returns the parts of this master's log that follow the requester's committed entry.
-///
-/// # Errors
-/// A description of the failure.
 pub(super) async fn read(
     raft: &Raft<MasterRaft>,
     log: &LogMonitor,
     request: FetchRequest,
-) -> Result<impl Iterator<Item = Part> + Send + use<>, String> {
+) -> Result<impl Iterator<Item = Part> + Send + use<>, FetchError> {
     // A leader's entry must not leave it before it is durable, or a restart could reuse its ID.
     // openraft runs this closure between writes.
     let log = log.clone();
     let state = raft.with_raft_state(move |_| (log.position(), log.entries()));
-    let state = state.await.map_err(|error| error.to_string())?;
-    let ((vote, last_log_id), (purged, mut entries)) = state;
+    let ((vote, last_log_id), (purged, mut entries)) = state.await?;
     let mut base = request.committed;
     let mut snapshot = None;
     if base < purged {
-        let stored = raft.get_snapshot().await;
-        let stored = stored.map_err(|error| error.to_string())?;
-        let stored = stored.ok_or("the snapshot is missing")?;
+        let stored = raft.get_snapshot().await?;
+        let stored = stored.ok_or(FetchError::NoSnapshot)?;
         base = stored.meta.last_log_id;
         snapshot = Some((stored.meta, stored.snapshot.into_inner()));
     }
     if base < purged || base > last_log_id {
-        return Err("the log has changed meanwhile".to_owned());
+        return Err(FetchError::LogChanged);
     }
     entries.retain(|entry| Some(entry.log_id.index) > base.map(|id| id.index));
     let chunks = snapshot.into_iter().flat_map(|(meta, bytes)| {
@@ -106,16 +129,15 @@ pub(super) async fn read(
 /// Replaces this master's log with the longer one of `source`. `timeout` limits each part.
 ///
 /// # Errors
-/// A description of the failure. The log is then a valid one, which may be shorter than before.
+/// After a failure, the log is a valid one, which may be shorter than before.
 pub(crate) async fn fetch(
     raft: &Raft<MasterRaft>,
     snapshots: &SnapshotReceiver,
     me: MasterId,
     mut source: Peer,
     timeout: Duration,
-) -> Result<(), String> {
-    let committed = raft.with_raft_state(|state| state.committed).await;
-    let committed = committed.map_err(|error| error.to_string())?;
+) -> Result<(), FetchError> {
+    let committed = raft.with_raft_state(|state| state.committed).await?;
     let request = FetchRequest {
         requester: me,
         committed,
@@ -125,7 +147,7 @@ pub(crate) async fn fetch(
         let Some(reply) = within(timeout, replies.message()).await? else {
             return Ok(None);
         };
-        let part = serde_json::from_slice(&reply.payload).map_err(|error| error.to_string())?;
+        let part = serde_json::from_slice(&reply.payload)?;
         Ok(Some((part, replies)))
     });
     adopt(raft, snapshots, committed, parts.boxed()).await
@@ -136,18 +158,17 @@ async fn adopt(
     raft: &Raft<MasterRaft>,
     snapshots: &SnapshotReceiver,
     committed: Option<LogId>,
-    mut parts: BoxStream<'_, Result<Part, String>>,
-) -> Result<(), String> {
+    mut parts: BoxStream<'_, Result<Part, FetchError>>,
+) -> Result<(), FetchError> {
     let Some(Part::Start { vote, last_log_id }) = parts.try_next().await? else {
-        return Err("the response does not start with the end of the log".to_owned());
+        return Err(FetchError::NoStart);
     };
-    let own_vote = raft.with_raft_state(|state| *state.vote_ref()).await;
-    let own_vote = own_vote.map_err(|error| error.to_string())?;
+    let own_vote = raft.with_raft_state(|state| *state.vote_ref()).await?;
     let term = own_vote.leader_id.term.max(vote.leader_id.term);
     let mut vote = Vote::new(term.saturating_add(1), MasterId::ZERO);
-    let voted = raft.vote(VoteRequest::new(vote, last_log_id)).await;
-    if !voted.map_err(|error| error.to_string())?.vote_granted {
-        return Err(OVERTAKEN.to_owned());
+    let voted = raft.vote(VoteRequest::new(vote, last_log_id)).await?;
+    if !voted.vote_granted {
+        return Err(FetchError::Overtaken);
     }
     vote.commit();
 
@@ -177,39 +198,34 @@ async fn adopt(
                     data,
                     done,
                 };
-                let installed = snapshots.receive(raft, chunk).await;
-                let installed = installed.map_err(|status| status.message().to_owned())?;
-                if installed.map_err(|error| error.to_string())?.vote > vote {
-                    return Err(OVERTAKEN.to_owned());
+                if snapshots.receive(raft, chunk).await?.vote > vote {
+                    return Err(FetchError::Overtaken);
                 }
             }
             Some(Part::Entry(entry)) if follows(received, entry.log_id) => {
                 received = Some(entry.log_id);
                 batch.entries.push(entry);
             }
-            _ => return Err("the response is incomplete or out of order".to_owned()),
+            _ => return Err(FetchError::OutOfOrder),
         }
     }
     // One append takes one fsync. The entries are no more than the log holds in memory anyway.
-    let appended = raft.append_entries(batch).await;
-    if appended.map_err(|error| error.to_string())?.is_success() {
+    if raft.append_entries(batch).await?.is_success() {
         Ok(())
     } else {
-        Err(OVERTAKEN.to_owned())
+        Err(FetchError::Overtaken)
     }
 }
 
 async fn within<T>(
     timeout: Duration,
     call: impl Future<Output = Result<T, Status>>,
-) -> Result<T, String> {
+) -> Result<T, FetchError> {
     match tokio::time::timeout(timeout, call).await {
-        Ok(response) => response.map_err(|status| status.message().to_owned()),
-        Err(_) => Err(format!("no response within {timeout:?}")),
+        Ok(response) => response.map_err(FetchError::Source),
+        Err(_) => Err(FetchError::TimedOut(timeout)),
     }
 }
-
-const OVERTAKEN: &str = "this master has taken part in an election or received entries meanwhile";
 
 /// Returns true if an entry with the ID `next` can follow the entry `previous` in a log.
 fn follows(previous: Option<LogId>, next: LogId) -> bool {
@@ -237,7 +253,7 @@ mod tests {
     }
 
     /// Offers `sent` to a master, announced as a log that ends with `last`.
-    async fn offer(to: &RaftHandle, last: LogId, sent: &[LogId]) -> Result<(), String> {
+    async fn offer(to: &RaftHandle, last: LogId, sent: &[LogId]) -> Result<(), FetchError> {
         let start = Part::Start {
             vote: Vote::new_committed(last.leader_id.term, MasterId::new(1)),
             last_log_id: Some(last),
@@ -274,7 +290,7 @@ mod tests {
         let (older, own, newer) = (log(&[1, 1, 1, 1]), log(&[1, 2, 2]), log(&[1, 3]));
         for broken in [&own[..2], &[own[0], own[2]]] {
             let error = offer(&master, own[2], broken).await.expect_err("refused");
-            assert!(error.contains("incomplete or out of order"), "{error}");
+            assert!(matches!(error, FetchError::OutOfOrder), "{error}");
         }
         offer(&master, own[2], &own).await.expect("adopted");
         assert_eq!(held(), own);

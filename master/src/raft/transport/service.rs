@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::address_book::AddressBook;
 use super::fetch::{self, FetchRequest};
 use super::handshake::{Handshake, LocalMaster};
-use super::snapshots::SnapshotReceiver;
+use super::snapshots::{ChunkError, SnapshotReceiver};
 use super::{ended, invalid};
 use crate::raft::elections::Elections;
 use crate::raft::elector::messages::{PingRequest, PreVoteRequest};
@@ -292,8 +292,9 @@ impl wire::raft_server::Raft for RaftService {
     ) -> Result<Response<Self::FetchLogStream>, Status> {
         let message = self.open(&Caller::of(&request), request.get_ref())?;
         let parts = fetch::read(&self.raft, self.elections.log(), message).await;
+        let parts = parts.map_err(|why| Status::unavailable(why.to_string()))?;
         let service = self.clone();
-        let replies = futures::stream::iter(parts.map_err(Status::unavailable)?)
+        let replies = futures::stream::iter(parts)
             .map(move |part| service.reply(&part).map(Response::into_inner));
         Ok(Response::new(replies.boxed()))
     }
@@ -307,7 +308,12 @@ impl wire::raft_server::Raft for RaftService {
         // Each chunk counts as a heartbeat, and so does the end of the installation.
         let vote = chunk.vote;
         self.record_leader_message(vote);
-        let response = self.snapshots.receive(&self.raft, chunk).await?;
+        let response = match self.snapshots.receive(&self.raft, chunk).await {
+            Ok(response) => Ok(response),
+            // This error is part of openraft's protocol, so it travels in the payload.
+            Err(ChunkError::OutOfOrder(mismatch)) => Err(mismatch),
+            Err(ChunkError::Failed(status)) => return Err(status),
+        };
         self.record_leader_message(vote);
         self.reply(&response)
     }

@@ -19,6 +19,17 @@ struct Receiving {
     bytes: Vec<u8>,
 }
 
+/// The reason why a chunk was not accepted.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ChunkError {
+    /// The chunk does not continue the snapshot being received. The sender restarts the transfer.
+    #[error(transparent)]
+    OutOfOrder(InstallSnapshotError),
+    /// The snapshot is invalid, or this master is shutting down.
+    #[error("{}", .0.message())]
+    Failed(#[from] Status),
+}
+
 /// The receiver of snapshot chunks.
 pub(crate) struct SnapshotReceiver {
     cluster: ClusterId,
@@ -40,18 +51,16 @@ impl SnapshotReceiver {
         &self,
         raft: &Raft<MasterRaft>,
         chunk: InstallSnapshotRequest<MasterRaft>,
-    ) -> Result<Result<InstallSnapshotResponse<MasterId>, InstallSnapshotError>, Status> {
+    ) -> Result<InstallSnapshotResponse<MasterId>, ChunkError> {
         let vote = chunk.vote;
         let mine = raft.with_raft_state(|state| *state.vote_ref());
         let mine = mine.await.map_err(ended)?;
         if vote < mine {
             // The sender is a deposed leader, and learns that from the vote.
-            return Ok(Ok(InstallSnapshotResponse { vote: mine }));
+            return Ok(InstallSnapshotResponse { vote: mine });
         }
-        let complete = match self.store(chunk).await? {
-            Err(mismatch) => return Ok(Err(mismatch)),
-            Ok(None) => return Ok(Ok(InstallSnapshotResponse { vote: mine })),
-            Ok(Some(complete)) => complete,
+        let Some(complete) = self.store(chunk).await? else {
+            return Ok(InstallSnapshotResponse { vote: mine });
         };
         // Validate first: openraft stops on a snapshot that it cannot install.
         let (cluster, bytes) = (self.cluster, complete.bytes);
@@ -63,12 +72,11 @@ impl SnapshotReceiver {
         let bytes = match decoded {
             Ok((meta, bytes)) if meta == complete.meta => bytes,
             Ok((meta, _)) => {
-                return Err(invalid(format!(
-                    "the snapshot covers {meta}, but was announced as {}",
-                    complete.meta
-                )));
+                let announced = complete.meta;
+                let why = format!("the snapshot covers {meta}, but was announced as {announced}");
+                return Err(invalid(why).into());
             }
-            Err(error) => return Err(invalid(error.to_string())),
+            Err(error) => return Err(invalid(error.to_string()).into()),
         };
         let snapshot = Snapshot {
             meta: complete.meta,
@@ -78,14 +86,14 @@ impl SnapshotReceiver {
             .install_full_snapshot(vote, snapshot)
             .await
             .map_err(ended)?;
-        Ok(Ok(installed.into()))
+        Ok(installed.into())
     }
 
     /// Stores one chunk of a snapshot. Returns the complete snapshot after the last chunk.
     async fn store(
         &self,
         chunk: InstallSnapshotRequest<MasterRaft>,
-    ) -> Result<Result<Option<Receiving>, InstallSnapshotError>, Status> {
+    ) -> Result<Option<Receiving>, ChunkError> {
         let mut receiving = self.receiving.lock().await;
         if chunk.offset == 0 {
             *receiving = Some(Receiving {
@@ -101,7 +109,6 @@ impl SnapshotReceiver {
             .as_mut()
             .filter(|_| expected == Some(chunk.offset))
         else {
-            // The sender restarts the transfer.
             let segment = |offset| SnapshotSegmentId {
                 id: chunk.meta.snapshot_id.clone(),
                 offset,
@@ -110,15 +117,14 @@ impl SnapshotReceiver {
                 expect: segment(expected.unwrap_or(0)),
                 got: segment(chunk.offset),
             };
-            return Ok(Err(mismatch.into()));
+            return Err(ChunkError::OutOfOrder(mismatch.into()));
         };
         if held.bytes.len() + chunk.data.len() > SNAPSHOT_BYTES_MAX {
             *receiving = None;
-            return Err(invalid(format!(
-                "the snapshot exceeds {SNAPSHOT_BYTES_MAX} bytes"
-            )));
+            let why = format!("the snapshot exceeds {SNAPSHOT_BYTES_MAX} bytes");
+            return Err(invalid(why).into());
         }
         held.bytes.extend_from_slice(&chunk.data);
-        Ok(Ok(if chunk.done { receiving.take() } else { None }))
+        Ok(if chunk.done { receiving.take() } else { None })
     }
 }
