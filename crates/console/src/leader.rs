@@ -148,7 +148,8 @@ fn problems(status: &ClusterStatus) -> Vec<String> {
     subjects
 }
 
-/// Returns the target of `catena why` for an alarm, whose detail starts with its subject.
+/// Returns the target of `catena why` for an alarm. The message has no field for the subject, in
+/// any release, so it is parsed from the start of the detail, whose format is fixed.
 pub(crate) fn subject_of(alarm: &Alarm) -> Option<String> {
     if alarm.name == "ROLLOUT_HOLD" {
         return Some("rollout".to_owned());

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use catena_proto::access::{AccessChange, AccessTable, Name, User};
-use catena_proto::internal::audit;
 use catena_proto::wire;
+
+use super::logged::LoggedRestore;
 
 /// Removes from `wanted` the users and roles that an operator has changed or removed in the target
 /// cluster since an earlier restore into it. That may have been a revocation, which the backup of
@@ -15,7 +16,7 @@ pub(super) fn keep_later_changes(
     warnings: &mut Vec<String>,
 ) {
     let is_restore = |event: &&wire::ControlEvent| {
-        event.action == audit::RESTORE_KEYS && !event.cause.contains(audit::UNFINISHED)
+        LoggedRestore::parse(event).is_some_and(|restore| restore.is_finished)
     };
     let later = events.iter().skip_while(|event| !is_restore(event));
     let changed = later

@@ -9,6 +9,7 @@ use futures::TryStreamExt;
 
 use super::Job;
 use super::exclusive::{begin, has_more_keys_than};
+use super::logged::LoggedRestore;
 use super::metadata::read_events;
 use super::put_back::{finish_etcd_deletions, put_back};
 use super::report::Report;
@@ -108,16 +109,13 @@ async fn may_be_interrupted(job: &Job<'_>) -> bool {
         let read = read_events(&view.masters_client(), job.global.timeout).await;
         events = read.unwrap_or_default();
     }
-    let logged = events
-        .iter()
-        .rfind(|event| event.action == audit::RESTORE_KEYS);
+    let logged = events.iter().rev().find_map(LoggedRestore::parse);
     // The restore of a prefix is never resumed, and its end may not be on record yet.
-    let all = audit::describe_range(&KeyRange::all());
-    let is_unfinished =
-        logged.map(|event| event.subject == all && event.cause.contains(audit::UNFINISHED));
+    let is_unfinished = logged.map(|restore| restore.has_all_keys && !restore.is_finished);
     if !job.is_in_place() {
         return is_unfinished.unwrap_or(true);
     }
+    let all = audit::describe_range(&KeyRange::all());
     let mut uploaded = job.source.backup.operations().into_iter();
     let uploaded = uploaded.rfind(|operation| operation.kind() == OperationKind::Restore);
     is_unfinished == Some(true)

@@ -4,6 +4,7 @@
 mod access;
 mod exclusive;
 mod load;
+mod logged;
 mod metadata;
 mod put_back;
 mod report;
