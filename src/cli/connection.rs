@@ -210,9 +210,9 @@ impl ConnectionArgs {
         if is_explicit || is_overridden || !profile.has_credentials() {
             return Ok(());
         }
-        let own = parse_endpoints(own)?.0;
+        let own = parse_endpoints(own)?.addrs;
         match parse_endpoints(given)?
-            .0
+            .addrs
             .iter()
             .find(|addr| !own.contains(addr))
         {
@@ -229,22 +229,28 @@ impl ConnectionArgs {
     }
 }
 
-/// Returns the `HOST:PORT` of each endpoint in a list, and true if one is written as `https://`.
-pub(crate) fn parse_endpoints(list: &OsString) -> Result<(Vec<String>, bool), Failure> {
-    let (mut endpoints, mut is_https) = (Vec::new(), false);
+/// A parsed list of endpoints.
+#[derive(Default)]
+pub(crate) struct Endpoints {
+    /// The `HOST:PORT` of each endpoint.
+    addrs: Vec<String>,
+    /// True if any endpoint is written as `https://`.
+    is_https: bool,
+}
+
+pub(crate) fn parse_endpoints(list: &OsString) -> Result<Endpoints, Failure> {
+    let mut endpoints = Endpoints::default();
     for word in catena_input::address::split_list(&list.to_string_lossy()) {
         let secure = word
             .split_once("://")
             .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("https"));
-        is_https |= secure.is_some();
+        endpoints.is_https |= secure.is_some();
         let parsed =
             super::arguments::address(secure.map_or(word, |(_, rest)| rest.trim_end_matches('/')));
-        endpoints
-            .push(parsed.map_err(|why| {
-                Failure::usage(format!("endpoint {word:?}"), why, ENDPOINTS_HELP)
-            })?);
+        let invalid = |why| Failure::usage(format!("endpoint {word:?}"), why, ENDPOINTS_HELP);
+        endpoints.addrs.push(parsed.map_err(invalid)?);
     }
-    Ok((endpoints, is_https))
+    Ok(endpoints)
 }
 
 /// The settings in effect. It has no `Debug`, because it may hold a token.
@@ -264,14 +270,14 @@ impl From<Settings> for Connection {
 }
 
 impl Connection {
-    fn parsed_endpoints(&self) -> Result<(Vec<String>, bool), Failure> {
+    fn parsed_endpoints(&self) -> Result<Endpoints, Failure> {
         let list = self.settings.get(&Setting::Endpoints);
-        list.map_or(Ok((Vec::new(), false)), parse_endpoints)
+        list.map_or(Ok(Endpoints::default()), parse_endpoints)
     }
 
     /// Returns the `HOST:PORT` of each endpoint, of which there is at least one.
     pub(super) fn endpoints(&self) -> Result<Vec<String>, Failure> {
-        let (endpoints, _) = self.parsed_endpoints()?;
+        let endpoints = self.parsed_endpoints()?.addrs;
         if endpoints.is_empty() {
             let why = "no endpoints are given";
             return Err(Failure::usage("finding the cluster", why, ENDPOINTS_HELP));
@@ -290,7 +296,8 @@ impl Connection {
     /// Reads the CA, certificate, key and token files.
     pub(crate) fn connector(&self) -> Result<Connector, Failure> {
         let usage = |why: &str, help: &str| Failure::usage("setting up TLS", why, help);
-        let (ca, is_https) = (self.path(Setting::CaFile)?, self.parsed_endpoints()?.1);
+        let ca = self.path(Setting::CaFile)?;
+        let is_https = self.parsed_endpoints()?.is_https;
         let help = if ca.is_some() || is_https {
             "check --ca-file, --cert-file, --key-file, --token-file and --server-name, their \
                  CATENA_ variables, CATENA_TOKEN and the profile"

@@ -328,14 +328,17 @@ impl TermState {
 
     /// Returns true if the state has the newest access table of the nodes that have subscribed.
     fn may_thaw(&mut self, state: &MasterState, now: Mono) -> bool {
-        let blocking = self.context.node_tables(|nodes| nodes.blocks_thaw(state));
-        if let Some(Some(node)) = blocking
+        let Some(blocking) = self.context.node_tables(|nodes| nodes.blocks_thaw(state)) else {
+            // This master no longer leads.
+            return false;
+        };
+        if let Some(node) = blocking
             && now.since(self.thaw_logged) >= THAW_LOG_INTERVAL
         {
             self.thaw_logged = now;
             tracing::warn!(%node, "the restored masters are waiting for a node's access table: check the node's log, or run `catena master thaw`");
         }
-        blocking == Some(None)
+        blocking.is_none()
     }
 
     fn propose(&self, commands: Vec<Command>) -> Option<JoinHandle<()>> {

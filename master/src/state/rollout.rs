@@ -226,7 +226,7 @@ impl MasterState {
                 is_last,
             } => {
                 let before = before.as_deref();
-                self.widen_rollout(command, *version, nodes, (before, *is_last))
+                self.widen_rollout(command, *version, nodes, before, *is_last)
             }
             RolloutStep::Finish { version } => {
                 let good = self.candidate(*version)?.settings.clone();
@@ -318,7 +318,8 @@ impl MasterState {
         command: &Command,
         version: SettingsVersion,
         nodes: &BTreeSet<NodeId>,
-        (before, is_last): (Option<&RequestStats>, bool),
+        before: Option<&RequestStats>,
+        is_last: bool,
     ) -> Result<Applied, Refused> {
         let mut candidate = self.candidate(version)?.clone();
         if let Some(unknown) = nodes

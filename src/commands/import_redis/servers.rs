@@ -99,12 +99,12 @@ impl Server {
 
     /// Returns the cluster's slots in ascending order, or none if this server is in no cluster.
     async fn slots(&mut self) -> Result<Vec<SlotRange>, SourceError> {
-        let mode = self.before.as_ref().map(Info::mode);
+        let mode = self.before.as_ref().and_then(Info::mode);
         let is_in_cluster = match mode {
-            Some(Some("sentinel")) => return Err(SourceError::Sentinel),
-            Some(Some("cluster")) => true,
-            Some(Some(_)) => return Ok(Vec::new()),
-            Some(None) | None => false,
+            Some("sentinel") => return Err(SourceError::Sentinel),
+            Some("cluster") => true,
+            Some(_) => return Ok(Vec::new()),
+            None => false,
         };
         let ranges = match self.source.query("CLUSTER", &[b"SLOTS"]).await {
             Ok(Value::Array(ranges)) => ranges,

@@ -21,6 +21,7 @@ const NAMES_MAX: usize = 16_384;
 const KNOWN_WAIT: Duration = Duration::from_millis(100);
 
 type Lookup = fn(&str) -> io::Result<Vec<SocketAddr>>;
+/// The result of a lookup; `None` while the lookup runs.
 type Outcome = Option<Result<Vec<SocketAddr>, String>>;
 
 struct Names {

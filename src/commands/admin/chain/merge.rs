@@ -1,6 +1,6 @@
 //! `catena chain merge`: requests a merge or withdraws it, and waits for the outcome.
 
-use catena_client::admin::{ChainSummary, ChangeCanceled, Masters, Progress};
+use catena_client::admin::{ChainSummary, Masters, Progress};
 use catena_proto::wire;
 use serde::Serialize;
 
@@ -88,6 +88,13 @@ impl MergeLine {
     }
 }
 
+/// The way in which a requested merge has ended.
+enum MergeEnd {
+    Merged(Box<ChainSummary>),
+    /// An operator has canceled the merge, or the masters have given it up.
+    Canceled,
+}
+
 impl Args {
     /// Runs `catena chain merge`.
     pub(crate) async fn run(self, global: &Global, output: &mut Output) -> Result<(), Failure> {
@@ -130,10 +137,12 @@ impl Args {
         }
         if self.flags.waits() {
             match (self.wait(&what, &line, global).await?, &mut line.merged) {
-                (Ok(chain), Some(merged)) => merged.update(&chain),
-                (Err(_), None) => {}
-                (Err(_), Some(_)) => return Err(given_up(&what, &line, &masters, global).await),
-                (Ok(_), None) => {
+                (MergeEnd::Merged(chain), Some(merged)) => merged.update(&chain),
+                (MergeEnd::Canceled, None) => {}
+                (MergeEnd::Canceled, Some(_)) => {
+                    return Err(given_up(&what, &line, &masters, global).await);
+                }
+                (MergeEnd::Merged(_), None) => {
                     let why = "the nodes had already committed the merge, which is now complete";
                     let help = "`catena chain split` undoes it";
                     return Err(Failure::new(Exit::Failed, "refused", what, why, help));
@@ -153,7 +162,7 @@ impl Args {
         what: &str,
         line: &MergeLine,
         global: &Global,
-    ) -> Result<Result<ChainSummary, ChangeCanceled>, Failure> {
+    ) -> Result<MergeEnd, Failure> {
         let (monitor, spinner) = (cluster::monitor(global)?, Spinner::new());
         let on_progress = |progress: &Progress| {
             let copied = progress
@@ -163,7 +172,8 @@ impl Args {
         };
         let done = monitor.wait_for_merge(line.shard, line.right_shard, on_progress);
         let status_command = format!("catena why chain/{}", line.shard);
-        wait_with_timeout(what, self.flags.wait_timeout, &status_command, done).await
+        let ended = wait_with_timeout(what, self.flags.wait_timeout, &status_command, done).await?;
+        Ok(ended.map_or(MergeEnd::Canceled, |chain| MergeEnd::Merged(chain.into())))
     }
 }
 
