@@ -48,7 +48,7 @@ impl std::fmt::Debug for ConnectionArgs {
     }
 }
 
-// Written by hand, because the derived parser does not tell a flag from its variable.
+// Written by hand, because the derived parser does not distinguish a flag from its variable.
 impl clap::Args for ConnectionArgs {
     fn augment_args(command: Command) -> Command {
         let flag = |name: &'static str,

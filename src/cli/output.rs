@@ -237,7 +237,7 @@ pub(crate) fn warn(message: &str, is_json: bool) {
     });
 }
 
-/// Prints `risk` and asks for confirmation. Only the exact answer `yes` confirms.
+/// Prints `risk` and asks for confirmation. Only the exact input `yes` confirms.
 pub(crate) fn confirm(what: &str, risk: &str) -> Result<(), Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::usage(
@@ -250,9 +250,9 @@ pub(crate) fn confirm(what: &str, risk: &str) -> Result<(), Failure> {
         ));
     }
     note(&format!("{what}: {risk}Type yes to continue: "));
-    let mut answer = String::new();
-    let read = io::stdin().lock().read_line(&mut answer);
-    if read.is_ok() && answer.trim() == "yes" {
+    let mut input = String::new();
+    let read = io::stdin().lock().read_line(&mut input);
+    if read.is_ok() && input.trim() == "yes" {
         return Ok(());
     }
     Err(Failure::new(

@@ -1,4 +1,4 @@
-//! The addresses at which clients and other nodes are told to reach a listener of the node.
+//! The addresses that a node's listeners advertise to clients and to other nodes.
 
 use std::net::SocketAddr;
 

@@ -32,7 +32,7 @@ fn a_script_reads_the_keys_that_it_discovers() {
     let pairs = String::from_iter((1..=KEYS).map(|no| format!(" k{no} [{}]", no + 1)));
     assert_eq!(connection.run(&format!("MSET{pairs}")), Value::ok());
     for (body, expected) in [
-        // A guess makes this one fail, and a listing says what it reads next.
+        // A guess makes this one fail, and a listing determines what it reads next.
         (
             "for _, key in ipairs(redis.call('keys', 'k*')) do \
              n = n + #cjson.decode(redis.call('get', key)) end",

@@ -1,4 +1,4 @@
-//! Reading a backup while the store fails, or the machine has no place for temporary files.
+//! Reading a backup while the store fails, or the machine has no directory for temporary files.
 
 use axum::http::StatusCode;
 

@@ -1,4 +1,4 @@
-//! A backup has no holes, or says where it has one.
+//! A backup has no holes, or reports where it has one.
 
 use std::sync::Arc;
 

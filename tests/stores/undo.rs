@@ -221,7 +221,7 @@ fn a_restore_with_the_wrong_flags_says_so_and_takes_no_version_back() {
     .ended(0);
     assert!(cluster.json(&["get", "a"])["version"].as_u64() > newer);
 
-    // An export that lacks a shard says so at its import.
+    // An export that lacks a shard is reported at its import.
     drop(cluster);
     let cluster_directory = std::fs::read_dir(&path)
         .expect("the store")

@@ -19,7 +19,8 @@ pub(crate) struct Collected {
 #[derive(Debug, Default)]
 pub(crate) struct Cache {
     latest: Mutex<Option<Collected>>,
-    /// Holds at most one permit, so any number of requests cause one collection.
+    /// Wakes the collector. It holds at most one permit, so any number of requests cause one
+    /// collection.
     demand: Notify,
 }
 

@@ -31,7 +31,8 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(8);
 pub(crate) const IN_FLIGHT_MAX: usize = 32;
 /// Maximum connections that stay open between rounds, which saves their TLS handshakes.
 const CONNECTIONS_KEPT_MAX: usize = 64;
-/// A connection is closed when a call on it fails, so it needs no prompt pings.
+/// The keepalive of the console's connections. Pings can be rare, because a failed call closes its
+/// connection.
 const KEEPALIVE: Keepalive = Keepalive {
     connect_timeout: CALL_TIMEOUT,
     interval: Duration::from_secs(30),
@@ -46,7 +47,8 @@ pub(crate) type Responses = BTreeMap<String, Result<ProcessStatus, String>>;
 pub(crate) struct Poller {
     config: ConsoleConfig,
     connections: BTreeMap<String, Admin>,
-    /// Only masters have one. A node that is back in its chains must not be drawn as down.
+    /// The backoff of each master. Nodes have none: a node that is back in its chains must not be
+    /// drawn as down.
     backoffs: BTreeMap<String, Backoff>,
 }
 
@@ -159,7 +161,7 @@ pub(crate) struct Round {
     pub(crate) queued: VecDeque<(String, Peer)>,
     /// The generation and version of the newest config so far, and the address that sent it.
     newest: Option<((u64, u64), String)>,
-    /// Set if the round is only a sample for the plots.
+    /// The sampling rule, if the round is only a sample for the plots.
     sampling: Option<Sampling>,
 }
 

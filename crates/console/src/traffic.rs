@@ -44,7 +44,7 @@ pub(crate) struct Sample {
     pub(crate) write_ms: [Option<f64>; 2],
 }
 
-/// One node's counters at one moment.
+/// A snapshot of one node's counters.
 #[derive(Clone, Debug)]
 struct Counters {
     incarnation: u64,

@@ -63,8 +63,9 @@ impl Health {
         }))
     }
 
-    /// Reports a starting daemon as ready while it waits for peers that are started only after it
-    /// is. `later` returns their addresses, in the order of their start.
+    /// Reports a starting daemon as ready while it waits for peers that their supervisor starts
+    /// only once this daemon is ready. `later` returns the addresses of those peers, in the order
+    /// in which they start.
     #[doc(hidden)]
     pub fn allow_ordered_start(&self, later: impl Fn() -> Vec<String> + Send + 'static) {
         let health = self.clone();

@@ -18,15 +18,16 @@ use crate::{KeyPairFiles, SecurityError};
 
 /// The time by which a certificate is backdated, so that a machine with a slow clock accepts it.
 pub(crate) const BACKDATE: Duration = Duration::from_secs(7 * 86_400);
-/// Longer periods are cut to this, to stay within the dates that X.509 can express.
+/// The longest validity period. Longer ones are shortened, to stay within the dates that X.509 can
+/// express.
 const VALIDITY_MAX: Duration = Duration::from_secs(1000 * 365 * 86_400);
 
 /// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
-    /// The first valid moment.
+    /// The time from which the certificate is valid.
     pub from: SystemTime,
-    /// The last valid moment.
+    /// The time until which the certificate is valid, inclusive.
     pub until: SystemTime,
 }
 

@@ -189,7 +189,8 @@ fn certified_key(
     }
 }
 
-/// Loads the certificate for clients. Only they know its CA, but its dates can be checked here.
+/// Loads the certificate for clients. Only the clients know its CA, so this checks the validity
+/// period and not the chain.
 fn server_key(
     pem: &KeyPairPem,
     provider: &CryptoProvider,

@@ -105,8 +105,9 @@ impl Backend {
         matches!(self.kind, Kind::Bucket(_))
     }
 
-    /// Removes what killed writers have left in `directory` of objects whose names start with
-    /// `prefix`. It only frees space, so failures are ignored. A bucket keeps no such remains.
+    /// Removes the temporary files that killed writers have left in `directory`, for objects whose
+    /// names start with `prefix`. This only frees space, so failures are ignored. A bucket has no
+    /// such files.
     #[doc(hidden)]
     pub async fn remove_unfinished(&self, directory: &str, prefix: &'static str) {
         if let Kind::Directory(root, threads) = &self.kind {

@@ -304,9 +304,9 @@ enum Fetched {
 
 /// The reason why a snapshot must not be used.
 enum Defect {
-    /// It is intact, but the writer must sign it again.
+    /// The snapshot is intact, but the writer must sign it again.
     OutdatedSignature,
-    /// It is corrupt, forged or of another cluster.
+    /// The snapshot is corrupt, forged or of another cluster.
     Invalid(String),
 }
 

@@ -24,7 +24,7 @@ pub fn is_long_run() -> bool {
     std::env::var_os("CATENA_TEST_SLOW").is_some()
 }
 
-/// Returns true, and says so, if the calling test must return because it is a long check.
+/// Returns true, and prints the reason, if the calling test must return because it is a long check.
 #[must_use]
 pub fn skips_long_check() -> bool {
     if !is_long_run() {
@@ -39,7 +39,7 @@ pub fn sample(long: u32) -> u32 {
     if is_long_run() { long } else { long / 3 }
 }
 
-/// Says that the calling test is skipped. The test runner would hide the output of `eprintln!`.
+/// Reports that the calling test is skipped. The test runner would hide the output of `eprintln!`.
 pub fn report(why: &str) {
     let thread = std::thread::current();
     let line = format!("\nSKIPPED {}: {why}\n", thread.name().unwrap_or("a test"));

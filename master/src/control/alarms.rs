@@ -97,9 +97,9 @@ impl fmt::Display for Subject {
 /// The holds and alarms in the event log.
 #[derive(Debug, Default)]
 pub(super) struct LoggedAlarms<'a> {
-    /// The event that began each open one, by kind and subject.
+    /// The event that began each open hold or alarm, by kind and subject.
     open: BTreeMap<(AlarmKind, &'a str), &'a Event>,
-    /// The number of those that began within [`FULL_WINDOW`], by subject.
+    /// The number of holds and alarms that began within [`FULL_WINDOW`], by subject.
     recent: BTreeMap<&'a str, usize>,
 }
 

@@ -62,8 +62,8 @@ pub const FLAP_WAIT_MAX: Duration = Duration::from_secs(160);
 /// restart takes less, and the member's log is nearly current. A chain with only one in-sync member
 /// does not wait.
 pub const SPARE_AFTER: Duration = Duration::from_secs(10);
-/// The time after which an unreachable learner is dropped. Its source retains log for it, and it
-/// blocks other learners.
+/// The time after which an unreachable learner is dropped. Until then its source must retain log
+/// records, and no other learner can join the chain.
 pub const LEARNER_GONE_AFTER: Duration = Duration::from_secs(10);
 /// The time after which a learner is replaced that does not report, or has no link to the tail. A
 /// link reconnects several times within it.
@@ -140,8 +140,8 @@ pub(crate) const EVICTED_LINK_MIN: Duration = Duration::from_millis(250);
 pub(crate) const SLOW_EVICTED_AFTER: Duration = Duration::from_secs(5);
 /// The time for which a penalized node must be fast before it returns.
 pub(crate) const SLOW_TRUSTED_AFTER: Duration = Duration::from_secs(5);
-/// The duration of one disk call after which a member is excluded. Nodes report a stall every half
-/// second up to this one, so it is known by then whether the other members share it.
+/// The duration of one disk call after which a member is excluded. Until then a node reports its
+/// stall every half second, so the leader knows in time whether the other members are stalled too.
 pub(crate) const STALL_EXCLUDED_AFTER: Duration = Duration::from_millis(1_500);
 /// The duration of one disk call that restarts a node's probation. An idle node probes its disk once
 /// a second, and so sees only the rest of a longer stall.

@@ -35,7 +35,7 @@ pub fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> Vec<Dis
 }
 
 /// Returns the actions for the discrepancies in `found`, which `ages` must have recorded. `now` and
-/// `wall` are the same moment on two clocks.
+/// `wall` are the same instant on two clocks.
 ///
 /// The result is deterministic, and applied actions are not returned again. One call reconfigures
 /// each shard at most once. While [`MEMBERSHIP`] is paused, sync status and alarms are still

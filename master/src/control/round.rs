@@ -138,7 +138,7 @@ impl<'a> Round<'a> {
     /// Proposes events for the holds and alarms that began or ended in this round.
     pub(super) fn propose_alarms(&mut self) {
         let alarms = std::mem::take(&mut self.alarms);
-        // A new leader cannot tell yet whether a condition lasts, and must not count it twice.
+        // A new leader does not know yet whether a condition lasts, and must not count it twice.
         let may_end = self.observed.time_in_term(self.now) >= NEW_LEADER_GRACE;
         for (cause, change) in alarms.settle(&self.logged_alarms, may_end, self.wall) {
             self.propose(cause, change);
@@ -163,8 +163,8 @@ impl<'a> Round<'a> {
         self.state(node) == NodeState::Healthy && self.observed.probes.port(node) != Port::Closed
     }
 
-    /// Makes a node wait before it joins a chain again. During an upgrade from release 0.4, it is
-    /// kept out only while its fault shows.
+    /// Makes a node wait before it joins a chain again. During an upgrade from release 0.4, this
+    /// does nothing, so the node is kept out only while its fault lasts.
     pub(super) fn penalize(&mut self, node: NodeId, cause: String) {
         if self.config.level >= Level::RELEASE_0_5 {
             self.propose(cause, Change::PenalizeNode { node });

@@ -21,25 +21,25 @@ pub struct NodeModel {
     pub cluster: ClusterId,
     /// The node.
     pub id: NodeId,
-    /// Its data directory.
+    /// The ID of the node's data directory.
     pub disk: DiskId,
     /// The number of its current process.
     pub incarnation: u64,
-    /// The address that it registers.
+    /// The address that the node registers.
     pub addr: String,
-    /// Its zone, or empty.
+    /// The node's zone, or empty.
     pub zone: String,
-    /// The protocol levels that it supports.
+    /// The protocol levels that the node supports.
     pub levels: ProtocolRange,
-    /// The newest config that it has accepted.
+    /// The newest config that the node has accepted.
     pub acked: ConfigPosition,
-    /// The newest config that it has in effect.
+    /// The newest config that the node has in effect.
     pub effective: ConfigPosition,
-    /// The chains that it knows.
+    /// The chains that the node knows.
     pub chains: SharedMap<ShardId, ChainConfig>,
-    /// The learners that it knows.
+    /// The learners that the node knows.
     pub learners: Vec<Learner>,
-    /// The settings that it uses.
+    /// The settings that the node uses.
     pub settings: SettingsReport,
     /// The number of its last report.
     pub reports: u64,

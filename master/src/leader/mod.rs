@@ -110,7 +110,8 @@ pub struct Leader {
     addresses: Addresses,
     pushes: PushTracker,
     push_order: PushOrder,
-    /// `None` if something has happened since the last step, or that step left work.
+    /// The idle state, in which steps are skipped. `None` if an input has arrived since the last
+    /// step, or that step left work.
     rest: Option<Rest>,
     rollout: RolloutController,
     rollback: Rollback,
@@ -344,15 +345,15 @@ impl Leader {
         }
     }
 
-    /// Returns the next moment at which a node becomes silent or needs a heartbeat.
+    /// Returns the next time at which a node becomes silent or needs a heartbeat.
     fn idle_until(&self, now: Mono) -> Mono {
-        let moments = self.subscribers.iter().flat_map(|subscriber| {
+        let deadlines = self.subscribers.iter().flat_map(|subscriber| {
             let seen = self.observed.node(subscriber.open.node);
             let silent = seen.and_then(control::ObservedNode::silent_at);
             [silent, Some(subscriber.sent_at.plus(IDLE_INTERVAL_MAX))]
         });
-        let moments = moments.flatten().filter(|at| *at > now);
-        moments.fold(now.plus(IDLE_INTERVAL_MAX), Mono::min)
+        let deadlines = deadlines.flatten().filter(|at| *at > now);
+        deadlines.fold(now.plus(IDLE_INTERVAL_MAX), Mono::min)
     }
 
     fn commands(&mut self, input: &StepInput<'_>, found: &[Discrepancy]) -> Vec<Command> {

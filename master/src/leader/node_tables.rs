@@ -2,7 +2,7 @@
 //! that depend on them.
 //!
 //! Masters that were restored, or restarted from old copies of their directories, may lack a
-//! revocation that the nodes have. A leader cannot tell that from its own state, so it relies on
+//! revocation that the nodes have. A leader cannot detect that from its own state, so it relies on
 //! its table only after the nodes had the chance to present a newer one.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -6,8 +6,8 @@ use catena_proto::ids::NodeId;
 
 use super::push_tracker::DuePush;
 
-/// The number of pushes that may overtake those of a lower priority before one of them gets a turn,
-/// so that no node waits without bound.
+/// The number of pushes that may overtake pushes of a lower priority before one of the latter is
+/// sent, so that no node waits without bound.
 const OVERTAKEN_MAX: u8 = 3;
 
 type Due = (NodeId, DuePush);

@@ -85,7 +85,7 @@ const fn is_patient(discrepancy: &Discrepancy) -> bool {
 }
 
 /// Returns true if a link to a subscribed node has stopped working. That node may count as lost at
-/// any moment, without a further report.
+/// any time, without a further report.
 fn has_failing_link(observed: &Observed) -> bool {
     let reports = observed.nodes().filter(|(_, seen)| seen.is_connected());
     let reports = reports.filter_map(|(_, seen)| seen.last.as_ref());
@@ -120,10 +120,10 @@ pub(super) fn is_routine(seen: &ObservedNode, report: &Report, now: Mono) -> boo
         (link.fellow, link.alive, may_be_slow)
     };
     let replica = |replica: &ReplicaReport| {
-        let place = (replica.shard, replica.epoch, replica.joined_epoch);
+        let membership = (replica.shard, replica.epoch, replica.joined_epoch);
         let sync = (replica.synced, replica.in_sync, replica.copying);
         let flags = (replica.fenced, replica.is_merging, replica.is_handing_over);
-        (place, replica.standing, sync, flags)
+        (membership, replica.standing, sync, flags)
     };
     let alarms = last.alarms.iter().map(|(name, _)| name);
     node(last) == node(report)

@@ -441,7 +441,7 @@ impl RaftHandle {
             ServerState::Follower => "follower",
             ServerState::Candidate => "candidate",
             ServerState::Leader if leads => "leader",
-            // Raft keeps a leader that is cut off in its role until it learns of a later term.
+            // Raft keeps a partitioned leader in its role until it learns of a later term.
             ServerState::Leader => "candidate",
             ServerState::Shutdown => "stopped",
         };

@@ -73,21 +73,25 @@ pub fn evaluate(comparison: &Comparison) -> Verdict {
         .map_or(Verdict::Good, Verdict::Bad)
 }
 
-/// Describes how `these` are worse than `those`, if they are. The caller appends the name of
-/// `those`.
-fn worse(these: &RequestStats, those: &RequestStats, by: &RegressionThreshold) -> Option<String> {
-    if those.requests() < REQUESTS_MIN {
+/// Describes how the statistics `tested` are worse than `reference`, if they are. The caller
+/// appends the name of the reference.
+fn worse(
+    tested: &RequestStats,
+    reference: &RequestStats,
+    by: &RegressionThreshold,
+) -> Option<String> {
+    if reference.requests() < REQUESTS_MIN {
         return None;
     }
-    if let Some(how) = fails_more(these, those, by) {
+    if let Some(how) = fails_more(tested, reference, by) {
         return Some(how);
     }
     let kinds = [
-        ("reads", &these.reads, &those.reads),
-        ("writes", &these.writes, &those.writes),
+        ("reads", &tested.reads, &reference.reads),
+        ("writes", &tested.writes, &reference.writes),
     ];
-    kinds.into_iter().find_map(|(kind, these, those)| {
-        let (slow, usual) = slower(these, those, by)?;
+    kinds.into_iter().find_map(|(kind, tested, reference)| {
+        let (slow, usual) = slower(tested, reference, by)?;
         let part = 100 - 100 / by.one_of;
         Some(format!(
             "take {slow:.1?} for {kind} (p{part}), compared with {usual:.1?}"
@@ -96,17 +100,17 @@ fn worse(these: &RequestStats, those: &RequestStats, by: &RegressionThreshold) -
 }
 
 fn fails_more(
-    these: &RequestStats,
-    those: &RequestStats,
+    tested: &RequestStats,
+    reference: &RequestStats,
     by: &RegressionThreshold,
 ) -> Option<String> {
     let share = |stats: &RequestStats| {
         let all = u128::from(stats.requests().max(1));
         u128::from(stats.failed) * 10_000 / all
     };
-    let (bad, usual) = (share(these), share(those));
+    let (bad, usual) = (share(tested), share(reference));
     let beyond = bad >= usual + u128::from(by.failed_percent) * 100;
-    let is_more = these.failed >= FAILED_MIN && beyond && bad >= usual * u128::from(by.times);
+    let is_more = tested.failed >= FAILED_MIN && beyond && bad >= usual * u128::from(by.times);
     is_more.then(|| {
         format!(
             "fail {} % of their requests, compared with {} %",
@@ -118,16 +122,16 @@ fn fails_more(
 
 /// Returns both latencies if the first exceeds the second by the threshold.
 fn slower(
-    these: &Latencies,
-    those: &Latencies,
+    tested: &Latencies,
+    reference: &Latencies,
     by: &RegressionThreshold,
 ) -> Option<(Duration, Duration)> {
-    if these.total().min(those.total()) < REQUESTS_MIN {
+    if tested.total().min(reference.total()) < REQUESTS_MIN {
         return None;
     }
     let (slow, usual) = (
-        these.slowest(by.one_of, SLOW_MIN)?,
-        those.slowest(by.one_of, SLOW_MIN)?,
+        tested.slowest(by.one_of, SLOW_MIN)?,
+        reference.slowest(by.one_of, SLOW_MIN)?,
     );
     let is_slower = slow >= usual.saturating_mul(by.times) && slow >= usual + by.slower_by;
     is_slower.then_some((slow, usual))

@@ -74,7 +74,7 @@ struct RolloutContext<'a> {
 
 impl RolloutController {
     /// Returns the next command for the current rollout, if one is due. `now` and `wall` are the
-    /// same moment on two clocks.
+    /// same instant on two clocks.
     pub fn step(
         &mut self,
         desired: &MasterState,

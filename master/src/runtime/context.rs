@@ -27,7 +27,7 @@ pub(crate) struct MasterContext {
     pub(crate) subscriptions_opened: AtomicU64,
     /// A failpoint that disconnects all nodes from this master. Only builds with the `testing`
     /// feature set it.
-    pub(crate) cut_nodes: watch::Sender<bool>,
+    pub(crate) nodes_partitioned: watch::Sender<bool>,
     pub(crate) stop: watch::Sender<bool>,
 }
 

@@ -53,9 +53,9 @@ pub(crate) fn routes(context: &Arc<MasterContext>, inbox: mpsc::Sender<LeaderEve
     let router = router.route("/debug/testing/cut-nodes", {
         let context = Arc::clone(context);
         axum::routing::post(move |query: axum::extract::RawQuery| {
-            let cut = query.0.as_deref() == Some("on=true");
-            context.cut_nodes.send_replace(cut);
-            async move { format!("nodes are cut off: {cut}\n") }
+            let partitioned = query.0.as_deref() == Some("on=true");
+            context.nodes_partitioned.send_replace(partitioned);
+            async move { format!("nodes are cut off: {partitioned}\n") }
         })
     });
     #[cfg(feature = "testing")]

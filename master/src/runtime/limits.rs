@@ -21,7 +21,7 @@ const CONNECTIONS_MAX: usize = 2 * NODES_MAX;
 pub(super) struct ConnectionLimits {
     /// The maximum number of connections on the gRPC and HTTP ports together.
     pub(super) connections: usize,
-    /// The maximum number of those connections that node subscriptions may use.
+    /// The maximum number of connections that node subscriptions may use.
     pub(super) nodes: usize,
 }
 

@@ -117,8 +117,8 @@ pub struct MasterOptions {
     /// Further routes of the HTTP port. Each path needs a rule in `catena_proto::access`.
     pub http_routes: axum::Router,
     /// If true, this master as the leader adds each master that starts with an empty data
-    /// directory, in place of a silent member with that ID. With an empty directory, it waits for
-    /// that itself.
+    /// directory, in place of a silent member with that ID. If its own directory is empty, this
+    /// master waits to be added in the same way.
     pub auto_join: bool,
     /// True if each master of `masters` may be started only once the previous one is ready.
     #[doc(hidden)]
@@ -286,7 +286,7 @@ impl Master {
             security: security.clone(),
             access: replication::Replication::default(),
             subscriptions_opened: 0.into(),
-            cut_nodes: watch::Sender::new(false),
+            nodes_partitioned: watch::Sender::new(false),
             stop: watch::Sender::new(false),
         });
         if security.tls() != TlsMode::Off {

@@ -172,7 +172,7 @@ fn ring(nodes: &[NodeInfo]) -> Vec<&NodeInfo> {
 
 /// Picks `count` nodes from the ring, head first, starting at `at` and preferring distinct zones.
 fn spread_over_zones<'a>(ring: &[&'a NodeInfo], at: usize, count: usize) -> Vec<&'a NodeInfo> {
-    let round = || (0..ring.len()).map(|place| ring[(at + place) % ring.len()]);
+    let round = || (0..ring.len()).map(|offset| ring[(at + offset) % ring.len()]);
     let mut chosen: Vec<&NodeInfo> = Vec::with_capacity(count);
     for info in round() {
         if chosen.len() == count {

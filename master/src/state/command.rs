@@ -367,11 +367,11 @@ pub enum Change {
     PlanMerge {
         /// The shard that continues.
         left: ShardId,
-        /// Its expected epoch.
+        /// The left shard's expected epoch.
         left_epoch: Epoch,
         /// The shard that ends.
         right: ShardId,
-        /// Its expected epoch.
+        /// The right shard's expected epoch.
         right_epoch: Epoch,
     },
     /// Ends a plan without a merge, and moves the right chain above its epochs (J7). The request

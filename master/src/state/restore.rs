@@ -252,8 +252,8 @@ impl MasterState {
             let taken = trial.apply_item(item);
             taken.map_err(|error| Refused::Invalid(error.to_string()))?;
         }
-        let whole = trial.check();
-        whole.map_err(|error| Refused::Invalid(error.to_string()))?;
+        let checked = trial.check();
+        checked.map_err(|error| Refused::Invalid(error.to_string()))?;
         let start = |shard: &ShardId| first_key(&trial, *shard);
         let fits = |(child, parent)| {
             parent < child && start(parent).is_some() && start(parent) < start(child)
@@ -342,7 +342,7 @@ impl MasterState {
         }
         // Masters of the first release do not use the time, and all masters must reach the same
         // state.
-        let moment = if held.level >= Level::RELEASE_0_2 {
+        let thawed_at = if held.level >= Level::RELEASE_0_2 {
             command.at
         } else {
             WallMs::default()
@@ -356,7 +356,7 @@ impl MasterState {
             epoch: if reuses {
                 chain.epoch.next()
             } else {
-                epoch_after_restore(floor.unwrap_or(chain.epoch), moment)
+                epoch_after_restore(floor.unwrap_or(chain.epoch), thawed_at)
             },
             ..chain.clone()
         };
@@ -376,7 +376,7 @@ impl MasterState {
             .chain(forced.map(DeltaItem::ForcedThaw))
             .collect();
         let generation =
-            generation_after_restore(held.position.generation, seen.generation, moment);
+            generation_after_restore(held.position.generation, seen.generation, thawed_at);
         let delta = self.publish_in(generation, items);
         self.log(command, "thaw", "cluster");
         Ok(Applied::Changed(delta))

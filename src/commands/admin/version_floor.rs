@@ -55,8 +55,8 @@ impl VersionFloor {
         raise_versions_in(client, range, self.floor).await
     }
 
-    /// Reports the raise to the etcd namespaces in `range`, unless it is so large that their
-    /// listeners cannot take it for ordinary writes.
+    /// Reports the raised version floor to the etcd namespaces in `range`, unless the jump is so
+    /// large that their listeners cannot mistake it for ordinary writes.
     pub(super) async fn announce(self, client: &Client, range: &KeyRange) -> Result<(), Error> {
         if self.floor >= Seq::new(self.position.get() + VERSION_MARGIN) {
             return Ok(());

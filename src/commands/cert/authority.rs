@@ -187,7 +187,8 @@ fn create(args: &Args, dir: &CertDir) -> Result<Outcome, Failure> {
     })
 }
 
-/// Adds a signing CA. It does not need the old key, so it also recovers from the loss of that.
+/// Adds a signing CA. The old CA's key is not needed, so a rotation also recovers from the loss of
+/// that key.
 fn rotate(args: &Args, dir: &CertDir) -> Result<Outcome, Failure> {
     let (infos, blocks): (Vec<_>, Vec<_>) = dir.bundle()?.into_iter().unzip();
     let recorded = infos.iter().find_map(cluster_of);

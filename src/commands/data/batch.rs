@@ -59,7 +59,7 @@ struct ResultLine {
 /// A condition of the input, for reporting its failure.
 #[derive(Debug)]
 struct Condition {
-    /// Its position among the conditions of the input.
+    /// The condition's position among the conditions of the input.
     index: usize,
     /// `None` for a range.
     expect: Option<Expect>,
@@ -107,8 +107,8 @@ fn add(batch: Batch, mut line: Object, parsed: &mut Parsed) -> Result<Batch, Str
             batch.expect(key, expect)
         }
         "no_other_keys" => {
-            let (range, place) = range(&mut line)?;
-            parsed.add_condition(None, format!("no other keys {place}"));
+            let (range, described) = range(&mut line)?;
+            parsed.add_condition(None, format!("no other keys {described}"));
             batch.if_no_other_keys(range)
         }
         "put" => {
@@ -180,8 +180,8 @@ fn range(line: &mut Object) -> Result<(KeyRange, String), String> {
         line.bytes("to")?,
     ) {
         (Some(prefix), None, None) => {
-            let place = format!("with the prefix {}", printable(&prefix));
-            Ok((KeyRange::prefix(prefix), place))
+            let described = format!("with the prefix {}", printable(&prefix));
+            Ok((KeyRange::prefix(prefix), described))
         }
         (Some(_), ..) | (None, None, None) => {
             Err("`no_other_keys` needs either `prefix`, or `from`, `to` or both".into())
@@ -312,7 +312,7 @@ fn mismatch(condition: Option<&Condition>, actual: Option<Seq>) -> Failure {
     }
 }
 
-/// Lists the keys that the batch increments, for an error that does not say which one failed.
+/// Lists the keys that the batch increments, for an error that does not name which one failed.
 fn counters(batch: &Batch) -> String {
     let keys = batch.counters().map(|key| printable(key));
     let keys: Vec<String> = keys.collect();

@@ -85,7 +85,7 @@ impl Skipped {
         self.counts.is_empty()
     }
 
-    /// Returns the warning that tells what was left out, if anything was.
+    /// Returns the warning that describes what was left out, if anything was.
     pub(crate) fn warning(&self) -> Option<String> {
         let counts = self.counts.iter();
         let counts = Vec::from_iter(counts.map(|(claim, n)| format!("{}: {n}", claim.plural())));

@@ -13,7 +13,7 @@ use crate::cli::Global;
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, confirm, format_keys};
 
-/// The keys that are counted before asking, so that the question comes at once.
+/// The most keys that are counted before the confirmation prompt, so that it appears at once.
 const ASK_COUNT_MAX: u64 = 100_000;
 
 /// Arguments of `catena del`.
@@ -116,7 +116,7 @@ async fn delete_range(args: &Args, global: &Global, output: &mut Output) -> Resu
         return output
             .line(format!("would delete: {}; nothing was changed", format_keys(keys)).as_bytes());
     }
-    // A question on a redirected stderr would hang a script unseen.
+    // A prompt on a redirected stderr would hang a script unseen.
     if !args.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
         ask(&client, &range).await?;
     }

@@ -1,6 +1,6 @@
 //! Keeps the rows of deleted etcd keys out of a read that cannot see their tombstones (K22).
 //!
-//! A large deletion leaves its rows in place for a moment. A copy of them would bring the keys
+//! A large deletion leaves its rows in place for a short time. A copy of them would bring the keys
 //! back, so the read waits until the listeners have removed them.
 
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::cli::output::printable;
 /// Interval between checks whether a large deletion has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A moment at which a namespace had no rows of deleted keys.
+/// The evidence that a namespace had no rows of deleted keys.
 #[derive(Debug)]
 pub(super) struct NoDeletedRows {
     /// Any row of the namespace.

@@ -60,7 +60,7 @@ pub(super) struct RowLine {
 pub(super) struct Trailer {
     /// The number of lines between header and trailer.
     pub(super) rows: u64,
-    /// The CRC-32 of those lines, including their newlines.
+    /// The CRC-32 of the rows' lines, including their newlines.
     pub(super) crc32: u32,
 }
 

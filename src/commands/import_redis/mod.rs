@@ -113,7 +113,7 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
                 }
             })?;
         }
-        servers.doubts(is_filtered).await.map_err(failed)
+        servers.warnings(is_filtered).await.map_err(failed)
     };
     let copied = Box::pin(copying).await;
     report.clear_progress();
@@ -121,11 +121,11 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         client.close().await;
     }
     let failure = match copied {
-        Ok(doubts) if report.denied == 0 => {
-            for doubt in &doubts {
-                note(&format!("warning: the copy may be incomplete: {doubt}\n"));
+        Ok(warnings) if report.denied == 0 => {
+            for warning in &warnings {
+                note(&format!("warning: the copy may be incomplete: {warning}\n"));
             }
-            return report.print_result(args.dry_run, doubts.is_empty());
+            return report.print_result(args.dry_run, warnings.is_empty());
         }
         Ok(_) => {
             // A closed stdout must not hide this failure.

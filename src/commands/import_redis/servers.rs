@@ -27,7 +27,7 @@ type SlotRange = (i64, i64, (String, u16));
 pub(super) struct Server {
     pub(super) address: Address,
     pub(super) source: Source,
-    /// Its state before the copy; `None` if it refuses `INFO`.
+    /// The server's state before the copy; `None` if it refuses `INFO`.
     before: Option<Info>,
     /// The keys that its scans have returned.
     pub(super) scanned: u64,
@@ -119,7 +119,7 @@ impl Server {
     }
 
     /// Returns the reason why the copy of this server may lack keys. Fails if some were evicted.
-    async fn doubt(&mut self, is_filtered: bool) -> Result<Option<String>, SourceError> {
+    async fn warning(&mut self, is_filtered: bool) -> Result<Option<String>, SourceError> {
         let address = &self.address;
         let Some(before) = &self.before else {
             return Ok(Some(format!(
@@ -203,20 +203,20 @@ impl Servers {
 
     /// Returns the reasons why the finished copy may lack keys, and fails if it probably does.
     /// `is_filtered` is true if the scans had a pattern.
-    pub(super) async fn doubts(&mut self, is_filtered: bool) -> Result<Vec<String>, Located> {
-        let mut doubts = Vec::new();
+    pub(super) async fn warnings(&mut self, is_filtered: bool) -> Result<Vec<String>, Located> {
+        let mut warnings = Vec::new();
         for server in &mut self.all {
-            let doubt = server.doubt(is_filtered).await;
-            doubts.extend(doubt.map_err(|why| (Box::new(server.address.clone()), why))?);
+            let warning = server.warning(is_filtered).await;
+            warnings.extend(warning.map_err(|why| (Box::new(server.address.clone()), why))?);
         }
         if let Some(server) = self.all.first_mut().filter(|_| !self.slots.is_empty()) {
             let why = match server.slots().await {
-                Ok(slots) if slots == self.slots => return Ok(doubts),
+                Ok(slots) if slots == self.slots => return Ok(warnings),
                 Ok(_) => SourceError::Resharded,
                 Err(why) => why,
             };
             return Err((Box::new(server.address.clone()), why));
         }
-        Ok(doubts)
+        Ok(warnings)
     }
 }

@@ -143,9 +143,10 @@ fn print(text: &str, warnings: &[String], output: &mut Output) -> Result<(), Fai
 
 /// Runs `catena init`.
 pub(crate) fn run(args: &Args, output: &mut Output) -> Result<(), Failure> {
-    let doubts = words::check(&args.hosts, args.masters.as_deref())?;
+    let argument_warnings = words::check(&args.hosts, args.masters.as_deref())?;
     let plan = Plan::new(args)?;
-    let (steps, warnings) = (steps::of(&plan), [doubts, plan.warnings()].concat());
+    let steps = steps::of(&plan);
+    let warnings = [argument_warnings, plan.warnings()].concat();
     let text = steps::describe(&plan, &steps);
     directory::write(&plan.dir, &files::of(&plan, &text)?)?;
     if !output.is_json() {

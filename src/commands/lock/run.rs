@@ -79,7 +79,7 @@ pub(super) async fn guarded(
         send(Order::Stop);
         let left = match lock.remaining() {
             Ok(left) => left.min(grace),
-            // After a jump of the clock, the next holder may start at any moment.
+            // After a jump of the clock, the next holder may start at any time.
             Err(LockLoss::Expired) => Duration::ZERO,
             Err(_) => grace,
         };

@@ -17,7 +17,7 @@ const HANDLED: [Signal; 6] = [
     Signal::USR2,
 ];
 
-/// The handlers of these signals.
+/// The installed signal handlers, each with its signal.
 #[derive(Debug)]
 pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
 

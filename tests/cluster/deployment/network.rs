@@ -156,7 +156,7 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    /// Returns the place of one of the machine's files, as the test sees it.
+    /// Returns the path of one of the machine's files, as the test sees it.
     pub(super) fn path(&self, inside: &str) -> PathBuf {
         self.root.join(inside.trim_start_matches('/'))
     }

@@ -184,7 +184,7 @@ fn watches_and_tokens_continue_across_splits() {
         let range = WatchRange::prefix("w/").after(first);
         follow(client.watch(range).await.unwrap(), new(), end.clone()).await;
 
-        // A version from after a split says nothing of the other half.
+        // A version from after a split implies nothing about the other half.
         let late = client.put("after", "").await.unwrap().version;
         let refused = client.watch(WatchRange::prefix("w/").after(late)).await;
         assert!(matches!(refused.unwrap_err().cause(), Cause::OutOfRange(_)));

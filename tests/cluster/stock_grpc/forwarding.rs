@@ -1,4 +1,4 @@
-//! The error of a forwarded call says whether the call may have been sent.
+//! The error of a forwarded call shows whether the call may have been sent.
 
 use std::net::SocketAddr;
 use std::time::Duration;

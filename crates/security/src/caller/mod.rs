@@ -36,7 +36,7 @@ struct Call {
     streamed: OnceLock<KeyRange>,
 }
 
-/// A caller's rights at one moment, for checking many actions with one lookup.
+/// A snapshot of a caller's rights, for checking many actions with one lookup.
 #[derive(Debug)]
 pub struct Permissions<'a> {
     security: &'a Security,

@@ -292,7 +292,7 @@ pub fn present_own_certificate(security: &Security) -> Presented {
 }
 
 /// Detects the revocation of the certificate at the other end of a connection between processes.
-/// Expiry and a change of CA do not count: an established link is never cut for them.
+/// Expiry and a change of CA do not count: an established link is never closed for them.
 #[derive(Debug)]
 pub struct PeerWatch {
     security: Security,

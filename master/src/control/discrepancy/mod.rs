@@ -175,8 +175,9 @@ pub enum Discrepancy {
         /// The next step, or the condition that it waits for.
         why: String,
     },
-    /// A member has lost its data while its peers are in the middle of a merge. They cannot repair
-    /// it before they have committed that, for which they need it (J6).
+    /// A member has lost its data while its peers are in the middle of a merge. The peers cannot
+    /// repair the member before the merge commits, and the merge cannot commit without the member
+    /// (J6).
     MissedMerge {
         /// The shard.
         shard: ShardId,

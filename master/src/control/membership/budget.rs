@@ -25,7 +25,8 @@ pub(crate) struct TransferBudget {
     in_flight: usize,
     /// The number of registered nodes. The budget grows with it.
     nodes: usize,
-    /// True to ignore the limits. They only delay transfers, so forecasts leave them out.
+    /// True to ignore the limits. The limits only delay transfers, so the preview of a drain leaves
+    /// them out.
     unbounded: bool,
 }
 

@@ -88,8 +88,8 @@ impl WeakDescendants {
         Self(weak)
     }
 
-    /// Checks that `node` has its own replica of each weak descendant of `shard`, so that its replica
-    /// of `shard` has none of their keys.
+    /// Checks that `node` has its own replica of each weak descendant of `shard`, so that deleting
+    /// its replica of `shard` loses no keys of those descendants.
     fn check(&self, observed: &Observed, node: NodeId, shard: ShardId) -> Result<(), KeepReason> {
         let has_data = |shard| {
             let replica = observed.node(node).and_then(|seen| seen.replica(shard));

@@ -77,7 +77,8 @@ pub(in crate::control) fn evidence(
     evidence_among(round, shard, node, |_| true)
 }
 
-/// Like [`evidence`], when several members leave at once. It rests on a member that `stays`.
+/// Like [`evidence`], when several members leave at once. The evidence comes from a member for
+/// which `stays` returns true.
 pub(super) fn evidence_among(
     round: &Round<'_>,
     shard: ShardId,

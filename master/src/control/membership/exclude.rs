@@ -28,7 +28,8 @@ struct Decision<'a> {
     chain: &'a ChainConfig,
     record: &'a ShardRecord,
     staying: Vec<NodeId>,
-    /// Each leaving member, with its own fault if it has one, or else it has a failed link.
+    /// The leaving members, each with its own fault. A member without one leaves because of a
+    /// failed link.
     leaving: Vec<(NodeId, Option<&'a Fault>)>,
     /// The failed links between members, each with the time at which the leader first noticed it.
     failed_links: Vec<(NodeId, NodeId, Mono)>,

@@ -1,9 +1,9 @@
 //! Replacement of members whose disks are full.
 //!
 //! A write needs every member, so one full member stops the writes of its chain. It is replaced
-//! only if a node with free space can take its place: a full replica still serves reads and counts
-//! as a copy. The only full member of a chain is removed first, which brings writes back however
-//! long the state transfer takes. Where that would not bring them back, the spare joins first.
+//! only if a node with free space can join instead: a full replica still serves reads and counts as
+//! a copy. The only full member of a chain is removed first, which brings writes back however long
+//! the state transfer takes. Where that would not bring them back, the spare joins first.
 //!
 //! This module only decides. Removals go through `exclude` and moves through `placement`, with
 //! their budgets, and both use commands that masters of every level know.

@@ -1,7 +1,7 @@
 //! Remedies for slow and stalled members: alarms, and their removal or replacement.
 //!
-//! The node's state says whether one is due. Removals go through `exclude`, and moves through
-//! `placement`.
+//! The node's state determines whether a remedy is due. Removals go through `exclude`, and moves
+//! through `placement`.
 
 use std::collections::BTreeSet;
 

@@ -38,8 +38,8 @@ pub(super) fn had_time_to_accept(round: &Round<'_>, node: NodeId) -> bool {
             // While the config keeps changing, no report is of the newest one.
             acked >= due || (seen.acked >= due && effective < acked)
         });
-        let unanswered = seen.unanswered_since;
-        let long = unanswered.is_some_and(|at| round.now.since(at) >= STALE_EXCLUDED_AFTER);
+        let unacked_since = seen.unanswered_since;
+        let long = unacked_since.is_some_and(|at| round.now.since(at) >= STALE_EXCLUDED_AFTER);
         let refuses = seen.refusal.is_some();
         seen.is_reporting(round.now)
             && !seen.is_catching_up(round.now)

@@ -20,17 +20,18 @@ use catena_proto::ids::NodeId;
 pub(super) struct Candidate {
     pub(super) node: NodeId,
     pub(super) is_in_sync: bool,
-    /// True if its report can show that the chain keeps its data (M2).
+    /// True if the member's report can show that the chain keeps its data (M2).
     pub(super) is_anchor: bool,
-    /// True if its port is closed, so that clients could not use it as the only member.
+    /// True if the member's port is closed, so that clients could not use it as the only member.
     pub(super) is_closed: bool,
-    /// True if none of its peers reaches it, so that only a probe shows whether it can be dialed.
+    /// True if no peer reaches the member, so that only a probe shows whether it can be dialed.
     pub(super) is_probed: bool,
-    /// The number of peers and masters that it has no link with, in one direction or the other.
+    /// The number of peers and masters that the member has no link with, in one direction or the
+    /// other.
     pub(super) unreachable: usize,
-    /// The number of those that cannot dial it.
+    /// The number of peers and masters that cannot dial the member.
     pub(super) unreachable_inbound: usize,
-    /// True if it is slow, penalized, full or shutting down.
+    /// True if the member is slow, penalized, full or shutting down.
     pub(super) is_impaired: bool,
 }
 

@@ -1,7 +1,7 @@
 //! The changes that give two chains the same members in the same order, as rule J1 requires.
 //!
 //! One chain takes on the members of the other, by ordinary moves and one reordering. Each step
-//! brings them closer, so no state is needed: it does no harm if another chain is chosen next time.
+//! brings them closer, so no state is needed: it is safe if another chain is chosen next time.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ use crate::state::{Change, Controller, MasterState, Origin};
 /// A head has up to twice the work of the other members.
 const WEAK_FACTOR: u32 = 2;
 
-/// Two neighbors, with what the leader knows of their nodes.
+/// Two neighbors, with the leader's observations of their nodes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pair<'a> {
     pub(super) desired: &'a MasterState,
@@ -41,9 +41,9 @@ pub(crate) struct Pair<'a> {
 pub(crate) struct Alignment<'a> {
     /// The chain that changes.
     pub(crate) moving: &'a ChainConfig,
-    /// The chain whose members it takes on.
+    /// The chain whose members the moving chain takes on.
     pub(crate) target: &'a ChainConfig,
-    /// The nodes that need a copy of its data.
+    /// The nodes that need a copy of the moving chain's data.
     pub(crate) joining: Vec<NodeId>,
     pub(super) step: Step,
 }

@@ -21,10 +21,10 @@ const READING_INTERVAL: Duration = Duration::from_millis(900);
 /// The time after a reconfiguration for which a chain's rates are ignored. Writes have paused, and
 /// a new head or member has only begun to count.
 const RATES_IGNORED_FOR: Duration = Duration::from_secs(4);
-/// The number of readings that the moving average spans, which cuts their noise to a quarter.
+/// The number of readings that the moving average spans, which reduces their noise to a quarter.
 const READINGS_AVERAGED: u32 = 8;
 /// The largest factor by which one reading of the other shards changes a shard that has none. A
-/// burst on one of them says little about it.
+/// burst on one of them is weak evidence.
 const TREND_MAX: f64 = 1.25;
 /// The share of a shard's rate that the others must have, so that their trend is more than noise.
 const TREND_SHARE_MIN: f64 = 0.25;
@@ -134,8 +134,9 @@ pub(crate) struct ShardHistory {
     epoch_since: Mono,
     /// The number of readings of the rates, up to [`READINGS_AVERAGED`].
     readings: u32,
-    /// Like `readings`, but with those of the parent. The halves of a split continue its average,
-    /// so that they cover the same time as the shards that they are compared with.
+    /// The number of readings in the moving average, including those of the parent shard. The
+    /// halves of a split continue the parent's average, so that it covers the same time as the
+    /// averages of other shards.
     averaged: u32,
     /// The moving average. After a split, it starts from an estimate.
     pub(crate) weight: Weight,

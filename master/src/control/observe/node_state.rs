@@ -22,13 +22,15 @@ pub(crate) enum NodeState {
     /// The node may join any chain.
     #[default]
     Healthy,
-    /// Its disk or link is far slower than its peers'. Once `is_due`, its chains evict it.
+    /// The node's disk or link is far slower than its peers'. Once `is_due`, the node is evicted
+    /// from its chains.
     Slow { since: Mono, is_due: bool },
-    /// A call to its disk does not return, which blocks its chains.
+    /// A call to the node's disk does not return, which blocks its chains.
     Stalled,
-    /// It has failed repeatedly, or was too slow, and waits before it may join a chain.
+    /// The node has failed repeatedly, or was too slow, and waits before it may join a chain.
     Evicted { left: Duration },
-    /// Its wait is over. It repairs a chain if no healthy node can, and placement gives it nothing.
+    /// The wait after an eviction is over. The node joins a short chain only if no healthy node
+    /// can, and placement moves no replica to it.
     OnProbation { left: Duration },
 }
 
@@ -45,7 +47,7 @@ impl fmt::Display for NodeState {
     }
 }
 
-/// A node's state, and what the next transition has to know about the past.
+/// A node's state, and the history on which the next transition depends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
     pub(crate) state: NodeState,

@@ -31,22 +31,23 @@ use crate::state::{MasterState, Mutant};
 /// The peers' evidence on a node that does not report to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerEvidence {
-    /// No peer has reported on it since its last contact with the leader.
+    /// No peer has reported on the node since its last contact with the leader.
     Unknown,
-    /// It is running: this peer receives its frames.
+    /// The node is running: the given peer receives its frames.
     Reaches(NodeId),
-    /// It reaches no peer, and this one reports a broken link. It is dead, or cut off from all.
+    /// The node reaches no peer, and the given peer reports a broken link. The node is dead or
+    /// fully partitioned.
     Absent(NodeId),
 }
 
-/// The state of all links at one moment.
+/// A snapshot of the state of all links.
 #[derive(Debug, Default)]
 pub(crate) struct Reachability {
     /// The registered nodes that do not report to this leader.
     out_of_contact: BTreeMap<NodeId, PeerEvidence>,
     /// The links that carry no frames, as (sender, receiver), between nodes that are not absent.
     down: BTreeSet<(NodeId, NodeId)>,
-    /// The number of those links from and to each node that has any.
+    /// For each node that appears in `down`, the number of its links there in each direction.
     counts: BTreeMap<NodeId, DownLinks>,
 }
 

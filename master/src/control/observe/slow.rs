@@ -28,10 +28,10 @@ const HYSTERESIS_DIVISOR: u32 = 2;
 impl SlowComponent {
     const ALL: [Self; 2] = [Self::Log, Self::Link];
 
-    const fn of(self, pace: &PeerLatency) -> Option<Duration> {
+    const fn of(self, latency: &PeerLatency) -> Option<Duration> {
         match self {
-            Self::Log => pace.log,
-            Self::Link => pace.link,
+            Self::Log => latency.log,
+            Self::Link => latency.link,
         }
     }
 
@@ -164,14 +164,14 @@ fn compare_disks(
 /// The current result of a node's measurements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Symptom {
-    /// Nothing, or a slowness that a chain can bear.
+    /// The node is fast enough for a chain member.
     None,
-    /// It is too slow for a member, but a single call, a state transfer or an idle chain may be the
-    /// reason.
+    /// The node is too slow for a member, but a single call, a state transfer or an idle chain may
+    /// be the reason.
     Suspect,
     /// One disk call has taken about a second.
     Paused,
-    /// It is too slow for a member, by itself.
+    /// The node is too slow for a member, and no passing cause explains that.
     Slow,
     /// A disk call has not returned for [`STALL_EXCLUDED_AFTER`].
     Stalled,

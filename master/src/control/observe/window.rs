@@ -16,7 +16,7 @@ pub(crate) struct Window {
     samples: BTreeMap<NodeId, Sample>,
 }
 
-/// A node's counters at one moment, with the incarnation and settings that they belong to.
+/// A snapshot of a node's counters, with the incarnation and settings that they belong to.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     incarnation: Incarnation,

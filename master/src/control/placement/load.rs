@@ -35,7 +35,7 @@ struct Load {
     tails: i64,
 }
 
-/// The load of all nodes at one moment.
+/// A snapshot of the load of all nodes.
 pub(crate) struct LoadModel<'a> {
     desired: &'a MasterState,
     config: &'a ClusterConfig,
@@ -46,7 +46,7 @@ pub(crate) struct LoadModel<'a> {
     balance: Balance,
     /// The nodes that an operator's move may add to a chain.
     able: BTreeSet<NodeId>,
-    /// Those of them that are healthy, and so may get more load; those in the fewest chains first.
+    /// The healthy nodes of `able`, which may get more load. Nodes in the fewest chains come first.
     available: Vec<NodeId>,
     /// The chains that have their desired length, are in sync, and have no pending change.
     settled: Vec<&'a ChainConfig>,
@@ -412,7 +412,7 @@ impl<'a> LoadModel<'a> {
 enum Reordering {
     /// The member at this position moves to the tail; the head stays.
     MoveToTail(usize),
-    /// This many members move from the head to the tail, keeping their order.
+    /// The given number of members move from the head to the tail, keeping their order.
     Rotate(usize),
 }
 

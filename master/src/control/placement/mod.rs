@@ -233,7 +233,7 @@ fn begin(round: &mut Round<'_>) {
             continue;
         };
         let has_capacity = in_flight < moves_max(round.config.nodes.len());
-        // A chain that is reconfigured in this round may no longer have the member in question.
+        // A chain that is reconfigured in this round may no longer have that member.
         let settled = !round.is_changed(shard) && round.desired.pending_split(shard).is_none();
         if round.age(discrepancy) >= wait && has_capacity && settled {
             rebalanced |= balances;

@@ -20,11 +20,11 @@ const GAIN_PER_COST_MIN: f64 = 2.0;
 /// The share of the time for which a split for load may leave one key locked. Queues grow quickly
 /// above it.
 const LOCKED_SHARE_MAX: f64 = 0.5;
-/// The number of other places at which a cut is tried if the nearest one separates batches.
+/// The number of other split keys that are tried if the nearest one separates the keys of batches.
 const ALTERNATIVES_MAX: usize = 16;
-/// The bytes of a sampled key that a split key keeps beyond the first one that tells it from the
-/// previous sample. Every client sees the bounds of shards, so they reveal no more of a user's key
-/// than an accurate split needs.
+/// The number of bytes that a split key keeps of a sampled key, after the first byte that differs
+/// from the previous sample. Every client sees the bounds of shards, so they reveal no more of a
+/// user's key than an accurate split needs.
 const EXTRA_KEY_BYTES: usize = 2;
 /// The number of the newest requests that show which part of a shard no longer grows.
 const NEWEST_REQUESTS: usize = 32;
@@ -44,8 +44,8 @@ pub enum Obstacle {
     /// The shard has recently served batches that may not span shards, and that a split could make
     /// fail.
     SingleShardBatches,
-    /// Even the best key, which is this one, would make so many batches span shards that the split
-    /// would cost more than it gains.
+    /// Even the best split key, which is the given one, would make so many batches span shards that
+    /// the split would cost more than it gains.
     SpanningBatches(Bytes),
     /// A recent split of these keys for their load has caused a regression.
     Regression,
@@ -187,11 +187,11 @@ fn is_steady(requests: &VecDeque<Bytes>, cut: &Bytes) -> bool {
 /// A possible split key.
 struct Cut {
     key: Bytes,
-    /// The number of samples on its smaller side.
+    /// The number of samples on the smaller side of the key.
     smaller: usize,
-    /// Its distance from the nearest target, as a share of the samples.
+    /// The key's distance from the nearest target, as a share of the samples.
     imbalance: f64,
-    /// See [`spanning::cost`].
+    /// The work that batches across the key would add; see [`spanning::cost`].
     cost: f64,
 }
 

@@ -1,10 +1,10 @@
 //! Finds the shards that are too large or hot, and the keys at which to split them.
 //!
-//! A rate says little, because machines differ, and a saturated node serves no more than it can. A
-//! shard is hot if a member is near its capacity and clearly busier than the average node, no whole
-//! shard can move off that member, and placement would move a part of this one. The part is as large
-//! as the member's excess, so two chains on six nodes become equal shares on nine without being cut
-//! finer than necessary.
+//! A request rate alone does not show overload, because machines differ, and a saturated node
+//! serves no more than it can. A shard is hot if a member is near its capacity and clearly busier
+//! than the average node, no whole shard can move off that member, and placement would move a part
+//! of this one. The part is as large as the member's excess, so two chains on six nodes become
+//! equal shares on nine without being split finer than necessary.
 
 use bytes::Bytes;
 use catena_proto::config::ChainConfig;

@@ -43,7 +43,7 @@ pub fn scaling_findings(desired: &MasterState, observed: &Observed, now: Mono) -
     let mut found = findings::too_large(desired, observed);
     if let Some(model) = LoadModel::of(desired, observed, now) {
         let mut hot = findings::hot(desired, observed, &model);
-        // Only a moment's lack of samples keeps these from being split.
+        // Only a temporary lack of samples keeps these from being split.
         hot.retain(|finding| finding.cut != Err(Obstacle::NoSamples));
         let mut keys = findings::hot_keys(desired, observed, &model);
         keys.retain(|key| hot.iter().all(|finding| finding.shard != key.shard));

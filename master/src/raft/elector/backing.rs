@@ -1,8 +1,8 @@
 //! A follower's decision whether to keep backing a leader or candidate that waits for its disk.
 //!
-//! The duration of a write does not tell a slow disk from a hung one, and an election helps only if
-//! other masters have better disks. So a follower compares: it gives up on a master once that has
-//! waited far longer than a write of the follower's own took in the same period.
+//! The duration of a write does not distinguish a slow disk from a hung one, and an election helps
+//! only if other masters have better disks. So a follower compares: it gives up on a master once
+//! that has waited far longer than a write of the follower's own took in the same period.
 
 use std::time::Duration;
 
@@ -25,11 +25,11 @@ pub(super) struct Backing {
 /// The assessment of the backed master's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BackedDisk {
-    /// It is not much slower than this master's.
+    /// The disk is not much slower than this master's.
     Acceptable,
-    /// It is slow, and this master has no write to compare it with yet.
+    /// The disk is slow, and this master has no write to compare it with yet.
     Suspect,
-    /// It is much slower than this master's, or hung.
+    /// The disk is much slower than this master's, or hung.
     Stalled,
 }
 

@@ -100,7 +100,8 @@ pub(crate) struct Elector {
     highest_vote: Vote,
     /// The number of the last round of pre-votes.
     round: u64,
-    /// True if that round failed only because of longer logs, and no master was backed since.
+    /// True if the last round of pre-votes failed only because of longer logs, and no master was
+    /// backed since.
     is_behind: bool,
     /// True if this master has campaigned since it last led or backed a master.
     is_leaderless: bool,

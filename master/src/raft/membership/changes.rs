@@ -31,7 +31,7 @@ pub enum MembershipChange {
     Transfer(Option<MasterId>),
 }
 
-/// The Raft membership at one moment, with the reachability of each master.
+/// A snapshot of the Raft membership, with the reachability of each master.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RaftMembership {
     pub(crate) voters: BTreeSet<MasterId>,

@@ -426,8 +426,8 @@ impl RaftLogStorage<MasterRaft> for LogStore {
         Ok(self.view.read().metadata.vote)
     }
 
-    /// Saves the commit index without an fsync. It only speeds up a start; a master that loses it
-    /// learns it from the leader.
+    /// Saves the commit index without an fsync. The saved index only speeds up a start: without it,
+    /// a master learns the index from the leader.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         let meta = {
             let mut view = self.view.write();

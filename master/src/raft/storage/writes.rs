@@ -1,4 +1,5 @@
-//! The timing of the log thread's writes, from which elections tell a slow disk from a hung one.
+//! The timing of the log thread's writes, from which elections distinguish a slow disk from a hung
+//! one.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -94,10 +94,10 @@ impl wire::access_sync_server::AccessSync for SyncService {
         let (outbound, frames) = mpsc::channel(1);
         let (end, ended) = oneshot::channel();
         essential::spawn("access exchange", async move {
-            let mut cut = context.cut_nodes.subscribe();
+            let mut partitioned = context.nodes_partitioned.subscribe();
             let result = tokio::select! {
                 biased;
-                _ = cut.wait_for(|cut| *cut) => Err(Status::unavailable("a failpoint disconnects nodes from this master")),
+                _ = partitioned.wait_for(|on| *on) => Err(Status::unavailable("a failpoint disconnects nodes from this master")),
                 _ = replaced => Err(Status::aborted("the node has opened a newer stream")),
                 _ = leadership.changed() => Err(context.not_leader()),
                 () = context.stopped() => Err(Status::unavailable("the master is shutting down")),

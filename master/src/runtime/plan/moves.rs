@@ -112,7 +112,7 @@ pub(crate) fn apply_removal(chain: &mut ChainConfig, node: NodeId) {
 pub(crate) fn apply_order(chain: &mut ChainConfig, order: &wire::MemberOrder) {
     let order = ids(order);
     let rejoin_count = u64::try_from(rejoin_count(chain, &order)).unwrap_or(u64::MAX);
-    let place = |node: NodeId| order.iter().position(|other| *other == node);
-    chain.members.sort_by_key(|member| place(member.node));
+    let position_of = |node: NodeId| order.iter().position(|other| *other == node);
+    chain.members.sort_by_key(|member| position_of(member.node));
     chain.epoch = Epoch::new(chain.epoch.get().saturating_add(2 * rejoin_count));
 }

@@ -34,14 +34,14 @@ pub(crate) fn plan(
             "node {node} is not registered: see `catena node list`"
         )));
     }
-    let wish = |wish| Change::WishNode {
+    let desire = |desired| Change::WishNode {
         node,
-        wish: Some(wish),
+        wish: Some(desired),
     };
     let change = match request.change() {
-        NodeChange::Drain => wish(DesiredNodeState::Drain),
-        NodeChange::Decommission => wish(DesiredNodeState::Decommission),
-        NodeChange::Undrain => wish(DesiredNodeState::Return),
+        NodeChange::Drain => desire(DesiredNodeState::Drain),
+        NodeChange::Decommission => desire(DesiredNodeState::Decommission),
+        NodeChange::Undrain => desire(DesiredNodeState::Return),
         NodeChange::Forget => {
             check_gone(observed, node, now)?;
             Change::ForgetNode { node }

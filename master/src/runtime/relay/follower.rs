@@ -39,7 +39,7 @@ pub(crate) struct TunnelSlot(Mutex<Option<Tunnel>>);
 struct Tunnel {
     leader: MasterId,
     term: u64,
-    /// Takes the place of the leader task's inbox.
+    /// The inbox of relayed subscriptions, which replaces that of the leader task.
     inbox: mpsc::Sender<LeaderEvent>,
     subscriptions: Subscriptions,
     /// Ends the tunnel when it is dropped.

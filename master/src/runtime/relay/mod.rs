@@ -1,7 +1,7 @@
 //! The leader's way to nodes through its followers.
 //!
 //! A node that cannot reach the leader would be unknown to it, and get no config. So the leader
-//! keeps a tunnel open to each follower, which accepts such a node's subscription in its place:
+//! keeps a tunnel open to each follower, which accepts such a node's subscription on its behalf:
 //!
 //! ```text
 //! node ──Control.Subscribe──▶ follower ◀──Relay.Tunnel── leader

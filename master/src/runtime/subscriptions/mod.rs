@@ -86,8 +86,8 @@ impl wire::control_server::Control for ControlService {
         } else {
             self.inbox.clone()
         };
-        let mut cut = self.context.cut_nodes.subscribe();
-        if *cut.borrow_and_update() {
+        let mut partitioned = self.context.nodes_partitioned.subscribe();
+        if *partitioned.borrow_and_update() {
             return Err(Status::unavailable(
                 "a failpoint disconnects nodes from this master",
             ));
@@ -126,7 +126,7 @@ impl wire::control_server::Control for ControlService {
             let error = tokio::select! {
                 error = listen(&mut frames, id, node, &inbox) => error,
                 () = stopped => Status::unavailable("the master is shutting down"),
-                _ = cut.wait_for(|cut| *cut) => Status::unavailable("a failpoint disconnects nodes from this master"),
+                _ = partitioned.wait_for(|on| *on) => Status::unavailable("a failpoint disconnects nodes from this master"),
             };
             tracing::debug!(%node, why = %error, "subscription ended");
             // Wait for space in the inbox: this event must not be lost.

@@ -18,7 +18,7 @@ use crate::rollout::RolloutController;
 use crate::state::ledger::Ledger;
 use crate::state::{Controller, DesiredNodeState, Event, MasterState};
 
-/// The leader's view of the cluster at one moment.
+/// A snapshot of the leader's view of the cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaderView {
     pub(crate) nodes: Vec<wire::NodeView>,

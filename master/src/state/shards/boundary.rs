@@ -48,7 +48,7 @@ pub(crate) struct Boundary {
     pub(crate) backoff_s: u64,
 }
 
-/// A step of the scaling controller, with what it must remember of it.
+/// A step of the scaling controller, with the facts that the state keeps for its later decisions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ScalingStep {
@@ -67,7 +67,7 @@ pub enum ScalingStep {
     Merge {
         /// The shard that stays.
         left: ShardId,
-        /// Its neighbor, which ends.
+        /// The right neighbor, which the merge retires.
         right: ShardId,
         /// The seconds for which both have been quiet; `None` for the undoing of a regression.
         quiet_s: Option<u64>,

@@ -52,7 +52,7 @@ impl KeepTogether {
         self.0.iter()
     }
 
-    /// Returns the widest group that a cut at `key` would divide. Its start is its prefix.
+    /// Returns the widest group that a split at `key` would divide. Its start is its prefix.
     ///
     /// Each etcd namespace is a group whatever the patterns are, because a divided one can never be
     /// served again.
@@ -68,16 +68,16 @@ impl KeepTogether {
         widest_group(self.0.iter().map(|pattern| &pattern[..]), key)
     }
 
-    /// Returns a key at which `range` can be cut without dividing a group: `key` itself, else the
+    /// Returns a key at which `range` can be split without dividing a group: `key` itself, else the
     /// start of its group, else the end. Returns `None` if that would leave an empty range.
     #[must_use]
     pub fn safe_cut(&self, key: &[u8], range: &KeyRange) -> Option<Bytes> {
         self.safe_cuts(key, range).next()
     }
 
-    /// Returns the safe cut that divides the ascending `samples` of a shard's keys most evenly. The
-    /// edge of a group qualifies only with samples on both sides, since a half without data or load
-    /// gains nothing.
+    /// Returns the safe split key that divides the ascending `samples` of a shard's keys most
+    /// evenly. The edge of a group qualifies only with samples on both sides, since a half without
+    /// data or load gains nothing.
     #[must_use]
     pub fn median_cut(&self, samples: &[Bytes], range: &KeyRange) -> Option<Bytes> {
         let cuts = samples.iter().flat_map(|key| self.safe_cuts(key, range));
@@ -90,8 +90,8 @@ impl KeepTogether {
         rated.min().map(|(_, cut)| cut)
     }
 
-    /// Returns the safe cuts next to `key` that lie inside `range`. The edges of the widest group
-    /// are safe, because a group that contained one would also contain `key` and be wider.
+    /// Returns the safe split keys next to `key` that lie inside `range`. The edges of the widest
+    /// group are safe, because a group that contained one would also contain `key` and be wider.
     fn safe_cuts(&self, key: &[u8], range: &KeyRange) -> impl Iterator<Item = Bytes> {
         let cuts = match self.group_of(key) {
             None => [Some(Bytes::copy_from_slice(key)), None],
@@ -108,14 +108,14 @@ impl KeepTogether {
 
 fn widest_group<'a>(patterns: impl Iterator<Item = &'a [u8]>, key: &[u8]) -> Option<KeyRange> {
     let lengths = patterns.filter_map(|pattern| prefix_length(pattern, key));
-    // A cut at the prefix itself leaves the whole group on the upper side.
+    // A split at the prefix itself leaves the whole group on the upper side.
     let length = lengths.min().filter(|length| *length < key.len())?;
     Some(KeyRange::prefix(Bytes::copy_from_slice(&key[..length])))
 }
 
-/// Shortens a cut at one of the ascending `samples` to the shortest key between that sample and its
-/// neighbor. Every user can read the shard boundaries, so they must reveal as little of a stored key
-/// as possible. The result divides no group unless `cut` does.
+/// Shortens a split key that is one of the ascending `samples` to the shortest key between that
+/// sample and its neighbor. Every user can read the shard boundaries, so they must reveal as little
+/// of a stored key as possible. The result divides no group unless `cut` does.
 #[must_use]
 pub fn shorten_cut(cut: Bytes, samples: &[Bytes], groups: &KeepTogether) -> Bytes {
     // The key before the first sample is unknown, so a prefix of that could leave no row below.

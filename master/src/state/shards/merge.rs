@@ -29,7 +29,8 @@ pub(crate) struct MergeRequest {
     pub(crate) at: WallMs,
     /// The number of its plans that were canceled.
     pub(crate) cancellations: u32,
-    /// True if it was withdrawn while its plan was pending. It then ends with that plan.
+    /// True if the request was withdrawn while its plan was pending. The request then ends with
+    /// that plan.
     pub(crate) is_withdrawn: bool,
 }
 

@@ -114,8 +114,8 @@ impl MasterState {
         record: &ShardRecord,
         from: NodeId,
     ) -> bool {
-        let whole = self.staying_count(chain, record) >= self.replicas_wanted();
-        chain.position(from).is_none() && whole
+        let is_complete = self.staying_count(chain, record) >= self.replicas_wanted();
+        chain.position(from).is_none() && is_complete
     }
 
     pub(in crate::state) fn set_desired_state(

@@ -17,8 +17,8 @@ pub(crate) fn first_key(config: &ClusterConfig, shard: ShardId) -> Option<&Bytes
 }
 
 impl MasterState {
-    /// Returns the error for a shard without a chain. That of a retired one says where its keys
-    /// are.
+    /// Returns the error for a shard without a chain. For a retired shard, the error names where
+    /// its keys are.
     pub(crate) fn no_shard(&self, shard: ShardId) -> Refused {
         let heir = self.config.as_ref().and_then(|config| {
             let chain = config.chain_of(&config.retired.get(&shard)?.start);
@@ -45,7 +45,8 @@ impl MasterState {
                 .iter()
                 .map(|(shard, retired)| (retired.version, *shard)),
         );
-        // The highest ID goes last: by it, a backup tells a forgotten shard from a new one.
+        // The highest ID goes last, because a backup needs it to distinguish a forgotten shard from
+        // a new one.
         let highest = by_age.pop();
         by_age.sort_unstable();
         by_age.extend(highest);

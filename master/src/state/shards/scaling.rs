@@ -130,7 +130,8 @@ impl MasterState {
             self.check_automatic_merges_level()?;
         }
         let held = self.scaling;
-        // Older masters must reach the same state, and cannot tell this rate from the default.
+        // Older masters must reach the same state, and cannot distinguish this rate from the
+        // default.
         let may_choose = self.created_config().level >= Level::RELEASE_0_5;
         let chooses_default =
             |rate| rate == HOT_REQUESTS_PER_S_DEFAULT && may_choose && !change.hot_by_capacity;

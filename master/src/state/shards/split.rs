@@ -321,7 +321,7 @@ impl MasterState {
     }
 }
 
-/// Checks that a cut at `key` leaves two ranges that are not empty.
+/// Checks that a split at `key` leaves two ranges that are not empty.
 fn check_key(chain: &ChainConfig, key: &[u8]) -> Result<(), Refused> {
     let (shard, range) = (chain.shard, &chain.range);
     let why = if key.len() > KEY_BYTES_MAX {

@@ -1,4 +1,4 @@
-//! `catena user token`, and the one-time handover of a new token.
+//! `catena user token`, and the one-time output of a new token.
 
 #![allow(clippy::disallowed_methods, reason = "runtime: writes the token file")]
 

@@ -33,7 +33,7 @@ struct OperationLine {
     action: &'static str,
     range: String,
     keys: u64,
-    /// False if it failed or still runs; it may then have changed more keys.
+    /// False if the operation failed or still runs; it may then have changed more keys.
     complete: bool,
     actor: Option<String>,
 }

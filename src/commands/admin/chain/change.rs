@@ -239,18 +239,18 @@ async fn run(
         let response = masters.change_chain(request, global.timeout).await;
         response.map_err(|error| Failure::write(what.clone(), &error))
     };
-    let (mut in_doubt, mut doubts) = (None, Vec::new());
+    let (mut in_doubt, mut in_doubt_effects) = (None, Vec::new());
     if let Kind::Recover(node) = kind {
         // The masters may refuse, which must leave the transactions alone.
         let plan = send(true).await?;
         let found = InDoubt::find(&chain, &view, global).await?;
-        doubts = found.effects(node);
-        doubts.push(format!(
+        in_doubt_effects = found.effects(node);
+        in_doubt_effects.push(format!(
             "versions and fencing tokens can repeat, and etcd clients are refused, until you run \
              `catena chain raise-versions {shard}`"
         ));
         if flags.needs_confirmation() {
-            confirm_data_loss(&what, &[plan.effects, doubts.clone()].concat())?;
+            confirm_data_loss(&what, &[plan.effects, in_doubt_effects.clone()].concat())?;
         }
         if !flags.dry_run {
             found.complete(&what).await?;
@@ -271,7 +271,7 @@ async fn run(
         before: Membership::of(response.before.as_ref()),
         after: Membership::of(response.after.as_ref()),
         bytes: None,
-        effects: [response.effects, doubts].concat(),
+        effects: [response.effects, in_doubt_effects].concat(),
         transactions: in_doubt,
         config_version: response.position.map(|p| p.version),
         in_force: false,

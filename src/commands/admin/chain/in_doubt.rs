@@ -1,7 +1,8 @@
 //! The transactions whose decision a recovery can lose (rule T14).
 //!
-//! The recovered shard is their home, and other shards have prepared them. If some node's log shows
-//! that one has committed, it is completed before the recovery. The keys of the rest are listed.
+//! The recovered shard is their home, the shard that coordinates them, and other shards have
+//! prepared them. If some node's log shows that one has committed, it is completed before the
+//! recovery. The keys of the other transactions are listed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
@@ -41,7 +42,7 @@ pub(super) struct InDoubt {
     nodes: Vec<(u64, String)>,
     /// The other shards, each with its head. A deposed head may list its shard too.
     heads: BTreeMap<u64, u64>,
-    /// Those of them that cannot commit.
+    /// The shards in `heads` that cannot commit.
     blocked: BTreeSet<u64>,
     prepares: Vec<wire::OpenPrepare>,
     commits: HashMap<wire::AttemptId, wire::AttemptVerdict>,
@@ -108,7 +109,7 @@ impl InDoubt {
         Ok(found)
     }
 
-    /// Makes one call to each node. The result is `None` for one that fails.
+    /// Makes one call to each node. The result is `None` for a call that fails.
     async fn ask<T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
         limit: Duration,

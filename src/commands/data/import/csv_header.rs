@@ -74,7 +74,8 @@ pub(super) fn find(start: &[u8]) -> Option<Start> {
     None
 }
 
-/// Where a header has spaces around its names. Spaces in the same place are not data in its rows.
+/// The position of the spaces around a header's names. Spaces at the same position in a row are not
+/// data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Padding {
     None,

@@ -20,7 +20,7 @@ pub(super) struct CsvRows<R> {
     record: Record,
     header: Header,
     start: Start,
-    /// True if the user has not said how the file is escaped.
+    /// True if the user has not specified how the file is escaped.
     is_guessing: bool,
     /// True if no row has been read since the last header.
     is_below_header: bool,

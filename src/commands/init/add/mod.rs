@@ -82,12 +82,12 @@ struct AddedLine<'a> {
 
 /// Runs `catena add-host`.
 pub(crate) fn run(args: &Args, output: &mut Output) -> Result<(), Failure> {
-    let doubts = words::check(&args.hosts, args.masters.as_deref())?;
+    let argument_warnings = words::check(&args.hosts, args.masters.as_deref())?;
     let existing = Existing::open(&args.dir)?;
     let addition = Addition::new(args, &existing)?;
     let steps = steps::of(&existing, &addition);
     let text = steps::describe(&existing, &addition, &steps);
-    let mut warnings = [doubts, addition.warnings(&existing)].concat();
+    let mut warnings = [argument_warnings, addition.warnings(&existing)].concat();
     let files = config::files(&existing, &addition, args.valid_for, &text, &mut warnings)?;
     write::write(&existing.dir, &addition.replaced, &files)?;
     if !output.is_json() {

@@ -20,8 +20,8 @@ use crate::state::{Boundary, MasterState, Origin, ScalingPolicy};
 
 /// The time for which two small shards must be idle. A load that pauses for less keeps its shards.
 pub(in crate::control) const IDLE_MERGE_AFTER: Duration = Duration::from_secs(10 * 60);
-/// The time that suffices if one of them is empty, so that no data moves. It spans several
-/// measurements.
+/// The shorter wait before a merge if one of the two shards is empty, so that no data moves. It
+/// spans several measurements.
 const EMPTY_MERGE_AFTER: Duration = Duration::from_secs(10);
 /// The time for which the halves of a rejected split must be measured. It spaces the attempts if
 /// their merge is canceled.
@@ -130,7 +130,7 @@ struct Timers {
 pub(crate) struct QuietBoundaries {
     /// The timers of the boundaries at which a reason holds, by their right shard.
     timers: BTreeMap<ShardId, Timers>,
-    /// The candidates: those that are due first, and of those the most urgent.
+    /// The candidates for a merge. Those that are due come first, ordered by urgency.
     pub(crate) candidates: Vec<Candidate>,
     pub(in crate::control) kept: Kept,
 }
@@ -238,7 +238,7 @@ pub(in crate::control) fn lapse(
     (reason.is_none()).then_some("the shards have become too large or too busy")
 }
 
-/// Returns the reasons for removing `boundary` that hold at this moment.
+/// Returns the reasons for removing `boundary` that hold now.
 fn reasons(
     policy: &ScalingPolicy,
     boundary: Boundary,

@@ -23,7 +23,8 @@ const BASELINE_MIN: Duration = Duration::from_secs(6);
 /// The length of a window after the split. Reports are up to a second old, so its rate is accurate
 /// to 10 %.
 const WINDOW: Duration = Duration::from_secs(10);
-/// The number of windows that decide: so many bad ones in a row, or so many others in all.
+/// The number of windows that end a trial. This many bad windows in a row are a regression, and
+/// this many other windows in total are a success.
 const WINDOWS: u32 = 3;
 /// The time after which a split is kept if its shards have not settled. The load may have changed.
 const TRIAL_MAX: Duration = Duration::from_secs(30 * 60);

@@ -117,7 +117,7 @@ impl Args {
     }
 }
 
-/// The place to which the rows go.
+/// The destination of the rows.
 enum Target {
     DryRun,
     File(Destination),

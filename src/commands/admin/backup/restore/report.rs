@@ -135,13 +135,13 @@ impl Report {
             return format!("exported {source} to {file}\n{keys}");
         }
         if let Some((kept, unchanged)) = self.kept.zip(self.unchanged) {
-            let hint = if kept > 0 {
+            let help = if kept > 0 {
                 "; --overwrite replaces them"
             } else {
                 ""
             };
             return format!(
-                "put back from {source}\n{keys}\nkept, because they were written since: {}{hint}\n\
+                "put back from {source}\n{keys}\nkept, because they were written since: {}{help}\n\
                  unchanged: {}",
                 format_keys(kept),
                 format_keys(unchanged)
