@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::time::Mono;
 
-use super::membership::budget::TransferBudget;
-use super::membership::candidates::{choose, describe_no_candidate};
+use super::membership::admission::budget::TransferBudget;
+use super::membership::admission::candidates::{choose, describe_no_candidate};
 use super::observe::{DiscrepancyAges, Observed};
 use super::reconcile::compare;
 use super::round::Round;

@@ -34,7 +34,7 @@ pub use self::discrepancy::{
 pub use self::forecast::{Forecast, forecast};
 pub use self::membership::MEMBERSHIP;
 pub use self::membership::deletion::{deletions, lacks_replica};
-pub use self::membership::evidence::removal_evidence;
+pub use self::membership::exclusion::evidence::removal_evidence;
 pub use self::membership::lost_split::recovery_changes;
 pub(crate) use self::membership::recovery;
 pub use self::membership::register::registrations;

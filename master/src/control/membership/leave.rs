@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use catena_proto::ids::{NodeId, ShardId};
 
-use super::evidence::evidence;
+use super::exclusion::evidence::evidence;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::round::Round;
 use crate::state::{ChainStep, Controller, Evidence, Removal};

@@ -3,28 +3,20 @@
 //! It excludes failed members and admits learners, within budgets. It never removes a healthy
 //! member to improve balance; that is the job of `placement`.
 
-mod admit;
+pub(super) mod admission;
 pub(super) mod blocked;
-pub(super) mod budget;
-pub(super) mod candidates;
 mod compare;
 pub(super) mod deletion;
-pub(super) mod evidence;
-mod exclude;
-pub(super) mod exclusion_budget;
-mod faults;
-pub(super) mod full_disk;
-mod learners;
+pub(super) mod exclusion;
 mod leave;
 pub(super) mod lost_split;
 pub(crate) mod recovery;
 pub(super) mod register;
-pub(super) mod slow;
-mod stale;
-mod subchain;
+pub(super) mod remedies;
 pub(super) mod sync;
 
 pub(super) use self::compare::compare;
+use self::remedies::{full_disk, slow, stale};
 use super::round::Round;
 
 /// The name under which the membership controller is paused.
@@ -34,9 +26,9 @@ pub const MEMBERSHIP: &str = "membership";
 pub(super) fn run(round: &mut Round<'_>) {
     stale::retry_pushes(round);
     leave::run(round);
-    exclude::run(round);
+    exclusion::run(round);
     stale::reissue(round);
-    admit::run(round);
+    admission::run(round);
 }
 
 /// Raises the alarms that apply in this round, also while the controller is paused.
@@ -45,6 +37,6 @@ pub(super) fn raise_alarms(round: &mut Round<'_>) {
     stale::raise_alarms(round);
     slow::raise_alarms(round);
     full_disk::raise_alarms(round);
-    learners::raise_alarms(round);
+    admission::learners::raise_alarms(round);
     super::split::raise_alarms(round);
 }

@@ -22,8 +22,8 @@ use super::limits::{
     moves_max,
 };
 use super::membership::MEMBERSHIP;
-use super::membership::evidence::evidence;
-use super::membership::full_disk;
+use super::membership::exclusion::evidence::evidence;
+use super::membership::remedies::full_disk;
 use super::observe::node_state::NodeState;
 use super::observe::slow::is_clearly_slow;
 use super::round::Round;
@@ -292,7 +292,7 @@ fn remedy(round: &Round<'_>, discrepancy: &Discrepancy) -> Option<(Vec<Rebalance
             (step.changes.clone(), wait)
         }
         Discrepancy::Slow { node, .. } => {
-            let step = super::membership::slow::replacement(round, *node)
+            let step = super::membership::remedies::slow::replacement(round, *node)
                 .or_else(|| demote_slow_head(round, discrepancy, *node))?;
             (vec![step], Duration::ZERO)
         }

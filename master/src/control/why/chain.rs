@@ -8,11 +8,11 @@ use crate::control::alarms::Subject;
 use crate::control::discrepancy::{Discrepancy, MergeStage};
 use crate::control::limits::SPARE_AFTER;
 use crate::control::membership::MEMBERSHIP;
-use crate::control::membership::blocked::diagnose;
-use crate::control::membership::budget::TransferBudget;
-use crate::control::membership::candidates::{
+use crate::control::membership::admission::budget::TransferBudget;
+use crate::control::membership::admission::candidates::{
     Ineligible, awaits_return, choose, describe_no_candidate, ineligibility,
 };
+use crate::control::membership::blocked::diagnose;
 use crate::control::membership::recovery::{Recovery, RemainingData};
 use crate::control::round::Round;
 use crate::control::split;

@@ -6,9 +6,9 @@ use catena_proto::report::DISK_LOW;
 
 use super::Explanation;
 use crate::control::limits::{FULL_REPLACED_AFTER, FULL_TIMES_MAX, FULL_WINDOW};
-use crate::control::membership::budget::TransferBudget;
-use crate::control::membership::candidates::describe_no_candidate;
-use crate::control::membership::full_disk::{Remedy, Spares};
+use crate::control::membership::admission::budget::TransferBudget;
+use crate::control::membership::admission::candidates::describe_no_candidate;
+use crate::control::membership::remedies::full_disk::{Remedy, Spares};
 use crate::control::round::Round;
 use crate::state::ShardRecord;
 

@@ -12,7 +12,7 @@ use crate::state::ChainStep;
 use crate::state::ledger::is_within;
 
 /// Repeats the push to each stale node, which is the mildest remedy.
-pub(super) fn retry_pushes(round: &mut Round<'_>) {
+pub(crate) fn retry_pushes(round: &mut Round<'_>) {
     let late: BTreeSet<NodeId> = round
         .found
         .iter()
@@ -29,7 +29,7 @@ pub(super) fn retry_pushes(round: &mut Round<'_>) {
 
 /// Returns true if the node is reporting and has had enough time to accept its push. A master that
 /// is slow to push must not blame the node. Silent nodes are left to failure detection.
-pub(super) fn had_time_to_accept(round: &Round<'_>, node: NodeId) -> bool {
+pub(crate) fn had_time_to_accept(round: &Round<'_>, node: NodeId) -> bool {
     round.observed.node(node).is_some_and(|seen| {
         // An acknowledgment precedes the report that shows whether the config is in effect.
         let due = round.observed.position_due(node, round.desired.position());
@@ -59,7 +59,7 @@ fn last_in_sync(round: &Round<'_>) -> Vec<(ShardId, NodeId)> {
 }
 
 /// Reissues, in a new epoch, each chain whose last in-sync member is stale.
-pub(super) fn reissue(round: &mut Round<'_>) {
+pub(crate) fn reissue(round: &mut Round<'_>) {
     for (shard, node) in last_in_sync(round) {
         let reissued_at = round.ledger.shards.get(&shard).and_then(|e| e.reissued_at);
         if !is_within(reissued_at, REISSUE_INTERVAL, round.wall) {
@@ -71,7 +71,7 @@ pub(super) fn reissue(round: &mut Round<'_>) {
 }
 
 /// Raises an alarm for each chain whose last in-sync member is stale.
-pub(super) fn raise_alarms(round: &mut Round<'_>) {
+pub(crate) fn raise_alarms(round: &mut Round<'_>) {
     for (shard, node) in last_in_sync(round) {
         let cause = format!(
             "{}; it is the last in-sync member of shard {shard} and is not excluded: fix or \
@@ -84,7 +84,7 @@ pub(super) fn raise_alarms(round: &mut Round<'_>) {
 
 /// Describes how a node lags, for an event's cause. A refusal is the most specific description,
 /// then a replica's epoch, then the config version.
-pub(super) fn describe_lag(round: &Round<'_>, node: NodeId) -> String {
+pub(crate) fn describe_lag(round: &Round<'_>, node: NodeId) -> String {
     let rank = |d: &Discrepancy| match d {
         Discrepancy::Refusing { .. } => 0,
         Discrepancy::ReplicaStale { .. } => 1,

@@ -1,6 +1,6 @@
 //! Remedies for slow and stalled members: alarms, and their removal or replacement.
 //!
-//! The node's state determines whether a remedy is due. Removals go through `exclude`, and moves
+//! The node's state determines whether a remedy is due. Removals go through `exclusion`, and moves
 //! through `placement`.
 
 use std::collections::BTreeSet;
@@ -8,19 +8,19 @@ use std::collections::BTreeSet;
 use catena_proto::config::{ChainConfig, ChainPhase};
 use catena_proto::ids::NodeId;
 
-use super::budget::TransferBudget;
-use super::candidates::choose;
-use super::faults::{Fault, FaultKind};
 use crate::control::alarms::Subject;
 use crate::control::discrepancy::{Discrepancy, RebalanceStep, SlowComponent};
 use crate::control::limits::{EVICTION_LEAVES_MIN, SLOW_ALARM_AFTER, SLOW_FACTOR};
+use crate::control::membership::admission::budget::TransferBudget;
+use crate::control::membership::admission::candidates::choose;
+use crate::control::membership::exclusion::faults::{Fault, FaultKind};
 use crate::control::observe::node_state::NodeState;
 use crate::control::observe::slow::{disk_wait, is_clearly_slow};
 use crate::control::round::Round;
 use crate::state::{Mutant, ShardRecord};
 
 /// Raises an alarm for each node that has been slow for long enough.
-pub(super) fn raise_alarms(round: &mut Round<'_>) {
+pub(crate) fn raise_alarms(round: &mut Round<'_>) {
     for discrepancy in round.found {
         let Discrepancy::Slow { node, part, .. } = *discrepancy else {
             continue;
@@ -40,7 +40,7 @@ pub(super) fn raise_alarms(round: &mut Round<'_>) {
 }
 
 /// Returns the members that are stalled or due for eviction, each with the chains that can spare it.
-pub(super) fn faults<'a>(round: &'a Round<'_>) -> impl Iterator<Item = (NodeId, Fault)> + 'a {
+pub(crate) fn faults<'a>(round: &'a Round<'_>) -> impl Iterator<Item = (NodeId, Fault)> + 'a {
     round.found.iter().filter_map(|slow| {
         let Discrepancy::Slow { node, .. } = *slow else {
             return None;

@@ -5,7 +5,7 @@
 //! a copy. The only full member of a chain is removed first, which brings writes back however long
 //! the state transfer takes. Where that would not bring them back, the spare joins first.
 //!
-//! This module only decides. Removals go through `exclude` and moves through `placement`, with
+//! This module only decides. Removals go through `exclusion` and moves through `placement`, with
 //! their budgets, and both use commands that masters of every level know.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,12 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use catena_proto::config::{ChainConfig, ChainPhase};
 use catena_proto::ids::{NodeId, ShardId};
 
-use super::budget::TransferBudget;
-use super::candidates::{choose, ineligibility};
 use crate::control::alarms::Subject;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::discrepancy::RebalanceStep;
 use crate::control::limits::{ALARM_AFTER, FULL_REPLACED_AFTER};
+use crate::control::membership::admission::budget::TransferBudget;
+use crate::control::membership::admission::candidates::{choose, ineligibility};
 use crate::control::round::Round;
 use crate::state::ShardRecord;
 

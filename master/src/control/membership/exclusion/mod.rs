@@ -5,16 +5,21 @@
 //! only within the budgets. Either way, a chain shrinks to one copy only while the leader gets
 //! reports from at least half of the cluster.
 
+pub(in crate::control) mod budget;
+pub(in crate::control) mod evidence;
+pub(super) mod faults;
+mod subchain;
+
 use std::collections::BTreeSet;
 
 use catena_proto::config::{ChainConfig, ChainPhase};
 use catena_proto::ids::NodeId;
 use catena_proto::time::Mono;
 
-use super::evidence::evidence_among;
-use super::exclusion_budget::{Exceeded, ExclusionBudget, HOLD, OVERRIDE, join_ids};
-use super::faults::{Fault, FaultKind, Faults};
-use super::subchain::{self, Candidate, Link};
+use self::budget::{Exceeded, ExclusionBudget, HOLD, OVERRIDE, join_ids};
+use self::evidence::evidence_among;
+use self::faults::{Fault, FaultKind, Faults};
+use self::subchain::{Candidate, Link};
 use crate::control::alarms::Subject;
 use crate::control::limits::{ALARM_AFTER, DRASTIC_REMOVAL_AFTER};
 use crate::control::observe::Subscription;

@@ -68,7 +68,7 @@ pub(super) fn drop_hopeless(round: &mut Round<'_>) -> BTreeSet<(ShardId, NodeId)
 }
 
 /// Raises an alarm for each learner that is stuck and has not been replaced.
-pub(super) fn raise_alarms(round: &mut Round<'_>) {
+pub(crate) fn raise_alarms(round: &mut Round<'_>) {
     for discrepancy in round.found {
         let Discrepancy::StuckLearner { shard, node, .. } = *discrepancy else {
             continue;

@@ -1,7 +1,7 @@
 //! The faults that have lasted long enough for a removal: those of single nodes, and of links.
 //!
-//! This module judges the evidence, and raises a hold where it is doubtful. `exclude` decides what
-//! each chain does about the faults.
+//! This module judges the evidence, and raises a hold where it is doubtful. `exclusion` decides
+//! what each chain does about the faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,15 +10,15 @@ use catena_proto::config::ChainConfig;
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::time::Mono;
 
-use super::exclusion_budget::{HOLD, OVERRIDE, join_ids};
-use super::stale::{describe_lag, had_time_to_accept};
-use super::{full_disk, slow};
+use super::budget::{HOLD, OVERRIDE, join_ids};
 use crate::control::alarms::Subject;
 use crate::control::discrepancy::{AbsenceReason, Discrepancy};
 use crate::control::limits::{
     ALARM_AFTER, LINK_BROKEN_AFTER, OVERLOAD_PATIENCE, STALE_EXCLUDED_AFTER, THROTTLE_PATIENCE,
     UNFORKED_EXCLUDED_AFTER,
 };
+use crate::control::membership::remedies::stale::{describe_lag, had_time_to_accept};
+use crate::control::membership::remedies::{full_disk, slow};
 use crate::control::observe::reachability::{PeerEvidence, link_silence};
 use crate::control::observe::{ObservedNode, Subscription};
 use crate::control::round::Round;
@@ -27,7 +27,7 @@ use crate::state::Mutant;
 
 /// The kind of a node's fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FaultKind {
+pub(crate) enum FaultKind {
     /// The replica can never serve again: its disk was replaced (C4), it is a head without data
     /// (S2), it has ceded keys (P5), or it has missed a merge (J6).
     Unrecoverable,
@@ -42,14 +42,14 @@ pub(super) enum FaultKind {
 
 /// A reason to remove a node.
 #[derive(Debug)]
-pub(super) struct Fault {
-    pub(super) kind: FaultKind,
+pub(crate) struct Fault {
+    pub(crate) kind: FaultKind,
     /// The cause, for the event log.
-    pub(super) why: String,
+    pub(crate) why: String,
     /// The time at which the leader first noticed it.
-    pub(super) since: Mono,
+    pub(crate) since: Mono,
     /// The shards to remove the node from; `None` means all.
-    pub(super) shards: Option<BTreeSet<ShardId>>,
+    pub(crate) shards: Option<BTreeSet<ShardId>>,
 }
 
 /// All faults of one round.

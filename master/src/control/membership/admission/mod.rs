@@ -1,11 +1,14 @@
 //! Admission to chains: spares and returning nodes join as learners, and are appended once they
 //! have caught up (M4).
 
+pub(in crate::control) mod budget;
+pub(in crate::control) mod candidates;
+pub(super) mod learners;
+
 use catena_proto::ids::{NodeId, ShardId};
 
-use super::budget::TransferBudget;
-use super::candidates::{awaits_return, choose, is_free, may_append};
-use super::learners;
+use self::budget::TransferBudget;
+use self::candidates::{awaits_return, choose, is_free, may_append};
 use crate::control::discrepancy::Discrepancy;
 use crate::control::limits::SPARE_AFTER;
 use crate::control::round::Round;
