@@ -37,6 +37,15 @@ pub(crate) enum Source {
     Disk,
 }
 
+/// The locks on the keys of a stale read.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StaleLocks {
+    /// True if a prepare up to the position that the client has seen still locks a key.
+    pub(super) up_to_seen: bool,
+    /// True if any committed prepare locks a key.
+    pub(super) up_to_commit: bool,
+}
+
 /// The result of looking up a key.
 pub(crate) enum Lookup {
     /// The row, or `None` if the key is absent, as of the view that admitted the read.
@@ -365,7 +374,10 @@ impl ReadPath {
         let (view, state, locks) = {
             let replica = shard.replica.read();
             let state = holds(&replica, key).then(|| replica.committed_state(key));
-            let locks = [bound.seen, replica.commit()].map(|seq| replica.is_locked(key, seq));
+            let locks = StaleLocks {
+                up_to_seen: replica.is_locked(key, bound.seen),
+                up_to_commit: replica.is_locked(key, replica.commit()),
+            };
             (replica.read_view(), state, locks)
         };
         let state = state.ok_or_else(|| self.refusals.wrong_shard(shard.id, key))?;
@@ -401,26 +413,24 @@ impl ReadPath {
         checked.map_err(|why| self.unreadable(shard, why))
     }
 
-    /// Checks a stale read against its bound, and returns the freshness to report. The last
-    /// argument states whether its keys are locked by a prepare up to `bound.seen`, and by any
-    /// committed one.
+    /// Checks a stale read against its bound, and returns the freshness to report.
     pub(crate) fn admit_stale(
         &self,
         shard: &Shard,
         view: &ReadView,
         bound: StaleBound,
-        [is_still_locked, is_locked]: [bool; 2],
+        locks: StaleLocks,
     ) -> Result<Freshness, Refusal> {
         view.admit_stale()
             .map_err(|why| self.unreadable(shard, why))?;
-        if is_still_locked {
+        if locks.up_to_seen {
             let why = "the chain changed while the read waited for a transaction; retry";
             return Err(Refusal::new(Reason::TooStale, why));
         }
         // A read that has not outlasted the lock may lack a transaction of any age.
         let lag = view
             .lag(clock::now())
-            .filter(|_| is_bounded(bound) || !is_locked);
+            .filter(|_| is_bounded(bound) || !locks.up_to_commit);
         let lag_ms = lag.map_or(Freshness::LAG_UNKNOWN, |lag| {
             // Round up, so that the lag is never understated.
             u64::try_from(lag.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)

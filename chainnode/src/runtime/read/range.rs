@@ -12,7 +12,7 @@ use catena_proto::time::Mono;
 
 use super::ReadPath;
 use super::locks::LockWaits;
-use super::point::{at_least, holds, missing_base};
+use super::point::{StaleLocks, at_least, holds, missing_base};
 use crate::engine::{PageStep, View};
 use crate::replica::{
     KeyState, PageLimit, ReadPage, ReadView, Replica, merge_through, rows_to_read,
@@ -314,7 +314,10 @@ impl ReadPath {
         } = snapshot;
         let freshness = match admission {
             Admission::Stale(bound, seen) => {
-                let locks = [is_still_locked, locked.is_some()];
+                let locks = StaleLocks {
+                    up_to_seen: is_still_locked,
+                    up_to_commit: locked.is_some(),
+                };
                 at_least(self.admit_stale(shard, &view, bound, locks)?, seen)
             }
             Admission::Lease(_) | Admission::Optimistic(_) => Freshness::default(),
