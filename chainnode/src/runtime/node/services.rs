@@ -27,7 +27,7 @@ use crate::runtime::server::forward::Forwarder;
 use crate::runtime::server::measured::Measured;
 use crate::runtime::server::pipe::PipeService;
 use crate::runtime::server::unary::kv::KvService;
-use crate::runtime::server::unary::small_calls::SmallCalls;
+use crate::runtime::server::unary::service::ChargedKv;
 use crate::runtime::server::{ServerContext, listener};
 
 /// The HTTP/2 frame size. Each HTTP/2 frame is one socket write, so a pipe frame or a typical link
@@ -115,7 +115,7 @@ pub(super) fn serve_grpc(
         .max_decoding_message_size(limits::UNARY_BYTES_MAX);
     let audit = wire::audit_server::AuditServer::new(kv.clone());
     let snapshots = wire::snapshots_server::SnapshotsServer::new(kv.clone());
-    let kv = SmallCalls(Arc::new(kv));
+    let kv = ChargedKv::new(kv);
     let links = ChainService::new(
         parts.peer_context(),
         configs,

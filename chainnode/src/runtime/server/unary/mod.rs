@@ -7,7 +7,7 @@ pub(super) mod requester;
 pub(super) mod reroute;
 mod routes;
 pub(crate) mod scans;
+pub(crate) mod service;
 pub(super) mod sessions;
-pub(crate) mod small_calls;
 mod snapshots;
 mod turns;

@@ -68,7 +68,7 @@ pub(crate) fn respond(messages: WatchStream) -> Response<WatchStream> {
     response
 }
 
-/// Gives a response from [`respond`] its body.
+/// Gives a response from [`respond`] its body, and returns any other response unchanged.
 pub(crate) fn encode_response(mut response: http::Response<Body>) -> http::Response<Body> {
     let messages = response.extensions_mut().remove::<Messages>();
     if let Some(messages) = messages.and_then(|messages| messages.0.lock().take()) {

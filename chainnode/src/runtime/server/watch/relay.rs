@@ -28,7 +28,9 @@ use super::Subscriber;
 use crate::runtime::base::grpc::mark_forwarded;
 use crate::runtime::server::budget::ResponseBudget;
 use crate::runtime::server::unary::kv::KvService;
-use crate::runtime::server::unary::small_calls::{PREFIX_BYTES, Replayed, encode_message};
+
+/// The size of a gRPC message's prefix: a flag for compression, and the length.
+const PREFIX_BYTES: usize = 5;
 
 impl KvService {
     /// Relays a watch from another member.
@@ -91,7 +93,10 @@ impl Messages {
         metadata: MetadataMap,
         call: &wire::WatchRequest,
     ) -> Result<Self, Status> {
-        let mut request = http::Request::new(Replayed::body([Frame::data(encode_message(call))]));
+        let mut message = vec![0];
+        message.put_u32(call.encoded_len() as u32);
+        call.encode_raw(&mut message);
+        let mut request = http::Request::new(Body::new(axum::body::Body::from(message)));
         *request.method_mut() = http::Method::POST;
         *request.uri_mut() = http::Uri::from_static("/catena.v1.Kv/Watch");
         *request.version_mut() = http::Version::HTTP_2;

@@ -1,0 +1,52 @@
+//! The `Kv` service as the router sees it: the generated service, whose response bodies count
+//! against the node's budget until they are sent.
+
+use std::convert::Infallible;
+use std::task::{Context, Poll};
+
+use catena_proto::limits::UNARY_BYTES_MAX;
+use catena_proto::wire::kv_server::{KvServer, SERVICE_NAME};
+use futures::TryFutureExt;
+use futures::future::MapOk;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::codegen::http::{Request, Response};
+use tonic::server::NamedService;
+
+use super::kv::KvService;
+use crate::runtime::server::budget::charge_body;
+use crate::runtime::server::watch::body::encode_response;
+
+type Generated = KvServer<KvService>;
+
+#[derive(Clone)]
+pub(crate) struct ChargedKv(Generated);
+
+impl ChargedKv {
+    pub(crate) fn new(kv: KvService) -> Self {
+        let server = KvServer::new(kv)
+            .max_decoding_message_size(UNARY_BYTES_MAX)
+            .max_encoding_message_size(UNARY_BYTES_MAX);
+        Self(server)
+    }
+}
+
+impl NamedService for ChargedKv {
+    const NAME: &'static str = SERVICE_NAME;
+}
+
+impl Service<Request<Body>> for ChargedKv {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future =
+        MapOk<<Generated as Service<Request<Body>>>::Future, fn(Response<Body>) -> Response<Body>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let responding = self.0.call(request);
+        responding.map_ok(|response| encode_response(charge_body(response)))
+    }
+}
