@@ -198,7 +198,7 @@ impl fmt::Display for Step {
                     .collect();
                 write!(
                     f,
-                    "the master removes all members but nodes {} (M2)",
+                    "the master shortens the chain to {} (M2)",
                     stay.join(",")
                 )
             }
