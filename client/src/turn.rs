@@ -25,6 +25,7 @@ use catena_proto::wire;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+use crate::call::unary::{chain_call, invalid_response, routed, timed};
 use crate::context::ClientContext;
 use crate::limits::{
     PAUSE_MAX, PIPE_REQUEST_BYTES_MAX, REQUEST_OVERHEAD_BYTES_MAX, TURN_ATTEMPTS_MAX,
@@ -33,7 +34,6 @@ use crate::limits::{
 use crate::node::Node;
 use crate::plan::retry::AttemptError;
 use crate::routing::topology::ChainHandle;
-use crate::unary::{chain_call, invalid_response, routed, timed};
 use crate::{Batch, Client, KeyRange, Value};
 
 /// The keys that a batch is expected to name.
@@ -47,7 +47,7 @@ pub struct Claim {
     pub ranges: Vec<KeyRange>,
 }
 
-/// One request's standing in the queues of the heads, over all its tries.
+/// The age and past turns of one request, which it keeps across its attempts at the heads' queues.
 #[derive(Debug)]
 pub struct Contender {
     /// The time from which its age counts.
@@ -81,7 +81,7 @@ pub fn no_wait(mut batch: Batch) -> Batch {
 }
 
 impl Contender {
-    /// Creates the standing of a request whose first try began at `since`.
+    /// Creates the state of a request whose first attempt began at `since`.
     #[must_use]
     pub const fn new(since: Instant) -> Self {
         Self {

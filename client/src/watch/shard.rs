@@ -19,6 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Message, NO_POSITION, shard_dropped};
+use crate::call::unary::from_status;
 use crate::connector::Progress;
 use crate::context::{ClientContext, Operation, Target};
 use crate::plan::retry::{AttemptError, Kind};
@@ -26,7 +27,6 @@ use crate::plan::routes::RouteTable;
 use crate::plan::split::{self, WatchPart};
 use crate::plan::watch::Cursor;
 use crate::routing::topology::{ChainHandle, Topology};
-use crate::unary::from_status;
 use crate::{Cause, Client, Error};
 
 /// The number of nodes that must not know a shard whose route was dropped, before its position
@@ -90,7 +90,7 @@ struct ShardWatcher {
 
 /// The reason why other streams must replace a stream that has not failed.
 enum Turn {
-    /// It has reached this merge record.
+    /// The stream has reached this merge record.
     Merge(wire::WatchMerge, WatchPosition),
     /// See [`Start::Outdated`].
     Outdated,
@@ -128,7 +128,8 @@ impl ShardWatcher {
         parts.into_iter().map(watcher).collect()
     }
 
-    /// Streams until an error ends the watch, or other streams must take over. Returns those.
+    /// Streams until an error ends the watch, or other streams must take over. Returns the streams
+    /// that replace this one.
     async fn run(mut self) -> Vec<Self> {
         let client = self.output.client.clone();
         let shared = client.shared();
@@ -342,7 +343,7 @@ impl ShardWatcher {
     }
 
     /// Starts a watch from a key's version again, if an old route has sent it to a shard that the
-    /// key has left. Only the key's own shard can tell that it has not changed since.
+    /// key has left. Only the key's own shard can confirm that it has not changed since.
     async fn restart_in_own_shard(&mut self, shared: &ClientContext, op: &Operation) -> bool {
         let Some(from) = self.version else {
             return false;

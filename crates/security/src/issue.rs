@@ -18,15 +18,16 @@ use crate::{KeyPairFiles, SecurityError};
 
 /// The time by which a certificate is backdated, so that a machine with a slow clock accepts it.
 pub(crate) const BACKDATE: Duration = Duration::from_secs(7 * 86_400);
-/// Longer periods are cut to this, to stay within the dates that X.509 can express.
+/// The longest validity period. Longer ones are shortened, to stay within the dates that X.509 can
+/// express.
 const VALIDITY_MAX: Duration = Duration::from_secs(1000 * 365 * 86_400);
 
 /// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
-    /// The first valid moment.
+    /// The time from which the certificate is valid.
     pub from: SystemTime,
-    /// The last valid moment.
+    /// The time until which the certificate is valid, inclusive.
     pub until: SystemTime,
 }
 
@@ -73,7 +74,7 @@ impl fmt::Debug for Authority {
 }
 
 fn failed(why: impl fmt::Display) -> SecurityError {
-    SecurityError(format!("cannot create the certificate: {why}"))
+    SecurityError::new(format!("cannot create the certificate: {why}"))
 }
 
 impl Authority {
@@ -186,7 +187,7 @@ fn parameters(
 ) -> Result<CertificateParams, SecurityError> {
     for host in hosts {
         if ServerName::try_from(host.strip_prefix("*.").unwrap_or(host)).is_err() {
-            return Err(SecurityError(format!(
+            return Err(SecurityError::new(format!(
                 "{host:?} is not a DNS name or an IP address: give the host without a port"
             )));
         }

@@ -26,8 +26,7 @@ use bytes::{Buf, BufMut, Bytes};
 use super::super::open;
 use super::error::Error;
 use super::keys::KeySpan;
-use super::sstable::{Format, TableInfo};
-use super::table_dir::TableDir;
+use super::sstable::{Format, TableDir, TableInfo};
 use super::version::{Fragment, SortedRun, Version};
 
 /// The format versions of the manifest, which are the levels that introduced them.
@@ -35,7 +34,7 @@ pub(super) const FORMAT: u32 = 5;
 const LEGACY_FORMAT: u32 = 3;
 /// The mark of a table in the current format. No mean length of keys is that large.
 const CURRENT_TABLE: u64 = u64::MAX;
-/// The same for a table that is still to be compressed.
+/// The mark of a table that is still to be compressed.
 const DEFERRED_TABLE: u64 = u64::MAX - 1;
 const NAME: &str = "manifest";
 const NEW_NAME: &str = "manifest.new";

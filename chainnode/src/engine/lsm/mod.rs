@@ -6,23 +6,16 @@
 
 mod compaction;
 mod cursor;
-mod deferral;
 mod error;
 mod flush;
 mod gaps;
 mod keys;
 mod manifest;
-mod outline;
-mod policy;
 mod residency;
-mod reuse;
 mod sample;
 mod snapshot;
 mod sstable;
 mod state;
-mod step;
-mod table_dir;
-mod table_files;
 #[cfg(test)]
 mod tests;
 mod version;
@@ -35,8 +28,9 @@ use bytes::Bytes;
 use catena_proto::level::Level;
 use smallvec::SmallVec;
 
-use self::compaction::CompactionThread;
+use self::compaction::{CompactionThread, policy};
 use self::error::Error;
+use self::flush::RunWriter;
 use self::snapshot::LsmSnapshot;
 use self::state::Storage;
 use self::version::Version;
@@ -106,7 +100,7 @@ impl LsmStore {
         read: impl FnOnce(&mut Import<'_>) -> Result<(), EngineError>,
     ) -> Result<(), EngineError> {
         let failed = |why: Error| why.during(super::MIGRATION);
-        let imported = self.storage.add_run(|run| {
+        let write_run = |run: &mut RunWriter<'_>| {
             let mut write = |chunk: ChangeList, is_last| {
                 let key_bytes: usize = chunk.iter().map(|change| change.key.len()).sum();
                 let key_bytes_mean = key_bytes / chunk.iter().count().max(1);
@@ -125,9 +119,10 @@ impl LsmStore {
                 Ok(())
             })?;
             write(chunk, true)
-        });
+        };
+        let imported = self.storage.add_run(write_run, failed);
         self.sample.extend(self.storage.sampled_rows());
-        imported.map_err(failed)?
+        imported
     }
 }
 

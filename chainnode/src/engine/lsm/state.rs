@@ -19,17 +19,16 @@ use parking_lot::{Mutex, RwLock};
 
 use super::super::EngineOptions;
 use super::super::store::{Change, ChangeList, Space, Span};
-use super::deferral::Deferral;
+use super::compaction::deferral::Deferral;
+use super::compaction::policy::{self, DiskSize};
 use super::error::Error;
 use super::flush::RunWriter;
 use super::gaps::Gaps;
 use super::keys::{self, KeySpan};
 use super::manifest::Manifest;
-use super::policy::{self, DiskSize};
 use super::residency::Residency;
 use super::sample::ByteSample;
-use super::sstable::entry_bytes;
-use super::table_dir::{TableDir, TableOptions};
+use super::sstable::{TableDir, TableOptions, entry_bytes};
 use super::version::Version;
 use crate::engine::memtable::Memtable;
 
@@ -133,7 +132,8 @@ impl Storage {
     pub(super) fn check_tables(&self, first: usize, count: usize) -> usize {
         let (version, mut checked) = (self.version(), 0);
         for part in version.fragments().skip(first).take(count) {
-            // Any other error, such as a lack of descriptors, says nothing about the table.
+            // Any other error, such as a lack of descriptors, does not show that the table is
+            // corrupt.
             drop(part.table.check(None));
             checked += 1;
         }
@@ -226,7 +226,7 @@ impl Storage {
         }
         (self.deferral).on_flush(Instant::now(), memtable.bytes() as u64);
         let options = self.table_options(memtable.key_bytes_mean());
-        self.add_run(|run| run.write(options, changes(), true))?
+        self.add_run(|run| run.write(options, changes(), true), |why| why)
     }
 
     pub(super) fn table_options(&self, key_bytes_mean: usize) -> TableOptions {
@@ -245,28 +245,28 @@ impl Storage {
             && !policy::is_short(self.disk_size(), headroom_bytes())
     }
 
-    /// Replaces the memtable with the run that `write` produces. The inner error is `write`'s.
+    /// Replaces the memtable with the run that `write` produces. `convert` turns a failure to
+    /// write the manifest into the caller's error.
     pub(super) fn add_run<E>(
         &self,
         write: impl FnOnce(&mut RunWriter<'_>) -> Result<(), E>,
-    ) -> Result<Result<(), E>, Error> {
+        convert: impl FnOnce(Error) -> E,
+    ) -> Result<(), E> {
         let mut sample = self.sample.lock();
         let mut writer = RunWriter::new(&self.dir, sample.sampler());
-        if let Err(why) = write(&mut writer) {
-            return Ok(Err(why));
-        }
+        write(&mut writer)?;
         let (run, sample_changes) = writer.finish();
         let mut manifest = self.manifest.lock();
         let mut version = self.version();
         Arc::make_mut(&mut version).runs.push(run);
-        manifest.write(&self.dir, &version)?;
+        manifest.write(&self.dir, &version).map_err(convert)?;
         sample.apply(sample_changes);
         self.publish(version, |state| {
             state.flushes += 1;
             (state.live_bytes, state.dead_bytes) = (sample.live_bytes(), sample.dead_bytes());
             std::mem::take(&mut state.memtable)
         });
-        Ok(Ok(()))
+        Ok(())
     }
 
     /// Removes key ranges, which must not be empty, by hiding them in all tables. The memtable must

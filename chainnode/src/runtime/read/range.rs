@@ -12,7 +12,7 @@ use catena_proto::time::Mono;
 
 use super::ReadPath;
 use super::locks::LockWaits;
-use super::point::{at_least, holds, missing_base};
+use super::point::{StaleLocks, at_least, holds, missing_base};
 use crate::engine::{PageStep, View};
 use crate::replica::{
     KeyState, PageLimit, ReadPage, ReadView, Replica, merge_through, rows_to_read,
@@ -51,18 +51,20 @@ type Snapshots<'a> = (Box<dyn View + 'a>, Vec<Snapshot>);
 enum Admission {
     /// The view that admitted a linearizable read.
     Lease(ReadView),
-    /// The same for a read that has not waited for pending records. Its page may cover none.
+    /// The view that admitted a linearizable read without a wait for pending records. Its page must
+    /// not cover one.
     Optimistic(ReadView),
     /// The bound in positions of this shard, and the position that the client has named.
     Stale(StaleBound, Seq),
 }
 
-/// The reason why a page must be read again.
-enum Obstacle {
-    /// An optimistic page covers a pending record.
+/// The result of one attempt to read a page.
+enum PageAttempt {
+    Read(ReadPage, Freshness),
+    /// An optimistic page covers a pending record, and must be read again.
     Pending,
     /// A key is locked in this range, which the page would cover.
-    Lock(KeyRange),
+    Locked(KeyRange),
 }
 
 /// Returns the first key of `range` that the replica's config in force excludes (rule P2).
@@ -276,9 +278,9 @@ impl ReadPath {
             let (of, keys) = (Arc::clone(shard), range.clone());
             let read = move |reads: &Self| reads.read_page(&of, &keys, limit, reverse, admission);
             match self.in_pool(Lane::Scan, late, read).await? {
-                Ok(page) => return Ok(page),
-                Err(Obstacle::Pending) => {}
-                Err(Obstacle::Lock(covered)) => {
+                PageAttempt::Read(page, freshness) => return Ok((page, freshness)),
+                PageAttempt::Pending => {}
+                PageAttempt::Locked(covered) => {
                     self.outwait_locks(shard, &covered, &mut waits, late)
                         .await?
                 }
@@ -286,7 +288,7 @@ impl ReadPath {
         }
     }
 
-    /// Makes one try at a page. Blocks.
+    /// Makes one attempt to read a page. Blocks.
     fn read_page(
         &self,
         shard: &Shard,
@@ -294,7 +296,7 @@ impl ReadPath {
         limit: PageLimit,
         reverse: bool,
         admission: Admission,
-    ) -> Result<Result<(ReadPage, Freshness), Obstacle>, Refusal> {
+    ) -> Result<PageAttempt, Refusal> {
         let mut is_still_locked = false;
         if let Admission::Stale(bound, _) = admission {
             is_still_locked = shard
@@ -312,7 +314,10 @@ impl ReadPath {
         } = snapshot;
         let freshness = match admission {
             Admission::Stale(bound, seen) => {
-                let locks = [is_still_locked, locked.is_some()];
+                let locks = StaleLocks {
+                    up_to_seen: is_still_locked,
+                    up_to_commit: locked.is_some(),
+                };
                 at_least(self.admit_stale(shard, &view, bound, locks)?, seen)
             }
             Admission::Lease(_) | Admission::Optimistic(_) => Freshness::default(),
@@ -326,11 +331,11 @@ impl ReadPath {
             let pending = pending.filter(|_| matches!(admission, Admission::Optimistic(_)));
             let covered = || page.covered(range.clone(), reverse);
             if pending.is_some_and(|key| covered().contains(&key)) {
-                return Ok(Err(Obstacle::Pending));
+                return Ok(PageAttempt::Pending);
             } else if locked.is_some_and(|key| covered().contains(&key)) {
-                return Ok(Err(Obstacle::Lock(covered())));
+                return Ok(PageAttempt::Locked(covered()));
             }
         }
-        Ok(Ok((page, freshness)))
+        Ok(PageAttempt::Read(page, freshness))
     }
 }

@@ -11,7 +11,7 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 
 use super::fetch::{CopyCheck, LogSegment};
-use super::ledger::{Ledger, Merge};
+use super::ledger::{InvalidTransaction, Ledger, Merge};
 use super::{Backup, unless_unavailable};
 use crate::catalog::{Catalog, LogRun, log_time_before};
 use crate::lineage::{History, Owners};
@@ -40,7 +40,7 @@ pub struct ShardPlan {
     pub(super) decided: Arc<[(Seq, Effect)]>,
     /// The merge records after the copy's floor and up to `position`, oldest first.
     pub(super) merges: Arc<[Merge]>,
-    /// The plans of their right shards, and of the shards that those have taken over.
+    /// The plans of the right shards of `merges`, and of the shards that were merged into those.
     pub(super) merged: Arc<BTreeMap<Seal, Arc<ShardPlan>>>,
 }
 
@@ -127,8 +127,12 @@ struct Scan {
 }
 
 impl Scan {
-    /// Advances over the segment's records up to the time `to_ms`. The error describes a corruption.
-    fn advance(&mut self, segment: &LogSegment, to_ms: Option<u64>) -> Result<(), String> {
+    /// Advances over the segment's records up to the time `to_ms`.
+    fn advance(
+        &mut self,
+        segment: &LogSegment,
+        to_ms: Option<u64>,
+    ) -> Result<(), InvalidTransaction> {
         let plan = &mut self.plan;
         self.writer = segment.writer;
         for record in segment.groups.iter().flat_map(|group| group.views()) {
@@ -305,8 +309,8 @@ impl Backup {
         Ok(scan)
     }
 
-    /// Adds what the checkpoints know to a scan. Returns its plan, and the reasons why that falls
-    /// short of the request.
+    /// Completes a scan from the checkpoints. Returns its plan, and the reasons why the plan does
+    /// not reach the requested state.
     async fn finish_scan(
         &self,
         catalog: &Catalog,

@@ -22,8 +22,8 @@ use super::limits::{
     moves_max,
 };
 use super::membership::MEMBERSHIP;
-use super::membership::evidence::evidence;
-use super::membership::full_disk;
+use super::membership::exclusion::evidence::evidence;
+use super::membership::remedies::full_disk;
 use super::observe::node_state::NodeState;
 use super::observe::slow::is_clearly_slow;
 use super::round::Round;
@@ -233,7 +233,7 @@ fn begin(round: &mut Round<'_>) {
             continue;
         };
         let has_capacity = in_flight < moves_max(round.config.nodes.len());
-        // A chain that is reconfigured in this round may no longer have the member in question.
+        // A chain that is reconfigured in this round may no longer have that member.
         let settled = !round.is_changed(shard) && round.desired.pending_split(shard).is_none();
         if round.age(discrepancy) >= wait && has_capacity && settled {
             rebalanced |= balances;
@@ -292,7 +292,7 @@ fn remedy(round: &Round<'_>, discrepancy: &Discrepancy) -> Option<(Vec<Rebalance
             (step.changes.clone(), wait)
         }
         Discrepancy::Slow { node, .. } => {
-            let step = super::membership::slow::replacement(round, *node)
+            let step = super::membership::remedies::slow::replacement(round, *node)
                 .or_else(|| demote_slow_head(round, discrepancy, *node))?;
             (vec![step], Duration::ZERO)
         }

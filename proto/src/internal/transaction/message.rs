@@ -38,7 +38,7 @@ pub enum TransactionBody {
     Resolve {
         /// The attempt.
         attempt: AttemptId,
-        /// Its end.
+        /// Whether the attempt has committed or aborted.
         verdict: Verdict,
     },
     /// The response to the resolve of a committed attempt (T9).
@@ -54,7 +54,7 @@ pub enum TransactionBody {
     Query {
         /// The attempt.
         attempt: AttemptId,
-        /// Its home key.
+        /// The transaction's home key.
         home: Bytes,
     },
     /// Reader → head: delays the writes to a range for a short time (T12).
@@ -79,7 +79,7 @@ pub enum TransactionBody {
 pub struct PreparePart {
     /// The attempt.
     pub attempt: AttemptId,
-    /// Its home key.
+    /// The transaction's home key.
     pub home: Bytes,
     /// The number of the part, in key order.
     pub part_no: u16,
@@ -131,8 +131,19 @@ pub struct Prepared {
     pub found: Vec<Option<Row>>,
     /// The part's first failed condition.
     pub failed: Option<FailedCondition>,
-    /// For each [`super::Branch`], whether it has effects, or the outcome that aborts it.
-    pub branches: [Result<bool, Outcome>; 2],
+    /// The result of each [`super::Branch`].
+    pub branches: [BranchResult; 2],
+}
+
+/// The result of evaluating one branch of a part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum BranchResult {
+    /// The branch changes no row of the part.
+    NoEffects,
+    /// The branch changes rows of the part.
+    HasEffects,
+    /// A change fails with this outcome, which aborts the branch in all parts.
+    Failed(Outcome),
 }
 
 /// A condition that does not hold.

@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use catena_proto::internal::transaction::{
-    AttemptId, FailedCondition, LockSet, Prepare, PreparePart, Prepared, RECORD_BYTES_MAX,
-    TransactionBody, TransactionRecord, Verdict, Vote,
+    AttemptId, BranchResult, FailedCondition, LockSet, Prepare, PreparePart, Prepared,
+    RECORD_BYTES_MAX, TransactionBody, TransactionRecord, Verdict, Vote,
 };
 use catena_proto::level::Level;
 use catena_proto::record::Effects;
@@ -166,12 +166,16 @@ impl Transactions {
                 // T3: the effects are logged with the locks, so that any later head can resolve the
                 // part without the request or the rows.
                 let seq = log.open(&mut self.table, log.empty_record(), &bytes);
-                let has_effects = |effects: Effects| !effects.is_empty();
+                let branches = evaluation.branches.map(|branch| match branch {
+                    Ok(effects) if effects.is_empty() => BranchResult::NoEffects,
+                    Ok(_) => BranchResult::HasEffects,
+                    Err(outcome) => BranchResult::Failed(outcome),
+                });
                 let prepared = Prepared {
                     position: log.position_at(seq),
                     found: evaluation.found,
                     failed: evaluation.failed,
-                    branches: evaluation.branches.map(|branch| branch.map(has_effects)),
+                    branches,
                 };
                 (seq, Vote::Prepared(prepared))
             }

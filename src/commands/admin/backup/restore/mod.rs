@@ -4,6 +4,7 @@
 mod access;
 mod exclusive;
 mod load;
+mod logged;
 mod metadata;
 mod put_back;
 mod report;
@@ -116,7 +117,7 @@ impl Args {
     }
 }
 
-/// The place to which the rows go.
+/// The destination of the rows.
 enum Target {
     DryRun,
     File(Destination),

@@ -1,0 +1,286 @@
+//! An open table of either format, and the checks of its files against the manifest.
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: opens the engine's files"
+)]
+
+mod dir;
+mod files;
+mod outline;
+
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+
+use catena_table::internal::{self as table, Compression, HashedKey, Lookup, Part, ResidentFilter};
+use parking_lot::Mutex;
+
+pub(super) use self::dir::{TableDir, TableOptions};
+use self::files::{Stamp, TableFiles};
+use self::outline::Outline;
+use super::cursor::TableCursor;
+use super::error::Error;
+use super::keys::KeySpan;
+use crate::engine::legacy::table as legacy;
+
+/// Space that an entry takes beyond its key and value: lengths, index and filter bits.
+const ENTRY_OVERHEAD_BYTES: u64 = 10;
+
+/// Returns the approximate size of an entry without compression.
+pub(super) const fn entry_bytes(key: &[u8], value_bytes: usize) -> u64 {
+    (key.len() + value_bytes) as u64 + ENTRY_OVERHEAD_BYTES
+}
+
+/// The manifest's record of a table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct TableInfo {
+    /// The table's random id, which is also its name in the directory.
+    pub(super) id: u64,
+    /// Size of the table's files, in bytes.
+    pub(super) bytes: u64,
+    pub(super) format: Format,
+}
+
+/// The format of a table, with what the manifest records for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Format {
+    /// A file of `catena_table`, with the sum of the [`entry_bytes`] of its entries.
+    /// `is_deferred` marks one that a rewrite would compress.
+    Current { plain_bytes: u64, is_deferred: bool },
+    /// A directory of levels 3 and 4, with the mean length of its keys and its
+    /// [`legacy::metadata_checksum`].
+    Legacy {
+        key_bytes_mean: u64,
+        metadata_checksum: u64,
+    },
+}
+
+impl TableInfo {
+    /// Returns the size without compression. The compaction policy uses this size, since it knows
+    /// only that of the live data.
+    pub(super) const fn plain_bytes(self) -> u64 {
+        match self.format {
+            Format::Current { plain_bytes, .. } => plain_bytes,
+            Format::Legacy { .. } => self.bytes,
+        }
+    }
+
+    pub(super) const fn is_legacy(self) -> bool {
+        matches!(self.format, Format::Legacy { .. })
+    }
+
+    pub(super) const fn is_deferred(self) -> bool {
+        matches!(self.format, Format::Current { is_deferred, .. } if is_deferred)
+    }
+}
+
+/// The number of a compaction job.
+pub(super) type JobNo = u64;
+
+/// The result of the latest check of a table's files.
+#[derive(Clone, Default)]
+struct Checked {
+    /// The stamp of the files before the check.
+    stamp: Stamp,
+    /// The job that last had their contents checked.
+    job: Option<JobNo>,
+    /// The corruption that was found.
+    fault: Option<String>,
+}
+
+enum Reader {
+    Current(Box<table::Table>),
+    Legacy(legacy::Table),
+}
+
+/// An open table.
+pub(super) struct SsTable {
+    pub(super) info: TableInfo,
+    pub(super) outline: Outline,
+    /// Declared before `files`, so that they are closed before they are removed.
+    reader: Reader,
+    files: TableFiles,
+    /// The lock is never held during I/O.
+    checked: Mutex<Checked>,
+    _open_token: Arc<()>,
+}
+
+impl SsTable {
+    fn open(dir: &TableDir, info: TableInfo, files: TableFiles) -> Result<Self, Error> {
+        let (path, id) = (&files.path, info.id);
+        let open = || {
+            let stamp = files.stamp()?;
+            check_size(&files, info)?;
+            let reader = match info.format {
+                Format::Current { .. } => {
+                    let table = table::Table::open(File::open(path)?, id, &dir.compression)?;
+                    Reader::Current(Box::new(table))
+                }
+                Format::Legacy {
+                    metadata_checksum, ..
+                } => {
+                    let cache = &dir.legacy_cache;
+                    Reader::Legacy(legacy::Table::open(path, id, metadata_checksum, cache)?)
+                }
+            };
+            Ok((stamp, reader))
+        };
+        let (stamp, reader) = open().map_err(|why| in_table(&files, why))?;
+        let checked = Checked {
+            stamp,
+            ..Checked::default()
+        };
+        Ok(Self {
+            info,
+            outline: Outline::default(),
+            reader,
+            files,
+            checked: Mutex::new(checked),
+            _open_token: Arc::clone(&dir.open_token),
+        })
+    }
+
+    /// Sets whether the files are removed when the last reader drops the table.
+    pub(super) fn set_obsolete(&self, is_obsolete: bool) {
+        self.files.set_obsolete(is_obsolete);
+    }
+
+    /// Adds the table's path to a report of corruption.
+    pub(super) fn error(&self, error: io::Error) -> Error {
+        in_table(&self.files, error)
+    }
+
+    /// Like [`Self::error`], and remembers corruption as the table's [fault](Self::fault).
+    pub(super) fn fail(&self, error: io::Error) -> Error {
+        let error = self.error(error);
+        if let Error::Corrupt(why) = &error {
+            tracing::error!(why, "a table is corrupt");
+            self.checked.lock().fault = Some(why.clone());
+        }
+        error
+    }
+
+    /// See [`table::Table::try_filter`].
+    pub(super) fn try_filter(&self) -> Option<ResidentFilter<'_>> {
+        match &self.reader {
+            Reader::Current(table) => table.try_filter(),
+            Reader::Legacy(_) => None,
+        }
+    }
+
+    /// Returns the entry under `key`.
+    pub(super) fn get(&self, key: HashedKey<'_>) -> Result<Lookup, Error> {
+        let found = match &self.reader {
+            Reader::Current(table) => table.get(key),
+            Reader::Legacy(table) => table.get(key.bytes),
+        };
+        found.map_err(|why| self.error(why))
+    }
+
+    /// Returns a cursor over a non-empty range. The entries that a compaction `job` reads are known
+    /// to be complete only if [`SsTable::check`] passes afterwards.
+    pub(super) fn cursor(
+        &self,
+        keys: KeySpan,
+        reverse: bool,
+        job: Option<JobNo>,
+    ) -> Result<TableCursor<'_>, Error> {
+        let cursor = match &self.reader {
+            Reader::Current(table) => {
+                let cursor = table::Cursor::new(table, keys.start, Some(keys.end), reverse);
+                return Ok(TableCursor::Current(cursor));
+            }
+            Reader::Legacy(table) if job.is_some() => {
+                self.check(job)?;
+                table.cursor_uncached(&keys)
+            }
+            Reader::Legacy(table) => table.cursor(&keys, reverse),
+        };
+        Ok(TableCursor::Legacy(cursor.map_err(|why| self.error(why))?))
+    }
+
+    /// Returns the memory that the table needs with no resident part.
+    pub(super) fn fixed_bytes(&self) -> u64 {
+        match &self.reader {
+            Reader::Current(table) => table.fixed_bytes(),
+            Reader::Legacy(table) => table.pinned_bytes(),
+        }
+    }
+
+    /// Returns the memory of a part while it is resident.
+    pub(super) fn part_bytes(&self, part: Part) -> u64 {
+        match &self.reader {
+            Reader::Current(table) => table.part_bytes(part),
+            Reader::Legacy(_) => 0,
+        }
+    }
+
+    /// Loads a part into memory, or frees it. After a failure, reads use the file.
+    pub(super) fn set_resident(&self, part: Part, is_resident: bool) {
+        if let Reader::Current(table) = &self.reader
+            && !(is_resident && self.fault().is_some())
+            && let Err(why) = table.set_resident(part, is_resident)
+        {
+            self.fail(why);
+        }
+    }
+
+    /// Returns the corruption that the latest check found, without I/O.
+    pub(super) fn fault(&self) -> Option<String> {
+        self.checked.lock().fault.clone()
+    }
+
+    /// Checks the files against the manifest. Reads all of them if they have changed since the last
+    /// check; otherwise only lists them. A legacy table is also read once for each `job`, because a
+    /// cursor can miss a misplaced block in it.
+    pub(super) fn check(&self, job: Option<JobNo>) -> Result<(), Error> {
+        let job = job.filter(|_| self.info.is_legacy());
+        let (stamp, last) = (self.files.stamp(), self.checked.lock().clone());
+        let stamp = match stamp.map_err(Error::from) {
+            Err(Error::Corrupt(_)) => Stamp::default(),
+            stamp => stamp?,
+        };
+        if stamp == last.stamp && (job.is_none() || job == last.job) {
+            return last.fault.map_or(Ok(()), |why| Err(Error::Corrupt(why)));
+        }
+        let result = self.verify().map_err(|why| self.error(why));
+        let fault = match &result {
+            Ok(()) => None,
+            Err(Error::Corrupt(why)) => Some(why.clone()),
+            Err(_) => return result,
+        };
+        if let Some(why) = fault.as_ref().filter(|_| last.fault.is_none()) {
+            tracing::error!(why, "a table does not match the manifest");
+        }
+        *self.checked.lock() = Checked { stamp, job, fault };
+        result
+    }
+
+    /// Opens the table's files by name, as a restart would, and verifies them.
+    fn verify(&self) -> io::Result<()> {
+        match &self.reader {
+            Reader::Current(_) => {
+                let file = File::open(&self.files.path)?;
+                table::Table::open(file, self.info.id, &Compression::default())?.verify()?;
+            }
+            Reader::Legacy(table) => table.verify()?,
+        }
+        check_size(&self.files, self.info)
+    }
+}
+
+fn in_table(files: &TableFiles, error: io::Error) -> Error {
+    match error.into() {
+        Error::Corrupt(why) => Error::Corrupt(format!("table {}: {why}", files.path.display())),
+        other => other,
+    }
+}
+
+fn check_size(files: &TableFiles, info: TableInfo) -> io::Result<()> {
+    let (found, expected) = (files.bytes()?, info.bytes);
+    if found != expected {
+        let why = format!("it has {found} bytes instead of {expected}");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+    }
+    Ok(())
+}

@@ -1,0 +1,580 @@
+//! Execution of reads and writes: route the request, send an attempt, and retry until it completes.
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "runtime: reads the clock once per attempt"
+)]
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::batch::{Batch, BatchError};
+use catena_proto::call::{CallResponse, WriteResponse};
+use catena_proto::config::KeyRange;
+use catena_proto::conversion::frames::{CallBodyRef, Route};
+use catena_proto::errors::{Reason, Refusal};
+use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::internal::transaction::{RANGES_MAX, Transaction, batch_of};
+use catena_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use catena_proto::op::{Command, Expect, Outcome, WriteOp};
+use futures::future::BoxFuture;
+use tokio::time::Instant;
+
+use crate::call::request::Consistency;
+use crate::call::response::Value;
+use crate::call::unary::{invalid_response, waiting_permit};
+use crate::context::{ClientContext, Operation, Step, Target};
+use crate::limits::{
+    CLOSE_TIMEOUT, LATE_AFTER, PIPE_REQUEST_BYTES_MAX, REQUEST_OVERHEAD_BYTES_MAX,
+};
+use crate::node::Node;
+use crate::pipe::Request;
+use crate::plan::retry::{AttemptError, Kind};
+use crate::routing::topology::{ChainHandle, Topology};
+use crate::session::RequestIdGuard;
+use crate::{Cause, Error};
+
+/// A read whose first attempt has failed.
+pub(crate) struct Retry {
+    pub(crate) op: Operation,
+    pub(crate) is_unary: bool,
+}
+
+impl ClientContext {
+    /// Reads a key.
+    pub(crate) fn get(
+        &self,
+        key: Bytes,
+        consistency: Consistency,
+    ) -> impl Future<Output = Result<Option<Value>, Error>> {
+        self.get_from(key, consistency, None)
+    }
+
+    /// Starts a read, or continues `retry`.
+    pub(crate) async fn get_from(
+        &self,
+        key: Bytes,
+        consistency: Consistency,
+        retry: Option<Box<Retry>>,
+    ) -> Result<Option<Value>, Error> {
+        check_key(&key)?;
+        let (mut op, mut unary) = match retry {
+            Some(retry) => (retry.op, retry.is_unary),
+            None => (self.begin(Kind::Repeatable), false),
+        };
+        loop {
+            // A redirect to a unary call does not count as a failed attempt.
+            let failed = op.attempts().saturating_sub(usize::from(unary));
+            let chain = self.topology.chain_for(&key);
+            let now = op.now();
+            let from = self.topology.env().options.read_from;
+            let node = chain.as_deref().and_then(|chain| {
+                chain.reader_of(from, failed, self.millis(now), |node| op.may_use(node))
+            });
+            let (Some(chain), Some(node)) = (&chain, node) else {
+                self.handle_missing_route(&mut op, &key, chain.as_deref())
+                    .await?;
+                continue;
+            };
+            let until = op.patient_deadline(now);
+            let stale = self.topology.stale(chain, consistency);
+            let mut shard = chain.shard;
+            let result = if unary {
+                let read =
+                    Box::pin(self.get_unary(chain, node, &key, stale, (until, op.deadline())))
+                        .await;
+                read.map(|(response, served_by)| {
+                    shard = served_by;
+                    response
+                })
+            } else {
+                let body = CallBodyRef::Get(&key, stale.as_ref());
+                let weight = key.len() + REQUEST_OVERHEAD_BYTES_MAX;
+                self.pipe_call(chain, node, body, weight, now..until).await
+            };
+            let failure = match result {
+                Ok(CallResponse::Row { freshness, .. } | CallResponse::Absent { freshness })
+                    if stale.is_some_and(|bound| freshness.applied < bound.seen) =>
+                {
+                    too_stale(freshness.applied)
+                }
+                Ok(response) => match self.value_of(response, (chain, node), shard, consistency) {
+                    Ok(value) => return Ok(value.map(detach)),
+                    Err(failure) => failure,
+                },
+                Err(failure) => failure,
+            };
+            let step = self
+                .handle_failure(&mut op, failure, &key, chain, node.id())
+                .await?;
+            unary = step == Step::Unary;
+        }
+    }
+
+    /// Returns the value in the response of `shard` to a get, and records its position.
+    #[inline]
+    pub(crate) fn value_of(
+        &self,
+        response: CallResponse,
+        (chain, node): (&ChainHandle, &Node),
+        shard: ShardId,
+        consistency: Consistency,
+    ) -> Result<Option<Value>, AttemptError> {
+        let (row, freshness) = match response {
+            CallResponse::Row { row, freshness } => (Some(row), freshness),
+            CallResponse::Absent { freshness } => (None, freshness),
+            CallResponse::Refused(refusal) => return Err(AttemptError::Refused(Box::new(refusal))),
+            CallResponse::Outcome(_) | CallResponse::Page(_) | CallResponse::Turn(_) => {
+                let message = "the node returned an unexpected response to a get";
+                return Err(invalid_response(message));
+            }
+        };
+        Topology::mark_available(chain, node.id());
+        let version = row.as_ref().map_or(Seq::ZERO, |row| row.version);
+        self.observe(chain, shard, version.max(freshness.applied));
+        Ok(row.map(|row| Value {
+            value: row.value,
+            version,
+            ttl: row.ttl,
+            shard,
+            freshness: (consistency != Consistency::Linearizable).then_some(freshness),
+        }))
+    }
+
+    /// Writes one key.
+    pub(crate) fn write(
+        &self,
+        key: Bytes,
+        op: WriteOp,
+    ) -> impl Future<Output = Result<WriteResponse, Error>> {
+        self.command(Command::Write { key, op })
+    }
+
+    /// Executes a command at the head of its shard.
+    pub(crate) async fn command(&self, command: Command) -> Result<WriteResponse, Error> {
+        let command = &command;
+        let (key, weight) = check_command(command)?;
+        let kind = if self.topology.env().options.sessions {
+            Kind::Session
+        } else {
+            Kind::Once
+        };
+        let mut op = self.begin(kind);
+        let mut request_id: Option<RequestIdGuard> = None;
+        // The rows that a batch reads may not fit in a pipe frame.
+        let reads = batch_of(command).is_some_and(|batch| !batch.reads.is_empty());
+        let mut unary = reads || weight > PIPE_REQUEST_BYTES_MAX;
+        let follows = self.topology.unpositioned_count();
+        let mut waiting = None;
+        loop {
+            let chain = self.topology.chain_for(key);
+            let node = chain.as_deref().and_then(|chain| self.writer(chain, &op));
+            let (Some(chain), Some(node)) = (&chain, node) else {
+                self.handle_missing_route(&mut op, key, chain.as_deref())
+                    .await?;
+                continue;
+            };
+            let mut now = op.now();
+            if kind == Kind::Session && request_id.is_none() {
+                request_id = Some(match chain.sessions.try_acquire() {
+                    Ok(request_id) => request_id,
+                    Err(_) => {
+                        let request_id = Box::pin(self.request_id(&op, chain)).await?;
+                        now = Instant::now();
+                        request_id
+                    }
+                });
+            } else if (request_id.as_ref()).is_some_and(|id| !id.is_from(&chain.sessions)) {
+                Box::pin(self.wait_for_new_shard(&op, chain)).await;
+                now = Instant::now();
+            }
+            let request = request_id.as_ref().map(|request_id| request_id.request);
+            let is_unary_attempt = unary || !chain.is_head(node.id());
+            let result = if is_unary_attempt {
+                let (waiting, until) = (waiting.take(), op.patient_deadline(now));
+                let attempt =
+                    self.write_unary((chain, node), command.clone(), request, waiting, until);
+                Box::pin(self.unless_removed(chain, node, Box::pin(attempt))).await
+            } else {
+                let until = op.attempt_deadline(now);
+                let body = CallBodyRef::Command(command, request.as_ref());
+                let response = self.pipe_call(chain, node, body, weight, now..until).await;
+                response.and_then(|response| written(chain.shard, response))
+            };
+            let failure = match result {
+                Ok(response) => {
+                    match (response.outcome.version(), command) {
+                        (Some(Seq::ZERO), Command::Transaction(transaction)) => {
+                            self.topology.observe_unpositioned(transaction);
+                        }
+                        (Some(version), _) if response.shard == chain.shard => {
+                            chain.sessions.observe_write(version, follows);
+                        }
+                        (version, _) => {
+                            self.observe(chain, response.shard, version.unwrap_or(Seq::ZERO));
+                        }
+                    }
+                    return Ok(response);
+                }
+                Err(failure) => failure,
+            };
+            let is_blocked = matches!(
+                &failure,
+                AttemptError::Refused(refusal) if refusal.reason == Reason::Deadline
+            );
+            declined_to_wait(command, &op, &failure).map_or(Ok(()), Err)?;
+            let step = self
+                .handle_failure(&mut op, failure, key, chain, node.id())
+                .await?;
+            unary |= step == Step::Unary;
+            if is_blocked && is_unary_attempt {
+                waiting = Box::pin(waiting_permit(node, op.deadline())).await;
+            }
+            if step == Step::NewSession
+                && let Some(request_id) = request_id.take()
+            {
+                chain.sessions.lost(request_id.request.session);
+            }
+        }
+    }
+
+    /// Allocates a request ID for a write, opening a session first if there is none.
+    pub(crate) async fn request_id(
+        &self,
+        op: &Operation,
+        chain: &Arc<ChainHandle>,
+    ) -> Result<RequestIdGuard, Error> {
+        let named = async {
+            loop {
+                if let Some(request_id) = chain.sessions.acquire().await {
+                    return Ok(request_id);
+                }
+                Box::pin(self.open_session(op, chain)).await?;
+            }
+        };
+        match tokio::time::timeout_at(op.deadline(), named).await {
+            Ok(named) => named,
+            Err(_) => Err(Error::Failed(Cause::Overloaded(format!(
+                "all session slots of shard {} stayed in use until the timeout",
+                chain.shard
+            )))),
+        }
+    }
+
+    /// Waits until a shard that was split off accepts writes, by opening its session. One request
+    /// then polls the shard on behalf of all. A write that has followed its key there still keeps
+    /// its request ID, because the shard has inherited that session (rule P6).
+    async fn wait_for_new_shard(&self, op: &Operation, chain: &Arc<ChainHandle>) {
+        let now = Instant::now();
+        let left = op.attempt_deadline(now).saturating_duration_since(now);
+        // Only the write's own attempts decide its outcome.
+        drop(tokio::time::timeout(left / 2, self.open_session(op, chain)).await);
+    }
+
+    /// Opens the session of a shard. Concurrent callers wait for the first one.
+    async fn open_session(
+        &self,
+        part_of: &Operation,
+        chain: &Arc<ChainHandle>,
+    ) -> Result<(), Error> {
+        // The start key stays in this shard, even if a split moves the key of the write.
+        let (sessions, key) = (&chain.sessions, &chain.range.start);
+        let _one_at_a_time = sessions.opening.lock().await;
+        if sessions.session().is_some() {
+            return Ok(());
+        }
+        // This is safe to repeat: a lost response only leaves a session that expires when idle.
+        let mut op = self.begin_nested(Kind::Repeatable, part_of);
+        loop {
+            let chain = self.topology.chain_for(key);
+            let node = chain.as_deref().and_then(|chain| self.writer(chain, &op));
+            let (Some(chain), Some(node)) = (&chain, node) else {
+                self.handle_missing_route(&mut op, key, chain.as_deref())
+                    .await?;
+                continue;
+            };
+            let body = CallBodyRef::Command(&Command::OpenSession, None);
+            let now = Instant::now();
+            let until = op.attempt_deadline(now);
+            let result = if chain.is_head(node.id()) {
+                self.pipe_call(chain, node, body, REQUEST_OVERHEAD_BYTES_MAX, now..until)
+                    .await
+            } else {
+                Box::pin(self.open_session_unary(chain, node, until)).await
+            };
+            let failure = match result {
+                Ok(CallResponse::Outcome(Outcome::SessionOpened { session })) => {
+                    sessions.opened(session);
+                    return Ok(());
+                }
+                Ok(CallResponse::Refused(refusal)) => AttemptError::Refused(Box::new(refusal)),
+                Ok(_) => invalid_response(
+                    "the node returned an unexpected response to opening a session",
+                ),
+                Err(failure) => failure,
+            };
+            self.handle_failure(&mut op, failure, key, chain, node.id())
+                .await?;
+        }
+    }
+
+    /// Closes all open sessions, on a best-effort basis with a short timeout.
+    pub(crate) async fn close_sessions(&self) {
+        let now = Instant::now();
+        let until = now + CLOSE_TIMEOUT;
+        let chains = self.topology.chains();
+        let closing = chains.iter().filter_map(|chain| {
+            let command = Command::CloseSession(chain.sessions.session()?);
+            let node = chain.head()?;
+            Some(async move {
+                let body = CallBodyRef::Command(&command, None);
+                self.pipe_call(chain, node, body, REQUEST_OVERHEAD_BYTES_MAX, now..until)
+                    .await
+            })
+        });
+        // A session that cannot be closed expires when idle.
+        futures::future::join_all(closing).await;
+    }
+
+    /// Sends one attempt on the node's pipe. `span` is the time from now to its deadline.
+    pub(crate) fn pipe_call<'a>(
+        &'a self,
+        chain: &'a ChainHandle,
+        node: &'a Node,
+        body: CallBodyRef<'a>,
+        weight: usize,
+        span: Range<Instant>,
+    ) -> impl Future<Output = Result<CallResponse, AttemptError>> + use<'a> {
+        let request = pipe_request(chain, body, weight, span);
+        let call = node.pipe(&self.topology.env().io).call(request);
+        self.finish_call(chain, node, call)
+    }
+
+    /// Handles an attempt for which no node is known: refreshes the route and backs off.
+    pub(crate) fn handle_missing_route<'a>(
+        &'a self,
+        op: &'a mut Operation,
+        key: &'a Bytes,
+        chain: Option<&'a ChainHandle>,
+    ) -> BoxFuture<'a, Result<Step, Error>> {
+        let failure = AttemptError::NotSent("the chain that holds the key is not known yet".into());
+        let node = None;
+        let target = Target { key, chain, node };
+        Box::pin(self.recover(op, failure, target))
+    }
+
+    /// Handles a failed attempt. The future is boxed to keep the future of the fast path small.
+    pub(crate) fn handle_failure<'a>(
+        &'a self,
+        op: &'a mut Operation,
+        failure: AttemptError,
+        key: &'a Bytes,
+        chain: &'a ChainHandle,
+        node: NodeId,
+    ) -> BoxFuture<'a, Result<Step, Error>> {
+        let target = Target {
+            key,
+            chain: Some(chain),
+            node: Some(node),
+        };
+        Box::pin(self.recover(op, failure, target))
+    }
+}
+
+/// Returns one attempt for a pipe. `span` is the time from now to its deadline.
+pub(crate) fn pipe_request<'a>(
+    chain: &ChainHandle,
+    body: CallBodyRef<'a>,
+    weight: usize,
+    span: Range<Instant>,
+) -> Request<'a> {
+    let (shard, epoch) = (chain.shard, chain.epoch);
+    Request {
+        route: Route { shard, epoch },
+        body,
+        weight,
+        late_at: span.start + LATE_AFTER,
+        deadline: span.end,
+    }
+}
+
+/// Returns the error of a batch that has asked not to wait, if that is why a node has refused it.
+fn declined_to_wait(command: &Command, op: &Operation, failure: &AttemptError) -> Option<Error> {
+    let (Command::Transaction(batch), AttemptError::Refused(refusal)) = (command, failure) else {
+        return None;
+    };
+    let is_definite = !refusal.indefinite && !op.is_uncertain();
+    (batch.is_no_wait() && refusal.reason == Reason::Deadline && is_definite).then(|| {
+        let (after, last) = (Duration::ZERO, Some(refusal.message.clone()));
+        Error::Failed(Cause::TimedOut { after, last })
+    })
+}
+
+/// Converts a response on the pipe to the result of a write in `shard`.
+fn written(shard: ShardId, response: CallResponse) -> Result<WriteResponse, AttemptError> {
+    match response {
+        CallResponse::Outcome(outcome) => Ok(WriteResponse {
+            shard,
+            outcome,
+            found: None,
+        }),
+        CallResponse::Refused(refusal) => Err(AttemptError::Refused(Box::new(refusal))),
+        CallResponse::Row { .. }
+        | CallResponse::Absent { .. }
+        | CallResponse::Page(_)
+        | CallResponse::Turn(_) => Err(invalid_response("the node returned a row for a write")),
+    }
+}
+
+/// Returns the error for a stale read whose response is older than the requested minimum position
+/// (`seen`). Nodes of catena 0.1 ignore that bound, so the client checks it.
+fn too_stale(applied: Seq) -> AttemptError {
+    let why = format!("the node is at seq {applied}, behind what the client has already seen");
+    AttemptError::Refused(Box::new(Refusal::new(Reason::TooStale, why)))
+}
+
+/// Copies a small value out of its frame, so that the value does not keep the whole frame alive.
+fn detach(mut value: Value) -> Value {
+    const COPIED_BYTES_MAX: usize = 4 << 10;
+    if value.value.len() <= COPIED_BYTES_MAX {
+        value.value = Bytes::copy_from_slice(&value.value);
+    }
+    value
+}
+
+/// Validates a command. Returns its routing key and an upper bound on its encoded size.
+fn check_command(command: &Command) -> Result<(&Bytes, usize), Error> {
+    let invalid = |why: BatchError| Error::Failed(Cause::Invalid(why.to_string()));
+    match command {
+        Command::Write { key, op } => {
+            check_key(key)?;
+            Ok((
+                key,
+                key.len() + check_write(op)? + REQUEST_OVERHEAD_BYTES_MAX,
+            ))
+        }
+        Command::Batch(batch) => {
+            batch.check().map_err(invalid)?;
+            check_keys_and_values(batch)?;
+            // The node checks that all keys are in one shard, because only it knows the range for
+            // certain.
+            let first = batch
+                .first_key()
+                .ok_or_else(|| invalid(BatchError::Empty))?;
+            Ok((
+                first,
+                batch.bytes() + (1 + batch.count()) * REQUEST_OVERHEAD_BYTES_MAX,
+            ))
+        }
+        Command::Transaction(transaction) => {
+            let Transaction { batch, ranges, .. } = transaction;
+            transaction.check().map_err(invalid)?;
+            check_keys_and_values(batch)?;
+            check_ranges(ranges)?;
+            // This borrows the home key, because a copy would enlarge the future of every write.
+            let start = ranges.first().map(|range| &range.start);
+            let home = (batch.first_key().or(start)).ok_or_else(|| invalid(BatchError::Empty))?;
+            debug_assert_eq!(*home, transaction.home_key(), "rule T1");
+            let overhead = (1 + transaction.count()) * REQUEST_OVERHEAD_BYTES_MAX;
+            Ok((
+                home,
+                transaction.bytes() + transaction.turn_bytes() + overhead,
+            ))
+        }
+        Command::OpenSession | Command::CloseSession(_) => Err(Error::Failed(Cause::Internal(
+            "a session command has no routing key".into(),
+        ))),
+        Command::RaiseVersions(_) | Command::LoadRows(_) => Err(Error::Failed(Cause::Internal(
+            "a restore command is not a write".into(),
+        ))),
+        Command::Turn(_) => Err(Error::Failed(Cause::Internal(
+            "a turn is not a write".into(),
+        ))),
+    }
+}
+
+fn check_keys_and_values(batch: &Batch) -> Result<(), Error> {
+    batch.keys().try_for_each(check_key)?;
+    for value in batch.values() {
+        check_value_len(value.len())?;
+    }
+    Ok(())
+}
+
+fn check_ranges(ranges: &[KeyRange]) -> Result<(), Error> {
+    let why = if ranges.len() > RANGES_MAX {
+        let count = ranges.len();
+        format!("the batch has {count} conditions on ranges; at most {RANGES_MAX} are allowed")
+    } else if let Some(index) = ranges.iter().position(KeyRange::is_empty) {
+        format!("range {index} of the batch is empty; its end must be greater than its start")
+    } else {
+        return Ok(());
+    };
+    Err(Error::Failed(Cause::Invalid(why)))
+}
+
+pub(crate) fn check_key(key: &Bytes) -> Result<(), Error> {
+    if key.is_empty() || key.len() > KEY_BYTES_MAX {
+        return Err(Error::Failed(Cause::Invalid(format!(
+            "the key has {} bytes; 1 to {KEY_BYTES_MAX} are allowed",
+            key.len()
+        ))));
+    }
+    Ok(())
+}
+
+/// Validates a write and returns its size in bytes, without the key.
+fn check_write(write: &WriteOp) -> Result<usize, Error> {
+    let parts = match write {
+        WriteOp::Put { value } => [value.len(), 0],
+        WriteOp::Delete | WriteOp::Incr { .. } => [0, 0],
+        WriteOp::Cas { expect, value } => match expect {
+            Expect::Value(old) => [value.len(), old.len()],
+            Expect::Version(_) | Expect::Absent | Expect::Present => [value.len(), 0],
+        },
+        WriteOp::Append { suffix } => [suffix.len(), 0],
+    };
+    for bytes in parts {
+        check_value_len(bytes)?;
+    }
+    Ok(parts.iter().sum())
+}
+
+fn check_value_len(bytes: usize) -> Result<(), Error> {
+    if bytes > VALUE_BYTES_MAX {
+        return Err(Error::Failed(Cause::Invalid(format!(
+            "the value has {bytes} bytes; at most {VALUE_BYTES_MAX} are allowed"
+        ))));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Client;
+
+    /// Maximum size of an operation's future, in bytes. Each level of `await` copies the inner
+    /// future, so rare paths must be boxed.
+    const FUTURE_BYTES_MAX: usize = 1280;
+
+    const fn size<A, F: Future>(_: &impl FnOnce(A) -> F) -> usize {
+        size_of::<F>()
+    }
+
+    #[test]
+    fn operation_futures_stay_small() {
+        let key = || Bytes::from_static(b"key");
+        let sizes = [
+            size(&|client: &'static Client| client.get(key())),
+            size(&|client: &'static Client| client.put(key(), key())),
+            size(&|client: &'static Client| client.increment(key(), 1)),
+        ];
+        assert!(
+            sizes.iter().all(|size| *size <= FUTURE_BYTES_MAX),
+            "{sizes:?}"
+        );
+    }
+}

@@ -1,0 +1,6 @@
+//! The records and messages of a shard's replicas. The crate's root exports these modules.
+
+pub mod message;
+pub mod record;
+pub mod repair;
+pub mod restore;
