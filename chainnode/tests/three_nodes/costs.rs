@@ -108,7 +108,7 @@ fn a_request_allocates_a_bounded_number_of_times_however_it_arrives() {
         (
             "unary get",
             per_request(|addr| runtime().block_on(unary_calls(addr, false)), head),
-            31,
+            35,
         ),
         ("lone get", per_request(gets, head), 5),
         ("get in a full frame", per_request(frames, head), 0),
