@@ -288,6 +288,11 @@ impl<D: Disk> NodeLog<D> {
         Ok(groups.into_iter().filter_map(group).collect())
     }
 
+    /// Records in the log that its last batch is synced, as [`Log::mark`] does.
+    pub(crate) fn mark_synced(&mut self) -> Result<(), LogError> {
+        self.log.mark()
+    }
+
     /// Frees the segments below all replicas' `floors`. Returns an [`Input::LogTrimmed`] for each
     /// replica whose log now starts later.
     ///

@@ -74,6 +74,12 @@ impl Segment {
         *self.frames.last().expect("a frame")
     }
 
+    /// Returns the last frame with a payload. Marks that it is synced may follow it.
+    pub(crate) fn last_with_payload(&self) -> Frame {
+        let frame = self.frames.iter().rfind(|frame| frame.payload > 0);
+        *frame.expect("a frame with a payload")
+    }
+
     /// Returns the middle frame of those that hold records.
     #[track_caller]
     pub(crate) fn middle_group(&self) -> Frame {

@@ -7,6 +7,7 @@
 
 mod costs;
 mod direct_gets;
+mod idle_log;
 mod short_scans;
 
 use catena_chainnode::engine::EngineKind;

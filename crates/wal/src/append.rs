@@ -51,9 +51,9 @@ impl<D: Disk> Log<D> {
     /// Writes a `Mark` frame with the durable position, unless a frame already records it. From
     /// then on, recovery can distinguish corruption in the last synced batch from a torn write.
     ///
-    /// Call it when the log is idle: in a busy log every frame carries that position, and
-    /// [`Log::open`] marks what it recovered. The mark is not synced, because it is only an aid
-    /// once it has reached the disk.
+    /// Call it periodically, for a log that has become idle: in a busy log every frame carries that
+    /// position, and [`Log::open`] marks what it recovered. The mark is not synced, because it is
+    /// only an aid once it has reached the disk.
     ///
     /// # Errors
     /// [`LogError::Broken`]: stop the process.

@@ -72,8 +72,8 @@ fn a_torn_last_frame_is_truncated_and_resent_by_the_predecessor() {
     for role in ["middle", "tail"] {
         let (mut cluster, contents, id) = with_killed(role);
         let mut segment = Segment::newest(&cluster.node(id).dir);
-        let last = segment.last();
-        segment.bytes[last.payload_at() + last.payload / 2..last.end()].fill(0);
+        let last = segment.last_with_payload();
+        segment.bytes[last.payload_at() + last.payload / 2..].fill(0);
         segment.write();
         restart_and_verify(&mut cluster, id, &contents);
         let log = cluster.log(id);

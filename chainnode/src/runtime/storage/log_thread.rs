@@ -120,6 +120,9 @@ impl LogThread {
                 if clock::now().since(trimmed) >= trim_every {
                     trimmed = clock::now();
                     self.trim()?;
+                    // Until a frame follows the last batch, recovery would take a lost sector in
+                    // it for a torn write, and silently drop records that may be acknowledged.
+                    self.disk.track(|| self.log.mark_synced())?;
                     self.disk.probe_if_due(self.storage.data_dir.root());
                 }
                 Ok(())
