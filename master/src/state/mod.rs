@@ -7,13 +7,14 @@
 //!
 //! - [`command`]: the commands and their results;
 //! - `cluster`, [`bootstrap`]: cluster creation, node registration and controller switches;
-//! - [`chains`], [`shard`]: the commands and the record of one shard;
-//! - [`reconfigure`]: the rules for a chain's next config;
-//! - [`placement`]: drains, moves and chain orders;
-//! - `split`, [`keep_together`]: shard splits, and the key prefixes that they do not divide;
-//! - `merge`, `retired`: shard merges, and the shards that they have ended;
+//! - `shards`, which has these modules:
+//!   - [`chains`], [`shard`]: the commands and the record of one shard;
+//!   - [`reconfigure`]: the rules for a chain's next config;
+//!   - [`placement`]: drains, moves and chain orders;
+//!   - `split`, [`keep_together`]: shard splits, and the key prefixes that they do not divide;
+//!   - `merge`, `retired`: shard merges, and the shards that they have ended;
+//!   - `scaling`, `boundary`: the policy of automatic splits and merges, and what they remember;
 //! - `settings`, [`rollout`]: settings versions and their rollout;
-//! - `scaling`, `boundary`: the policy of automatic splits and merges, and what they remember;
 //! - `restore`: freezing and thawing a restored state;
 //! - `backed_up`: the state that a restore of keys carries;
 //! - `access`: users, roles and revoked certificates;
