@@ -13,6 +13,8 @@ use crate::spare;
 
 /// The encode buffer shrinks back to this capacity after a rare larger batch.
 const BUFFER_RETAINED_BYTES: usize = 4 << 20;
+/// The unit in which disks and file systems usually lose data.
+const LOST_BLOCK_BYTES: usize = 4096;
 
 impl<D: Disk> Log<D> {
     /// Writes entries in order. They are durable after the next [`Log::sync`].
@@ -48,7 +50,7 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// Writes a `Mark` frame with the durable position, unless a frame already records it. From
+    /// Writes `Mark` frames with the durable position, unless a frame already records it. From
     /// then on, recovery can distinguish corruption in the last synced batch from a torn write.
     ///
     /// Call it periodically, for a log that has become idle: in a busy log every frame carries that
@@ -63,7 +65,13 @@ impl<D: Disk> Log<D> {
         if self.marked >= self.synced || !self.fits(&mark) {
             return Ok(());
         }
-        self.put(std::iter::once(mark))
+        // A mark in the block of the last write would be lost with it, so the marks continue into
+        // the next block. Only a single one may use the reserve.
+        let at = self.next.offset as usize;
+        let count = (at.next_multiple_of(LOST_BLOCK_BYTES) - at).div_ceil(HEADER_BYTES) + 1;
+        let segment_bytes = self.segments.back().map_or(0, |s| s.bytes);
+        let has_room = at + count * HEADER_BYTES <= segment::limit(segment_bytes, true);
+        self.put(std::iter::repeat_n(mark, if has_room { count } else { 1 }))
     }
 
     /// Writes validated frames: all of them, or none with [`LogError::Full`].

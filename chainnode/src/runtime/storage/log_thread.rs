@@ -138,6 +138,9 @@ impl LogThread {
                 }
             }
         }
+        if let Err(why) = self.log.mark_synced() {
+            tracing::warn!(%why, "cannot mark the end of the log as synced");
+        }
     }
 
     fn work(&mut self, batch: Vec<LogWork>) -> Result<(), LogError> {

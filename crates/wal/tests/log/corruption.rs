@@ -1,7 +1,7 @@
 //! Corruption of durable data is reported, attributed to the right shards, and remembered.
 
 use catena_proto::ids::{LogGeneration, Seq};
-use catena_wal::{Disk, Fault, SimDisk, Tail};
+use catena_wal::{Disk, Fault, Log, LogOptions, SimDisk, Tail};
 
 use crate::fixtures::{
     A, B, FIRST, HEADER, SEGMENT, cut, group, meta, newest, offset, open, put, read, reset,
@@ -437,4 +437,27 @@ fn garbage_after_the_last_frame_is_not_corruption() {
     assert_eq!(recovered.shards[&A].damage, None);
     assert!(matches!(recovered.tail, Tail::Torn { .. }));
     assert_eq!(read(&log, A).len(), 1);
+}
+
+#[test]
+fn a_mark_outlives_the_loss_of_the_block_in_which_the_last_write_ends() {
+    const BLOCK: u64 = 4096;
+    const RECORDS_END: u64 = 15 * BLOCK - HEADER;
+    let options = LogOptions {
+        segment_bytes: 16 * BLOCK as u32,
+        ..LogOptions::new(1)
+    };
+    // The last write ends at the start, in the middle and at the end of a block.
+    for bytes in (10..4300).step_by(40) {
+        let (mut log, _) = Log::open(SimDisk::default(), options).expect("opened");
+        put(&mut log, &[group(A, 1, 1, 1, 4096)]);
+        put(&mut log, &[group(A, 2, 2, 2, bytes)]);
+        let end = RECORDS_END - log.usage().segment_left_bytes;
+        let block = (end - 1) / BLOCK * BLOCK;
+        log.mark().expect("marked");
+        let mut disk = log.into_disk();
+        disk.wipe(&newest(&disk), block, BLOCK);
+        let (_, recovered) = Log::open(disk, options).expect("recovered");
+        assert!(recovered.shards[&A].damage.is_some(), "{bytes} bytes");
+    }
 }
