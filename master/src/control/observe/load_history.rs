@@ -17,7 +17,7 @@ use catena_proto::range::KeyRange;
 use catena_proto::time::Mono;
 
 /// The minimum interval between readings. Nodes report every second, with some jitter.
-const READING_INTERVAL: Duration = Duration::from_millis(900);
+pub(super) const READING_INTERVAL: Duration = Duration::from_millis(900);
 /// The time after a reconfiguration for which a chain's rates are ignored. Writes have paused, and
 /// a new head or member has only begun to count.
 const RATES_IGNORED_FOR: Duration = Duration::from_secs(4);

@@ -3,8 +3,6 @@
 pub(in crate::control) mod quiet;
 mod trial;
 
-use std::time::Duration;
-
 use catena_proto::config::ChainConfig;
 use catena_proto::level::Level;
 use catena_proto::time::Mono;
@@ -14,10 +12,8 @@ use self::trial::Trials;
 pub(in crate::control) use self::trial::trouble;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::observe::Observed;
+use crate::control::observe::load_history::READING_INTERVAL;
 use crate::state::{MasterState, WallMs};
-
-/// The minimum interval between readings. Nodes report every second, with some jitter.
-const READING_INTERVAL: Duration = Duration::from_millis(900);
 
 /// The quiet boundaries and the splits on trial. Both are empty while the controller does not act.
 #[derive(Clone, Debug, Default)]
