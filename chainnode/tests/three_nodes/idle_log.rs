@@ -38,8 +38,9 @@ async fn a_lost_sector_of_the_last_write_is_corruption_and_not_a_torn_write() {
     let value = "x".repeat(VALUE_BYTES);
     cluster.pipe(1).await.put("a", &value).await;
     let log_dir = cluster.dir(1).join("log");
-    eventually("the log records that its last write is synced", async || {
-        is_lost_sector_detected(&log_dir, cluster.disk(1))
-    })
+    eventually(
+        "the log records that its last write is synced",
+        async || is_lost_sector_detected(&log_dir, cluster.disk(1)),
+    )
     .await;
 }

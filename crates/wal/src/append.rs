@@ -61,8 +61,7 @@ impl<D: Disk> Log<D> {
     /// [`LogError::Broken`]: stop the process.
     pub fn mark(&mut self) -> Result<(), LogError> {
         self.refuse_if_broken()?;
-        let mark = Draft::bare(ShardId::ZERO, Kind::Mark);
-        if self.marked >= self.synced || !self.fits(&mark) {
+        if self.marked >= self.synced {
             return Ok(());
         }
         // A mark in the block of the last write would be lost with it, so the marks continue into
@@ -71,7 +70,16 @@ impl<D: Disk> Log<D> {
         let count = (at.next_multiple_of(LOST_BLOCK_BYTES) - at).div_ceil(HEADER_BYTES) + 1;
         let segment_bytes = self.segments.back().map_or(0, |s| s.bytes);
         let has_room = at + count * HEADER_BYTES <= segment::limit(segment_bytes, true);
-        self.put(std::iter::repeat_n(mark, if has_room { count } else { 1 }))
+        self.put_marks(if has_room { count } else { 1 })
+    }
+
+    /// Writes `count` marks, or none if the segment is full.
+    pub(crate) fn put_marks(&mut self, count: usize) -> Result<(), LogError> {
+        let mark = Draft::bare(ShardId::ZERO, Kind::Mark);
+        if !self.fits(&mark) {
+            return Ok(());
+        }
+        self.put(std::iter::repeat_n(mark, count))
     }
 
     /// Writes validated frames: all of them, or none with [`LogError::Full`].

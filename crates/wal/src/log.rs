@@ -103,7 +103,7 @@ pub struct Log<D> {
     pub(crate) next: Position,
     /// Everything before this position is durable. Invariant: `marked <= synced <= next`.
     pub(crate) synced: Position,
-    /// The durable position recorded by the newest frame.
+    /// The durable position recorded by the newest frame, not counting the mark of a recovery.
     pub(crate) marked: Position,
     /// True if a frame other than a mark was written since the last sync.
     pub(crate) fresh: bool,

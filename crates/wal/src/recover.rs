@@ -216,7 +216,13 @@ impl<D: Disk> Log<D> {
             self.put(frames.iter().map(|&(shard, kind)| Draft::bare(shard, kind)))?;
             self.sync()?;
         }
-        self.mark()
+        // A single mark does not outlive its block, so the next `mark` must still write its own.
+        let marked = self.marked;
+        if marked < self.synced {
+            self.put_marks(1)?;
+            self.marked = marked;
+        }
+        Ok(())
     }
 
     fn shards(

@@ -454,6 +454,10 @@ fn a_mark_outlives_the_loss_of_the_block_in_which_the_last_write_ends() {
         put(&mut log, &[group(A, 2, 2, 2, bytes)]);
         let end = RECORDS_END - log.usage().segment_left_bytes;
         let block = (end - 1) / BLOCK * BLOCK;
+        // Every other log is restarted before it is marked.
+        if bytes % 80 == 10 {
+            (log, _) = Log::open(log.into_disk(), options).expect("reopened");
+        }
         log.mark().expect("marked");
         let mut disk = log.into_disk();
         disk.wipe(&newest(&disk), block, BLOCK);
