@@ -107,6 +107,12 @@ impl MetaWrites {
     /// every start derives again from the disk.
     pub(in crate::replica) fn assume_durable(&mut self) {
         self.durable.clone_from(&self.newest);
+        // The completion of an earlier write must not bring its older version back.
+        if let Some(newest) = &self.newest {
+            for (_, meta) in &mut self.in_flight {
+                meta.clone_from(newest);
+            }
+        }
     }
 
     /// S1: stops counting as synced at once, before the write that records this is durable. An
@@ -127,21 +133,23 @@ mod tests {
     use crate::sim::{World, execute};
 
     #[test]
-    fn a_write_in_flight_does_not_undo_a_revoked_sync() {
+    fn a_write_in_flight_does_not_undo_a_change_that_counts_at_once() {
         let mut world = World::default();
         for line in ["nodes 1", "chain 1"] {
             execute(&mut world, line).expect("a valid command");
         }
         let unsynced = Meta::new(world.chain().expect("a chain").clone());
-        let mut writes = MetaWrites::new(Some(unsynced.clone()), ActiveMutant::default());
-        writes.write(Meta {
-            synced_for: Some((DiskId::new(1), Epoch::ZERO)),
-            ..unsynced.clone()
-        });
-        let synced = writes.last_no();
-        writes.write(unsynced.clone());
-        writes.revoke_sync();
-        writes.on_persisted(synced);
-        assert_eq!(writes.durable(), Some(&unsynced));
+        for count_at_once in [MetaWrites::revoke_sync, MetaWrites::assume_durable] {
+            let mut writes = MetaWrites::new(Some(unsynced.clone()), ActiveMutant::default());
+            writes.write(Meta {
+                synced_for: Some((DiskId::new(1), Epoch::ZERO)),
+                ..unsynced.clone()
+            });
+            let synced = writes.last_no();
+            writes.write(unsynced.clone());
+            count_at_once(&mut writes);
+            writes.on_persisted(synced);
+            assert_eq!(writes.durable(), Some(&unsynced));
+        }
     }
 }
