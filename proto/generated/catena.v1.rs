@@ -6305,7 +6305,7 @@ pub struct ShardMessage {
     pub epoch: u64,
     #[prost(
         oneof = "shard_message::Body",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15"
     )]
     pub body: ::core::option::Option<shard_message::Body>,
 }
@@ -6338,6 +6338,9 @@ pub mod shard_message {
         /// Needs level 4. `shard_id` is the receiving shard, and `epoch` is 0.
         #[prost(message, tag = "14")]
         Transaction(super::TransactionMessage),
+        /// Needs level 5.
+        #[prost(message, tag = "15")]
+        Suffix(super::Suffix),
     }
 }
 impl ::prost::Name for ShardMessage {
@@ -6415,6 +6418,9 @@ pub struct Hello {
     /// The origins of the records from `retained_after_seq` to `last_seq`, in order.
     #[prost(message, repeated, tag = "8")]
     pub origins: ::prost::alloc::vec::Vec<OriginSpan>,
+    /// True if the head has restarted and logged nothing since, and accepts `Suffix`.
+    #[prost(bool, tag = "9")]
+    pub wants_suffix: bool,
 }
 impl ::prost::Name for Hello {
     const NAME: &'static str = "Hello";
@@ -6424,6 +6430,25 @@ impl ::prost::Name for Hello {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.Hello".into()
+    }
+}
+/// Responds to `Hello` with records that follow the head's log, which the head adopts (rule L6).
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Suffix {
+    /// The link that the message belongs to. Messages of other links are ignored (rule L3).
+    #[prost(message, optional, tag = "1")]
+    pub link: ::core::option::Option<LinkRef>,
+    #[prost(message, repeated, tag = "2")]
+    pub groups: ::prost::alloc::vec::Vec<Group>,
+}
+impl ::prost::Name for Suffix {
+    const NAME: &'static str = "Suffix";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Suffix".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Suffix".into()
     }
 }
 /// Completes the handshake: the receiver of `Hello` has truncated its log to the common prefix.

@@ -19,6 +19,7 @@ impl Replica {
         self.advance_deletion(out);
         self.advance_lease_waits(now, out);
         self.advance_in_sync(out);
+        self.advance_suffix();
         self.advance_commit();
         self.advance_splits(out);
         self.advance_take_over(now, out);
@@ -72,6 +73,9 @@ impl Replica {
                 };
                 // Transferred rows are not in the log, so they are durable only after a flush.
                 let is_complete = is_complete && self.positions.flushed() >= self.log.start();
+                // L2: if a crash brought records of an older epoch back, a successor that has this
+                // epoch's records would take them for a fork.
+                let is_complete = is_complete && !self.log.is_truncating();
                 is_complete && (reached >= barrier || self.has_mutant(Mutant::NoBarrier))
             }
         };

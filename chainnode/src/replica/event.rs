@@ -32,6 +32,13 @@ pub enum Event {
         /// The new end of the log.
         to: Seq,
     },
+    /// A restarted head adopted records from another member (rule L6).
+    LogExtended {
+        /// The previous end of the log.
+        from: Seq,
+        /// The new end of the log.
+        to: Seq,
+    },
     /// A downstream link completed its handshake.
     LinkUp {
         /// The node id of the follower.

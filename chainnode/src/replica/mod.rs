@@ -262,6 +262,7 @@ impl Replica {
         match body {
             Body::Hello(hello) => self.on_hello(now, from, hello, out),
             Body::Welcome(welcome) => self.on_welcome(now, from, welcome, out),
+            Body::Suffix { link, groups } => self.on_suffix(now, from, link, groups, out),
             Body::Forward(forward) => self.on_forward(now, from, forward, out),
             Body::Commit(commit) => self.on_commit(now, from, commit, out),
             Body::Follow { disk, .. } => self.on_follow(now, from, disk, out),

@@ -199,6 +199,8 @@ catena_proto::named! {
         VoidSealKept = "void-seal-kept",
         /// D1: the head admits markers for which a member has no room.
         MarkersNotBounded = "markers-not-bounded",
+        /// L6: a restarted head lets its successor truncate the records that it has lost.
+        SuffixTruncated = "suffix-truncated",
     }
 }
 

@@ -67,6 +67,7 @@ impl Replica {
             serving_reads: readable,
             serving_writes: self.is_head()
                 && self.sync.is_in_sync()
+                && !self.awaits_suffix()
                 && self.shortage().is_none()
                 && !self.is_paused_by_merge(),
             last: self.log.last(),

@@ -102,7 +102,7 @@ pub struct ScanRow {
 pub struct Location {
     /// The shard that holds the key.
     pub shard: ShardId,
-    /// The epoch of the shard's last `catena chain recover`. A recovery can lose writes, so versions
-    /// from before and after it are not comparable.
+    /// The epoch of the shard's last `catena chain recover`. A recovery can lose writes, so
+    /// versions from before and after it are not comparable.
     pub recovered: Epoch,
 }

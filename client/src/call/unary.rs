@@ -153,9 +153,11 @@ fn with<T>(metadata: MetadataMap, message: T) -> tonic::Request<T> {
     tonic::Request::from_parts(metadata, tonic::Extensions::new(), message)
 }
 
-/// Waits for the permit with which a blocked write may wait at `node`. Here it delays no other write.
+/// Waits for the permit with which a blocked write may wait at `node`. Here it delays no other
+/// write.
 ///
-/// It waits as long as an attempt would, and leaves time for one more, whose refusal names the cause.
+/// It waits as long as an attempt would, and leaves time for one more, whose refusal names the
+/// cause.
 pub(crate) async fn waiting_permit(node: &Node, deadline: Instant) -> Option<OwnedSemaphorePermit> {
     let left = (deadline - Instant::now()).saturating_sub(LOCK_WAIT_RETRY_MIN);
     let permit = Arc::clone(&node.waiting_permits).acquire_owned();

@@ -216,7 +216,8 @@ impl Scan {
                 return Err(self.restart_shard(start, &failure));
             }
             if chain.is_none() && self.request.reverse {
-                // An exclusive end key cannot be used to request its chain, so load the whole range.
+                // An exclusive end key cannot be used to request its chain, so load the whole
+                // range.
                 shared.learn_routes(&remaining, op.deadline()).await?;
             }
             match Box::pin(shared.recover(&mut op, failure, target)).await {

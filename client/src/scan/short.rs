@@ -37,8 +37,8 @@ fn is_short(call: &ScanCall) -> bool {
 }
 
 impl ClientContext {
-    /// Returns all rows of `call`, or `None` if it needs a stream. `span` is the time from now to the
-    /// attempt's deadline.
+    /// Returns all rows of `call`, or `None` if it needs a stream. `span` is the time from now to
+    /// the attempt's deadline.
     pub(crate) async fn scan_on_pipe(
         &self,
         chain: &ChainHandle,

@@ -35,6 +35,9 @@ pub struct Bounds {
     /// True if removed replicas delete their data (M5). Do not combine with disk losses, which also
     /// reduce the number of copies.
     pub deletions: bool,
+    /// True if a restarted head adopts the records of other members (L6), as from protocol level 5
+    /// on.
+    pub adoption: bool,
 }
 
 impl Bounds {
@@ -53,6 +56,7 @@ impl Bounds {
         rollbacks: 0,
         learners: false,
         deletions: false,
+        adoption: false,
     };
 
     /// Bounds with two members, two epochs, two writes and one crash: small enough for every test
@@ -291,6 +295,48 @@ impl Scenario {
                 crashes: 1,
                 rounds: 1,
                 rollbacks: 1,
+                ..Bounds::NONE
+            },
+        },
+        Self {
+            name: "adoption",
+            bounds: Bounds {
+                epochs: 2,
+                writes: 2,
+                crashes: 1,
+                adoption: true,
+                ..Bounds::NONE
+            },
+        },
+        Self {
+            name: "adoption-lease",
+            bounds: Bounds {
+                crashes: 2,
+                writes: 1,
+                adoption: true,
+                ..Bounds::TINY
+            },
+        },
+        Self {
+            name: "adoption-rollback",
+            bounds: Bounds {
+                writes: 2,
+                crashes: 3,
+                rollbacks: 2,
+                adoption: true,
+                ..Bounds::NONE
+            },
+        },
+        Self {
+            name: "adoption-read",
+            bounds: Bounds {
+                members: 2,
+                nodes: 2,
+                writes: 2,
+                crashes: 2,
+                rounds: 1,
+                rollbacks: 1,
+                adoption: true,
                 ..Bounds::NONE
             },
         },

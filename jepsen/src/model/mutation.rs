@@ -21,6 +21,12 @@ mutations! {
     LearnerUncommitted = "learner-uncommitted" in "learner";
     /// L5: after a restart, the entire log counts as committed.
     CommitIsDurableOnStart = "commit-is-durable-on-start" in "suffix-two";
+    /// L6: a restarted head lets its successor truncate the records that it has lost.
+    SuffixTruncated = "suffix-truncated" in "adoption-rollback";
+    /// L6: only the head's successor returns records.
+    SuffixNotRelayed = "suffix-not-relayed" in "adoption-rollback";
+    /// L6: a restarted head logs a write before all members have responded.
+    WriteBeforeSuffix = "write-before-suffix" in "adoption-rollback";
     /// Durability: the tail commits records that it has not synced.
     CommitWithoutOwnSync = "commit-without-own-sync" in "suffix-two";
     /// Durability: the watermark includes records that the sender has not synced.

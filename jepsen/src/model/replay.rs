@@ -15,6 +15,8 @@ struct Script {
     /// The members of the newest config.
     members: Vec<u8>,
     writes: u32,
+    /// False if the replicas must run at a level without rule L6.
+    has_adoption: bool,
 }
 
 /// Returns the simulator script that reproduces `steps`. The script numbers nodes from 1.
@@ -26,6 +28,7 @@ pub fn script(bounds: Bounds, steps: &[Step]) -> String {
         text: format!("> nodes {}\n> chain {}\n", names(&all), names(&members)),
         members,
         writes: 0,
+        has_adoption: bounds.adoption,
     };
     for step in steps {
         script.step(step);
@@ -109,7 +112,12 @@ impl Script {
                 self.push(&format!("persist {}", node + 1));
             }
             Step::Crash { node, .. } => self.push(&format!("crash {}", node + 1)),
-            Step::Restart { node } => self.push(&format!("restart {}", node + 1)),
+            Step::Restart { node } => {
+                self.push(&format!("restart {}", node + 1));
+                if !self.has_adoption {
+                    self.push("level 4");
+                }
+            }
             Step::SwapDisk { node } => self.push(&format!("empty {}", node + 1)),
             Step::Damage { node } => self.push(&format!("restart {} damaged", node + 1)),
             Step::Break { to } => {

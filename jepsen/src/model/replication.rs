@@ -1,4 +1,4 @@
-//! The model of the log rules L1 to L5 and the sync rules S1 and S2: links, records, commit points,
+//! The model of the log rules L1 to L6 and the sync rules S1 and S2: links, records, commit points,
 //! barriers and crashes.
 
 use super::mutation::Mutation;
@@ -111,6 +111,18 @@ impl Rules {
             return;
         }
         let end = state.node(from).log.last();
+        if let Some(head) = self.head_awaiting_suffix(state, from, to, agree) {
+            // The head ignores records that do not start at the end of its log.
+            if state.node(head).log.last() == end {
+                let longer = state.node(to).log;
+                self.unlink_below(state, head);
+                let head = state.node_mut(head);
+                head.log = longer;
+                head.in_sync = false;
+                head.barrier = longer.last();
+            }
+            return;
+        }
         let resent = state.node(from).seen;
         let resent = if state.round_epoch(resent) == state.node(from).epoch {
             resent
@@ -128,6 +140,27 @@ impl Rules {
         if self.is(Mutation::RoundResent) {
             node.round_in = resent;
         }
+    }
+
+    /// Returns `id` and the members that follow it on established links, in order.
+    fn linked_below(self, state: &State, id: u8) -> impl Iterator<Item = u8> {
+        std::iter::successors(Some(id), move |id| self.live_successor(state, *id))
+    }
+
+    /// L6: returns the restarted head to which `to` returns its further records. The log of `from`
+    /// must be a prefix of that of `to`, with `agree` records, and `from` be linked to the head.
+    fn head_awaiting_suffix(self, state: &State, from: u8, to: u8, agree: u8) -> Option<u8> {
+        let head = state.config(state.node(from).epoch).members()[0].node;
+        let below = state.node(to);
+        let is_synced = |(_, member): (usize, Member)| member.joined == below.synced;
+        let is_returned = state.node(head).may_lack_suffix
+            && self.linked_below(state, head).any(|id| id == from)
+            && (head == from || !self.is(Mutation::SuffixNotRelayed))
+            && agree == state.node(from).log.last()
+            && agree < below.log.last()
+            && self.membership(state, to).is_some_and(is_synced)
+            && !self.is(Mutation::SuffixTruncated);
+        is_returned.then_some(head)
     }
 
     /// L2, L3: truncates a log, which starts a new log generation and breaks the downstream link.
@@ -319,6 +352,7 @@ impl Rules {
         let node = state.node_mut(id);
         node.up = true;
         node.incarnation += 1;
+        node.may_lack_suffix = self.bounds.adoption;
         if self.is(Mutation::CommitIsDurableOnStart) {
             node.commit = node.durable;
         }
@@ -377,6 +411,14 @@ impl Rules {
             node.synced = member.joined;
         }
         let tail = position + 1 == state.config(node.epoch).members().len();
+        // L6: a lease round can return as soon as all links below are established.
+        let below = state.config(node.epoch).members().len() - position;
+        if node.may_lack_suffix
+            && state.node(id).in_sync
+            && self.linked_below(state, id).count() == below
+        {
+            state.node_mut(id).may_lack_suffix = false;
+        }
         if tail && state.node(id).in_sync && !is_waiting {
             let own = if self.is(Mutation::CommitWithoutOwnSync) {
                 node.log.last()

@@ -71,7 +71,8 @@ impl Rules {
         let membership = self.membership(state, id);
         if let Some((position, member)) = membership {
             let synced = member.joined == node.synced;
-            if position == 0 && synced && state.writes < self.bounds.writes {
+            let waits = node.may_lack_suffix && !self.is(Mutation::WriteBeforeSuffix);
+            if position == 0 && synced && !waits && state.writes < self.bounds.writes {
                 steps.push(Step::Write { node: id });
             }
             self.link_steps(state, id, position == 0, steps);

@@ -93,6 +93,8 @@ pub(super) struct Node {
     pub(super) in_sync: bool,
     /// True if the link to the predecessor is established (L2).
     pub(super) linked: bool,
+    /// True from a restart until no later member can have a longer log (L6).
+    pub(super) may_lack_suffix: bool,
     pub(super) barrier: u8,
     pub(super) watermark: u8,
     /// The newest lease round received from upstream.

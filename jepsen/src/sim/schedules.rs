@@ -244,6 +244,7 @@ pub const SCHEDULES: &[Schedule] = &[
     ),
     schedule!(VoidSealKept, "void-seal-kept", "liveness"),
     schedule!(MarkersNotBounded, "markers-not-bounded", "D1"),
+    schedule!(SuffixTruncated, "suffix-truncated", "S2"),
     schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",

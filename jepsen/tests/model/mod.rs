@@ -26,8 +26,8 @@ fn the_rules_hold_in_every_scenario() {
     for scenario in Scenario::ALL {
         let report = check(scenario.bounds, None, LIMITS);
         assert!(report.broken.is_none(), "{}: {report}", scenario.name);
-        // These three exceed the limit; `docs/internals/model-checking.md` has their full sizes.
-        let long = ["three", "spare", "deletion"].contains(&scenario.name);
+        // These four exceed the limit; `docs/internals/model-checking.md` has their full sizes.
+        let long = ["three", "spare", "deletion", "adoption-rollback"].contains(&scenario.name);
         assert!(
             report.complete || long,
             "{}: {} states",

@@ -132,6 +132,7 @@ pub const LEVELS: &[(Level, &[&str])] = &[
             "tombstones and pins in the namespace of the listeners for etcd clients",
             "`Sentinels.Probe` between the listeners for Redis clients",
             "tables of one file with the manifest that names them, and the file of hot keys",
+            "`Suffix`, by which a restarted head adopts the records that it has lost",
         ],
     ),
 ];

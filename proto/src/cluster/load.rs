@@ -47,8 +47,8 @@ pub struct ShardLoad {
     pub blocking_shard: Option<ShardId>,
 }
 
-/// The smallest and the largest key that a batch has in one shard. A split key that is above the one
-/// and not above the other makes the batch span shards.
+/// The smallest and the largest key that a batch has in one shard. A split key that is above the
+/// one and not above the other makes the batch span shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestSpan {
     /// The smallest key.

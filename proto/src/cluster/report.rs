@@ -238,8 +238,8 @@ impl NodeHealth {
         self.disk_latency.max(self.disk_stall).max(self.last_stall)
     }
 
-    /// Returns the part whose change a node reports at once: overload, and the first half seconds of
-    /// a stall.
+    /// Returns the part whose change a node reports at once: overload, and the first half seconds
+    /// of a stall.
     #[must_use]
     pub fn urgent_part(&self) -> Self {
         const STEP: Duration = Duration::from_millis(500);

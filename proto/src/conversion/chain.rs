@@ -130,6 +130,10 @@ impl From<Message> for wire::ShardMessage {
             }),
             Body::StatePage(page) => Wire::StatePage(page_out(*page)),
             Body::Transaction(message) => Wire::Transaction(message_out(*message)),
+            Body::Suffix { link, groups } => Wire::Suffix(wire::Suffix {
+                link: Some(link_ref(link)),
+                groups: groups.into_iter().map(|g| group_out(shard, g)).collect(),
+            }),
             Body::Unlink { link } => Wire::Unlink(wire::Unlink {
                 link: Some(link_ref(link)),
             }),
@@ -208,6 +212,14 @@ impl TryFrom<wire::ShardMessage> for Message {
             }),
             Wire::StatePage(page) => Body::StatePage(Box::new(page_in(page)?)),
             Wire::Transaction(message) => Body::Transaction(Box::new(message_in(message)?)),
+            Wire::Suffix(suffix) => Body::Suffix {
+                link: link(suffix.link)?,
+                groups: suffix
+                    .groups
+                    .into_iter()
+                    .map(|g| group(shard, g))
+                    .collect::<Result<_, _>>()?,
+            },
             Wire::Unlink(unlink) => Body::Unlink {
                 link: link(unlink.link)?,
             },
@@ -281,6 +293,7 @@ impl From<Hello> for wire::Hello {
             last_seq: hello.last.get(),
             commit_seq: hello.commit.get(),
             origins: hello.origins.into_iter().map(span).collect(),
+            wants_suffix: hello.wants_suffix,
         }
     }
 }
@@ -315,6 +328,7 @@ impl TryFrom<wire::Hello> for Hello {
             last: Seq::new(from.last_seq),
             commit: Seq::new(from.commit_seq),
             origins,
+            wants_suffix: from.wants_suffix,
         })
     }
 }

@@ -73,6 +73,14 @@ pub enum Body {
     },
     /// A message from the head of another shard, which belongs to no epoch. Sent only at level 4.
     Transaction(Box<TransactionMessage>),
+    /// Responds to a [`Hello`] with records that the head has lost, and travels up to the head
+    /// (rule L6). Sent only at level 5.
+    Suffix {
+        /// The ID of the link that the message belongs to.
+        link: LinkId,
+        /// The records that follow the end of the head's log.
+        groups: Vec<Group>,
+    },
 }
 
 impl Body {
@@ -92,6 +100,7 @@ impl Body {
             Self::Unlink { .. } => "Unlink",
             Self::Fork { .. } => "Fork",
             Self::Transaction(_) => "Transaction",
+            Self::Suffix { .. } => "Suffix",
         }
     }
 }
@@ -124,6 +133,8 @@ pub struct Hello {
     pub commit: Seq,
     /// The origins of positions from `retained_after` (included) to `last`, in order.
     pub origins: Vec<OriginSpan>,
+    /// True if the head has restarted and logged nothing since, and accepts a [`Body::Suffix`].
+    pub wants_suffix: bool,
 }
 
 /// The response to a [`Hello`].

@@ -21,7 +21,8 @@ pub struct RestoredRow {
     pub value: Bytes,
     /// The version that the row had, and keeps.
     pub version: Seq,
-    /// The remaining TTL, or `None` if the key never expires. Less than a millisecond counts as one.
+    /// The remaining TTL, or `None` if the key never expires. Less than a millisecond counts as
+    /// one.
     pub ttl: Option<Duration>,
 }
 

@@ -70,8 +70,8 @@ pub enum KeyChange {
     /// The key has this new value, whichever operation wrote it.
     Put(Bytes),
     /// Bytes were appended to a large value, or only its TTL changed. Values up to the setting
-    /// `append_whole_bytes` are reported in full as [`KeyChange::Put`] instead, unless a batch across
-    /// shards would then log more than 8 MiB in one of them.
+    /// `append_whole_bytes` are reported in full as [`KeyChange::Put`] instead, unless a batch
+    /// across shards would then log more than 8 MiB in one of them.
     Longer {
         /// The version of the value that was extended.
         base: Seq,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use catena_proto::codec::Frame;
 use catena_proto::conversion::frames::LinkFrame;
 use catena_proto::ids::*;
-use catena_proto::message::{Body, CommitUp, Forward, Message, Round, Shortage};
+use catena_proto::message::{Body, CommitUp, Forward, Hello, Message, Round, Shortage};
 use catena_proto::record::Group;
 use catena_proto::wire;
 use proptest::prelude::*;
@@ -113,6 +113,27 @@ proptest! {
         for bytes in [written(frame.clone()), generated.into()] {
             prop_assert_eq!(read_both_ways(bytes), Some(frame.clone()));
         }
+    }
+
+    #[test]
+    fn a_suffix_and_the_request_for_it_round_trip(groups in prop::collection::vec(group(), 0..3)) {
+        let link = LinkId { incarnation: Incarnation::new(1), no: 2 };
+        let hello = Hello {
+            link,
+            learner: false,
+            from_disk: DiskId::new(3),
+            to_disk: DiskId::new(4),
+            retained_after: Seq::ZERO,
+            last: Seq::ZERO,
+            commit: Seq::ZERO,
+            origins: Vec::new(),
+            wants_suffix: true,
+        };
+        let (shard, epoch) = (ShardId::new(5), Epoch::new(6));
+        let bodies = [Body::Hello(hello), Body::Suffix { link, groups }];
+        let messages = bodies.map(|body| Message { shard, epoch, body }).into();
+        let frame = LinkFrame { messages, ..LinkFrame::default() };
+        prop_assert_eq!(read_both_ways(written(frame.clone())), Some(frame));
     }
 
     #[test]

@@ -13,6 +13,9 @@ pub(in crate::replica) struct SyncState {
     /// The time up to which the replica is known to have every acknowledged write; `None` if it has
     /// not been up to date since startup.
     fresh_until: Option<Mono>,
+    /// L6: true from a restart until it is certain that no later member has a longer log.
+    /// Unlike the barrier, it outlasts epochs.
+    may_lack_suffix: bool,
 }
 
 impl SyncState {
@@ -26,6 +29,14 @@ impl SyncState {
 
     pub(in crate::replica) const fn fresh_until(&self) -> Option<Mono> {
         self.fresh_until
+    }
+
+    pub(in crate::replica) const fn may_lack_suffix(&self) -> bool {
+        self.may_lack_suffix
+    }
+
+    pub(in crate::replica) const fn set_may_lack_suffix(&mut self, may_lack: bool) {
+        self.may_lack_suffix = may_lack;
     }
 
     /// Returns true if the replica is in sync, and `commit` has reached its barrier.

@@ -141,10 +141,12 @@ impl Replica {
         // one.
         let commit_up = commit.commit.min(self.log.durable());
         self.positions.commit_to(commit_up);
-        if let Some(round) = commit.round
-            && self
-                .rounds
-                .on_up(now, &self.config, round, self.up.as_mut())
+        let Some(round) = commit.round else { return };
+        // L6: the round has passed every link below, so no member has further records.
+        self.sync.set_may_lack_suffix(false);
+        if self
+            .rounds
+            .on_up(now, &self.config, round, self.up.as_mut())
         {
             self.start_round(now);
         }
@@ -248,6 +250,7 @@ impl Replica {
             commit: self.commit(),
             watermark: self.watermark_down(),
             completed: self.rounds.lease.completed(),
+            wants_suffix: self.wants_suffix(),
             mutant: self.mutant,
         }
     }

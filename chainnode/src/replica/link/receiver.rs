@@ -28,6 +28,8 @@ pub(in crate::replica) struct UpLink {
     /// The peer's commit point, as last reported.
     known_commit: Seq,
     is_learner: bool,
+    /// True if the `Hello` has asked for records that the head lacks (L6).
+    wants_suffix: bool,
     /// The time of a learner's last keepalive.
     keepalive_at: Mono,
     /// The lease round that the next `Commit` returns.
@@ -57,6 +59,7 @@ impl UpLink {
                 hello.commit
             },
             is_learner: hello.learner,
+            wants_suffix: hello.wants_suffix,
             keepalive_at: now,
             round_up: None,
             sent_commit: Seq::ZERO,
@@ -68,6 +71,10 @@ impl UpLink {
             must_resend: true,
             transfer,
         }
+    }
+
+    pub(super) const fn wants_suffix(&self) -> bool {
+        self.wants_suffix
     }
 
     pub(super) const fn transfer_mut(&mut self) -> Option<&mut Transfer> {

@@ -18,7 +18,7 @@ use crate::replica::{LogRead, Mutant, Outputs, Send};
 /// Learners that one replica serves at a time. Further learners retry until a link is free.
 const LEARNERS_MAX: usize = 4;
 
-/// The state of a replica that each `Forward` reports.
+/// The state of a replica that each `Hello` or `Forward` reports.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Outgoing {
     pub(super) shard: ShardId,
@@ -28,6 +28,8 @@ pub(super) struct Outgoing {
     pub(super) watermark: Seq,
     /// The newest lease round that is known to be complete.
     pub(super) completed: Option<Round>,
+    /// True if the head would adopt the successor's further records (L6).
+    pub(super) wants_suffix: bool,
     pub(super) mutant: ActiveMutant,
 }
 
@@ -243,6 +245,7 @@ impl DownLinks {
             last,
             commit: state.commit,
             origins: origins.filter(|span| span.first <= last).collect(),
+            wants_suffix: state.wants_suffix && !down.is_learner,
         })
     }
 

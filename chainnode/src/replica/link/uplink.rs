@@ -48,6 +48,9 @@ impl Replica {
         }
         match self.compare_logs(&hello) {
             LogMatch::Resume(at) => {
+                if let Some(suffix) = self.suffix_for(&hello, at) {
+                    return self.send(from, suffix, out);
+                }
                 // L2: at a member, the rest came from a head that has lost it, or was replaced. It
                 // cannot be committed, because the in-sync predecessor would have it. A learner may
                 // only be ahead of its source's commit point, and then gets the records again.

@@ -159,6 +159,8 @@ impl Replica {
         };
         if let Some(chain) = chain {
             replica.put_in_force(chain);
+            // L6: a new replica has had no log that it could have lost.
+            replica.sync.set_may_lack_suffix(true);
         }
         if !mutant.is(Mutant::RebuildRevivesRows) {
             replica.splits = Splits::new(startup.foreign);

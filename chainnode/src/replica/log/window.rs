@@ -171,6 +171,8 @@ pub(in crate::replica) struct LogWindow {
     last: Seq,
     durable: Seq,
     generation: LogGeneration,
+    /// True while a crash could bring truncated records back.
+    is_truncating: bool,
 }
 
 impl LogWindow {
@@ -189,6 +191,7 @@ impl LogWindow {
             last: end,
             durable: end,
             generation,
+            is_truncating: false,
         }
     }
 
@@ -300,6 +303,7 @@ impl LogWindow {
         self.last = self.last.min(after);
         // L3: other records will take these positions, and each needs its own sync.
         self.durable = self.durable.min(after);
+        self.is_truncating = true;
         self.generation = self.generation.next();
     }
 
@@ -329,7 +333,12 @@ impl LogWindow {
     ) {
         if generation == self.generation || any_generation {
             self.durable = self.durable.max(durable.min(self.last));
+            self.is_truncating = false;
         }
+    }
+
+    pub(in crate::replica) const fn is_truncating(&self) -> bool {
+        self.is_truncating
     }
 
     pub(in crate::replica) fn trimmed(&mut self, start: Seq) {

@@ -204,6 +204,9 @@ impl Replica {
         // S2: the barrier of a head is the end of its log. The other members get theirs from a
         // `Hello`.
         self.sync.set_barrier(self.is_head().then_some(fork.at));
+        // L6: if the split record is older than this process, the child may have had a log before.
+        let is_repeated = fork.origin.incarnation != self.id.incarnation;
+        self.sync.set_may_lack_suffix(is_repeated);
         self.up = None;
         // The log must be at the split record when a recovery checks it, and the metadata must be
         // durable first.

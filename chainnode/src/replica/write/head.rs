@@ -108,6 +108,9 @@ impl Replica {
         if !self.is_synced() {
             return not_ready("the head is not synced");
         }
+        if self.awaits_suffix() {
+            return not_ready("the head has restarted, and not all members have responded yet");
+        }
         if let Some(shortage) = self.shortage().filter(|s| s.log_full) {
             let node = shortage.node;
             return Some(Refusal::LogFull { node });
@@ -414,6 +417,10 @@ impl Replica {
     /// Appends a step's records to the log, and requests their write.
     pub(in crate::replica) fn append_batch(&mut self, batch: RecordBatch, out: &mut Outputs) {
         let groups = batch.into_groups();
+        assert!(
+            groups.is_empty() || !self.awaits_suffix(),
+            "L6: a restarted head logs nothing before all members have responded"
+        );
         self.overlay.logged(&groups);
         for group in groups {
             self.log.append(group.clone());

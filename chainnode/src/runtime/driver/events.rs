@@ -22,6 +22,9 @@ pub(super) fn log_event(shard: ShardId, event: &Event) {
         Event::LogCut { from, to } => {
             tracing::info!(shard, %from, %to, "log truncated to match the predecessor")
         }
+        Event::LogExtended { from, to } => {
+            tracing::info!(shard, %from, %to, "adopted the records that only other members had")
+        }
         Event::LinkUp { to, learner } => tracing::info!(shard, %to, learner, "link up"),
         Event::Scan { done } => {
             tracing::info!(shard, done, "state transfer from the predecessor")

@@ -84,8 +84,10 @@ impl LinkQueue {
     pub(crate) fn push(&self, messages: Vec<Message>) -> bool {
         let mut queue = self.0.lock();
         for message in messages {
-            // A transaction survives the loss of a message, and an overflow would reset every chain.
-            if matches!(message.body, Body::Transaction(_)) && queue.is_half_full() {
+            // These messages have no window. Their senders repeat them, and an overflow would reset
+            // every chain.
+            let is_repeated = matches!(message.body, Body::Transaction(_) | Body::Suffix { .. });
+            if is_repeated && queue.is_half_full() {
                 continue;
             }
             let weight = weight(&message);
@@ -231,6 +233,7 @@ pub(crate) fn weight(message: &Message) -> usize {
     FIXED
         + match &message.body {
             Body::Forward(forward) => forward.groups.iter().map(Group::weight).sum(),
+            Body::Suffix { groups, .. } => groups.iter().map(Group::weight).sum(),
             Body::StatePage(page) => {
                 let rows = page.rows.iter().map(|r| r.key.len() + r.value.len() + 32);
                 let slots = page.sessions.iter().map(|s| 64 + 64 * s.slots.len());

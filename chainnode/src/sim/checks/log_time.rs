@@ -5,6 +5,7 @@ use std::time::Duration;
 use catena_proto::ids::{Epoch, Incarnation, LogTime, Seq};
 use catena_proto::time::Mono;
 
+use crate::replica::Replica;
 use crate::sim::cluster::world::World;
 
 /// The limit that the manual gives, and the millisecond to which log time is rounded.
@@ -29,10 +30,9 @@ impl World {
         let (key, now) = ((self.shard(), n), self.clock(n));
         let before = self.head_histories.remove(&key);
         let replica = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
-        // J4: a merge sets the clock.
-        let Some(head) =
-            replica.filter(|replica| replica.is_head() && !replica.is_paused_by_merge())
-        else {
+        // A merge sets the clock (J4), and so do adopted records (L6).
+        let is_set = |head: &Replica| head.is_paused_by_merge() || head.awaits_suffix();
+        let Some(head) = replica.filter(|replica| replica.is_head() && !is_set(replica)) else {
             return;
         };
         let (view, is_waiting) = (head.read_view(), head.commit() < head.last());

@@ -108,17 +108,18 @@ impl World {
             if let Event::InSync { epoch, .. } = event {
                 self.oracle.in_sync.insert((*epoch, id));
             }
-            match event {
-                Event::Deleting if let Some(chain) = chain => self.oracle.on_deleting(id, chain),
-                Event::InSync { epoch, .. } if *epoch > Epoch::new(1) && !self.forks_expected => {
-                    let last = node.disk.durable();
-                    let start = node.disk.start();
-                    let disk = &node.disk;
-                    self.oracle.on_in_sync(id, *epoch, last, |seq, record| {
+            if let (Event::Deleting, Some(chain)) = (event, chain) {
+                self.oracle.on_deleting(id, chain);
+            }
+            if let Some(epoch) = node.complete_in(event)
+                && epoch > Epoch::new(1)
+                && !self.forks_expected
+            {
+                let (disk, start) = (&node.disk, node.disk.start());
+                self.oracle
+                    .on_in_sync(id, epoch, disk.durable(), |seq, record| {
                         seq <= start || disk.record(seq).is_none_or(|found| found == *record)
                     });
-                }
-                _ => {}
             }
         }
     }

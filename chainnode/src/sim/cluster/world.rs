@@ -294,7 +294,7 @@ impl World {
         }
         let responses = self.serve_transactions(n, out.transactions);
         for event in out.events {
-            if matches!(event, Event::InSync { .. }) {
+            if self.node(n).complete_in(&event).is_some() {
                 self.node(n).disk.is_restored = false;
             }
             let minor = matches!(

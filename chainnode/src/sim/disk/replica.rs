@@ -197,6 +197,11 @@ impl Disk {
         inputs
     }
 
+    /// Returns the position up to which the engine's state survives a crash.
+    pub(in crate::sim) const fn flushed_seq(&self) -> Seq {
+        self.flushed.progress.applied
+    }
+
     /// Returns true if the engine has no work.
     pub(in crate::sim) const fn is_idle(&self) -> bool {
         self.is_idle

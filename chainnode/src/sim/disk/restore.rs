@@ -2,18 +2,20 @@
 //!
 //! Nothing on such a disk reveals the fault. The chain is safe because other members know more: a
 //! member downstream of a complete one receives everything again before it counts (S2), and a disk
-//! in another node is not a member (C4). A forgotten epoch, or records that only the head had,
-//! cannot be recovered, so such a step marks the run invalid.
+//! in another node is not a member (C4). A head gets its records back from a successor that has
+//! restarted too (L6). A step that no peer can repair, such as a forgotten epoch, marks the run
+//! invalid.
 
 use std::collections::BTreeMap;
 
 use catena_proto::config::Member;
-use catena_proto::ids::{DiskId, NodeId, Seq, ShardId};
+use catena_proto::ids::{DiskId, Epoch, NodeId, Seq, ShardId};
 
 use super::log_device::LogDevice;
 use super::replica::Disk;
+use crate::replica::{Event, Replica};
 use crate::sim::cluster::shards::FIRST;
-use crate::sim::cluster::world::World;
+use crate::sim::cluster::world::{Node, World};
 
 /// A point-in-time copy of a node's disk.
 #[derive(Debug)]
@@ -21,6 +23,22 @@ pub(in crate::sim) struct Backup {
     disk: DiskId,
     device: LogDevice,
     shards: BTreeMap<ShardId, Disk>,
+}
+
+impl Node {
+    /// Returns the epoch whose committed records this replica must have after `event`, if any (S2).
+    /// A head with a restored disk must have them only once its successor has sent `Welcome` (L6).
+    pub(in crate::sim) fn complete_in(&self, event: &Event) -> Option<Epoch> {
+        let (replica, is_restored) = (self.replica.as_ref(), self.disk.is_restored);
+        match event {
+            Event::InSync { .. } if is_restored && replica.is_some_and(Replica::awaits_suffix) => {
+                None
+            }
+            Event::InSync { epoch, .. } => Some(*epoch),
+            Event::LinkUp { learner: false, .. } if is_restored => Some(replica?.chain()?.epoch),
+            _ => None,
+        }
+    }
 }
 
 impl World {
@@ -54,7 +72,8 @@ impl World {
         }
         self.each(|world| {
             let shard = world.shard();
-            if !world.can_restore(n, &backup) {
+            let must_be_down = world.successor_of_head(n);
+            if !world.can_restore(n, &backup) || must_be_down.is_some_and(|m| world.is_up(m)) {
                 let broken_rule = "L2: a restored disk loses data that no peer can repair";
                 world.invalid_step = world.invalid_step.or(Some(broken_rule));
             }
@@ -75,8 +94,8 @@ impl World {
         backup.is_some_and(|backup| self.can_restore(n, backup))
     }
 
-    /// Returns true if the backup has the newest epoch, and every upstream member is complete and
-    /// has the log that the backup lacks.
+    /// Returns true if the backup has the newest epoch, and every upstream member, or else the
+    /// successor, is complete and has the log that the backup lacks.
     fn can_restore(&self, n: u64, backup: &Backup) -> bool {
         let Some((chain, node)) = self.chain.as_ref().zip(self.nodes.get(&n)) else {
             return true;
@@ -100,7 +119,31 @@ impl World {
             Some(at) => &chain.members[..at],
             None => return knows && backup.disk == node.disk_id,
         };
-        knows && backup.disk == node.disk_id && !above.is_empty() && above.iter().all(has_it)
+        // L6: the successor returns only records that it has not applied, and only to a head whose
+        // log they continue.
+        let returns_it = |m: &Member| {
+            let flushed = self.nodes.get(&m.node.get()).map(|o| o.disk.flushed_seq());
+            let committed = self.oracle.committed.range(..=copy.durable()).next_back();
+            let is_prefix =
+                committed.is_none_or(|(seq, c)| copy.record(*seq) == Some(c.record.clone()));
+            has_it(m) && is_prefix && flushed.is_some_and(|flushed| flushed <= copy.durable())
+        };
+        let is_repairable = match above {
+            [] => chain.members.get(1).is_some_and(returns_it),
+            above => above.iter().all(has_it),
+        };
+        knows && backup.disk == node.disk_id && is_repairable
+    }
+
+    /// Returns the successor of node `n`, if `n` is the head of the current shard. It must restart
+    /// with a head whose disk is restored, or it would see the loss and fence both (L2).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn successor_of_head(&self, n: u64) -> Option<u64> {
+        match &self.chain.as_ref()?.members[..] {
+            [head, successor, ..] if head.node.get() == n => Some(successor.node.get()),
+            _ => None,
+        }
     }
 
     /// Returns true if a member's disk was restored and has not caught up with the upstream members

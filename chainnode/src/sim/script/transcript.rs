@@ -68,6 +68,10 @@ pub(in crate::sim) fn message(message: &Message) -> String {
             p.rows.len(),
             p.applied
         ),
+        Body::Suffix { groups, .. } => match groups.first().zip(groups.last()) {
+            Some((a, b)) => format!("Suffix records={}..{}", a.first, b.last),
+            None => "Suffix".to_owned(),
+        },
         Body::Unlink { link } => format!("Unlink link={}.{}", link.incarnation, link.no),
         Body::Transaction(sent) => {
             return format!("s{} {}", message.shard, transaction(&sent.body));
@@ -114,6 +118,7 @@ pub(in crate::sim) fn event(event: &Event) -> String {
         }
         Event::DebtsPaid { epoch } => format!("waits for no old lease in epoch {epoch}"),
         Event::LogCut { from, to } => format!("truncates its log from {from} to {to}"),
+        Event::LogExtended { from, to } => format!("extends its log from {from} to {to}"),
         Event::LinkUp { to, learner } => {
             format!(
                 "has a link to {to}{}",

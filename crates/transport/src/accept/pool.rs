@@ -119,8 +119,8 @@ impl Pool {
         }
     }
 
-    /// Closes an unauthenticated connection, a silent one first. Only if there is none does it close
-    /// the oldest idle connection, or else the oldest busy one. Never closes a peer's.
+    /// Closes an unauthenticated connection, a silent one first. Only if there is none does it
+    /// close the oldest idle connection, or else the oldest busy one. Never closes a peer's.
     fn evict(&self) {
         let members = self.members.lock();
         if members.evict_stranger() {

@@ -1,11 +1,12 @@
 //! Overwrites the header `:authority` in the input of an HTTP/2 connection.
 //!
-//! Some of etcd's Go clients send a URL there (3.4), or `#initially=[...]` (3.5.0). etcd ignores the
-//! header, but h2 resets a stream whose authority is malformed. No handler may read the header.
+//! Some of etcd's Go clients send a URL there (3.4), or `#initially=[...]` (3.5.0). etcd ignores
+//! the header, but h2 resets a stream whose authority is malformed. No handler may read the header.
 //!
 //! The value is overwritten in place, so nothing is buffered and frames keep their lengths. The
-//! replacement decodes to no more bytes than the original. The server's HPACK table therefore evicts
-//! no entry before the client's does, and every index stays valid (RFC 7541, sections 2.3 and 4).
+//! replacement decodes to no more bytes than the original. The server's HPACK table therefore
+//! evicts no entry before the client's does, and every index stays valid (RFC 7541, sections 2.3
+//! and 4).
 
 use std::io;
 use std::pin::Pin;

@@ -16,6 +16,8 @@ pub(in crate::sim) struct DiskFaultTargets {
     pub(in crate::sim) can_lose: BTreeSet<u64>,
     /// Nodes whose disk may be rolled back to its last backup.
     can_roll_back: BTreeSet<u64>,
+    /// Nodes that are the head of a chain with further members.
+    heads: BTreeSet<u64>,
     /// Pairs of nodes that may swap their disks.
     swap: Vec<(u64, u64)>,
 }
@@ -30,6 +32,7 @@ impl DiskFaultTargets {
             swap: pairs.collect(),
             can_roll_back: nodes.clone(),
             can_lose: nodes,
+            heads: BTreeSet::new(),
         };
         if world.masters.is_some() {
             // Masters trust a member's report, and could leave a rolled-back member as the only one
@@ -50,6 +53,9 @@ impl DiskFaultTargets {
                 targets
                     .can_roll_back
                     .retain(|n| is_settled && world.may_restore_disk(*n));
+                let heads = world.nodes.keys().copied();
+                let heads = heads.filter(|n| world.successor_of_head(*n).is_some());
+                targets.heads.extend(heads);
                 let may_swap = |(a, b): &(u64, u64)| is_settled && world.may_swap(*a, *b);
                 targets.swap.retain(may_swap);
             });
@@ -109,10 +115,14 @@ pub(in crate::sim) fn inject(
         Fault::OldDisk => {
             let old = running.iter().filter(|n| targets.can_roll_back.contains(n));
             let n = rng.pick(&old.copied().collect::<Vec<u64>>())?;
+            // A head is repaired only if its successor restarts too (L6), as after a power cut.
+            let up = world.nodes.keys().filter(|m| world.is_up(**m));
+            let crashed = up.filter(|m| **m == n || targets.heads.contains(&n));
+            let crashed = crashed.map(u64::to_string).collect::<Vec<_>>().join(",");
             vec![
-                format!("crash {n}"),
+                format!("crash {crashed}"),
                 format!("restore {n}"),
-                format!("restart {n}"),
+                format!("restart {crashed}"),
             ]
         }
         Fault::SwappedDisks => {

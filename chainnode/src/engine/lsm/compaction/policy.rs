@@ -1,7 +1,7 @@
 //! Compaction policy: which runs to merge, and the size of tables. Pure functions of sizes.
 
-/// Runs are merged when their total is this many times the largest. A byte is then rewritten at most
-/// once for each fivefold growth of the state.
+/// Runs are merged when their total is this many times the largest. A byte is then rewritten at
+/// most once for each fivefold growth of the state.
 const TIER_RATIO: u64 = 5;
 /// The number of runs above which runs are merged whatever their sizes, because a point read probes
 /// one filter for each run.

@@ -1,4 +1,5 @@
-//! The end of learners that do not become members: those that are useless, and those that are stuck.
+//! The end of learners that do not become members: those that are useless, and those that are
+//! stuck.
 //!
 //! A chain has one learner at a time, so one that never catches up keeps every spare out. It is
 //! replaced if a healthy node can take over, and is penalized so that it is not chosen again soon.
@@ -85,8 +86,9 @@ pub(crate) fn raise_alarms(round: &mut Round<'_>) {
     }
 }
 
-/// Returns the time for which a chain keeps a stuck learner at least. It doubles with each one that the
-/// chain has given up in a row, because the fault may be the tail's, and then no spare can do better.
+/// Returns the time for which a chain keeps a stuck learner at least. It doubles with each one that
+/// the chain has given up in a row, because the fault may be the tail's, and then no spare can do
+/// better.
 fn patience(round: &Round<'_>, shard: ShardId) -> Duration {
     let dropped = round
         .ledger

@@ -113,7 +113,8 @@ impl Faults {
         self.nodes.entry(node).or_default().push(fault);
     }
 
-    /// Adds the replicas that can never recover. Their nodes report this, so no peer has to confirm.
+    /// Adds the replicas that can never recover. Their nodes report this, so no peer has to
+    /// confirm.
     fn add_unrecoverable(&mut self, round: &Round<'_>) {
         for discrepancy in round.found {
             let (Discrepancy::WrongDisk { shard, node, .. }

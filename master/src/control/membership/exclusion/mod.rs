@@ -184,7 +184,8 @@ impl Decision<'_> {
             fault.is_none() && self.record.in_sync().contains(node)
         };
         let is_drastic = leaving > staying || (staying == 1 && self.leaving.iter().any(is_running));
-        // After an outage of power or of the whole network, the staying members are only the first back.
+        // After an outage of power or of the whole network, the staying members are only the first
+        // back.
         let subscribed_at = |node| match round.observed.node(node)?.subscription {
             Subscription::Connected { since } => Some(since),
             Subscription::Broken { .. } => None,
@@ -206,7 +207,8 @@ impl Decision<'_> {
     /// the chain would stay blocked, and have fewer members to choose from.
     fn is_confirmed(&self, round: &Round<'_>) -> bool {
         let (picture, began) = (&round.reachability, self.network_faults().max());
-        // The same fault may have cut a member off from the leader, so an older report proves nothing.
+        // The same fault may have cut a member off from the leader, so an older report proves
+        // nothing.
         let confirms = |node: &NodeId| {
             let has_lost =
                 |(other, _): &(NodeId, _)| round.receives_from(*node, *other) == Some(false);

@@ -39,7 +39,8 @@ pub(crate) fn raise_alarms(round: &mut Round<'_>) {
     }
 }
 
-/// Returns the members that are stalled or due for eviction, each with the chains that can spare it.
+/// Returns the members that are stalled or due for eviction, each with the chains that can spare
+/// it.
 pub(crate) fn faults<'a>(round: &'a Round<'_>) -> impl Iterator<Item = (NodeId, Fault)> + 'a {
     round.found.iter().filter_map(|slow| {
         let Discrepancy::Slow { node, .. } = *slow else {
@@ -74,8 +75,8 @@ pub(crate) fn faults<'a>(round: &'a Round<'_>) -> impl Iterator<Item = (NodeId, 
     })
 }
 
-/// Returns a move for a slow member whose chain cannot evict it first: it is too short, or the member
-/// stands between two that cannot reach each other.
+/// Returns a move for a slow member whose chain cannot evict it first: it is too short, or the
+/// member stands between two that cannot reach each other.
 pub(in crate::control) fn replacement(round: &Round<'_>, node: NodeId) -> Option<RebalanceStep> {
     let wanted = round.desired.replicas_wanted();
     if !may_evict(round, node) {
