@@ -75,12 +75,12 @@ impl Replica {
         if !self.down.contains(from, link) {
             return;
         }
-        if let Some(up) = &self.up {
+        if let Some(up) = self.up.as_ref().filter(|up| up.wants_suffix()) {
             // A member takes records only from its predecessor, so these go up to the head first.
             let link = up.link();
             self.send(up.peer(), Body::Suffix { link, groups }, out);
         } else if !self.awaits_suffix() {
-            // A new `Hello` withdraws the request.
+            // A new `Hello` withdraws the request, one link at a time.
             self.down.close(from, link);
         } else if groups
             .first()
@@ -121,9 +121,35 @@ impl Replica {
             group.origin.epoch != self.epoch()
                 && (group.seal().is_some() || group.split().is_some())
         };
-        group.check().is_ok()
+        // D1: a full log could not make the records durable, and no member would serve reads.
+        !self.shortages.log_full
+            && group.check().is_ok()
             && group.first == self.log.last().next()
             && self.can_follow(group)
             && !may_be_outdated()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::ids::Seq;
+
+    use crate::replica::Input;
+    use crate::sim::{World, execute};
+
+    #[test]
+    fn a_head_adopts_records_unless_its_log_is_full() {
+        for (is_log_full, last) in [(false, 1), (true, 0)] {
+            let mut world = World::default();
+            let script = "nodes 1,2; chain 1,2; at 1 put k v; deliver 1->2 all; crash 1; restart 1";
+            for line in script.split("; ") {
+                execute(&mut world, line).expect("a valid command");
+            }
+            world.step(1, Input::LogFull(is_log_full));
+            execute(&mut world, "run 300").expect("a valid command");
+            let head = world.nodes[&1].replica.as_ref().expect("the node runs");
+            assert_eq!(head.last(), Seq::new(last));
+            assert!(head.status(world.now).serving_reads);
+        }
     }
 }
