@@ -134,7 +134,10 @@ async fn timeout_fails_a_read_and_makes_a_sent_write_unknown() {
         matches!(write, Error::Unknown(Cause::TimedOut { .. })),
         "{write}"
     );
-    cluster.world().node(1).default_fault = Some(refuse(Reason::NotReady));
+    // This delay allows one retry, which has half of the timeout for its response.
+    let delay = short_timeout().timeout / 2;
+    let not_ready = Refusal::new(Reason::NotReady, "on purpose").retry_after(delay);
+    cluster.world().node(1).default_fault = Some(Fault::Refuse(not_ready));
     let write = client.put("n", "1").await.expect_err("not ready");
     assert!(
         matches!(write, Error::Failed(Cause::NotReady(_))),
@@ -474,7 +477,12 @@ async fn snapshot_scan_fails_on_nodes_that_ignore_the_option() {
     let cluster = Cluster::start(2, &[]);
     let client = warm_client(&cluster, short_timeout()).await;
     cluster.world().is_old = true;
-    let row = client.scan(ScanRange::all().snapshot()).next().await;
+    // The last retry may start too late for its response.
+    let row = catena_testkit::eventually_some("a response", async || {
+        let row = client.scan(ScanRange::all().snapshot()).next().await;
+        (!matches!(row, Err(Error::Failed(Cause::TimedOut { .. })))).then_some(row)
+    })
+    .await;
     let is_refused = matches!(row, Err(Error::Failed(Cause::NotReady(_))));
     assert!(is_refused, "{row:?}");
     let row = client.scan(ScanRange::all()).next().await;

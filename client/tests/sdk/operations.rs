@@ -200,7 +200,9 @@ async fn a_new_client_learns_the_other_shards_when_a_reverse_scan_needs_them() {
     assert_eq!(other.chains().len(), 3);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+// One thread runs all ready tasks before the pipe's. With more threads, a frame holds whatever is
+// queued when the operating system runs the pipe's thread.
+#[tokio::test]
 async fn requests_of_many_tasks_share_frames() {
     let cluster = Cluster::start(1, &[]);
     let client = cluster.client(Options::default()).await;
@@ -221,7 +223,7 @@ async fn requests_of_many_tasks_share_frames() {
     let mut world = cluster.world();
     let node = world.node(1);
     assert_eq!(node.reads, 6400);
-    assert!(node.frames * 4 < node.reads, "{} frames", node.frames);
+    assert!(node.frames * 32 < node.reads, "{} frames", node.frames);
 }
 
 #[tokio::test]

@@ -34,6 +34,16 @@ impl Reader {
         }
     }
 
+    /// Returns the code of the next error other than a timeout, which hides the refusal if the last
+    /// retry starts just before the deadline.
+    async fn refusal(&mut self) -> &'static str {
+        catena_testkit::eventually_some("a refusal", async || {
+            let error = self.scan.next_page().await.expect_err("every node refuses");
+            (!matches!(error.cause(), Cause::TimedOut { .. })).then(|| error.code())
+        })
+        .await
+    }
+
     /// Reads to the end without an error, and checks that it has the first `count` keys once.
     async fn finish(mut self, count: usize) {
         let mut step = "page";
@@ -72,7 +82,7 @@ async fn a_shard_that_cannot_be_opened_does_not_interrupt_the_one_before() {
     let (cluster, mut reader) = start(ScanRange::all(), 900).await;
     assert_eq!([reader.step().await, reader.step().await], ["page"; 2]);
     cluster.world().refuse_all(Some(Reason::Interrupted));
-    assert_eq!(reader.step().await, "unreachable");
+    assert_eq!(reader.refusal().await, "unreachable");
     cluster.world().refuse_all(None);
     reader.finish(40).await;
 }
@@ -85,7 +95,7 @@ async fn a_lost_snapshot_is_reported_once_and_its_rows_do_not_count_toward_the_l
     assert_eq!(reader.step().await, "page");
     assert_eq!(reader.step().await, "interrupted");
     cluster.world().refuse_all(Some(Reason::Interrupted));
-    assert_eq!(reader.step().await, "unreachable");
+    assert_eq!(reader.refusal().await, "unreachable");
     cluster.world().refuse_all(None);
     reader.finish(35).await;
 }
