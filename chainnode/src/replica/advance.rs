@@ -17,7 +17,9 @@ impl Replica {
         // replica in sync, which can commit records, which can fork a child and release replies.
         self.update_pause();
         self.advance_deletion(out);
-        self.advance_lease_waits(now, out);
+        let epoch = self.epoch();
+        self.lease_waits
+            .advance(now, epoch, &mut self.meta, &mut self.timers, out);
         self.advance_in_sync(out);
         self.advance_suffix();
         self.advance_commit();

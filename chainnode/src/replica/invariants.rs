@@ -2,7 +2,6 @@
 //! constant time.
 
 use super::Replica;
-use super::epoch::deletion::Deletion;
 
 impl Replica {
     /// Asserts the invariants that must hold between steps.
@@ -37,7 +36,7 @@ impl Replica {
             "flushed is a prefix of applied"
         );
         assert!(
-            self.deletion == Deletion::None || (self.state.is_invalid() && !self.sync.is_in_sync()),
+            !self.deletion.has_begun() || (self.state.is_invalid() && !self.sync.is_in_sync()),
             "M5: a deleted replica returns only by a state transfer or a recovery"
         );
         if self.sync.is_in_sync() {

@@ -47,7 +47,7 @@ use catena_proto::message::{Body, Message};
 use catena_proto::time::Mono;
 
 use self::epoch::announcements::Announcements;
-use self::epoch::deletion::Deletion;
+use self::epoch::deletion_state::Deletion;
 use self::epoch::in_force::InForce;
 use self::epoch::lease_wait::LeaseWaits;
 use self::epoch::rounds::Rounds;
@@ -193,7 +193,7 @@ impl Replica {
             }
             Input::Applied { applied, flushed } => self.on_applied(applied, flushed, out),
             Input::PageApplied {
-                page_no: epoch::deletion::FLUSH_CHUNK_NO,
+                page_no: epoch::deletion_state::FLUSH_CHUNK_NO,
             } => self.on_wipe_flushed(out),
             Input::PageApplied { page_no } => self.on_page_applied(now, page_no, out),
             Input::LogRead { link, groups } => self.on_log_read(link, groups, out),
@@ -249,7 +249,7 @@ impl Replica {
         }
         if epoch != self.epoch() {
             // C3: refuse, and send our config. The side with the older epoch learns the newer one.
-            return self.refuse(now, from, out);
+            return self.announcements.refuse(now, from, &self.config, out);
         }
         if let Body::Announce { reply_wanted } = body {
             return self.on_announce(from, reply_wanted, out);

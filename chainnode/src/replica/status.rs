@@ -196,7 +196,7 @@ impl Replica {
         if !self.lease_waits.is_empty() {
             return "waiting for leases of an older epoch to expire (rule R3)".into();
         }
-        if self.awaits_fork() && self.chosen_in(chain).is_some() {
+        if self.awaits_fork() && self.id.chosen_in(chain).is_some() {
             return format!(
                 "waiting for its rows from the shard that it was split from (rule P8): see \
                  `catena why chain/{}`",
@@ -206,7 +206,7 @@ impl Replica {
         if self.awaits_fork() {
             return "waiting for the split to commit in the parent shard (rule P4)".into();
         }
-        if self.is_head() && self.state.is_invalid() && self.chosen_in(chain).is_none() {
+        if self.is_head() && self.state.is_invalid() && self.id.chosen_in(chain).is_none() {
             return format!(
                 "its data is not of the chain's history, and it has no predecessor to copy from \
                  (rule M3): see `catena why chain/{}`",

@@ -5,7 +5,11 @@ use std::time::Duration;
 
 use catena_proto::ids::{Epoch, NodeId};
 use catena_proto::limits;
+use catena_proto::message::{Body, Message};
 use catena_proto::time::Mono;
+
+use super::in_force::InForce;
+use crate::replica::{Outputs, Send};
 
 /// Minimum interval between two `Refuse` messages to one peer for the same epoch.
 const REFUSE_EVERY: Duration = Duration::from_millis(20);
@@ -64,18 +68,27 @@ impl Announcements {
         known.filter_map(move |(peer, known)| (*known >= epoch).then_some(*peer))
     }
 
-    /// Returns true if `peer` may get a `Refuse` for `epoch` now, and counts it as sent.
-    pub(in crate::replica) fn admit_refusal(
+    /// C3: sends the config in force to a peer that is in another epoch.
+    pub(in crate::replica) fn refuse(
         &mut self,
         now: Mono,
-        peer: NodeId,
-        epoch: Epoch,
-    ) -> bool {
+        to: NodeId,
+        config: &InForce,
+        out: &mut Outputs,
+    ) {
+        let Some(chain) = config.chain() else { return };
+        let epoch = chain.epoch;
+        // A peer in another epoch may have many frames in flight, and one config serves for all.
         let is_recent = |&(last, at): &(Epoch, Mono)| last == epoch && now.since(at) < REFUSE_EVERY;
-        if self.refused.get(&peer).is_some_and(is_recent) {
-            return false;
+        if self.refused.get(&to).is_some_and(is_recent) {
+            return;
         }
-        self.refused.insert(peer, (epoch, now));
-        true
+        self.refused.insert(to, (epoch, now));
+        let message = Message {
+            shard: chain.shard,
+            epoch,
+            body: Body::Refuse(Box::new(chain.clone())),
+        };
+        out.send.push(Send { to, message });
     }
 }

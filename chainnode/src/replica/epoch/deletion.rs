@@ -11,59 +11,10 @@ use catena_proto::ids::{Epoch, Seq};
 use catena_proto::record::ORIGIN_NONE;
 
 use crate::replica::link::catch_up::CatchUp;
-use crate::replica::log::descent::Descent;
 use crate::replica::log::positions::Positions;
 use crate::replica::session::sessions::Sessions;
 use crate::replica::transaction::table::Table;
-use crate::replica::{Apply, Event, Mutant, Outputs, Recovered, Replica, StateProgress};
-
-/// The chunk number reserved for the empty chunk that makes the engine flush a wipe. No state
-/// transfer has this many chunks.
-pub(in crate::replica) const FLUSH_CHUNK_NO: u64 = u64::MAX;
-
-/// Progress of a deletion.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::replica) enum Deletion {
-    /// No deletion was ordered, or a state transfer has begun since.
-    None,
-    /// The replica waits for the record in its metadata to become durable.
-    Recorded,
-    /// The log reset and the engine wipe have been requested.
-    Done,
-    /// The replica waits for the wipe to become durable, because a recovery chose it or because it
-    /// is an orphan whose keys another replica is about to write.
-    Flushing,
-}
-
-impl Deletion {
-    /// Returns the progress of a deletion at a start. A crash may have left any part of the data.
-    pub(in crate::replica) fn at_start(recovered: &Recovered, is_orphan: bool) -> Self {
-        if recovered
-            .meta
-            .as_ref()
-            .is_none_or(|meta| meta.descent() != Descent::Deleted)
-        {
-            return Self::None;
-        }
-        // Once an orphan's wipe is durable, its keys may hold the rows of another replica.
-        let is_empty = recovered.state == StateProgress::default()
-            && (is_orphan || (recovered.log_end == Seq::ZERO && recovered.damage.is_none()));
-        if is_empty { Self::Done } else { Self::Recorded }
-    }
-
-    /// Asks the engine to flush the wipe, by an empty chunk.
-    fn flush_wipe(&mut self, out: &mut Outputs) {
-        *self = Self::Flushing;
-        out.apply.push(Apply::Page {
-            rows: Vec::new(),
-            sessions: None,
-            transactions: Vec::new(),
-            dependencies: Vec::new(),
-            progress: Box::default(),
-            page_no: FLUSH_CHUNK_NO,
-        });
-    }
-}
+use crate::replica::{Event, Mutant, Outputs, Replica, StateProgress};
 
 impl Replica {
     /// Begins a deletion, unless the replica has changed since the master allowed it for `epoch`.
@@ -81,7 +32,7 @@ impl Replica {
             || self.has_mutant(Mutant::DeletionOfAnyEpoch);
         let is_outside = chain.position(self.id.node).is_none() && !self.learner.is_wanted();
         // A fenced replica is evidence, and a member or learner would catch up from its own log.
-        if !is_current || !is_outside || self.is_fenced() || self.deletion != Deletion::None {
+        if !is_current || !is_outside || self.is_fenced() || self.deletion.has_begun() {
             return;
         }
         // If the wipe must wait, nothing is recorded: the master repeats its permission.
@@ -93,23 +44,14 @@ impl Replica {
 
     /// Begins to delete an orphan's data, because its keys are about to be replaced.
     pub(in crate::replica) fn on_evict(&mut self, out: &mut Outputs) {
-        if self.orphaned_rows().is_some() && self.deletion == Deletion::None {
+        if self.orphaned_rows().is_some() && !self.deletion.has_begun() {
             self.record_deletion(out);
         }
     }
 
     pub(in crate::replica) fn record_deletion(&mut self, out: &mut Outputs) {
         self.up = None;
-        self.state.invalidate();
-        self.deletion = Deletion::Recorded;
-        self.meta.change(out, |meta| {
-            meta.synced_for = None;
-            meta.set_descent(Descent::Deleted);
-            meta.inherited = Seq::ZERO;
-            // The log that these forks and this merge refer to is about to be reset.
-            meta.forks.clear();
-            meta.merged = None;
-        });
+        self.deletion.record(&mut self.state, &mut self.meta, out);
     }
 
     /// Runs the next step of a deletion, once the metadata is durable.
@@ -119,7 +61,7 @@ impl Replica {
         if !self.meta.is_all_durable() {
             return;
         }
-        if self.deletion == Deletion::Recorded && self.prepare_wipe(out) {
+        if self.deletion.awaits_wipe() && self.prepare_wipe(out) {
             self.drop_data(out);
             // P9: another replica is about to write these keys, and waits until no crash can bring
             // the old rows back.
@@ -127,17 +69,16 @@ impl Replica {
                 self.deletion.flush_wipe(out);
             }
         }
-        let deletion = self.deletion;
-        match deletion {
-            Deletion::None if self.must_start_empty() && self.prepare_wipe(out) => {
-                self.record_deletion(out);
-            }
-            Deletion::Done if self.must_start_empty() && self.prepare_wipe(out) => {
-                // A crash can undo a wipe of rows that no progress entry accounts for.
-                out.apply.push(Apply::Wipe);
-                self.deletion.flush_wipe(out);
-            }
-            _ => {}
+        let is_idle = !self.deletion.has_begun() || self.deletion.is_done();
+        if !(is_idle && self.must_start_empty() && self.prepare_wipe(out)) {
+            return;
+        }
+        if self.deletion.is_done() {
+            // A crash can undo a wipe of rows that no progress entry accounts for.
+            self.deletion.wipe(out);
+            self.deletion.flush_wipe(out);
+        } else {
+            self.record_deletion(out);
         }
     }
 
@@ -146,7 +87,7 @@ impl Replica {
         self.meta.newest().is_some_and(|meta| {
             !meta.has_chain_history()
                 && meta.chain.epoch == self.epoch()
-                && self.chosen_in(&meta.chain).is_some()
+                && self.id.chosen_in(&meta.chain).is_some()
                 && !self.has_complete_state()
         })
     }
@@ -154,14 +95,11 @@ impl Replica {
     /// Handles the flush of a wipe (M3). No crash can bring the old state back any more, so a
     /// replica that a recovery chose now continues the shard empty.
     pub(in crate::replica) fn on_wipe_flushed(&mut self, out: &mut Outputs) {
-        if self.deletion != Deletion::Flushing {
-            return;
-        }
-        self.deletion = Deletion::Done;
-        if self.must_start_empty()
+        if self.deletion.on_flushed()
+            && self.must_start_empty()
             && let Some(mut meta) = self.meta.newest().cloned()
         {
-            self.deletion = Deletion::None;
+            self.deletion.end();
             // S2: the barrier of this epoch was set for the log that has just been discarded.
             self.sync.set_barrier(Some(Seq::ZERO));
             // It has none of the rows that were split off since its deletion.
@@ -172,9 +110,8 @@ impl Replica {
     }
 
     fn drop_data(&mut self, out: &mut Outputs) {
-        self.deletion = Deletion::Done;
         self.reset_log(Seq::ZERO, ORIGIN_NONE, out);
-        out.apply.push(Apply::Wipe);
+        self.deletion.wipe(out);
         self.positions = Positions::flushed_at(Seq::ZERO);
         self.state.replace(StateProgress::default());
         self.sessions = Sessions::new(Vec::new());
@@ -186,7 +123,7 @@ impl Replica {
     /// and metrics omit such a replica.
     #[must_use]
     pub fn is_deleted(&self) -> bool {
-        (self.deletion == Deletion::Done && !self.learner.is_wanted() && self.role().is_none())
+        (self.deletion.is_done() && !self.learner.is_wanted() && self.role().is_none())
             || self.is_void()
     }
 }

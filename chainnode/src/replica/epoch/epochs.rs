@@ -1,17 +1,14 @@
-//! Epoch changes: accepting chain configs, announcing them to peers, waiting for old leases, and
-//! fencing (rules C, R3, R4).
+//! Epoch changes: accepting chain configs, entering their epochs, and fencing (rules C, M3, R3,
+//! R4).
 
-use catena_proto::config::{
-    Acceptance, ChainConfig, ChainPhase, ConfigError, Member, accept_chain,
-};
+use catena_proto::config::{Acceptance, ChainConfig, ChainPhase, ConfigError, accept_chain};
 use catena_proto::ids::{Epoch, NodeId, Seq};
 use catena_proto::message::Body;
 use catena_proto::time::Mono;
 
-use super::deletion::Deletion;
 use super::lease::Lease;
 use crate::replica::log::descent::Descent;
-use crate::replica::{Event, Handover, Meta, Mutant, Outputs, Replica, Timer};
+use crate::replica::{Event, Handover, Meta, Mutant, Outputs, Replica};
 
 impl Replica {
     /// Checks an offered chain config against rules C1 and C2, and persists it if it is newer.
@@ -72,7 +69,7 @@ impl Replica {
                 };
                 self.diverge_if_range_undone(&mut meta);
                 self.apply_recovery(&mut meta, out);
-                self.invalidate_superseded_data(&mut meta);
+                self.state.invalidate_if_superseded(&mut meta);
                 // C1: the config comes into force only once this write is durable. Otherwise a
                 // restart could return to an epoch after the replica has announced a newer one.
                 self.meta.persist(meta, out);
@@ -98,7 +95,7 @@ impl Replica {
     /// missed the recovery or was not chosen holds an abandoned history and needs a state transfer.
     /// A chosen member without a complete state starts empty instead: see `advance_deletion`.
     pub(in crate::replica) fn apply_recovery(&mut self, meta: &mut Meta, out: &mut Outputs) {
-        if let Some(member) = self.chosen_in(&meta.chain)
+        if let Some(member) = self.id.chosen_in(&meta.chain)
             && meta.descent() != Descent::AwaitsFork
             && !self.lacks_rows(meta)
             && self.has_consistent_state()
@@ -112,65 +109,6 @@ impl Replica {
             if let Some(evidence) = meta.fenced.take() {
                 out.events.push(Event::Unfenced { evidence });
             }
-        }
-    }
-
-    /// Returns this replica's entry if `chain` is a recovery that chooses it (M3).
-    pub(in crate::replica) fn chosen_in(&self, chain: &ChainConfig) -> Option<Member> {
-        let is_own = |member: &Member| member.node == self.id.node && member.disk == self.id.disk;
-        chain.recovered_member().copied().filter(is_own)
-    }
-
-    /// Returns true if the replica has a consistent state of all keys in its config.
-    pub(in crate::replica) fn has_complete_state(&self) -> bool {
-        self.has_consistent_state() && self.meta.newest().is_none_or(|meta| !self.lacks_rows(meta))
-    }
-
-    /// Returns true if log and state are a consistent copy of some history, however old or short.
-    pub(crate) fn has_consistent_state(&self) -> bool {
-        let state = self.state.progress();
-        let lacks_origin = state.applied > Seq::ZERO && state.applied_origin.is_none();
-        // A transferred state is complete once the log has reached its newest row.
-        self.deletion == Deletion::None
-            && self
-                .meta
-                .newest()
-                .is_none_or(|meta| !matches!(meta.descent(), Descent::AwaitsFork | Descent::Merged))
-            && state.scan.is_none()
-            && state.merge_until <= self.log.last()
-            && !(self.state.is_invalid() && lacks_origin)
-    }
-
-    /// Records, after a complete state transfer, that log and state now belong to the history of
-    /// the chain's latest operator recovery (M3).
-    pub(in crate::replica) fn adopt_recovery(&mut self, out: &mut Outputs) {
-        if let Some(recovered) = self.chain().map(|chain| chain.recovered) {
-            let end = self.chain().and_then(|chain| chain.range.end.clone());
-            self.meta.change(out, |meta| {
-                meta.set_descent(Descent::Recovery(recovered));
-                // P9: the transfer has brought the keys back that the replica had given up.
-                if meta.lacks_keys() {
-                    meta.data_end = end;
-                    if meta.lacks_keys() {
-                        meta.set_descent(Descent::Diverged);
-                    }
-                }
-            });
-            if self.meta.newest().is_some_and(Meta::lacks_keys) {
-                self.state.invalidate();
-            }
-        }
-    }
-
-    /// M3: invalidates log and state from before a recovery that chose another member.
-    pub(in crate::replica) fn invalidate_superseded_data(&mut self, meta: &mut Meta) {
-        if !meta.has_chain_history() {
-            // M3: the same positions may hold other records in the recovered history, so this log
-            // cannot be continued, however long it is.
-            meta.synced_for = None;
-            // The evidence for the fence concerns data that is now abandoned.
-            meta.fenced = None;
-            self.state.invalidate();
         }
     }
 
@@ -340,17 +278,6 @@ impl Replica {
         }
     }
 
-    /// C3: sends our config to a peer that is in another epoch.
-    pub(in crate::replica) fn refuse(&mut self, now: Mono, to: NodeId, out: &mut Outputs) {
-        let Some(chain) = self.chain().cloned() else {
-            return;
-        };
-        // A peer in another epoch may have many frames in flight, and one config serves for all.
-        if self.announcements.admit_refusal(now, to, chain.epoch) {
-            self.send(to, Body::Refuse(Box::new(chain)), out);
-        }
-    }
-
     /// C3: adopts the peer's config unless it is older; otherwise responds with ours.
     pub(in crate::replica) fn on_refuse(
         &mut self,
@@ -363,32 +290,7 @@ impl Replica {
         if chain.epoch >= self.epoch() {
             self.on_config(now, chain, out);
         } else {
-            self.refuse(now, from, out);
-        }
-    }
-
-    /// R3: drops expired lease waits. Once none is left, persists that in `Meta::paid`.
-    pub(in crate::replica) fn advance_lease_waits(&mut self, now: Mono, out: &mut Outputs) {
-        self.lease_waits.expire(now);
-        if !self.lease_waits.is_empty() {
-            if let Some(at) = self.lease_waits.next_end() {
-                self.timers.arm(Timer::Debt, at, out);
-            }
-            return;
-        }
-        let epoch = self.epoch();
-        // Only for the current epoch: a newer one that is being persisted has its own lease waits.
-        let pending = self
-            .meta
-            .newest()
-            .is_some_and(|meta| meta.chain.epoch != epoch);
-        if epoch > Epoch::ZERO
-            && !pending
-            && self.meta.newest().is_some_and(|meta| meta.paid != epoch)
-        {
-            // R4: a restart in this epoch then needs no lease wait.
-            self.meta.change(out, |meta| meta.paid = epoch);
-            out.events.push(Event::DebtsPaid { epoch });
+            self.announcements.refuse(now, from, &self.config, out);
         }
     }
 
@@ -406,15 +308,5 @@ impl Replica {
         self.sync.leave();
         self.interrupt_waiters(out);
         out.events.push(Event::Fenced { evidence });
-    }
-
-    /// Marks the replica unsynced. It serves no reads and no follower until a peer has repaired it
-    /// (S1).
-    pub(in crate::replica) fn lose_sync(&mut self, out: &mut Outputs) {
-        self.sync.leave();
-        self.meta.change(out, |meta| {
-            (meta.synced_for, meta.inherited) = (None, Seq::ZERO);
-        });
-        self.meta.revoke_sync();
     }
 }

@@ -9,8 +9,10 @@ use catena_proto::ids::{Epoch, NodeId};
 use catena_proto::time::Mono;
 
 use super::promises::Promises;
-use crate::replica::Mutant;
+use crate::replica::log::meta_writes::MetaWrites;
 use crate::replica::mutant::ActiveMutant;
+use crate::replica::timers::Timers;
+use crate::replica::{Event, Meta, Mutant, Outputs, Timer};
 
 /// The peers whose old leases may still be valid, each with its deadline.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -74,8 +76,30 @@ impl LeaseWaits {
         self.waits.retain(|(node, _)| *node != peer);
     }
 
+    /// R3: drops expired waits. Once none is left in `epoch`, persists that in `Meta::paid`.
+    pub(in crate::replica) fn advance(
+        &mut self,
+        now: Mono,
+        epoch: Epoch,
+        meta: &mut MetaWrites,
+        timers: &mut Timers,
+        out: &mut Outputs,
+    ) {
+        self.expire(now);
+        if let Some(at) = self.next_end() {
+            return timers.arm(Timer::Debt, at, out);
+        }
+        // Only for the current epoch: a newer one that is being persisted has its own lease waits.
+        let is_unmarked = |meta: &Meta| meta.chain.epoch == epoch && meta.paid != epoch;
+        if epoch > Epoch::ZERO && meta.newest().is_some_and(is_unmarked) {
+            // R4: a restart in this epoch then needs no lease wait.
+            meta.change(out, |meta| meta.paid = epoch);
+            out.events.push(Event::DebtsPaid { epoch });
+        }
+    }
+
     /// Drops the waits whose deadline has passed.
-    pub(in crate::replica) fn expire(&mut self, now: Mono) {
+    fn expire(&mut self, now: Mono) {
         self.waits.retain(|(_, until)| *until > now);
         if self.unknown_peers_until <= now {
             self.unknown_peers_until = Mono::ZERO;

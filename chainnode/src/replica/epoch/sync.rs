@@ -3,6 +3,9 @@
 use catena_proto::ids::Seq;
 use catena_proto::time::Mono;
 
+use crate::replica::Outputs;
+use crate::replica::log::meta_writes::MetaWrites;
+
 #[derive(Clone, Debug, Default)]
 pub(in crate::replica) struct SyncState {
     /// The log position that must be durable before the replica is in sync, and committed before it
@@ -59,6 +62,16 @@ impl SyncState {
 
     pub(in crate::replica) const fn leave(&mut self) {
         self.is_in_sync = false;
+    }
+
+    /// Marks the replica unsynced. It serves no reads and no follower until a peer has repaired it
+    /// (S1).
+    pub(in crate::replica) fn revoke(&mut self, meta: &mut MetaWrites, out: &mut Outputs) {
+        self.leave();
+        meta.change(out, |meta| {
+            (meta.synced_for, meta.inherited) = (None, Seq::ZERO);
+        });
+        meta.revoke_sync();
     }
 
     /// Leaves an epoch at `now`. Peers that learn of the next one stop waiting for our old lease.

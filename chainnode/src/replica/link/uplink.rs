@@ -8,7 +8,6 @@ use catena_proto::time::Mono;
 use super::handshake::LogMatch;
 use super::receiver::UpLink;
 use super::state_transfer::{Chunk, Transfer, Written};
-use crate::replica::epoch::deletion::Deletion;
 use crate::replica::log::clock::LogClock;
 use crate::replica::log::engine_state::EngineState;
 use crate::replica::log::positions::Positions;
@@ -251,12 +250,12 @@ impl Replica {
     fn reset_for_transfer(&mut self, now: Mono, page: &StatePage, out: &mut Outputs) {
         // S1: the metadata is written before the reset, so no crash leaves an emptied log marked
         // synced.
-        self.lose_sync(out);
+        self.sync.revoke(&mut self.meta, out);
         self.learner.on_transfer();
         // The positions of the new log may belong to other records.
         self.meta
             .change(out, |meta| (meta.forks, meta.merged) = Default::default());
-        self.deletion = Deletion::None;
+        self.deletion.end();
         self.reset_log(page.applied, page.applied_origin, out);
         out.apply.push(Apply::Wipe);
         // M4: the chunks bypass the log, so they survive a crash only after the engine's
@@ -293,9 +292,9 @@ impl Replica {
             Some(Written::NotLast) => self.request_chunk(now, out),
             Some(Written::Last) => {
                 // The rest comes from the log, which needs a new handshake with the source.
-                self.state.finish_transfer();
+                self.state
+                    .finish_transfer(self.config.chain(), &mut self.meta, out);
                 self.up = None;
-                self.adopt_recovery(out);
                 self.send(peer, Body::Unlink { link }, out);
                 out.events.push(Event::Scan { done: true });
             }

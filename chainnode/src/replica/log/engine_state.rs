@@ -1,8 +1,11 @@
 //! A replica's knowledge of its state in the engine.
 
+use catena_proto::config::ChainConfig;
 use catena_proto::ids::{Origin, Seq};
 
-use crate::replica::{StateProgress, TransferCursor};
+use super::descent::Descent;
+use super::meta_writes::MetaWrites;
+use crate::replica::{Meta, Outputs, StateProgress, TransferCursor};
 
 /// The position of the state, and whether it can be used.
 #[derive(Clone, Debug)]
@@ -54,6 +57,18 @@ impl EngineState {
         self.is_invalid = true;
     }
 
+    /// M3: invalidates log and state from before a recovery that chose another member.
+    pub(in crate::replica) fn invalidate_if_superseded(&mut self, meta: &mut Meta) {
+        if !meta.has_chain_history() {
+            // M3: the same positions may hold other records in the recovered history, so this log
+            // cannot be continued, however long it is.
+            meta.synced_for = None;
+            // The evidence for the fence concerns data that is now abandoned.
+            meta.fenced = None;
+            self.invalidate();
+        }
+    }
+
     /// M3: accepts the state as it is, because a recovery has chosen this replica.
     pub(in crate::replica) const fn accept(&mut self) {
         self.is_invalid = false;
@@ -80,8 +95,28 @@ impl EngineState {
         self.progress.scan = Some(cursor);
     }
 
-    /// Records that the engine has written the last chunk.
-    pub(in crate::replica) fn finish_transfer(&mut self) {
+    /// Records that the engine has written the last chunk. Log and state now belong to the history
+    /// of the latest recovery of `chain` (M3).
+    pub(in crate::replica) fn finish_transfer(
+        &mut self,
+        chain: Option<&ChainConfig>,
+        meta: &mut MetaWrites,
+        out: &mut Outputs,
+    ) {
         self.progress.scan = None;
+        let Some(chain) = chain else { return };
+        meta.change(out, |meta| {
+            meta.set_descent(Descent::Recovery(chain.recovered));
+            // P9: the transfer has brought the keys back that the replica had given up.
+            if meta.lacks_keys() {
+                meta.data_end.clone_from(&chain.range.end);
+                if meta.lacks_keys() {
+                    meta.set_descent(Descent::Diverged);
+                }
+            }
+        });
+        if meta.newest().is_some_and(Meta::lacks_keys) {
+            self.invalidate();
+        }
     }
 }

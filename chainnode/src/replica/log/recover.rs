@@ -15,7 +15,7 @@ use super::pins::LogPins;
 use super::positions::Positions;
 use super::window::{self as log, LogWindow, Origins};
 use crate::replica::epoch::announcements::Announcements;
-use crate::replica::epoch::deletion::Deletion;
+use crate::replica::epoch::deletion_state::Deletion;
 use crate::replica::epoch::in_force::InForce;
 use crate::replica::epoch::lease_wait::LeaseWaits;
 use crate::replica::epoch::promises::Promises;
@@ -166,7 +166,7 @@ impl Replica {
             replica.splits = Splits::new(startup.foreign);
         }
         if let Some(fork) = fork {
-            if !is_continued && replica.deletion == Deletion::None {
+            if !is_continued && !replica.deletion.has_begun() {
                 // M3: the log may be of a later recovery than the rows that replace it.
                 let descent = replica.descent_of(&fork);
                 replica.meta.change(out, |meta| meta.set_descent(descent));
@@ -175,15 +175,15 @@ impl Replica {
         }
         // After an interrupted deletion, log and state need not match.
         if is_retired {
-            replica.deletion = Deletion::None;
+            replica.deletion.end();
             replica.open_retired_log(recovered, out);
-        } else if has_ancestor_rows && replica.deletion == Deletion::None {
+        } else if has_ancestor_rows && !replica.deletion.has_begun() {
             let (start, end, applied) = (recovered.log_start, recovered.log_end, replica.applied());
             let what = format!("the log holds {start}..{end}, the state is at {applied}");
             out.events.push(Event::Damaged { what });
             replica.merges.release_right(&replica.meta, out);
             replica.record_deletion(out);
-        } else if replica.deletion != Deletion::Recorded {
+        } else if !replica.deletion.awaits_wipe() {
             replica.replay_log(recovered, out);
             replica.repeat_forks(out);
             replica.resume_take_over(out);
@@ -193,7 +193,7 @@ impl Replica {
         }
         if let Some(mut meta) = replica.meta.newest().cloned() {
             replica.diverge_if_range_undone(&mut meta);
-            replica.invalidate_superseded_data(&mut meta);
+            replica.state.invalidate_if_superseded(&mut meta);
             replica.meta.stage(meta);
             replica.meta.assume_durable();
         }
@@ -298,11 +298,11 @@ impl Replica {
             && !self.has_mutant(Mutant::DamageCutOff)
         {
             out.events.push(Event::Damaged { what });
-            self.lose_sync(out);
+            self.sync.revoke(&mut self.meta, out);
             // P5: the metadata that recorded a fork may be lost, and a fork must not happen twice.
             // A solo member has the only copy, and commits nothing until an operator recovers it.
             if self.role() != Some(Role::Solo) {
-                self.cede_to_config(out);
+                self.ceding().cede_to_config(out);
             }
         }
         out.persist.extend(repair);

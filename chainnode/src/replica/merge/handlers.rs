@@ -150,7 +150,7 @@ impl Replica {
             }
             meta.synced_for = None;
         });
-        self.lose_sync(out);
+        self.sync.revoke(&mut self.meta, out);
         self.interrupt_waiters(out);
         out.events.push(Event::MissedMerge);
     }

@@ -12,7 +12,6 @@ use catena_proto::level::Level;
 use catena_proto::message::{Body, SessionState};
 use catena_proto::time::Mono;
 
-use crate::replica::epoch::deletion::Deletion;
 use crate::replica::expiry::Expiry;
 use crate::replica::log::clock::LogClock;
 use crate::replica::log::descent::Descent;
@@ -213,10 +212,10 @@ impl Replica {
         let mut reset = Outputs::default();
         self.reset_log(fork.at, fork.origin, &mut reset);
         self.meta.stage(meta.clone());
-        self.deletion = Deletion::None;
+        self.deletion.end();
         self.diverge_if_range_undone(&mut meta);
         self.apply_recovery(&mut meta, out);
-        self.invalidate_superseded_data(&mut meta);
+        self.state.invalidate_if_superseded(&mut meta);
         self.meta.persist(meta, out);
         out.persist.append(&mut reset.persist);
     }

@@ -12,7 +12,6 @@ use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, Seq};
 
 use super::parent::is_wider;
-use crate::replica::epoch::deletion::Deletion;
 use crate::replica::epoch::in_force::InForce;
 use crate::replica::epoch::lease::Lease;
 use crate::replica::log::descent::Descent;
@@ -44,10 +43,10 @@ impl Replica {
 
     /// Returns the keys of an orphan that still has data.
     pub(in crate::replica) fn orphaned_rows(&self) -> Option<KeyRange> {
-        let has_data = match self.deletion {
-            Deletion::None => self.log.last() > Seq::ZERO || self.state.is_partial(),
-            Deletion::Recorded | Deletion::Flushing => true,
-            Deletion::Done => false,
+        let has_data = if self.deletion.has_begun() {
+            !self.deletion.is_done()
+        } else {
+            self.log.last() > Seq::ZERO || self.state.is_partial()
         };
         if self.is_orphan() && has_data && !self.is_merged() {
             self.data_range()

@@ -1,5 +1,5 @@
-//! The parent's part of a split: the split record (rule P3), the fork (P4), and giving up keys
-//! without one (P5). The child's part is in `child`.
+//! The parent's part of a split: the split record (rule P3) and the fork (P4). `cede` gives up
+//! keys without a fork (P5), and the child's part is in `child`.
 //!
 //! A node stores the rows of all its replicas in one key space, so at most one of them may write a
 //! key. A replica's *data range* is the set of keys that it may write. It starts as the range of
@@ -8,11 +8,11 @@
 
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, KeyRange};
-use catena_proto::ids::{Epoch, LogTime, Seq};
+use catena_proto::ids::{LogTime, Seq};
 use catena_proto::message::Body;
-
 use catena_proto::time::Mono;
 
+use super::cede::Ceding;
 use super::child::Fork;
 use super::past_forks;
 use super::salvage::Salvage;
@@ -113,7 +113,9 @@ impl Replica {
         if let Some(key) = self.pending_split_key() {
             out.handovers.push(Handover::FindChild(key.clone()));
         }
-        let is_salvaged = self.splits.is_salvaging() && self.commit_salvaged();
+        let is_salvaged =
+            self.splits
+                .commit_salvaged(&self.meta, self.log.durable(), &mut self.positions);
         let commit = if self.has_mutant(Mutant::ForkBeforeCommit) {
             self.log.durable()
         } else {
@@ -180,7 +182,7 @@ impl Replica {
         // J5: the child may be the right replica of that merge, which still needs its log.
         let cannot_fork = self.state.is_partial() || self.has_unflushed_merge();
         if (self.state.is_invalid() && !is_salvaged) || cannot_fork {
-            return self.cede(&key, out);
+            return self.ceding().cede(&key, out);
         }
         let end = meta.data_end.clone();
         let (log_start, flushed, level) =
@@ -262,7 +264,7 @@ impl Replica {
         // A record that the log has lost leaves the child without its data.
         let reached = self.commit().max(applied);
         let is_lost = listed.iter().any(|fork| fork.last() > reached);
-        let (period, log_start) = (self.newest_period(), self.log.start());
+        let (period, log_start) = (self.id.period_in(self.newest_config()), self.log.start());
         self.meta.change(out, |meta| {
             if is_lost {
                 meta.ceded_for = period;
@@ -316,13 +318,13 @@ impl Replica {
         let start = &child.range.start;
         let mut meta = match self.salvage_for(start) {
             Salvage::Ignore => return,
-            Salvage::Cede => return self.cede(start, out),
+            Salvage::Cede => return self.ceding().cede(start, out),
             Salvage::Fork(meta) => *meta,
         };
         if !self.has_mutant(Mutant::SalvageKeepsHistory) {
             meta.set_descent(Descent::Diverged);
         }
-        self.invalidate_superseded_data(&mut meta);
+        self.state.invalidate_if_superseded(&mut meta);
         self.meta.change(out, |held| *held = meta);
         self.up = None;
         // It cannot commit a merge record or a seal without its chain.
@@ -335,20 +337,19 @@ impl Replica {
         self.splits.begin_salvage(self.log.last());
     }
 
-    /// P8: commits the log up to the split record once that is durable. Returns true if it did.
-    fn commit_salvaged(&mut self) -> bool {
-        // P8: the replica must have left its chain's history durably. Otherwise a restart could
-        // rejoin the chain with a committed record that no member has.
-        if !self.meta.is_all_durable() {
-            return false;
+    /// Borrows the parts of the replica that giving up keys may change.
+    pub(in crate::replica) const fn ceding(&mut self) -> Ceding<'_> {
+        Ceding {
+            splits: &mut self.splits,
+            meta: &mut self.meta,
+            state: &mut self.state,
+            id: self.id,
+            applying: self.positions.applying(),
+            mutant: self.mutant,
         }
-        let salvaged = self.splits.finish_salvage(self.log.durable());
-        self.positions.commit_to(salvaged.unwrap_or_default());
-        salvaged.is_some()
     }
 
-    /// P5: handles another replica's claim. A member or learner keeps its keys, because it will
-    /// reach the split record, which saves that replica a state transfer.
+    /// P5: handles another replica's claim of the keys from `start` on.
     pub(in crate::replica) fn on_cede(
         &mut self,
         start: &Bytes,
@@ -358,98 +359,18 @@ impl Replica {
         if self.splits.is_salvaging() {
             return;
         }
-        let Some(chain) = self.newest_config() else {
+        let Some(meta) = self.meta.newest() else {
             return;
         };
-        let will_fork =
-            self.learner.is_wanted() || chain.member(self.id.node, self.id.disk).is_some();
-        // Intact metadata with the wider range proves that there was no fork.
-        let may_have_forked = is_forced && !self.is_synced_for_any_period();
-        if may_have_forked || self.is_orphan() || !(will_fork || chain.range.contains(start)) {
-            return self.cede(start, out);
+        if self.must_cede(meta, start, is_forced) {
+            return self.ceding().cede(start, out);
         }
         // The claim contradicts our config, which may be outdated. A peer with a newer one sends it
         // in response (C3).
-        for member in chain
-            .members
-            .iter()
-            .filter(|member| member.node != self.id.node)
-        {
+        let members = meta.chain.members.iter();
+        for member in members.filter(|member| member.node != self.id.node) {
             let reply_wanted = false;
             self.send(member.node, Body::Announce { reply_wanted }, out);
-        }
-    }
-
-    fn is_synced_for_any_period(&self) -> bool {
-        self.meta
-            .newest()
-            .is_some_and(|meta| meta.synced_for.is_some())
-    }
-
-    /// P5: gives up the keys from `start` on. Later records no longer change their rows.
-    fn cede(&mut self, start: &Bytes, out: &mut Outputs) {
-        let Some(end) = self.meta.newest().map(|meta| meta.data_end.clone()) else {
-            return;
-        };
-        if !is_before(start, end.as_ref()) {
-            return;
-        }
-        // M3: the chain's history starts with the data of the member that a recovery chooses, so
-        // no other member could fork, and the masters could never remove this one.
-        let chosen = self.newest_config().and_then(|chain| self.chosen_in(chain));
-        let period = if chosen.is_some() && !self.has_mutant(Mutant::ChosenMemberUnsynced) {
-            Epoch::ZERO
-        } else {
-            self.newest_period()
-        };
-        self.meta.change(out, |meta| {
-            (meta.data_end, meta.ceded_for) = (Some(start.clone()), period);
-        });
-        self.splits
-            .on_ceded(end, self.positions.applying(), self.meta.last_no());
-        // An unfinished state transfer starts again, which wipes the rows that were given up.
-        if self.state.is_partial() {
-            self.state.invalidate();
-        }
-        out.events.push(Event::Ceded);
-    }
-
-    /// Returns the start of the membership period in the newest config; zero for a non-member.
-    pub(in crate::replica) fn newest_period(&self) -> Epoch {
-        let chain = self.newest_config();
-        let member = chain.and_then(|chain| chain.member(self.id.node, self.id.disk));
-        member.map_or(Epoch::ZERO, |member| member.joined_epoch)
-    }
-
-    /// P5: returns true if this member has ceded keys. It goes on serving the rest, but must not
-    /// count as synced at the masters: they could remove every member that can still fork.
-    pub(crate) fn has_ceded_as_member(&self) -> bool {
-        let both = self.meta.newest().zip(self.membership());
-        both.is_some_and(|(meta, member)| meta.ceded_for == member.joined_epoch)
-    }
-
-    /// Returns true if no split record can still commit for keys outside the data range. A replica
-    /// that has ceded them, or started without them, has not seen that record; only the head then
-    /// knows that it is not missing.
-    pub(in crate::replica) fn is_past_split_records(&self) -> bool {
-        let has_forked = self
-            .meta
-            .newest()
-            .is_some_and(|meta| !meta.forks.is_empty());
-        let is_solo = self.chain().is_some_and(|chain| chain.members.len() == 1);
-        if self.has_ceded_as_member() && !is_solo {
-            return false;
-        }
-        has_forked || (self.is_head() && !self.splits.has_logged())
-    }
-
-    /// P5: gives up the keys beyond the config's range.
-    pub(in crate::replica) fn cede_to_config(&mut self, out: &mut Outputs) {
-        if let Some(end) = self
-            .newest_config()
-            .and_then(|chain| chain.range.end.clone())
-        {
-            self.cede(&end, out);
         }
     }
 
@@ -461,12 +382,12 @@ impl Replica {
             return false;
         }
         // P5: a wiped log can no longer fork, so the child's keys are given up first.
-        self.cede_to_config(out);
+        self.ceding().cede_to_config(out);
         if self.ancestry.is_covered()
             && let Some(chain) = self.newest_config()
         {
             // P8: the parent may have the last copy of the rows.
-            let is_recovery = self.awaits_fork() && self.chosen_in(chain).is_some();
+            let is_recovery = self.awaits_fork() && self.id.chosen_in(chain).is_some();
             out.handovers.push(if is_recovery {
                 Handover::Salvage(Box::new(chain.clone()))
             } else {

@@ -10,6 +10,7 @@ use catena_proto::ids::Seq;
 use catena_proto::record::Group;
 
 use crate::replica::log::meta_writes::MetaWrites;
+use crate::replica::log::positions::Positions;
 use crate::replica::{MetaNo, Outputs};
 
 /// The splits of a replica's shard that it has not finished.
@@ -250,8 +251,21 @@ impl Splits {
         self.salvaged_to = Some(last);
     }
 
-    /// Ends a salvage whose records are durable, and returns the position to commit.
-    pub(super) fn finish_salvage(&mut self, durable: Seq) -> Option<Seq> {
-        self.salvaged_to.take_if(|last| *last <= durable)
+    /// P8: ends a salvage whose records are durable, and commits them. Returns true if it did.
+    #[inline]
+    pub(super) fn commit_salvaged(
+        &mut self,
+        meta: &MetaWrites,
+        durable: Seq,
+        positions: &mut Positions,
+    ) -> bool {
+        // P8: the replica must have left its chain's history durably. Otherwise a restart could
+        // rejoin the chain with a committed record that no member has.
+        let is_ready = |last: &mut Seq| meta.is_all_durable() && *last <= durable;
+        let Some(last) = self.salvaged_to.take_if(is_ready) else {
+            return false;
+        };
+        positions.commit_to(last);
+        true
     }
 }
