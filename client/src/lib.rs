@@ -119,7 +119,7 @@ pub use watch::{Watch, WatchEvent, WatchRange};
 /// Items for other crates of the workspace, which the compatibility promises do not cover.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::call::get_each::get_each;
+    pub use crate::call::get_each::{KeyRead, get_each};
     pub use crate::connector::LocalPipe;
     pub use crate::lock::follower::Follower;
     pub use crate::lock::{is_lock_row, is_waiter_key};

@@ -1978,7 +1978,8 @@ impl ::prost::Name for PipeRow {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PipeAbsent {
-    /// For a stale read: the log position of the state that was read. Otherwise 0.
+    /// For a stale read: the log position of the state that was read. Otherwise a committed position
+    /// at or after the key's last deletion, or 0 if the node or the client does not support level 5.
     #[prost(uint64, tag = "1")]
     pub applied_seq: u64,
     /// For a stale read: the result includes every write acknowledged more than this many milliseconds

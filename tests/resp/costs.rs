@@ -61,3 +61,22 @@ fn reads_open_a_socket() -> bool {
     });
     !sockets_to_itself(cluster.node(node)).is_subset(&sockets)
 }
+
+#[test]
+fn pipelined_reads_of_missing_keys_are_repeated_only_after_a_commit() {
+    const KEYS: usize = 4;
+    let cluster = Cluster::start_with_resp(1);
+    let mut connection = Connection::open(cluster.resp_addr(1));
+    let mut count_reads = || {
+        let before = cluster.gauge(1, "catena_reads_total");
+        connection.send_raw(b"GET a\nGET b\nGET c\nGET d\n");
+        (0..KEYS).for_each(|_| assert!(connection.read().is_nil()));
+        (cluster.gauge(1, "catena_reads_total") - before) as usize
+    };
+    cluster.json(&["put", "other", "v"]);
+    wait_until("each key is read once", || count_reads() == KEYS);
+    // The listener cannot tell whether this happens before its next reads, or among them.
+    cluster.json(&["put", "resp/0/a", "v"]);
+    cluster.json(&["del", "resp/0/a"]);
+    assert!(count_reads() > KEYS);
+}

@@ -2,6 +2,7 @@
 //! this process needs no frame for the rows that it has in memory.
 
 use bytes::Bytes;
+use catena_proto::call::CallResponse;
 use catena_proto::conversion::frames::{CallBodyRef, Route};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -13,18 +14,29 @@ use crate::limits::REQUEST_OVERHEAD_BYTES_MAX;
 use crate::node::Node;
 use crate::plan::retry::{AttemptError, Kind};
 use crate::routing::topology::ChainHandle;
-use crate::{Client, Error, Value};
+use crate::{Client, Error, Seq, ShardId, Value};
 
-/// Reads keys concurrently and linearizably, and calls `on_value` with the index and the value of
+/// The result of one read of [`get_each`].
+#[derive(Debug)]
+pub struct KeyRead {
+    /// The key's value, or `None` if it does not exist.
+    pub value: Option<Value>,
+    /// The key's shard, and a committed position in it at or after the key's last change. A node
+    /// older than 0.5 reports none for a missing key. A retried read has none either: it may have
+    /// followed a merge, which brings newer rows with lower versions.
+    pub unchanged_since: Option<(ShardId, Seq)>,
+}
+
+/// Reads keys concurrently and linearizably, and calls `on_read` with the index and the result of
 /// each, in any order. It is fastest if all keys are in one shard. A value may keep its whole frame
 /// alive, so it is not for storing.
 ///
 /// # Errors
-/// The first error of a read or of `on_value`.
+/// The first error of a read or of `on_read`.
 pub async fn get_each<E: From<Error>>(
     client: &Client,
     keys: &[&Bytes],
-    mut on_value: impl FnMut(usize, Option<Value>) -> Result<(), E>,
+    mut on_read: impl FnMut(usize, KeyRead) -> Result<(), E>,
 ) -> Result<(), E> {
     let shared = client.shared();
     let op = shared.begin(Kind::Repeatable);
@@ -40,11 +52,26 @@ pub async fn get_each<E: From<Error>>(
         sent = keys.iter().take_while(belongs).count();
         let (pipe, mut is_served, mut result) = (node.pipe(&env.io), vec![false; sent], Ok(()));
         let mut accept = |index, response: Result<_, _>| {
+            let unchanged_since = match &response {
+                Ok(CallResponse::Row { row, .. }) => Some((chain.shard, row.version)),
+                Ok(CallResponse::Absent { freshness }) if freshness.applied > Seq::ZERO => {
+                    Some((chain.shard, freshness.applied))
+                }
+                _ => None,
+            };
             let value = response.and_then(|response| {
                 shared.value_of(response, (chain, node), chain.shard, Linearizable)
             });
             match value {
-                Ok(value) => return on_value(index, value),
+                Ok(value) => {
+                    return on_read(
+                        index,
+                        KeyRead {
+                            value,
+                            unchanged_since,
+                        },
+                    );
+                }
                 Err(failure) => failed.push((index, Some((failure, chain, node)))),
             }
             Ok(())
@@ -94,7 +121,11 @@ pub async fn get_each<E: From<Error>>(
     };
     let mut reads: FuturesUnordered<_> = failed.into_iter().map(read).collect();
     while let Some((index, value)) = reads.next().await {
-        on_value(index, value?)?;
+        let read = KeyRead {
+            value: value?,
+            unchanged_since: None,
+        };
+        on_read(index, read)?;
     }
     Ok(())
 }

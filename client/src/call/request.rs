@@ -19,6 +19,10 @@ pub enum Consistency {
     },
     /// Read-your-writes and monotonic reads, per client and shard. Needs no lease.
     ///
+    /// The state includes the highest version that the client has written or read, and all that its
+    /// earlier stale reads have shown. A linearizable get of a missing key counts as reading the
+    /// shard's newest version, if the node reports it.
+    ///
     /// After `catena chain recover`, that holds for the writes that remain and for all later ones.
     /// A client that has seen lost writes needs a lease until the shard has passed their position.
     Seen,

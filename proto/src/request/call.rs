@@ -113,7 +113,9 @@ pub enum CallResponse {
     },
     /// The key does not exist.
     Absent {
-        /// The staleness of the replica that served a stale read; zero for a linearizable read.
+        /// The staleness of the replica that served a stale read. For a linearizable read, `applied`
+        /// is a committed position at or after the key's last deletion, or zero if the node or the
+        /// client does not support level 5.
         freshness: Freshness,
     },
     /// The command was executed and committed.

@@ -465,11 +465,13 @@ impl ReadPath {
             .map_err(|why| self.unreadable(shard, why))
     }
 
-    /// Checks the lease again after the state was read, with a fresh view and clock (R2).
-    pub(crate) fn verify(&self, shard: &Shard, view: &ReadView) -> Result<(), Refusal> {
+    /// Checks the lease again after the state was read, with a fresh view and clock (R2). Returns
+    /// that view.
+    pub(crate) fn verify(&self, shard: &Shard, view: &ReadView) -> Result<ReadView, Refusal> {
         let after = shard.replica.read().read_view();
         view.verify(&after, clock::now())
-            .map_err(|why| self.unreadable(shard, why))
+            .map_err(|why| self.unreadable(shard, why))?;
+        Ok(after)
     }
 
     fn unreadable(&self, shard: &Shard, why: ReadRefusal) -> Refusal {

@@ -3,6 +3,9 @@
 //! Concurrent reads can be served in any order. But a row that is older than a write committed
 //! before the reads began was current at that beginning, so any number of such reads take effect
 //! together. The first other row may follow them. The reads after it are repeated.
+//!
+//! A missing row has no version, so the node's commit point takes its place. Missing a row twice
+//! would prove nothing, because it may have been created and deleted in between.
 
 use bytes::Bytes;
 use catena_client::internal::get_each;
@@ -79,19 +82,14 @@ impl Executor {
         let client = self.store.client().await?;
         let first = self.read_pass(client, &keys).await?;
         *bytes = first.bytes;
-        let ordered = count_ordered(first.reads.iter().map(|read| read.was_current));
+        let ordered = count_ordered(&first.reads);
         let is_complete = reply_to(units, &first.reads[..ordered], replies);
         if ordered == keys.len() || !is_complete || *bytes > GROUP_BYTES_MAX {
             return Ok(());
         }
-        // The first pass has raised the committed version. A missing key has no version, so it
-        // counts as unchanged if both passes miss it.
+        // The first pass has raised the committed version.
         let second = Box::pin(self.read_pass(client, &keys[ordered..])).await?;
-        let is_unchanged = |(old, new): (&Read, &Read)| {
-            new.was_current || (old.row.is_none() && new.row.is_none())
-        };
-        let pairs = first.reads[ordered..].iter().zip(&second.reads);
-        let ordered = count_ordered(pairs.map(is_unchanged));
+        let ordered = count_ordered(&second.reads);
         reply_to(&units[replies.len()..], &second.reads[..ordered], replies);
         Ok(())
     }
@@ -109,14 +107,17 @@ impl Executor {
             charge: Charge::new(&self.resources.budget),
         };
         let mut newest = Seq::ZERO;
-        let reading = get_each(client, keys, |index, value| {
+        let reading = get_each(client, keys, |index, found| {
             let (key, read) = (keys[index], &mut pass.reads[index]);
             pass.bytes += key.len();
-            if let Some(value) = value {
-                if let Some((_, committed)) = start.filter(|(shard, _)| *shard == value.shard) {
-                    read.was_current = value.version <= committed;
-                    newest = newest.max(value.version);
-                }
+            if let Some((shard, committed)) = start
+                && let Some((found_in, since)) = found.unchanged_since
+                && found_in == shard
+            {
+                read.was_current = since <= committed;
+                newest = newest.max(since);
+            }
+            if let Some(value) = found.value {
                 pass.bytes += value.value.len();
                 read.row = Some(self.store.row_of(key, value, None));
             }
@@ -157,10 +158,9 @@ fn keys_of(units: &[Unit]) -> impl Iterator<Item = &Bytes> {
 }
 
 /// Returns the number of leading reads that can be given times in their order.
-fn count_ordered(mut were_current: impl ExactSizeIterator<Item = bool>) -> usize {
-    let count = were_current.len();
-    let changed = were_current.position(|was_current| !was_current);
-    changed.map_or(count, |index| index + 1)
+fn count_ordered(reads: &[Read]) -> usize {
+    let changed = reads.iter().position(|read| !read.was_current);
+    changed.map_or(reads.len(), |index| index + 1)
 }
 
 /// Adds the replies of the units that `reads` cover, which are in the order of [`keys_of`]. Returns
@@ -221,7 +221,7 @@ mod tests {
             };
             let units = Vec::from_iter(rows.bytes().map(unit));
             let (reads, mut replies) = (Vec::from_iter(keys_of(&units).map(read)), Vec::new());
-            let count = count_ordered(reads.iter().map(|read| read.was_current));
+            let count = count_ordered(&reads);
             assert!(reply_to(&units, &reads[..count], &mut replies));
             let expected = ordered.bytes().map(|row| Reply::Integer(row.into()));
             assert_eq!(replies, Vec::from_iter(expected), "{rows}");

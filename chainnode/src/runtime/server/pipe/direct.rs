@@ -49,6 +49,7 @@ impl Connection {
                     key: Bytes::clone(key),
                     stale: None,
                     waited_for: None,
+                    wants_commit_point: self.wants_commit_point(),
                     deadline: since.plus(TIMEOUT_DEFAULT),
                 }),
                 Err(refusal) => self.responses.push(call, CallResponse::Refused(refusal)),

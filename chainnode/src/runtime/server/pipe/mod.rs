@@ -85,6 +85,8 @@ struct Get {
     stale: Option<StaleBound>,
     /// The record whose commit the read has already waited for.
     waited_for: Option<Seq>,
+    /// True if the response for a missing key must carry the commit point.
+    wants_commit_point: bool,
     deadline: Mono,
 }
 
@@ -339,6 +341,7 @@ impl Connection {
                         key,
                         stale,
                         waited_for: None,
+                        wants_commit_point: self.wants_commit_point(),
                         deadline,
                     });
                 }

@@ -48,6 +48,12 @@ pub(super) struct Reader<'a> {
 }
 
 impl Connection {
+    /// Returns true if the client supports level 5. Older clients, and those of forwarded unary
+    /// calls, expect no position in the response to a linearizable read.
+    pub(super) const fn wants_commit_point(&self) -> bool {
+        self.aliases.is_none() && !self.is_forwarded
+    }
+
     /// Resumes the postponed reads that are still valid.
     pub(super) fn resume_reads(&mut self) {
         if self.reads.is_empty() {
@@ -275,9 +281,19 @@ impl Reader<'_> {
                 CallResponse::Row { .. } | CallResponse::Absent { .. }
             ) {
                 count += 1;
-                if let Err(refusal) = &verified {
-                    self.responses.bytes -= value_bytes(response);
-                    *response = CallResponse::Refused(refusal.clone());
+                match (&verified, response) {
+                    (Err(refusal), response) => {
+                        self.responses.bytes -= value_bytes(response);
+                        *response = CallResponse::Refused(refusal.clone());
+                    }
+                    // The engine may have applied a deletion since `view`, so only the commit point
+                    // after the read is sure to include it.
+                    (Ok(after), CallResponse::Absent { freshness })
+                        if batch[0].wants_commit_point =>
+                    {
+                        freshness.applied = after.commit;
+                    }
+                    (Ok(_), _) => {}
                 }
             }
         }
