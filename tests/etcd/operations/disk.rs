@@ -300,7 +300,12 @@ async fn a_deletion_and_a_compaction_at_its_revision_free_a_full_disk() {
     let second = other.once_served(delete("b*")).await;
     // The reserve may have shrunk with the state, so that the disk is no longer full.
     let _foreign = fill(&cluster);
-    other.ok(compact(revision(second.header))).await;
+    if let Err((_, error)) = other.call(compact(revision(second.header))).await {
+        // K11: a listener has used that space to record the first compaction, at a new revision.
+        assert!(error.contains(COMPACTED), "{error}");
+        cluster.run(&["get", "etcd/default/anchor"]).ended(0);
+        eventually("the history is purged", async || rows(&cluster, "h/") == 0).await;
+    }
     assert_eq!((rows(&cluster, "k/"), rows(&cluster, "h/")), (1, 0));
     for port in [port, other] {
         assert_eq!(port.ok(get("*")).await.kvs[0].key, "kept");
