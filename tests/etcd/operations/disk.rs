@@ -26,6 +26,8 @@ use crate::harness::Cluster;
 
 /// Two log segments, the margin and the reserve.
 const DISK_BYTES: u64 = 200 << 20;
+/// The reserve of a node with a small state.
+const RESERVE_BYTES_MIN: u64 = 12 << 20;
 /// More files than a new node has.
 const FILES: u64 = 500;
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
@@ -78,9 +80,16 @@ fn on_a_small_disk() -> Option<(Cluster, SmallDisk)> {
 /// Fills the small disk, and returns the file that does so.
 fn fill(cluster: &Cluster) -> File {
     let mut foreign = File::create(cluster.node(1).dir.join("foreign")).expect("a file");
+    // Taking the space that the reserve has lent to a flush could leave no room for markers.
+    let reserve = cluster.node(1).dir.join("reserve");
+    let has_reserve = || {
+        reserve
+            .metadata()
+            .is_ok_and(|file| file.len() >= RESERVE_BYTES_MIN)
+    };
     wait_until("the disk counts as full", || {
         // A reserve that shrinks frees space again.
-        while foreign.write_all(&vec![1; 1 << 20]).is_ok() {}
+        while has_reserve() && foreign.write_all(&vec![1; 1 << 20]).is_ok() {}
         cluster.run(&["put", "x", "1"]).stderr.contains("is full")
     });
     foreign
