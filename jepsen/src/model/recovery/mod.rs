@@ -63,7 +63,8 @@ impl Scenario {
         Self::new("recovery", false, [2, 1, 2, 2, 0, 0]),
         Self::new("recovery-thaw", false, [2, 1, 1, 1, 1, 0]),
         Self::new("recovery-empty", false, [2, 0, 2, 2, 0, 1]),
-        Self::new("recovery-three", true, [3, 1, 3, 2, 0, 0]),
+        // Each further change multiplies the states by about 16, beyond the memory of a machine.
+        Self::new("recovery-three", true, [3, 1, 2, 1, 0, 0]),
     ];
 
     const fn new(name: &'static str, is_slow: bool, bounds: [u8; 6]) -> Self {
