@@ -77,8 +77,9 @@ fn settles(world: &mut World) -> bool {
 #[test]
 #[ignore = "slow"]
 fn throughput_grows_with_six_and_nine_nodes_and_the_cluster_then_rests() {
+    // With seed 7, a move evens out the data slightly more than the load.
     // With seed 28, the best move by gain alone leaves one member behind.
-    for seed in (0..48).filter(|seed| is_long_run() || [1, 28].contains(seed)) {
+    for seed in (0..48).filter(|seed| is_long_run() || [1, 7, 28].contains(seed)) {
         let zone: fn(u64) -> &'static str = match seed % 2 {
             0 => |_| "",
             _ => |node| ["a", "b", "c"][node as usize % 3],

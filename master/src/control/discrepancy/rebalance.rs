@@ -86,7 +86,7 @@ pub struct BalanceStep {
     pub shard: ShardId,
     /// One reordering, or one or more moves.
     pub changes: Vec<RebalanceStep>,
-    /// The quantity that gains most.
+    /// The load, unless the data gains clearly more.
     pub measure: Measure,
     /// The size of the shard.
     pub bytes: u64,

@@ -18,6 +18,10 @@ const CHAINS_EXAMINED_MAX: usize = 128;
 /// The share of the best gain from which moving all members is preferred. A member that stays
 /// behind scatters the chains, and evening that out takes further splits.
 const WHOLE_CHAIN_GAIN_MIN: f64 = 0.75;
+/// The gain in work, relative to that in bytes, from which a step counts as one for load. Evenly
+/// spread requests make both gains equal. If noise then decided, the move would wait like one for
+/// data, and its shard would be split again meanwhile.
+const LOAD_GAIN_MIN: f64 = 0.5;
 /// The smallest gain that counts. The potential is never negative, so the steps are finite.
 const GAIN_MIN: f64 = 1e-9;
 
@@ -96,7 +100,7 @@ impl<'a> Search<'a> {
         BalanceStep {
             shard: chain.shard,
             changes,
-            measure: if gain.work >= gain.bytes {
+            measure: if gain.work >= LOAD_GAIN_MIN * gain.bytes {
                 Measure::Load
             } else {
                 Measure::Bytes
