@@ -77,6 +77,9 @@ fn settles(world: &mut World) -> bool {
 #[test]
 #[ignore = "slow"]
 fn throughput_grows_with_six_and_nine_nodes_and_the_cluster_then_rests() {
+    // The split key comes from samples, and misses the middle with a standard deviation of 2 %. The
+    // larger half limits the throughput, so one seed may be three deviations off, but not the mean.
+    let mut with_six = Vec::new();
     // With seed 7, a move evens out the data slightly more than the load.
     // With seed 28, the best move by gain alone leaves one member behind.
     for seed in (0..48).filter(|seed| is_long_run() || [1, 7, 28].contains(seed)) {
@@ -89,10 +92,13 @@ fn throughput_grows_with_six_and_nine_nodes_and_the_cluster_then_rests() {
         world.traffic.bytes <<= seed % 4;
         assert_rests(&mut world, 30, seed);
         let of_three = world.throughput();
-        for (nodes, factor, shards, moves) in [(4..=6, 1.85, 2, 3), (7..=9, 2.7, 4, 9)] {
+        for (nodes, factor, shards, moves) in [(4..=6, 1.78, 2, 3), (7..=9, 2.7, 4, 9)] {
             start(&mut world, nodes, zone);
             world.run(60_000);
             let grown = world.throughput() / of_three;
+            if shards == 2 {
+                with_six.push(grown);
+            }
             // A new head follows a minute later if the zones dictated the order of a chain.
             world.run(60_000);
             assert_rests(&mut world, 70, seed);
@@ -111,6 +117,8 @@ fn throughput_grows_with_six_and_nine_nodes_and_the_cluster_then_rests() {
             );
         }
     }
+    let mean = with_six.iter().sum::<f64>() / with_six.len() as f64;
+    assert!(mean >= 1.9, "{with_six:?}");
 }
 
 #[test]
