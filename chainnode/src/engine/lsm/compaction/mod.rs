@@ -59,14 +59,22 @@ struct Job {
     runs: Range<usize>,
     /// Keys that are not merged yet.
     rest: KeySpan,
-    /// For a merge of all runs: its start, and `dead_bytes` at that time.
-    full: Option<(Instant, u64)>,
+    /// Set for a merge of all runs.
+    full: Option<FullStart>,
     /// True if the job compresses even while the store is busy.
     must_compress: bool,
 }
 
+/// The start of a full compaction, and the store's estimates at that time. Ordered by time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct FullStart {
+    at: Instant,
+    live_bytes: u64,
+    dead_bytes: u64,
+}
+
 impl Job {
-    fn new(runs: Range<usize>, full: Option<(Instant, u64)>) -> Self {
+    fn new(runs: Range<usize>, full: Option<FullStart>) -> Self {
         let rest = keys::of_prefixes(0, SAMPLE);
         Self {
             no: NEXT_JOB_NO.fetch_add(1, Ordering::Relaxed),
@@ -222,8 +230,26 @@ impl Compactor {
 
     fn full_job(&self, hidden_bytes: u64) -> Job {
         let state = self.storage.state.read();
-        let full = (Instant::now(), state.dead_bytes + hidden_bytes);
+        let full = FullStart {
+            at: Instant::now(),
+            live_bytes: state.live_bytes,
+            dead_bytes: state.dead_bytes + hidden_bytes,
+        };
         Job::new(0..state.version.runs.len(), Some(full))
+    }
+
+    /// Drops all jobs but a full compaction, and starts that again if it lacks newer runs. A job
+    /// cannot see the deletes in those runs, so it would rewrite rows that are already deleted.
+    fn restart_jobs(&self, schedule: &mut Schedule) {
+        schedule.jobs.retain(|job| job.full.is_some());
+        if let Some(job) = schedule.jobs.first_mut()
+            && job.runs.end < self.storage.version().runs.len()
+        {
+            *job = Job {
+                must_compress: job.must_compress,
+                ..self.full_job(schedule.hidden_bytes)
+            };
+        }
     }
 
     /// Starts a job if the policy calls for one.
@@ -234,6 +260,10 @@ impl Compactor {
             (version, state.removals, state.live_bytes, state.dead_bytes)
         };
         schedule.corrupt.take_if(|(_, seen)| *seen != removals);
+        let running = schedule.jobs.first().and_then(|job| job.full);
+        if running.is_some_and(|start| policy::is_worth_restarting(start.live_bytes, live_bytes)) {
+            return self.restart_jobs(schedule);
+        }
         let run_bytes: Vec<u64> = version.runs.iter().map(SortedRun::plain_bytes).collect();
         let (state_bytes, dead_bytes) = (version.plain_bytes(), dead_bytes + schedule.hidden_bytes);
         let headroom_bytes = policy::headroom_bytes(version.bytes(), self.storage.table_bytes);
@@ -301,18 +331,7 @@ impl Compactor {
         match &done {
             Err(Error::Disk(why)) => *self.failure.lock() = Some(format!("compaction: {why}")),
             // Deletes that were flushed after these jobs started may be what frees space.
-            Err(Error::Full) => {
-                schedule.jobs.retain(|job| job.full.is_some());
-                let runs = self.storage.version().runs.len();
-                if let Some(job) = schedule.jobs.first_mut()
-                    && job.runs.end < runs
-                {
-                    *job = Job {
-                        must_compress: job.must_compress,
-                        ..self.full_job(schedule.hidden_bytes)
-                    };
-                }
-            }
+            Err(Error::Full) => self.restart_jobs(schedule),
             _ => {}
         }
         done
@@ -386,9 +405,9 @@ impl Compactor {
             job.rest.start = merged.end;
             schedule.hidden_bytes += output.hidden_bytes;
             let finished = schedule.jobs.pop_if(|_| is_last);
-            if let Some((started, dead_bytes)) = finished.and_then(|job| job.full) {
-                let pause = (started.elapsed() * FULL_PAUSE_FACTOR).min(FULL_PAUSE_MAX);
-                schedule.last_full = Some((Instant::now() + pause, dead_bytes));
+            if let Some(start) = finished.and_then(|job| job.full) {
+                let pause = (start.at.elapsed() * FULL_PAUSE_FACTOR).min(FULL_PAUSE_MAX);
+                schedule.last_full = Some((Instant::now() + pause, start.dead_bytes));
             }
         }
         Ok(true)

@@ -60,6 +60,12 @@ pub(in crate::engine::lsm) fn is_short(disk: DiskSize, headroom_bytes: u64) -> b
     disk.free_bytes < margin + 2 * headroom_bytes
 }
 
+/// Returns true if so much was deleted during a full compaction that it should start again. Each
+/// restart needs the live data to halve, so all attempts together cost at most twice the first.
+pub(in crate::engine::lsm) fn is_worth_restarting(live_at_start: u64, live_bytes: u64) -> bool {
+    live_bytes < live_at_start / 2
+}
+
 /// Given the sizes of the runs, oldest first, returns the index of the oldest run to merge with all
 /// newer ones; `None` if no merge is needed.
 pub(in crate::engine::lsm) fn tier_to_merge(run_bytes: &[u64]) -> Option<usize> {

@@ -5,6 +5,7 @@
 )]
 
 mod formats;
+mod full_compaction;
 mod lost_files;
 mod point_reads;
 mod sorted_loads;

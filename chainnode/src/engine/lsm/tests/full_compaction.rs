@@ -1,0 +1,61 @@
+//! Writes that are flushed while a full compaction runs.
+
+use std::ops::Range;
+
+use super::super::compaction::Compactor;
+use super::*;
+
+const ROWS: u32 = 160;
+const VALUE_BYTES: usize = 64 << 10;
+const STATE_BYTES: u64 = ROWS as u64 * VALUE_BYTES as u64;
+
+/// Writes one run that puts or deletes `rows`.
+fn flush(storage: &Storage, rows: Range<u32>, is_put: bool) {
+    let mut changes = ChangeList::default();
+    for no in rows {
+        let value = is_put.then(|| noise(VALUE_BYTES));
+        changes.raw(Space::Rows, &key(no), value.as_deref());
+    }
+    storage.commit(changes);
+    storage.flush().expect("a flush");
+}
+
+/// Compacts a store that has no compaction thread, and calls `change` after the first step. Returns
+/// the bytes that the compaction wrote, and the final size of the tables.
+fn compact_beside(change: impl FnOnce(&Storage)) -> (u64, u64) {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    Storage::create(dir.path(), OPTIONS).expect("a new store");
+    let storage = Arc::new(Storage::open(dir.path(), OPTIONS).expect("the store opens"));
+    flush(&storage, 0..ROWS, true);
+    let (compactor, mut change) = (Compactor::new(Arc::clone(&storage)), Some(change));
+    let compacted = compactor.compact_all(&mut |_| {
+        if let Some(change) = change.take() {
+            change(&storage);
+        }
+        ControlFlow::Continue(())
+    });
+    compacted.expect("a compaction");
+    let written_bytes = compactor.stats.lock().compaction_written_bytes;
+    (written_bytes, storage.version().bytes())
+}
+
+#[test]
+fn a_compaction_does_not_rewrite_a_state_that_is_mostly_deleted() {
+    for deleted in [0..ROWS, 0..ROWS - 20, 20..ROWS] {
+        let (written, left) = compact_beside(|storage| flush(storage, deleted.clone(), false));
+        assert!(written < STATE_BYTES / 3, "{deleted:?}: wrote {written}");
+        assert!(left < STATE_BYTES / 7, "{deleted:?}: left {left}");
+    }
+}
+
+#[test]
+fn overwrites_and_a_few_deletes_do_not_restart_a_compaction() {
+    let (undisturbed, _) = compact_beside(|_| ());
+    for (rows, is_put) in [(0..ROWS, true), (0..ROWS / 4, false)] {
+        let (written, _) = compact_beside(|storage| flush(storage, rows, is_put));
+        assert!(
+            written.abs_diff(undisturbed) < VALUE_BYTES as u64,
+            "{written} instead of {undisturbed}"
+        );
+    }
+}
