@@ -24,4 +24,6 @@ pub struct EngineStats {
     pub compaction_time: Duration,
     /// Time for which flushes have waited because there were too many runs.
     pub write_stall_time: Duration,
+    /// True while a step of a compaction runs.
+    pub(crate) is_in_compaction_step: bool,
 }

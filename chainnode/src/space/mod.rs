@@ -49,8 +49,8 @@ const WRITE_BUFFER_BYTES: u64 = 64 << 20;
 /// Minimum garbage for which the reserve is lent to compaction. Lending exposes the space to other
 /// programs.
 const GARBAGE_BYTES_MIN: u64 = 1 << 20;
-/// Time without a change of the engine's files after which the reserve is taken back from the
-/// engine.
+/// Time without a compaction step or a change of the engine's files, after which the reserve is
+/// taken back from the engine.
 const COMPACTION_IDLE_AFTER: Duration = Duration::from_secs(10);
 /// Space that a log that cannot grow keeps for records in flight: enough for one of the largest
 /// size.
@@ -83,6 +83,8 @@ pub(crate) struct Sample {
     pub(crate) live_bytes: u64,
     /// Free space that the engine needs to flush and compact.
     pub(crate) headroom_bytes: u64,
+    /// True while a step of a compaction runs. The sizes above change only at its end.
+    pub(crate) is_in_compaction_step: bool,
     /// Size of the log's segments and spares.
     pub(crate) log_bytes: u64,
     /// Bytes that the log can append without a new file.
@@ -155,7 +157,7 @@ struct Loan {
     /// The size of the reserve and of the engine's files when the loan started or, if later, when
     /// an allocation last succeeded.
     budget_bytes: u64,
-    /// The time of the latest change to the engine's files.
+    /// The latest time at which the engine ran a step or changed its files.
     active_at: Mono,
 }
 
@@ -278,10 +280,14 @@ impl SpacePolicy {
             loan.active_at = now;
             self.live_bytes_peak = live;
         }
-        if let Some(loan) = &mut self.loan
-            && !sample.allocation_failed
-        {
-            loan.budget_bytes = reserve + state;
+        if let Some(loan) = &mut self.loan {
+            // Without its loan a slow step would fail, and change no file to start the next loan.
+            if sample.is_in_compaction_step {
+                loan.active_at = now;
+            }
+            if !sample.allocation_failed {
+                loan.budget_bytes = reserve + state;
+            }
         }
         self.loan.take_if(|loan| {
             garbage < GARBAGE_BYTES_MIN || now.since(loan.active_at) >= COMPACTION_IDLE_AFTER

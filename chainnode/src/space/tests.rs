@@ -116,6 +116,18 @@ fn the_reserve_is_lent_only_while_the_engine_has_garbage_to_compact() {
 }
 
 #[test]
+fn a_slow_compaction_step_keeps_its_loan() {
+    let mut model = Model::new(None);
+    model.disk.live_bytes = 50 * MIB;
+    let lent = model.with_free_mib(0);
+    assert!(lent.is_compacting);
+    model.disk.is_in_compaction_step = true;
+    assert_eq!(model.after_seconds(60), lent);
+    model.disk.is_in_compaction_step = false;
+    assert!(!model.after_seconds(10).is_compacting);
+}
+
+#[test]
 fn a_program_that_takes_a_loan_leaves_enough_for_the_next_delete() {
     let mut model = Model::new(None);
     model.disk.live_bytes = 50 * MIB;

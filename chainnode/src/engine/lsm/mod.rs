@@ -255,6 +255,7 @@ impl Store for LsmStore {
             legacy_bytes: state.version.legacy_bytes(),
             compression_backlog_bytes: state.version.deferred_bytes(),
             flushes: state.flushes,
+            is_in_compaction_step: self.compaction.compactor.is_in_step(),
             ..compaction
         }
     }

@@ -130,6 +130,7 @@ impl SpaceMonitor {
         let ctx = &self.ctx;
         let (space, reserve) = (&ctx.space, ctx.storage.data_dir.reserve());
         let (engine, log) = (ctx.storage.engine.disk_usage(), *space.log.lock());
+        let is_in_compaction_step = ctx.storage.engine.stats().is_in_compaction_step;
         let allocation_failed = self.reserve_error.as_ref().is_some_and(is_full)
             || space.spare_failed.load(Ordering::Relaxed)
             || space.flush_failed.load(Ordering::Relaxed);
@@ -144,6 +145,7 @@ impl SpaceMonitor {
                 state_bytes: engine.disk_bytes,
                 live_bytes: engine.live_bytes,
                 headroom_bytes: engine.headroom_bytes,
+                is_in_compaction_step,
                 log_bytes: log.bytes,
                 log_room_bytes: log.room_bytes,
                 log_stalled: space.log_stalled.load(Ordering::Relaxed),

@@ -156,6 +156,11 @@ impl Compactor {
         self.step(&mut self.schedule.lock())
     }
 
+    /// Returns true while any thread runs a step.
+    pub(super) fn is_in_step(&self) -> bool {
+        self.schedule.is_locked()
+    }
+
     /// Returns the disk failure that ended compaction, if any.
     pub(super) fn check(&self) -> Result<(), Error> {
         match &*self.failure.lock() {

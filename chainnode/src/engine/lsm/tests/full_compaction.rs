@@ -1,4 +1,4 @@
-//! Writes that are flushed while a full compaction runs.
+//! What happens while a compaction runs: flushes of new writes, and reports of its activity.
 
 use std::ops::Range;
 
@@ -58,4 +58,17 @@ fn overwrites_and_a_few_deletes_do_not_restart_a_compaction() {
             "{written} instead of {undisturbed}"
         );
     }
+}
+
+#[test]
+fn a_step_is_reported_while_it_waits() {
+    let (_dir, store) = new_store(QUIET);
+    let is_in_step = || store.stats().is_in_compaction_step;
+    // An edit holds the manifest's lock, which each step needs.
+    let edited = store.storage.edit_version(0, |_| {
+        store.compaction.wake();
+        catena_testkit::wait_until("a step starts", is_in_step);
+    });
+    assert!(edited.expect("a manifest"));
+    catena_testkit::wait_until("the step ends", || !is_in_step());
 }
