@@ -15,6 +15,9 @@ use crate::harness::{Cluster, Finished, finish};
 /// Two log segments, the margin, the reserve and some 80 MiB of data.
 const DISK_BYTES: u64 = 200 << 20;
 const VALUE_BYTES: usize = 2 << 20;
+const SEGMENT_BYTES: u64 = 32 << 20;
+/// The most that the reserve of such a disk needs while the memtable is empty.
+const IDLE_RESERVE_BYTES_MAX: u64 = 28 << 20;
 pub(crate) const FOREIGN: &str = "foreign";
 
 /// Moves the data directories of these nodes to small file systems.
@@ -76,17 +79,44 @@ fn wait_accepted(cluster: &Cluster) {
     });
 }
 
+/// Returns true if a node has released the space that it holds only during a burst of writes: a
+/// third log segment, and the reserve for flushing its memtable.
+fn has_released_space(cluster: &Cluster, id: u64) -> bool {
+    let dir = &cluster.node(id).dir;
+    let log = std::fs::read_dir(dir.join("log")).expect("a log");
+    let files = log.filter_map(|entry| entry.ok()?.metadata().ok());
+    let reserve = dir.join("reserve").metadata().expect("a reserve");
+    files.map(|file| file.len()).sum::<u64>() < 3 * SEGMENT_BYTES
+        && reserve.len() <= IDLE_RESERVE_BYTES_MAX
+}
+
+/// Puts large values under `k/` until the nodes refuse one and have no space left to release.
+/// Returns the number of values.
+fn fill_with_values(cluster: &Cluster) -> u64 {
+    let ids = cluster.node_ids();
+    let is_released = || ids.iter().all(|id| has_released_space(cluster, *id));
+    let is_refused = |n: &u64| {
+        let is_full = || {
+            let put = put_large(cluster, &format!("k/{n}"), &["--timeout", "30s"]);
+            let is_full = put.stderr.contains("is full: delete keys");
+            assert!(is_full || put.status == 0, "{}", put.stderr);
+            is_full
+        };
+        is_full() && {
+            wait_until("the nodes release their spare space", is_released);
+            is_full()
+        }
+    };
+    let count = (0..DISK_BYTES / VALUE_BYTES as u64).find(is_refused);
+    count.expect("the disks fill up")
+}
+
 fn own_data_fills_every_disk(engine: &str) {
     let mut cluster = Cluster::start(&["--engine", engine]);
     let ids = cluster.node_ids();
     let disks = on_small_disks(&mut cluster, &ids);
     let contents = Contents::write(&cluster, "d/", 20);
-    let is_refused = |n: &u64| {
-        let put = put_large(&cluster, &format!("k/{n}"), &[]);
-        put.stderr.contains("is full: delete keys")
-    };
-    let count = (0..DISK_BYTES / VALUE_BYTES as u64).find(is_refused);
-    let count = count.expect("the disks fill up");
+    let count = fill_with_values(&cluster);
     assert!(count >= 20, "refused after {count} values");
     contents.check(&cluster);
 
@@ -101,15 +131,16 @@ fn own_data_fills_every_disk(engine: &str) {
     });
     contents.check(&cluster);
 
-    let deleted = cluster.json(&["del", "--prefix", "k/"]);
+    let deleted = cluster.json(&["del", "--prefix", "k/", "--timeout", "30s"]);
     assert_eq!(deleted["deleted"], count);
-    wait_accepted(&cluster);
+    // No further write may be needed to keep the compaction going.
     for id in &ids {
         let dir = &cluster.node(*id).dir;
         wait_until("the space is reclaimed", || {
             free_bytes(dir) > count * VALUE_BYTES as u64 / 2
         });
     }
+    wait_accepted(&cluster);
     contents.check(&cluster);
     drop(disks);
 }
@@ -229,6 +260,10 @@ fn expiry_frees_a_disk_with_no_free_byte() {
     cluster.restart(1);
     cluster.wait_logged(1, "the disk is full");
     wait_accepted(&cluster);
+    // That alone proves little, because the node also releases the space that it held for the puts.
+    wait_until("the expired values are reclaimed", || {
+        cluster.gauge(1, "catena_state_bytes") < (VALUES * VALUE_BYTES as u64 / 2) as f64
+    });
     assert!(cluster.node(1).dir.join(FOREIGN).exists());
     drop(disks);
 }
