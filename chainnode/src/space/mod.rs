@@ -49,8 +49,8 @@ const WRITE_BUFFER_BYTES: u64 = 64 << 20;
 /// Minimum garbage for which the reserve is lent to compaction. Lending exposes the space to other
 /// programs.
 const GARBAGE_BYTES_MIN: u64 = 1 << 20;
-/// Time without a compaction step or a change of the engine's files, after which the reserve is
-/// taken back from the engine.
+/// Time without a change of the engine's files after which the reserve is taken back from the
+/// engine.
 const COMPACTION_IDLE_AFTER: Duration = Duration::from_secs(10);
 /// Space that a log that cannot grow keeps for records in flight: enough for one of the largest
 /// size.
@@ -157,7 +157,7 @@ struct Loan {
     /// The size of the reserve and of the engine's files when the loan started or, if later, when
     /// an allocation last succeeded.
     budget_bytes: u64,
-    /// The latest time at which the engine ran a step or changed its files.
+    /// The time of the latest change to the engine's files.
     active_at: Mono,
 }
 
@@ -280,18 +280,18 @@ impl SpacePolicy {
             loan.active_at = now;
             self.live_bytes_peak = live;
         }
-        if let Some(loan) = &mut self.loan {
-            // Without its loan a slow step would fail, and change no file to start the next loan.
-            if sample.is_in_compaction_step {
-                loan.active_at = now;
-            }
-            if !sample.allocation_failed {
-                loan.budget_bytes = reserve + state;
-            }
+        if let Some(loan) = &mut self.loan
+            && !sample.allocation_failed
+        {
+            loan.budget_bytes = reserve + state;
         }
-        self.loan.take_if(|loan| {
-            garbage < GARBAGE_BYTES_MIN || now.since(loan.active_at) >= COMPACTION_IDLE_AFTER
-        });
+        // Without its loan a slow step would fail, and change no file to start the next loan. A
+        // step is no progress, though: one that keeps failing loses the loan between attempts.
+        let is_idle = |loan: &Loan| {
+            now.since(loan.active_at) >= COMPACTION_IDLE_AFTER && !sample.is_in_compaction_step
+        };
+        self.loan
+            .take_if(|loan| garbage < GARBAGE_BYTES_MIN || is_idle(loan));
     }
 
     /// Returns the size that the reserve file should have now. `target` is its size when nothing is

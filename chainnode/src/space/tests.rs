@@ -124,7 +124,7 @@ fn a_slow_compaction_step_keeps_its_loan() {
     model.disk.is_in_compaction_step = true;
     assert_eq!(model.after_seconds(60), lent);
     model.disk.is_in_compaction_step = false;
-    assert!(!model.after_seconds(10).is_compacting);
+    assert!(!model.after_seconds(0).is_compacting, "the step has failed");
 }
 
 #[test]

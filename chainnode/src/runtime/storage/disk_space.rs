@@ -129,8 +129,9 @@ impl SpaceMonitor {
     pub(crate) fn step(&mut self) {
         let ctx = &self.ctx;
         let (space, reserve) = (&ctx.space, ctx.storage.data_dir.reserve());
-        let (engine, log) = (ctx.storage.engine.disk_usage(), *space.log.lock());
+        // This comes first, so that the sizes include a step that has just ended.
         let is_in_compaction_step = ctx.storage.engine.stats().is_in_compaction_step;
+        let (engine, log) = (ctx.storage.engine.disk_usage(), *space.log.lock());
         let allocation_failed = self.reserve_error.as_ref().is_some_and(is_full)
             || space.spare_failed.load(Ordering::Relaxed)
             || space.flush_failed.load(Ordering::Relaxed);

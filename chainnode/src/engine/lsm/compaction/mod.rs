@@ -63,10 +63,12 @@ struct Job {
     full: Option<FullStart>,
     /// True if the job compresses even while the store is busy.
     must_compress: bool,
+    /// The time of the call to [`Compactor::compact_all`] that the job serves. A restart keeps it.
+    requested_at: Option<Instant>,
 }
 
-/// The start of a full compaction, and the store's estimates at that time. Ordered by time.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// The start of a full compaction, and the store's estimates at that time.
+#[derive(Clone, Copy)]
 struct FullStart {
     at: Instant,
     live_bytes: u64,
@@ -82,6 +84,7 @@ impl Job {
             rest,
             full,
             must_compress: false,
+            requested_at: None,
         }
     }
 
@@ -193,9 +196,10 @@ impl Compactor {
             self.storage.retire_dictionaries();
             let job = Job {
                 must_compress: true,
+                requested_at: Some(Instant::now()),
                 ..self.full_job(schedule.hidden_bytes)
             };
-            let started = job.full;
+            let started = job.requested_at;
             (schedule.jobs, schedule.corrupt) = (vec![job], None);
             (started, self.storage.version().bytes())
         };
@@ -203,7 +207,7 @@ impl Compactor {
         loop {
             let mut schedule = self.schedule.lock();
             // A concurrent call replaces the job with one that covers at least as much.
-            let is_requested = |job: &Job| job.full >= started;
+            let is_requested = |job: &Job| job.requested_at >= started;
             if schedule.jobs.first().is_some_and(is_requested) {
                 self.step(&mut schedule)?;
             }
@@ -224,7 +228,8 @@ impl Compactor {
                 total_bytes,
             };
             if report(progress).is_break() {
-                self.schedule.lock().jobs.retain(|job| job.full != started);
+                let jobs = &mut self.schedule.lock().jobs;
+                jobs.retain(|job| job.requested_at != started);
                 return Ok(());
             }
             if rest_bytes.is_none() {
@@ -252,6 +257,7 @@ impl Compactor {
         {
             *job = Job {
                 must_compress: job.must_compress,
+                requested_at: job.requested_at,
                 ..self.full_job(schedule.hidden_bytes)
             };
         }

@@ -20,14 +20,20 @@ fn flush(storage: &Storage, rows: Range<u32>, is_put: bool) {
     storage.flush().expect("a flush");
 }
 
-/// Compacts a store that has no compaction thread, and calls `change` after the first step. Returns
-/// the bytes that the compaction wrote, and the final size of the tables.
-fn compact_beside(change: impl FnOnce(&Storage)) -> (u64, u64) {
+/// Returns a store with all rows and without a compaction thread.
+fn filled_store() -> (TempDir, Arc<Storage>, Compactor) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     Storage::create(dir.path(), OPTIONS).expect("a new store");
     let storage = Arc::new(Storage::open(dir.path(), OPTIONS).expect("the store opens"));
     flush(&storage, 0..ROWS, true);
-    let (compactor, mut change) = (Compactor::new(Arc::clone(&storage)), Some(change));
+    (dir, Arc::clone(&storage), Compactor::new(storage))
+}
+
+/// Compacts a store, and calls `change` after the first step. Returns the bytes that the compaction
+/// wrote, and the final size of the tables.
+fn compact_beside(change: impl FnOnce(&Storage)) -> (u64, u64) {
+    let (_dir, storage, compactor) = filled_store();
+    let mut change = Some(change);
     let compacted = compactor.compact_all(&mut |_| {
         if let Some(change) = change.take() {
             change(&storage);
@@ -58,6 +64,22 @@ fn overwrites_and_a_few_deletes_do_not_restart_a_compaction() {
             "{written} instead of {undisturbed}"
         );
     }
+}
+
+#[test]
+fn a_restarted_compaction_can_be_cancelled() {
+    let (_dir, storage, compactor) = filled_store();
+    let mut is_first = true;
+    let cancelled = compactor.compact_all(&mut |_| {
+        if !std::mem::take(&mut is_first) {
+            return ControlFlow::Break(());
+        }
+        flush(&storage, 0..ROWS * 3 / 4, false);
+        ControlFlow::Continue(())
+    });
+    cancelled.expect("two steps");
+    // The second step has dropped the deleted rows, so the policy has no work of its own.
+    assert!(!compactor.run_step().expect("a step"));
 }
 
 #[test]
