@@ -1,4 +1,4 @@
-//! What happens while a compaction runs: flushes of new writes, and reports of its activity.
+//! Flushes, cancellation and reports of activity during a compaction.
 
 use std::ops::Range;
 
