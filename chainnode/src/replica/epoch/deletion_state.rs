@@ -120,3 +120,20 @@ impl Deletion {
         self.0 = Stage::None;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[should_panic(expected = "M5: a wipe is recorded first")]
+    fn no_wipe_without_a_record() {
+        Deletion(Stage::None).wipe(&mut Outputs::default());
+    }
+
+    #[test]
+    #[should_panic(expected = "M5: the flush follows the wipe")]
+    fn no_flush_before_the_wipe() {
+        Deletion(Stage::Recorded).flush_wipe(&mut Outputs::default());
+    }
+}
