@@ -86,6 +86,10 @@ impl ClientContext {
                     Box::pin(self.get_unary(chain, node, &key, stale, (until, op.deadline())))
                         .await;
                 read.map(|(response, served_by)| {
+                    // Only a pipe reports the position of a linearizable read of a missing key.
+                    if stale.is_none() && matches!(response, CallResponse::Absent { .. }) {
+                        self.topology.observe_unpositioned([&key], &[]);
+                    }
                     shard = served_by;
                     response
                 })
@@ -205,17 +209,7 @@ impl ClientContext {
             };
             let failure = match result {
                 Ok(response) => {
-                    match (response.outcome.version(), command) {
-                        (Some(Seq::ZERO), Command::Transaction(transaction)) => {
-                            self.topology.observe_unpositioned(transaction);
-                        }
-                        (Some(version), _) if response.shard == chain.shard => {
-                            chain.sessions.observe_write(version, follows);
-                        }
-                        (version, _) => {
-                            self.observe(chain, response.shard, version.unwrap_or(Seq::ZERO));
-                        }
-                    }
+                    self.observe_outcome(chain, (command, key), &response, follows);
                     return Ok(response);
                 }
                 Err(failure) => failure,
@@ -237,6 +231,36 @@ impl ClientContext {
             {
                 chain.sessions.lost(request_id.request.session);
             }
+        }
+    }
+
+    /// Records the state that the outcome of a command on `key` has shown, for `Seen` reads. The
+    /// command began after `follows` results without a position.
+    fn observe_outcome(
+        &self,
+        chain: &ChainHandle,
+        (command, key): (&Command, &Bytes),
+        response: &WriteResponse,
+        follows: u64,
+    ) {
+        match (response.outcome.version(), response.outcome, command) {
+            (None | Some(Seq::ZERO), _, Command::Transaction(whole)) => {
+                (self.topology).observe_unpositioned(whole.batch.keys(), &whole.ranges);
+            }
+            (Some(version), ..) if response.shard == chain.shard => {
+                chain.sessions.observe_write(version, follows);
+            }
+            (Some(version), ..)
+            | (
+                _,
+                Outcome::CasFailed {
+                    actual: Some(version),
+                },
+                _,
+            ) => {
+                self.observe(chain, response.shard, version);
+            }
+            (None, ..) => self.topology.observe_unpositioned([key], &[]),
         }
     }
 

@@ -19,9 +19,11 @@ pub enum Consistency {
     },
     /// Read-your-writes and monotonic reads, per client and shard. Needs no lease.
     ///
-    /// The state includes the highest version that the client has written or read, and all that its
-    /// earlier stale reads have shown. A linearizable get of a missing key counts as reading the
-    /// shard's newest version, if the node reports it.
+    /// The state includes all that the client's earlier gets, scans and writes have shown. Nodes
+    /// before 0.5 do not report the position of a deletion that a scan or a linearizable get shows.
+    ///
+    /// A batch across shards and most failed conditions have no position. After them, reads of
+    /// their shards are linearizable, and need a lease, until the client's next write there.
     ///
     /// After `catena chain recover`, that holds for the writes that remain and for all later ones.
     /// A client that has seen lost writes needs a lease until the shard has passed their position.

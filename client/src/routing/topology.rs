@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use catena_proto::call::StaleBound;
 use catena_proto::config::{ChainConfig, KeyRange, NodeInfo};
 use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
 use catena_proto::internal::SHARD_STARTS_MAX;
-use catena_proto::internal::transaction::Transaction;
 use catena_proto::limits::SHARDS_MAX;
 use catena_proto::wire;
 use parking_lot::RwLock;
@@ -299,13 +299,17 @@ impl Topology {
         self.unpositioned_count.load(Ordering::Relaxed)
     }
 
-    /// Records that `transaction` has completed without a position in the shards that it touched.
-    pub(crate) fn observe_unpositioned(&self, transaction: &Transaction) {
+    /// Records that a result without a position has shown the state of `keys` and `ranges`.
+    pub(crate) fn observe_unpositioned<'a>(
+        &self,
+        keys: impl IntoIterator<Item = &'a Bytes>,
+        ranges: &[KeyRange],
+    ) {
         let map = self.map.read();
         let number = self.unpositioned_count.fetch_add(1, Ordering::Relaxed) + 1;
-        let routes = (transaction.batch.keys()).filter_map(|key| map.table.route_for(key));
+        let routes = keys.into_iter().filter_map(|key| map.table.route_for(key));
         let by_key = routes.filter_map(|route| map.chains.get(route.place));
-        let by_range = transaction.ranges.iter().flat_map(|range| {
+        let by_range = ranges.iter().flat_map(|range| {
             (map.chains.iter()).filter(move |chain| chain.range.overlap(range).is_some())
         });
         for chain in by_key.chain(by_range) {

@@ -16,7 +16,7 @@ use futures::Stream;
 use tokio::time::Instant;
 use tonic::Streaming;
 
-use super::{check_order, invalid_page};
+use super::{check_order, invalid_page, position_of, with_positions};
 use crate::call::request::ScanRange;
 use crate::call::response::ScanRow;
 use crate::call::unary::{from_status, timed};
@@ -213,12 +213,19 @@ impl ConsistentScan {
 
     /// Buffers the rows of a page, and advances the remaining range past them.
     fn take(&mut self, shared: &ClientContext, page: ScanPage) {
+        let position = position_of(&page);
+        if position > Seq::ZERO {
+            shared.topology.observe(page.shard, position);
+            // `Seen` reads need a lease until the position has a route.
+            if (shared.topology).with_table(|table| table.of_shard(page.shard).is_none()) {
+                let first = page.rows.first().map(|row| &row.key);
+                shared
+                    .refresher
+                    .want(first.unwrap_or(&self.remaining.start));
+            }
+        }
         let Some(last) = page.rows.last() else { return };
         self.remaining.start = key_after(&last.key);
-        if let Some(chain) = shared.topology.chain_for(&last.key) {
-            let versions = page.rows.iter().map(|row| row.row.version);
-            shared.observe(&chain, page.shard, versions.fold(Seq::ZERO, Seq::max));
-        }
         self.rows.extend(page.rows.into_iter().map(|row| ScanRow {
             key: row.key,
             value: row.row.value,
@@ -236,7 +243,7 @@ async fn first_page(
     request: tonic::Request<wire::ScanRequest>,
     range: &KeyRange,
 ) -> Result<(ScanPage, Streaming<wire::ScanResponse>), AttemptError> {
-    let response = node.kv().scan(request).await;
+    let response = node.kv().scan(with_positions(request)).await;
     let response = response.map_err(|status| from_status(node, &status))?;
     let mut pages = response.into_inner();
     let page = receive(node, &mut pages, range).await?;

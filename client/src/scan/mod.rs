@@ -13,6 +13,7 @@ use catena_proto::call::{ScanCall, ScanPage};
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::internal::POSITIONS_METADATA;
 use catena_proto::wire;
 use futures::Stream;
 use tokio::time::Instant;
@@ -493,7 +494,10 @@ async fn open(
     let (now_ms, range) = (shared.millis(Instant::now()), call.range.clone());
     let needs_0_2 = call.one_moment || call.stale.is_some_and(|bound| bound.seen > Seq::ZERO);
     let request = routed(tonic::Request::new(wire::ScanRequest::from(call)), &chain);
-    let response = node.kv().scan(progress.track(request)).await;
+    let response = node
+        .kv()
+        .scan(progress.track(with_positions(request)))
+        .await;
     let response = response.map_err(|status| from_status(&node, &status));
     match response {
         Ok(response) => Ok(ShardScan {
@@ -511,6 +515,12 @@ async fn open(
     }
 }
 
+/// Asks for the position of each page, which later [`Consistency::Seen`] reads must reach.
+fn with_positions<T>(mut request: tonic::Request<T>) -> tonic::Request<T> {
+    request.metadata_mut().insert(POSITIONS_METADATA, 1.into());
+    request
+}
+
 /// Checks a page of `range`, and records the newest position that it shows.
 fn accept(
     shared: &ClientContext,
@@ -520,10 +530,14 @@ fn accept(
     reverse: bool,
 ) -> Result<(), AttemptError> {
     check_order(page, range, reverse)?;
-    let versions = page.rows.iter().map(|row| row.row.version);
-    let newest = versions.fold(page.freshness.applied, Seq::max);
-    shared.observe(chain, page.shard, newest);
+    shared.observe(chain, page.shard, position_of(page));
     Ok(())
+}
+
+/// Returns the newest position that a page shows. Older nodes report only the rows' versions.
+fn position_of(page: &ScanPage) -> Seq {
+    let versions = page.rows.iter().map(|row| row.row.version);
+    versions.fold(page.freshness.applied, Seq::max)
 }
 
 /// Returns the intersection of two ranges, which may be empty.

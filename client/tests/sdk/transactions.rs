@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use catena_client::internal::{Claim, Contender};
 use catena_client::{
-    Batch, BatchOutcome, Cause, Client, Consistency, Error, KeyRange, Options, Seq, WatchRange,
+    Batch, BatchOutcome, Cause, Client, Consistency, Error, Expect, KeyRange, Options, Seq,
+    WatchRange,
 };
 use catena_proto::ids::Epoch;
 
@@ -72,6 +73,22 @@ async fn seen_reads_need_a_lease_until_the_next_write_to_a_touched_shard() {
     client.put("y", "").await.expect("put");
     assert!(reads_stale(&cluster, &client, "z").await);
     assert!(!reads_stale(&cluster, &client, "a").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn seen_reads_need_a_lease_after_a_failed_condition_without_a_position() {
+    let cluster = Cluster::start(1, &[]);
+    let client = cluster.client(Options::default()).await;
+    let swap = client.compare_and_swap("gone", Expect::Present, "");
+    swap.await.expect("a mismatch");
+    assert!(!reads_stale(&cluster, &client, "gone").await);
+    client.put("k", "").await.expect("put");
+    let swap = client.compare_and_swap("k", Expect::Absent, "");
+    swap.await.expect("a mismatch");
+    assert!(reads_stale(&cluster, &client, "k").await);
+    let batch = client.batch(Batch::new().expect("gone", Expect::Present));
+    batch.await.expect("a mismatch");
+    assert!(!reads_stale(&cluster, &client, "gone").await);
 }
 
 #[tokio::test(flavor = "multi_thread")]

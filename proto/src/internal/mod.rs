@@ -17,6 +17,9 @@ use crate::range::KeyRange;
 pub const ETCD_PREFIX: &str = "etcd/";
 /// The keep-together pattern that matches each namespace under [`ETCD_PREFIX`].
 pub const ETCD_NAMESPACES: &str = "etcd/*/";
+/// The metadata of a scan whose client tracks the positions that it has seen. The versions of the
+/// rows are not enough for that, because a scan also shows which keys were deleted.
+pub const POSITIONS_METADATA: &str = "catena-positions";
 /// The key that exists while a restore loads the cluster. The listeners refuse clients meanwhile.
 pub const RESTORE_KEY: &str = "resp/internal/restore";
 /// A distance between positions that a shard covers only by a raise of its versions. It exceeds any

@@ -1,6 +1,8 @@
 //! Versions as positions after splits, moves and recoveries: watches from one, and `Seen` reads.
 
-use catena_client::{Cause, Client, Consistency, KeyChange, Options, ReadFrom, WatchRange};
+use catena_client::{
+    Cause, Client, Consistency, KeyChange, Options, ReadFrom, ScanRange, WatchRange,
+};
 use catena_proto::call::ROUTE_EPOCH_METADATA;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::wire;
@@ -113,6 +115,68 @@ fn a_watch_from_a_version_needs_no_log_while_the_key_is_unchanged() {
 async fn seen(client: &Client, key: &'static str) -> Option<bytes::Bytes> {
     let row = client.get_with(key, Consistency::Seen).await.unwrap();
     row.map(|row| row.value)
+}
+
+#[test]
+fn seen_reads_never_return_a_key_that_a_scan_has_found_deleted() {
+    let (mut cluster, runtime) = (start_placed("1", "1"), Runtime::new().unwrap());
+    run(&cluster, "put j kept");
+    run(&cluster, "put k old");
+    cluster.kill_master(1);
+    // The node later returns to this copy, and so stands for a member that lags.
+    let dir = cluster.node(1).dir.clone();
+    let copy = dir.with_extension("copy");
+    cluster.stop_node(1);
+    let mut cp = std::process::Command::new("cp");
+    assert!(cp.arg("-a").args([&dir, &copy]).status().unwrap().success());
+    cluster.restart(1);
+    cluster.wait_listening(1);
+    let readers = runtime.block_on(async {
+        let writer = connect(&cluster, 1).await;
+        for _ in 0..20 {
+            writer.delete("k").await.unwrap();
+        }
+        let mut readers = Vec::new();
+        for range in [ScanRange::prefix("k"), ScanRange::all()] {
+            for (range, is_consistent) in [
+                (range.clone(), false),
+                (range.clone().limited(5), false),
+                (range.clone().reversed(), false),
+                (range.clone().snapshot(), false),
+                (range.clone().consistency(Consistency::Seen), false),
+                (range, true),
+            ] {
+                let options = Options {
+                    timeout: std::time::Duration::from_secs(5),
+                    ..Options::default()
+                };
+                let reader = Client::connect([cluster.node(1).addr.clone()], options);
+                let (reader, what) = (reader.await.unwrap(), format!("{range:?}, {is_consistent}"));
+                let page = if is_consistent {
+                    reader.scan_consistent(range).next_page().await
+                } else {
+                    reader.scan(range).next_page().await
+                };
+                assert!(page.unwrap().iter().flatten().all(|row| row.key == "j"));
+                readers.push((reader, what));
+            }
+        }
+        readers
+    });
+    cluster.kill(1);
+    std::fs::remove_dir_all(&dir).unwrap();
+    std::fs::rename(copy, dir).unwrap();
+    cluster.restart(1);
+    cluster.wait_listening(1);
+    runtime.block_on(async {
+        assert_eq!(seen(&connect(&cluster, 1).await, "k").await.unwrap(), "old");
+        let reads = readers.iter().map(async |(reader, what)| {
+            let read = reader.get_with("k", Consistency::Seen).await;
+            read.is_ok().then_some(what)
+        });
+        let served = futures::future::join_all(reads).await;
+        assert!(served.iter().all(Option::is_none), "{served:#?}");
+    });
 }
 
 #[test]

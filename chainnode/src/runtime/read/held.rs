@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use catena_proto::call::Freshness;
 use catena_proto::config::KeyRange;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::time::Mono;
@@ -11,6 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use super::ReadPath;
 use super::locks::LockWaits;
+use super::range::current_at;
 use crate::replica::{PageLimit, ReadPage, ReadView};
 use crate::runtime::state::topology::Shard;
 
@@ -23,13 +25,13 @@ pub(crate) struct HeldSnapshot {
     ranges: Vec<(LocalRange, ReadView)>,
     /// Starts the reading, which would be wasted on a snapshot that fails its validation.
     start: Option<oneshot::Sender<()>>,
-    pages: mpsc::Receiver<Result<ReadPage, Refusal>>,
+    pages: mpsc::Receiver<Result<(ReadPage, Freshness), Refusal>>,
 }
 
 impl HeldSnapshot {
     /// Returns the next page. The ranges follow each other, and the last page of each has no
     /// `resume`.
-    pub(crate) async fn next_page(&mut self) -> Result<ReadPage, Refusal> {
+    pub(crate) async fn next_page(&mut self) -> Result<(ReadPage, Freshness), Refusal> {
         if let Some(start) = self.start.take() {
             // If the thread is gone, so is its channel.
             let _ = start.send(());
@@ -101,10 +103,12 @@ impl ReadPath {
                 let mut rest = Some(range);
                 while let Some(range) = rest {
                     let page = reads.snapshot_page(&*engine, &mut snapshot, &range, limit);
-                    let Ok((page, next)) = page else {
-                        return drop(sender.blocking_send(page.map(|(page, _)| page)));
+                    let (page, next) = match page {
+                        Ok(read) => read,
+                        Err(refusal) => return drop(sender.blocking_send(Err(refusal))),
                     };
-                    if sender.blocking_send(Ok(page)).is_err() {
+                    let freshness = current_at(&snapshot.view);
+                    if sender.blocking_send(Ok((page, freshness))).is_err() {
                         return;
                     }
                     rest = next;

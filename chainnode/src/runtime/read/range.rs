@@ -76,6 +76,14 @@ fn first_outside(replica: &Replica, range: &KeyRange) -> Option<Bytes> {
     end.filter(|end| range.contains(end)).cloned()
 }
 
+/// Returns the freshness of a linearizable page that was read at the commit point of `view`.
+pub(super) const fn current_at(view: &ReadView) -> Freshness {
+    Freshness {
+        applied: view.commit,
+        lag_ms: 0,
+    }
+}
+
 impl ReadPath {
     fn check_inside(&self, shard: &Shard, outside: Option<Bytes>) -> Result<(), Refusal> {
         outside.map_or(Ok(()), |key| Err(self.refusals.wrong_shard(shard.id, &key)))
@@ -320,7 +328,7 @@ impl ReadPath {
                 };
                 at_least(self.admit_stale(shard, &view, bound, locks)?, seen)
             }
-            Admission::Lease(_) | Admission::Optimistic(_) => Freshness::default(),
+            Admission::Lease(_) | Admission::Optimistic(_) => current_at(&view),
         };
         let rows = page.rows.into_iter();
         let rows = rows.map(|(key, row)| (key, row.into_row(view.log_time)));

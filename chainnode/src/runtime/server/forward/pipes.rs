@@ -342,6 +342,7 @@ mod tests {
         let by = Requester {
             route: Epoch::ZERO,
             is_no_wait: false,
+            wants_positions: false,
             agent: Agent::Other,
             caller: Caller::default(),
             owner: None,

@@ -92,7 +92,12 @@ impl Connection {
                 _ => self.caller.permissions().check(Action::Scan(&scan.range)),
             };
             match allowed.and(page) {
-                Ok((page, _)) => (self.responses).push(call, CallResponse::Page(Box::new(page))),
+                Ok((mut page, _)) => {
+                    if scan.stale.is_none() && !self.wants_commit_point() {
+                        page.freshness = Freshness::default();
+                    }
+                    (self.responses).push(call, CallResponse::Page(Box::new(page)));
+                }
                 Err(refusal) => self.refuse(call, refusal),
             }
         }

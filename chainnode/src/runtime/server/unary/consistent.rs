@@ -116,7 +116,7 @@ impl KvService {
             let attempt = async {
                 let nodes = self.serving_nodes(&subranges, &failures)?;
                 let parts = self.take_parts(call, &subranges, &nodes, pauses, give_up_at);
-                self.send_parts(call, parts.await?, &nodes, pages).await
+                self.send_parts(call, parts.await?, &nodes, by, pages).await
             };
             let Err(setback) = attempt.await else {
                 return Ok(());
@@ -272,9 +272,12 @@ impl KvService {
         call: &ScanCall,
         mut parts: BTreeMap<NodeId, Part>,
         nodes: &[NodeId],
+        by: &Requester,
         pages: &PageSender,
     ) -> Result<(), Setback> {
         let (mut left, mut has_sent) = (call.limit.unwrap_or(u64::MAX), false);
+        // Pages without rows are held back, so that the scan can be repeated until its first row.
+        let mut unsent = Vec::new();
         for (no, node) in nodes.iter().enumerate() {
             let mut has_more = true;
             while let Some(part) = parts.get_mut(node).filter(|_| has_more && left > 0) {
@@ -292,20 +295,30 @@ impl KvService {
                 })?;
                 (page.rows).truncate(usize::try_from(left).unwrap_or(usize::MAX));
                 left -= page.rows.len() as u64;
+                if !by.wants_positions {
+                    page.applied_seq = 0;
+                }
                 if !page.rows.is_empty() {
                     has_sent = true;
-                    self.send_consistent(page, pages).await?;
+                    for page in unsent.drain(..).chain([page]) {
+                        self.send_consistent(page, pages).await?;
+                    }
+                } else if by.wants_positions && !has_more {
+                    unsent.push(page);
                 }
             }
             if !nodes[no + 1..].contains(node) {
                 parts.remove(node);
             }
         }
-        if has_sent {
-            return Ok(());
-        }
         // Without a page, the client could not distinguish this node from one of an older release.
-        (self.send_consistent(wire::ScanResponse::default(), pages)).await
+        if !has_sent && unsent.is_empty() {
+            unsent.push(wire::ScanResponse::default());
+        }
+        for page in unsent {
+            self.send_consistent(page, pages).await?;
+        }
+        Ok(())
     }
 
     async fn send_consistent(

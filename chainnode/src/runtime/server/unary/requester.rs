@@ -6,6 +6,7 @@ use catena_proto::config::ChainConfig;
 use catena_proto::conversion::write::WriteOrBatch;
 use catena_proto::errors::Refusal;
 use catena_proto::ids::Epoch;
+use catena_proto::internal::POSITIONS_METADATA;
 use catena_proto::internal::turn::NO_WAIT_METADATA;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
@@ -59,6 +60,8 @@ pub(crate) struct Requester {
     pub(in crate::runtime::server) route: Epoch,
     /// True if a write must not wait for a stalled lock or an unavailable shard.
     pub(in crate::runtime::server) is_no_wait: bool,
+    /// True if each page of a scan must have a position, and be sent even without rows.
+    pub(in crate::runtime::server) wants_positions: bool,
     pub(in crate::runtime::server) agent: Agent,
 }
 
@@ -71,6 +74,7 @@ impl Requester {
             deadline: deadline(request),
             route: route_epoch(request).unwrap_or_default(),
             is_no_wait: request.metadata().contains_key(NO_WAIT_METADATA),
+            wants_positions: request.metadata().contains_key(POSITIONS_METADATA),
             agent: Agent::of(request.metadata()),
         }
     }
@@ -104,6 +108,9 @@ impl Requester {
         if self.route > Epoch::ZERO {
             let epoch = self.route.get().into();
             request.metadata_mut().insert(ROUTE_EPOCH_METADATA, epoch);
+        }
+        if self.wants_positions {
+            request.metadata_mut().insert(POSITIONS_METADATA, 1.into());
         }
         if self.is_no_wait {
             request.metadata_mut().insert(NO_WAIT_METADATA, 1.into());

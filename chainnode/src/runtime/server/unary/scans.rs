@@ -152,8 +152,9 @@ pub(crate) fn scan_page(
 struct ShardScan {
     range: KeyRange,
     rows: u64,
-    /// True until the first page is sent.
+    /// True until the first row is sent.
     fresh: bool,
+    wants_positions: bool,
 }
 
 impl ShardScan {
@@ -162,14 +163,18 @@ impl ShardScan {
         &mut self,
         call: &ScanCall,
         chain: &ChainConfig,
-        (page, freshness): (ReadPage, Freshness),
+        (page, mut freshness): (ReadPage, Freshness),
     ) -> (Option<wire::ScanResponse>, bool) {
         let mut rows = page.rows;
         rows.truncate(usize::try_from(self.rows).unwrap_or(usize::MAX));
         self.rows -= rows.len() as u64;
-        let message =
-            (!rows.is_empty()).then(|| page_message(chain.shard, rows, call.keys_only, freshness));
-        self.fresh &= message.is_none();
+        self.fresh &= rows.is_empty();
+        // A snapshot is linearizable at any consistency level.
+        if !self.wants_positions && (call.stale.is_none() || call.one_moment) {
+            freshness = Freshness::default();
+        }
+        let message = (self.wants_positions || !rows.is_empty())
+            .then(|| page_message(chain.shard, rows, call.keys_only, freshness));
         let resume = page.resume.filter(|_| self.rows > 0);
         if let Some(last) = &resume {
             self.resume_after(last, call.reverse);
@@ -345,7 +350,7 @@ impl KvService {
         };
         while !pages.is_closed() {
             let page = snapshot.next_page().await?;
-            let (message, more) = rest.take(call, chain, (page, Freshness::default()));
+            let (message, more) = rest.take(call, chain, page);
             if let Some(message) = message {
                 // There are few snapshot scans, and a refusal would restart this one.
                 let charge = self.ctx.responses.charge(message.encoded_len());
@@ -388,6 +393,7 @@ impl KvService {
                 range,
                 rows: left,
                 fresh: true,
+                wants_positions: by.wants_positions,
             };
             let end = self.scan_anywhere(&call, &chain, &mut rest, &mut wait, &by, &pages);
             match end.await? {

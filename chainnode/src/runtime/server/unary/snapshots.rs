@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use catena_proto::call::{Freshness, ScanCall};
+use catena_proto::call::ScanCall;
 use catena_proto::config::KeyRange;
 use catena_proto::errors::Refusal;
 use catena_proto::ids::ShardId;
@@ -33,12 +33,12 @@ impl LocalPart {
     pub(super) async fn read(&mut self) -> Result<(wire::ScanResponse, bool), Status> {
         let shard = self.shards.last().copied();
         let shard = shard.ok_or_else(|| invalid("all ranges of the snapshot have been read"))?;
-        let page = self.snapshot.next_page().await?;
+        let (page, freshness) = self.snapshot.next_page().await?;
         let has_more = page.resume.is_some();
         if !has_more {
             self.shards.pop();
         }
-        let message = page_message(shard, page.rows, self.keys_only, Freshness::default());
+        let message = page_message(shard, page.rows, self.keys_only, freshness);
         Ok((message, has_more))
     }
 }
