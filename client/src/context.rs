@@ -74,6 +74,12 @@ pub(crate) enum Step {
 }
 
 impl Operation {
+    /// Marks a repeatable operation as one that only the head can serve.
+    pub(crate) const fn at_head(mut self) -> Self {
+        self.needs_head = true;
+        self
+    }
+
     /// Returns the deadline of the next attempt.
     pub(crate) fn attempt_deadline(&self, now: Instant) -> Instant {
         let timeout = match self.kind {

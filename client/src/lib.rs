@@ -120,6 +120,7 @@ pub use watch::{Watch, WatchEvent, WatchRange};
 #[doc(hidden)]
 pub mod internal {
     pub use crate::call::get_each::{KeyRead, get_each};
+    pub use crate::call::stamp::stamp;
     pub use crate::connector::LocalPipe;
     pub use crate::lock::follower::Follower;
     pub use crate::lock::{is_lock_row, is_waiter_key};

@@ -277,8 +277,9 @@ fn divide(shared: &ClientContext, claim: &Claim) -> Vec<(Arc<ChainHandle>, TurnR
     chains.into_values().filter_map(request).collect()
 }
 
-/// Sends one request to the head: on its pipe, unless it is too large for that.
-async fn send(
+/// Sends one request to the head: on its pipe, unless it is too large for that, or `head` is only a
+/// member that forwards it.
+pub(crate) async fn send(
     shared: &ClientContext,
     chain: &ChainHandle,
     head: &Node,
@@ -289,7 +290,7 @@ async fn send(
         (request.locks.ranges.iter()).flat_map(|range| range.end.iter().chain([&range.start]));
     let keys = request.writes().chain(&request.reads).chain(bounds);
     let weight: usize = keys.map(|key| key.len() + REQUEST_OVERHEAD_BYTES_MAX).sum();
-    if weight > PIPE_REQUEST_BYTES_MAX {
+    if weight > PIPE_REQUEST_BYTES_MAX || !chain.is_head(head.id()) {
         let message = wire::TurnRequest {
             header: Some(shared.header().into()),
             ..request.into()

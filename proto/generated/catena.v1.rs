@@ -1007,6 +1007,12 @@ pub struct TurnRequest {
     /// Fails with DEADLINE instead of waiting for another turn that has lasted a second.
     #[prost(bool, tag = "8")]
     pub no_wait: bool,
+    /// Asks for a stamp instead of a turn, for one key in `reads`. Nothing is held, and the response has
+    /// no rows. The first 8 bytes of its token, big-endian, are a `version` for a batch's condition,
+    /// which holds only if the key has been missing since this call. It also fails after a change of
+    /// the chain, and may fail after 30000 other keys of the shard were stamped.
+    #[prost(bool, tag = "9")]
+    pub stamp: bool,
 }
 impl ::prost::Name for TurnRequest {
     const NAME: &'static str = "TurnRequest";
@@ -1362,7 +1368,9 @@ pub struct ScanResponse {
     /// options and leave this false.
     #[prost(bool, tag = "3")]
     pub as_asked: bool,
-    /// For a stale read: the log position of the state that was read. Otherwise 0.
+    /// For a stale read: the log position of the state that was read. Otherwise 0, unless the call has
+    /// the metadata `catena-positions`. From catena 0.5, every page then has a position that covers
+    /// what it shows, and a shard without rows has an empty page.
     #[prost(uint64, tag = "4")]
     pub applied_seq: u64,
     /// For a stale read: the result includes every write acknowledged more than this many milliseconds

@@ -16,3 +16,4 @@ mod introspection;
 mod listener;
 mod sentinel;
 mod shards;
+mod watch;

@@ -74,6 +74,7 @@ use self::split::splits::Splits;
 use self::timers::Timers;
 use self::transaction::Transactions;
 use self::write::shortage::Shortages;
+use self::write::stamps::Stamps;
 use self::write::waiters::Waiters;
 
 pub use self::event::Event;
@@ -154,6 +155,7 @@ pub struct Replica {
     /// The Unix time of the current step in milliseconds, if its records are to be stamped.
     wall_ms: Option<u64>,
     expiry: Expiry,
+    stamps: Stamps,
     waiters: Waiters,
     shortages: Shortages,
 

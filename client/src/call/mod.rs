@@ -4,4 +4,5 @@ pub(crate) mod execute;
 pub(crate) mod get_each;
 pub(crate) mod request;
 pub(crate) mod response;
+pub(crate) mod stamp;
 pub(crate) mod unary;

@@ -44,6 +44,7 @@ impl From<TurnRequest> for wire::TurnRequest {
             hold_ms: ms(turn.hold),
             renew: turn.renew.map(|token| Turn { span, token }.into()),
             no_wait: turn.no_wait,
+            stamp: turn.stamp,
         }
     }
 }
@@ -60,6 +61,11 @@ impl TryFrom<wire::TurnRequest> for (Header, TurnRequest) {
                 format!("it is {ms}; send at most {max}"),
             ));
         }
+        let has_more = !from.writes.is_empty() || !from.ranges.is_empty() || from.renew.is_some();
+        if from.stamp && (from.reads.len() != 1 || has_more) {
+            let why = "send one key in `reads`, and no `writes`, `ranges` or `renew`";
+            return Err(invalid("stamp", why));
+        }
         let turn = TurnRequest::new(
             elements("writes", from.writes, LARGE_BATCH_OPS_MAX, key)?,
             elements("reads", from.reads, LARGE_BATCH_OPS_MAX, key)?,
@@ -70,6 +76,7 @@ impl TryFrom<wire::TurnRequest> for (Header, TurnRequest) {
         let turn = TurnRequest {
             renew: renew.map(|turn| turn.token),
             no_wait: from.no_wait,
+            stamp: from.stamp,
             age: Duration::from_millis(from.age_ms.into()),
             hold: hold.max(HOLD_MIN),
             ..turn.ok_or_else(empty)?

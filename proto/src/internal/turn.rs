@@ -1,5 +1,5 @@
 //! Turns on contended keys: the request, and the token that its holder's batch carries. The rules
-//! Q1 to Q5 are in `docs/internals/contention.md`.
+//! Q1 to Q9 are in `docs/internals/contention.md`.
 
 use std::time::Duration;
 
@@ -46,6 +46,9 @@ pub struct TurnRequest {
     pub renew: Option<Token>,
     /// True if the request fails instead of waiting for a stalled turn.
     pub no_wait: bool,
+    /// True if it asks for the stamp of its one key instead of a turn (Q9). The stamp is the ID of
+    /// the response's token.
+    pub stamp: bool,
 }
 
 impl TurnRequest {
@@ -64,7 +67,20 @@ impl TurnRequest {
             hold: HOLD_MIN,
             renew: None,
             no_wait: false,
+            stamp: false,
         })
+    }
+
+    /// Returns a request for the stamp of `key`.
+    #[must_use]
+    pub fn for_stamp(key: Bytes) -> Self {
+        let Some(request) = Self::new(Vec::new(), vec![key], Vec::new()) else {
+            unreachable!("the request names a key");
+        };
+        Self {
+            stamp: true,
+            ..request
+        }
     }
 
     /// Returns the keys that the holder's batch may change.
@@ -73,11 +89,11 @@ impl TurnRequest {
         keys.filter_map(|(key, mode)| (*mode == LockMode::Exclusive).then_some(key))
     }
 
-    /// Returns the keys whose rows are read: none for a renewal, or if there are too many to
-    /// deliver.
+    /// Returns the keys whose rows are read: none for a renewal or a stamp, or if there are too
+    /// many to deliver.
     #[must_use]
     pub fn delivered(&self) -> &[Bytes] {
-        if self.reads.len() <= ROWS_MAX && self.renew.is_none() {
+        if self.reads.len() <= ROWS_MAX && self.renew.is_none() && !self.stamp {
             &self.reads
         } else {
             &[]
@@ -103,6 +119,18 @@ pub fn span_of(keys: Option<[&Bytes; 2]>, ranges: &[KeyRange]) -> Option<KeyRang
         end: one.end.zip(other.end).map(|(one, other)| one.max(other)),
     };
     keys.into_iter().chain(ranges.iter().cloned()).reduce(cover)
+}
+
+/// Returns a stamp with the upper 62 of these bits. It is far above the version of any row.
+#[must_use]
+pub const fn stamp_from(bits: u64) -> Seq {
+    Seq::new((1 << 62) | (bits >> 2))
+}
+
+/// Returns true if `version` is the stamp of a missing key (Q9).
+#[must_use]
+pub const fn is_stamp(version: Seq) -> bool {
+    version.get() >> 62 == 1
 }
 
 /// Returns true if a command asks for a turn, or ends one.

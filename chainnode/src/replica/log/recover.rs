@@ -35,6 +35,7 @@ use crate::replica::split::splits::Splits;
 use crate::replica::timers::Timers;
 use crate::replica::transaction::Transactions;
 use crate::replica::write::shortage::Shortages;
+use crate::replica::write::stamps::Stamps;
 use crate::replica::write::waiters::Waiters;
 use crate::replica::{
     Event, Identity, MemoryBudget, Mutant, Outputs, Persist, Recovered, Replica, ReplicaSettings,
@@ -153,6 +154,7 @@ impl Replica {
             usage: Usage::new(now),
             wall_ms: startup.wall_ms,
             expiry: Expiry::default(),
+            stamps: Stamps::default(),
             waiters: Waiters::default(),
             shortages: Shortages::default(),
             mutant,

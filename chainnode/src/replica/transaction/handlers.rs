@@ -3,6 +3,7 @@
 
 use catena_proto::ids::NodeId;
 use catena_proto::internal::transaction::{TransactionBody, TransactionMessage, Vote};
+use catena_proto::internal::turn::Token;
 use catena_proto::level::Level;
 use catena_proto::op::{Command, Outcome};
 use catena_proto::time::Mono;
@@ -18,7 +19,10 @@ use super::{TICK, Transactions};
 use crate::replica::write::appender::Appender;
 use crate::replica::write::head::Arrival;
 use crate::replica::write::record_batch::RecordBatch;
-use crate::replica::{Mutant, Outputs, PrereadRows, Refusal, Replica, Reply, Submission, Timer};
+use crate::replica::write::stamps::Stamps;
+use crate::replica::{
+    Mutant, Outputs, PrereadRows, Refusal, Replica, Reply, ReplyTo, Submission, Timer,
+};
 
 impl Replica {
     /// Lends the queue.
@@ -42,6 +46,7 @@ impl Replica {
                 &mut self.sessions,
                 &mut self.overlay,
                 &mut self.expiry,
+                &mut self.stamps,
             ),
         };
         (&mut self.transactions, log)
@@ -62,6 +67,10 @@ impl Replica {
         match &mut submission.request.command {
             Command::Turn(turn) => {
                 self.check_span(turn)?;
+                if turn.stamp {
+                    self.grant_stamp(now, batch, &turn.span.start, submission.request.reply_to);
+                    return Ok(());
+                }
                 if let Some(token) = turn.renew {
                     let term = self.term();
                     let queue = &mut self.transactions.head.queue;
@@ -77,6 +86,21 @@ impl Replica {
         let ranked = self.waiting().rank_request(now, submission);
         self.admit(now, batch, ranked, out);
         Ok(())
+    }
+
+    /// Q9: replies with the stamp of a key.
+    fn grant_stamp(&mut self, now: Mono, batch: &RecordBatch, key: &[u8], to: ReplyTo) {
+        let term = self.term().id();
+        let stamp = self.stamps.issue(key, term ^ now.as_nanos());
+        let (id, committed) = (stamp.get(), self.commit());
+        let granted = Outcome::Granted(Token {
+            id,
+            term,
+            committed,
+        });
+        // The stamp misses the writes that are logged already, so they must take effect before the
+        // reply.
+        self.waiters.push(to, (batch.next.prev(), granted, None));
     }
 
     /// T1: checks that this head is the home of a transaction, and starts to coordinate it.
@@ -457,6 +481,10 @@ impl Replica {
     pub(in crate::replica) fn advance_transactions(&mut self, now: Mono, out: &mut Outputs) {
         let epoch = self.epoch();
         let is_new_epoch = std::mem::replace(&mut self.transactions.epoch, epoch) != epoch;
+        // Q9: in another epoch, the keys may be written by another head, or in another shard.
+        if is_new_epoch {
+            self.stamps = Stamps::default();
+        }
         if !self.transactions.is_idle() {
             self.advance_open_transactions(now, is_new_epoch, out);
         }

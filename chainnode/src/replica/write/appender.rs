@@ -6,6 +6,7 @@ use catena_proto::op::Outcome;
 use catena_proto::record::{Record, SessionChange};
 
 use super::record_batch::{RecordBatch, session_record};
+use super::stamps::Stamps;
 use crate::replica::expiry::Expiry;
 use crate::replica::log::overlay::Overlay;
 use crate::replica::session::sessions::Sessions;
@@ -16,6 +17,7 @@ pub(in crate::replica) struct Appender<'a> {
     sessions: &'a mut Sessions,
     overlay: &'a mut Overlay,
     expiry: &'a mut Expiry,
+    pub(in crate::replica) stamps: &'a mut Stamps,
 }
 
 impl<'a> Appender<'a> {
@@ -25,12 +27,14 @@ impl<'a> Appender<'a> {
         sessions: &'a mut Sessions,
         overlay: &'a mut Overlay,
         expiry: &'a mut Expiry,
+        stamps: &'a mut Stamps,
     ) -> Self {
         Self {
             batch,
             sessions,
             overlay,
             expiry,
+            stamps,
         }
     }
 
@@ -55,6 +59,7 @@ impl<'a> Appender<'a> {
             {
                 self.expiry.note(seq, record.at, expires);
             }
+            self.stamps.on_write(&effect.key);
             self.overlay.add(seq, effect);
         }
         seq

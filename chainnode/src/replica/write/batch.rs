@@ -10,6 +10,7 @@ use catena_proto::op::{Found, Outcome, Row};
 use catena_proto::record::{Effect, Effects, NewValue};
 
 use super::decide::{Changed, CurrentRow, append_value, condition_holds, increment};
+use super::stamps::Stamps;
 use crate::replica::Refusal;
 
 /// Parameters of the record that a batch becomes.
@@ -38,10 +39,11 @@ pub(in crate::replica) struct BatchDecision {
 pub(in crate::replica) fn decide_batch<'a>(
     batch: &Batch,
     context: RecordContext,
+    stamps: &Stamps,
     current: impl Fn(&Bytes) -> Result<Option<CurrentRow<'a>>, Refusal>,
 ) -> Result<BatchDecision, Refusal> {
     let found = read(&batch.reads, context.at, &current)?;
-    let failed = first_failed(&batch.conditions, &current)?;
+    let failed = first_failed(&batch.conditions, stamps, &current)?;
     let version = context.seq;
     let (outcome, changes) = match failed {
         None => (Outcome::Written { version }, &batch.changes),
@@ -74,11 +76,13 @@ pub(in crate::replica) fn decide_batch<'a>(
 /// Returns the index of the first condition that fails, and the version of its key.
 pub(in crate::replica) fn first_failed<'a>(
     conditions: &[Condition],
+    stamps: &Stamps,
     current: impl Fn(&Bytes) -> Result<Option<CurrentRow<'a>>, Refusal>,
 ) -> Result<Option<(u16, Option<Seq>)>, Refusal> {
     for (number, condition) in conditions.iter().enumerate() {
         let row = current(&condition.key)?;
-        if !condition_holds(&condition.expect, row.as_ref())? {
+        let has_stamp = row.is_none() && stamps.is_current(condition);
+        if !has_stamp && !condition_holds(&condition.expect, row.as_ref())? {
             // Request validation admits at most `LARGE_BATCH_OPS_MAX` operations.
             let number = u16::try_from(number).unwrap_or(u16::MAX);
             return Ok(Some((number, row.map(|row| row.version))));
@@ -215,7 +219,7 @@ mod tests {
             seq: SEQ,
             full_value_max: limits::VALUE_BYTES_MAX,
         };
-        decide_batch(batch, context, current)
+        decide_batch(batch, context, &Stamps::default(), current)
     }
 
     fn run(batch: &Batch, state: &State) -> (Outcome, Vec<Effect>) {

@@ -212,7 +212,10 @@ impl Replica {
                     seq,
                     full_value_max: self.full_value_max(),
                 };
-                let mut decided = decide_batch(&changes, context, current)?;
+                let mut decided = decide_batch(&changes, context, &self.stamps, current)?;
+                if matches!(decided.outcome, Outcome::Written { .. }) {
+                    self.stamps.on_changes(&changes.changes);
+                }
                 if self.has_mutant(Mutant::BatchLeavesOneOut) {
                     decided.effects.pop();
                 }
@@ -411,6 +414,7 @@ impl Replica {
             &mut self.sessions,
             &mut self.overlay,
             &mut self.expiry,
+            &mut self.stamps,
         )
     }
 

@@ -11,4 +11,5 @@ pub(super) mod record_batch;
 pub(super) mod refusal;
 pub(super) mod restore;
 pub(super) mod shortage;
+pub(super) mod stamps;
 pub(super) mod waiters;

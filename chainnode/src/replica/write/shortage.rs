@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::ids::NodeId;
 use catena_proto::internal::transaction::batch_of;
+use catena_proto::internal::turn::is_stamp;
 use catena_proto::message::Shortage;
 use catena_proto::op::{Command, Expect, WriteOp};
 
@@ -185,6 +186,7 @@ fn new_markers(batch: &Batch) -> Option<usize> {
     for Condition { key, expect } in &batch.conditions {
         match expect {
             Expect::Absent => absent.insert(key),
+            Expect::Version(version) if is_stamp(*version) => continue,
             Expect::Present | Expect::Version(_) | Expect::Value(_) => present.insert(key),
         };
     }

@@ -21,7 +21,7 @@ type Command = (&'static Spec, Vec<Bytes>);
 #[derive(Debug, Default)]
 pub(super) struct Multi {
     block: Option<Block>,
-    /// The watched rows, and their versions at the time.
+    /// The watched rows, and their versions or stamps at the time.
     watched: BTreeMap<Bytes, Option<Seq>>,
     watched_bytes: usize,
     /// True if a `WATCH` failed. `EXEC` then fails too, since it cannot know of changes.
@@ -158,8 +158,8 @@ impl Connection {
         Ok(Reply::OK)
     }
 
-    /// Runs a command between `WATCH` and `MULTI`. A key that was missing at the `WATCH` has no
-    /// version, so `EXEC` cannot tell that it was created and deleted again. The command therefore
+    /// Runs a command between `WATCH` and `MULTI`. A head of release 0.4 gives a missing key no
+    /// stamp, so `EXEC` cannot tell that it was created and deleted again. The command therefore
     /// checks that such keys are still missing, and breaks the watch before it shows one.
     pub(super) async fn run_while_watching(&mut self, unit: Unit) -> io::Result<()> {
         let mut watched = Vec::new();

@@ -25,6 +25,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use catena_client::internal::stamp;
 use catena_client::{Cause, Client, Error, Location, Options, Seq, ShardId};
 use catena_proto::ids::Epoch;
 use futures::future::BoxFuture;
@@ -319,16 +320,17 @@ impl Executor {
         units.iter().take_while(fits).count().max(1)
     }
 
-    /// Returns the version of each row, or `None` if its key does not exist or has expired.
+    /// Returns the version of each row, or a stamp if its key does not exist or has expired. Such a
+    /// key has `None` if its head has no stamps.
     pub(crate) async fn versions(&self, rows: Vec<Bytes>) -> Result<Vec<Option<Seq>>, Reply> {
-        let version = |row| async move {
-            match self
-                .transact_one(Unit::Call(Call::of_rows(&VERSION, [row])))
-                .await
-            {
+        let version = |row: Bytes| async move {
+            let read = Unit::Call(Call::of_rows(&VERSION, [row.clone()]));
+            match self.transact_one(read).await {
                 Reply::Integer(version) => Ok(Some(Seq::new(version.cast_unsigned()))),
                 error @ Reply::Error(_) => Err(error),
-                _ => Ok(None),
+                _ => Box::pin(async { stamp(self.store.client().await?, &row).await })
+                    .await
+                    .map_err(|error| Failure::from(error).reply(&self.resources.counters)),
             }
         };
         let versions = futures::stream::iter(rows).map(version);

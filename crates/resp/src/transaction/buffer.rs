@@ -71,6 +71,8 @@ impl Needs {
 pub(crate) struct Buffer<'a> {
     pub(super) rows: Cow<'a, Rows>,
     pub(super) entries: BTreeMap<Bytes, Entry>,
+    /// The stamps that watched, missing keys must still have. Only their heads can tell.
+    pub(super) stamps: BTreeMap<Bytes, BTreeSet<Seq>>,
     pub(super) needs: Needs,
     /// The Unix time in microseconds. It stands still during a run, as in Redis.
     now_us: i64,
@@ -88,6 +90,7 @@ impl<'a> Buffer<'a> {
         Self {
             rows: Cow::Borrowed(rows),
             entries: BTreeMap::new(),
+            stamps: BTreeMap::new(),
             needs: Needs::default(),
             now_us,
             work_bytes: 0,
@@ -175,6 +178,16 @@ impl<'a> Buffer<'a> {
     /// Returns the version of a key that exists and that this transaction has not written.
     pub(crate) fn version(&mut self, key: &Bytes) -> Option<Seq> {
         Some(self.stored(key, Observed::Version)?.version)
+    }
+
+    /// Returns true if the key has no row, not even an expired one. The commit then also requires
+    /// that the key has had none since it got `stamp`.
+    pub(super) fn expect_stamp(&mut self, key: &Bytes, stamp: Seq) -> bool {
+        let is_missing = self.version(key).is_none() && !self.rows.has_expired(key);
+        if is_missing {
+            self.stamps.entry(key.clone()).or_default().insert(stamp);
+        }
+        is_missing
     }
 
     /// Returns the keys that match, without their prefix. No condition covers a listing, so it can

@@ -30,6 +30,8 @@ pub(crate) struct Commit {
     pub(crate) expired: usize,
     /// True if all conditions are known to have held at one moment.
     pub(crate) is_snapshot: bool,
+    /// True if a condition names a stamp, which no read can confirm.
+    pub(crate) has_stamps: bool,
     /// The new values of a few keys that were read and written, and that will not expire soon.
     updated: Vec<(Bytes, Bytes, Expiry)>,
 }
@@ -83,7 +85,7 @@ impl Buffer<'_> {
             return Err(Void::TooLarge);
         }
         let read = commit.conditions.iter().map(|condition| &condition.key);
-        commit.is_snapshot = self.rows.is_snapshot(read);
+        commit.is_snapshot = !commit.has_stamps && self.rows.is_snapshot(read);
         Ok(commit)
     }
 
@@ -121,7 +123,11 @@ impl Buffer<'_> {
             }
             None => None,
         };
-        if let Some(expect) = expect {
+        // A stamp implies that its key is absent.
+        let stamps = self.stamps.remove(&key).unwrap_or_default();
+        commit.has_stamps |= !stamps.is_empty();
+        let expect = expect.filter(|_| stamps.is_empty());
+        for expect in stamps.into_iter().map(Expect::Version).chain(expect) {
             let key = key.clone();
             commit.conditions.push(Condition { key, expect });
         }

@@ -13,6 +13,7 @@ mod unit;
 
 use bytes::Bytes;
 use catena_proto::ids::Seq;
+use catena_proto::internal::turn::is_stamp;
 
 pub(crate) use self::buffer::{Buffer, Needs, Ttl};
 pub(crate) use self::commit::Commit;
@@ -167,5 +168,9 @@ fn run_unit(
 
 fn is_unchanged(watched: &[(Bytes, Option<Seq>)], buffer: &mut Buffer<'_>) -> bool {
     let mut watched = watched.iter();
-    watched.all(|(key, version)| !buffer.is_written(key) && buffer.version(key) == *version)
+    watched.all(|(key, version)| match *version {
+        _ if buffer.is_written(key) => false,
+        Some(stamp) if is_stamp(stamp) => buffer.expect_stamp(key, stamp),
+        version => buffer.version(key) == version,
+    })
 }

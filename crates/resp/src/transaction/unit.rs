@@ -37,7 +37,7 @@ pub(crate) struct Eval {
 pub(crate) struct Exec {
     /// The queued commands. None is an `Exec`.
     pub(crate) units: Vec<Unit>,
-    /// The watched rows, and their versions at the time.
+    /// The watched rows, and their versions or stamps at the time.
     pub(crate) watched: Vec<(Bytes, Option<Seq>)>,
 }
 

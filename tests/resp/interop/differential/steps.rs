@@ -84,19 +84,13 @@ impl Generator {
         self.send(connection, vec![end]);
     }
 
-    /// Catena's `WATCH` misses a key that is created and deleted again. So either the watched key
-    /// exists, or a single command follows, and not a `SET` with an expiry that may be in the past.
     fn watched_transaction(&mut self, connection: usize) {
         let (watch, meanwhile) = if self.source.rng.one_in(2) {
             let key = self.source.expand("key");
             let set = Command::new("SET").with(&key).with(["1"]);
             (vec![set, Command::new("WATCH").with(key)], self.commands(6))
         } else {
-            let mut command = self.source.on_keys();
-            if command.args[0].eq_ignore_ascii_case(b"SET") {
-                command.args.truncate(3);
-            }
-            (vec![self.command("WATCH key key key*")], vec![command])
+            (vec![self.command("WATCH key key key*")], self.commands(6))
         };
         self.send(connection, watch);
         let writer = self.source.rng.index(2);

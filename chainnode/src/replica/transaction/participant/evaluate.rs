@@ -38,7 +38,7 @@ impl Replica {
         let preread = rows.and_then(|rows| rows.preread.as_ref());
         let current = |key: &Bytes| self.current(key, preread);
         let batch = &part.batch;
-        let failed = match first_failed(&batch.conditions, current)? {
+        let failed = match first_failed(&batch.conditions, &self.stamps, current)? {
             Some((no, actual)) => Some(FailedCondition { no, actual }),
             None => self.first_failed_range(part, rows)?,
         };

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use catena_proto::internal::transaction::{
-    AttemptId, BranchResult, FailedCondition, LockSet, Prepare, PreparePart, Prepared,
+    AttemptId, BranchResult, FailedCondition, LockMode, LockSet, Prepare, PreparePart, Prepared,
     RECORD_BYTES_MAX, TransactionBody, TransactionRecord, Verdict, Vote,
 };
 use catena_proto::level::Level;
@@ -166,11 +166,18 @@ impl Transactions {
                 // T3: the effects are logged with the locks, so that any later head can resolve the
                 // part without the request or the rows.
                 let seq = log.open(&mut self.table, log.empty_record(), &bytes);
-                let branches = evaluation.branches.map(|branch| match branch {
+                let mut branches = evaluation.branches.map(|branch| match branch {
                     Ok(effects) if effects.is_empty() => BranchResult::NoEffects,
                     Ok(_) => BranchResult::HasEffects,
                     Err(outcome) => BranchResult::Failed(outcome),
                 });
+                // Q9: a stamp ends only at a commit, and an attempt without effects has none (T6).
+                let mut changes = prepare.part.batch.changes.iter();
+                if let [first @ BranchResult::NoEffects, _] = &mut branches
+                    && changes.any(|change| log.records.stamps.of(&change.key).is_some())
+                {
+                    *first = BranchResult::HasEffects;
+                }
                 let prepared = Prepared {
                     position: log.position_at(seq),
                     found: evaluation.found,
@@ -260,6 +267,12 @@ impl Transactions {
         let effects: Effects = match verdict {
             Verdict::Aborted | Verdict::Undecided { .. } => Effects::new(),
             Verdict::Committed { branch, .. } => {
+                // Q9: the deletion of a missing key has no effect, so only its lock shows it.
+                for (key, mode) in &prepare.locks.keys {
+                    if *mode == LockMode::Exclusive {
+                        log.records.stamps.on_write(key);
+                    }
+                }
                 let effects = prepare.effects[branch as usize].iter();
                 effects
                     .filter(|effect| log.accepts_key(&effect.key))

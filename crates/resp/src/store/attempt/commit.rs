@@ -4,11 +4,13 @@ use std::mem::take;
 
 use bytes::Bytes;
 use catena_client::internal::{Claim, no_wait};
-use catena_client::{Batch, BatchOutcome, Cause, Error, Seq};
+use catena_client::{Batch, BatchOutcome, Cause, Error, Expect, Seq};
 use catena_proto::batch::{Change, ChangeOp, Condition};
+use catena_proto::internal::turn::is_stamp;
+use tokio::time::Instant;
 
 use super::step::Rerun;
-use super::{Attempt, Transaction};
+use super::{Attempt, GRACE, Transaction};
 use crate::reply::Reply;
 use crate::store::failure::Failure;
 use crate::store::shards::Shards;
@@ -29,12 +31,7 @@ impl Transaction<'_> {
             mut commit,
             ..
         } = run;
-        let read = Vec::from_iter(
-            commit
-                .conditions
-                .iter()
-                .map(|condition| condition.key.clone()),
-        );
+        let read = commit.conditions.clone();
         // A batch without conditions cannot fail.
         let changes = commit.changes.iter().filter(|_| !read.is_empty());
         let changed = Vec::from_iter(changes.map(|change| change.key.clone()));
@@ -45,14 +42,26 @@ impl Transaction<'_> {
             batch = no_wait(batch);
         }
         let work = self.contention.work();
-        let BatchOutcome::Written(written) = self.client.batch(batch).await?.done else {
+        let outcome = self.client.batch(batch).await?.done;
+        let BatchOutcome::Written(written) = outcome else {
+            self.loader.clear();
+            if let BatchOutcome::Mismatch { condition, .. } = outcome
+                && let Some(Condition { key, expect }) = read.get(condition)
+                && let Expect::Version(stamp) = *expect
+                && is_stamp(stamp)
+            {
+                self.abort_watchers(&(key.clone(), Some(stamp)));
+                // A failover ends all stamps, and a batch reveals only one. Each such run settles a
+                // unit, so they are bounded, and must not make the other units time out.
+                self.deadline = self.deadline.max(Instant::now() + GRACE);
+                return Ok(Attempt::Again(Rerun::WatchEnded));
+            }
             let claim = Claim {
                 writes: changed.into_iter().collect(),
-                reads: read.into_iter().collect(),
+                reads: read.into_iter().map(|condition| condition.key).collect(),
                 ranges: Vec::new(),
             };
             self.contention.on_batch_failed(claim, work);
-            self.loader.clear();
             return Ok(Attempt::Again(Rerun::Conflict));
         };
         if written.version == Seq::ZERO {
@@ -71,6 +80,15 @@ impl Transaction<'_> {
             store.note_committed(*at, written.version);
         }
         Ok(Attempt::Done(replies))
+    }
+
+    /// Gives a null reply to each block that watches a key with a stamp which has ended.
+    fn abort_watchers(&mut self, ended: &(Bytes, Option<Seq>)) {
+        for unit in &mut self.units[..self.count] {
+            if matches!(unit, Unit::Exec(exec) if exec.watched.contains(ended)) {
+                *unit = Unit::Ready(Reply::NullArray);
+            }
+        }
     }
 
     /// Makes the client learn of a split by reading rows, so that later groups avoid spanning it.

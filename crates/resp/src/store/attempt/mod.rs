@@ -277,7 +277,7 @@ impl Transaction<'_> {
             return Err(Failure::CrossShard);
         }
         // With a turn, a batch of conditions both confirms its rows and ends it.
-        if run.commit.changes.is_empty() && !self.contention.has_turn() {
+        if run.commit.changes.is_empty() && !self.contention.has_turn() && !run.commit.has_stamps {
             if self.loader.rows.has_assumed() {
                 self.loader.clear();
                 return Ok(Attempt::Again(Rerun::UnconfirmedRows));

@@ -19,6 +19,8 @@ pub(super) enum Rerun {
     ScriptStopped,
     /// Another writer changed a row between the read and the commit.
     Conflict,
+    /// A watched key has lost its stamp. The blocks that watch it have their replies now.
+    WatchEnded,
     /// The user may not delete an expired row, and has waited for the head to do so.
     ExpiredRow,
 }

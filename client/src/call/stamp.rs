@@ -1,0 +1,37 @@
+//! Stamps, which stand for the version of a missing key. See `docs/internals/contention.md`.
+
+use bytes::Bytes;
+use catena_proto::errors::Reason;
+use catena_proto::internal::turn::TurnRequest;
+
+use crate::call::execute::check_key;
+use crate::plan::retry::{AttemptError, Kind};
+use crate::{Client, Error, Seq, turn};
+
+/// Returns a version for a condition of a batch. The condition holds only if `key` has been missing
+/// since this call. Returns `None` if the head is older than 0.5, and has no stamps.
+///
+/// # Errors
+/// Always [`Error::Failed`].
+pub async fn stamp(client: &Client, key: &Bytes) -> Result<Option<Seq>, Error> {
+    check_key(key)?;
+    let shared = client.shared();
+    let mut op = shared.begin(Kind::Repeatable).at_head();
+    loop {
+        let chain = shared.topology.chain_for(key);
+        let node = chain.as_deref().and_then(|chain| shared.writer(chain, &op));
+        let (Some(chain), Some(node)) = (&chain, node) else {
+            (shared.handle_missing_route(&mut op, key, chain.as_deref())).await?;
+            continue;
+        };
+        let request = TurnRequest::for_stamp(key.clone());
+        let until = op.patient_deadline(op.now());
+        let failure = match turn::send(shared, chain, node, request, until).await {
+            Ok(granted) => return Ok(Some(Seq::new(granted.turn.token.id))),
+            // The key is valid, so the node does not know the operation.
+            Err(AttemptError::Refused(why)) if why.reason == Reason::Invalid => return Ok(None),
+            Err(failure) => failure,
+        };
+        (shared.handle_failure(&mut op, failure, key, chain, node.id())).await?;
+    }
+}
