@@ -185,6 +185,34 @@ fn turns_round_trip_and_bad_ones_name_their_field() {
     assert!(Transaction::try_from(batch).is_err());
 }
 
+#[test]
+fn a_request_for_a_stamp_round_trips_and_names_only_one_key() {
+    let parse = |request: TurnRequest| {
+        let sent = round_trip(wire::TurnRequest::from(request));
+        <(Header, TurnRequest)>::try_from(sent).map(|(_, turn)| turn)
+    };
+    let request = TurnRequest::for_stamp("a".into());
+    assert_eq!(parse(request.clone()), Ok(request.clone()));
+    let renew = Some(Token {
+        id: 1,
+        term: 2,
+        committed: Seq::ZERO,
+    });
+    for bad in [
+        TurnRequest::new(vec![], vec!["a".into(), "b".into()], vec![]),
+        TurnRequest::new(vec!["b".into()], vec!["a".into()], vec![]),
+        TurnRequest::new(vec![], vec!["a".into()], vec![span("x", None)]),
+        Some(TurnRequest { renew, ..request }),
+    ] {
+        let bad = TurnRequest {
+            stamp: true,
+            ..bad.expect("it names keys")
+        };
+        let error = parse(bad).expect_err("it is invalid").to_string();
+        assert!(error.contains("stamp"), "{error}");
+    }
+}
+
 proptest! {
     #[test]
     fn messages_round_trip(batch in batch(), row in row(), outcome in outcome()) {

@@ -208,6 +208,7 @@ mod tests {
     use std::time::Duration;
 
     use bytes::Bytes;
+    use catena_proto::internal::turn::stamp_from;
 
     use super::*;
 
@@ -241,6 +242,9 @@ mod tests {
         assert_eq!(space_need(&marker), SpaceNeed::Markers);
         let overwriting = marking(0, &[declared[0].clone(), ("k", Expect::Present)]);
         assert_eq!(space_need(&overwriting), SpaceNeed::Nothing);
+        let stamp = ("k", Expect::Version(stamp_from(7)));
+        let creating = marking(0, &[declared[0].clone(), stamp]);
+        assert_eq!(space_need(&creating), SpaceNeed::Markers);
         for other in [
             marking(MARKER_BYTES_MAX + 1, &declared),
             marking(0, &[]),
