@@ -201,6 +201,12 @@ catena_proto::named! {
         MarkersNotBounded = "markers-not-bounded",
         /// L6: a restarted head lets its successor truncate the records that it has lost.
         SuffixTruncated = "suffix-truncated",
+        /// Q9: a write does not end the stamp of its key.
+        StampOutlastsWrite = "stamp-outlasts-write",
+        /// Q9: the reply with a stamp does not wait for the log before it to commit.
+        StampBeforeCommit = "stamp-before-commit",
+        /// Q9: a replica keeps its stamps in a new epoch.
+        StampOutlastsEpoch = "stamp-outlasts-epoch",
     }
 }
 

@@ -245,6 +245,9 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(VoidSealKept, "void-seal-kept", "liveness"),
     schedule!(MarkersNotBounded, "markers-not-bounded", "D1"),
     schedule!(SuffixTruncated, "suffix-truncated", "S2"),
+    schedule!(StampOutlastsWrite, "stamp-outlasts-write", "Q9"),
+    schedule!(StampBeforeCommit, "stamp-before-commit", "Q9"),
+    schedule!(StampOutlastsEpoch, "stamp-outlasts-epoch", "Q9"),
     schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",

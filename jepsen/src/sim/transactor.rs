@@ -1,8 +1,9 @@
 //! The fault `transactions`: clients send transactions across shards, repeat them in their sessions,
-//! take turns, and read their keys, while nodes use outdated routes.
+//! take turns, use stamps, and read their keys, while nodes use outdated routes.
 //!
 //! The oracle across shards checks the changed keys. They are not in the history.
 
+use catena_proto::ids::Seq;
 use catena_proto::rng::Rng;
 
 use super::cluster::Cluster;
@@ -31,6 +32,8 @@ pub(super) struct Transactor {
     repeatable: Option<(&'static str, String)>,
     /// The last unused request for a turn on each key, with its number.
     turns: Vec<(u64, &'static str)>,
+    /// The requests for a stamp, each with its number and key.
+    stamps: Vec<(u64, &'static str)>,
 }
 
 impl Transactor {
@@ -44,6 +47,7 @@ impl Transactor {
             last_no: 0,
             repeatable: None,
             turns: Vec::new(),
+            stamps: Vec::new(),
         })
     }
 
@@ -55,7 +59,7 @@ impl Transactor {
         let n = self
             .rng
             .pick(&Vec::from_iter(world.nodes.keys().copied()))?;
-        match self.rng.below(22) {
+        match self.rng.below(30) {
             0..=4 => self.transaction(world),
             5 | 6 => {
                 let (home, request) = self.repeatable.clone()?;
@@ -82,6 +86,13 @@ impl Transactor {
                 let (number, key) = *self.turns.last()?;
                 self.at_head(world, key, &format!("renew {number}"))
             }
+            17 | 18 => self.take_stamp(world),
+            19..=21 => {
+                let (number, key) = self.recent_stamp()?;
+                let request = format!("use {number} put {}", self.key());
+                self.at_head(world, key, &request)
+            }
+            22..=24 => self.toggle_stamped_key(world),
             _ if !world.shards_with_pending_read(n).is_empty() => None,
             _ if world.has_waiting_read(n) => Some(format!("continue {n}")),
             _ => Some(format!("await {n} {}", self.key())),
@@ -122,6 +133,30 @@ impl Transactor {
         )
     }
 
+    /// Asks for the stamp of a key, which may be present.
+    fn take_stamp(&mut self, world: &mut Cluster) -> Option<String> {
+        let key = self.key();
+        let command = self.at_head(world, key, &format!("stamp {key}"))?;
+        self.stamps.push((world.next_request(), key));
+        Some(command)
+    }
+
+    /// Draws one of the last two requests for a stamp.
+    fn recent_stamp(&mut self) -> Option<(u64, &'static str)> {
+        self.rng.pick(self.stamps.rchunks(2).next()?)
+    }
+
+    /// Deletes a stamped key if it is present, and creates it otherwise, often with a short TTL.
+    fn toggle_stamped_key(&mut self, world: &mut Cluster) -> Option<String> {
+        let (_, key) = self.recent_stamp()?;
+        let request = match committed_version(world, key) {
+            Some(_) => format!("batch del {key}"),
+            None if self.rng.one_in(2) => format!("batch live {key} 0 1"),
+            None => format!("batch put {key} 0"),
+        };
+        self.at_head(world, key, &request)
+    }
+
     /// Addresses a request to a node that considers itself the head of the shard of `key`.
     fn at_head(&mut self, world: &mut Cluster, key: &str, request: &str) -> Option<String> {
         let shard = world.shard_of(key.as_bytes());
@@ -154,12 +189,9 @@ impl Transactor {
 
     fn condition(&mut self, world: &mut Cluster) -> (&'static str, String) {
         let key = self.key_to_read();
-        let shard = world.shard_of(key.as_bytes());
-        let newest = catena_proto::ids::Seq::new(u64::MAX);
-        let row = world.at(shard, |world| world.oracle.value(&key.into(), newest));
         // Most conditions hold when they are drawn.
-        let expect = match (row, self.rng.below(5)) {
-            (Some((_, version)), 0 | 1) => version.to_string(),
+        let expect = match (committed_version(world, key), self.rng.below(5)) {
+            (Some(version), 0 | 1) => version.to_string(),
             (Some(_), 2 | 3) | (None, 4) => "present".to_owned(),
             _ => "absent".to_owned(),
         };
@@ -210,4 +242,10 @@ impl Transactor {
         self.repeatable = Some((home, request));
         Some(command)
     }
+}
+
+fn committed_version(world: &mut Cluster, key: &'static str) -> Option<Seq> {
+    let (shard, newest) = (world.shard_of(key.as_bytes()), Seq::new(u64::MAX));
+    let row = world.at(shard, |world| world.oracle.value(&key.into(), newest));
+    row.map(|(_, version)| version)
 }

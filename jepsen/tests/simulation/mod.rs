@@ -7,9 +7,12 @@
 
 mod merges;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
-use catena_jepsen::sim::{ConfigSource, Fault, Faults, Setup, Summary, Trace, run, simulate};
+use catena_jepsen::sim::{
+    ConfigSource, Fault, Faults, Setup, Summary, Trace, run, simulate, trace,
+};
 use parking_lot::Mutex;
 
 /// Scales a number of seeds, or of the events in them, to this run.
@@ -137,6 +140,32 @@ fn the_first_seeds_pass_with_transactions() {
 fn seeds_with_transactions_pass() {
     assert_passes_with_transactions(8..8 + sample(80), ConfigSource::Alone, 2_000);
     assert_passes_with_transactions(4..4 + sample(30), ConfigSource::Masters, 1_200);
+}
+
+/// The check of Q9 would also pass if no batch with a stamp ever committed.
+#[test]
+#[ignore = "slow"]
+fn batches_with_stamps_succeed_and_fail_within_and_across_shards() {
+    let setup = Setup {
+        faults: Faults::only(Fault::ALL.iter().copied()),
+        ..Setup::new(2_000)
+    };
+    let mut counts = BTreeMap::new();
+    for seed in 0..24 {
+        let text = trace(seed, &setup);
+        assert_eq!(text.lines().last(), Some("every rule held"), "seed {seed}");
+        let lines = text.lines().map(str::trim);
+        for (request, scope) in lines.filter_map(|line| line.split_once(" uses a stamp ")) {
+            for outcome in ["Written", "ConditionFailed"] {
+                let is_found = text.contains(&format!("reply to {request}: {outcome}"));
+                *counts.entry(format!("{outcome} {scope}")).or_insert(0) += u32::from(is_found);
+            }
+        }
+    }
+    assert!(
+        counts.len() == 4 && counts.values().all(|count| *count >= 3),
+        "{counts:?}"
+    );
 }
 
 #[test]

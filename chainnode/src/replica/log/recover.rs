@@ -154,7 +154,7 @@ impl Replica {
             usage: Usage::new(now),
             wall_ms: startup.wall_ms,
             expiry: Expiry::default(),
-            stamps: Stamps::default(),
+            stamps: Stamps::new(mutant),
             waiters: Waiters::default(),
             shortages: Shortages::default(),
             mutant,

@@ -98,6 +98,9 @@ impl Replica {
             term,
             committed,
         });
+        if self.has_mutant(Mutant::StampBeforeCommit) {
+            return self.waiters.push(to, (committed, granted, None));
+        }
         // The stamp misses the writes that are logged already, so they must take effect before the
         // reply.
         self.waiters.push(to, (batch.next.prev(), granted, None));
@@ -482,8 +485,8 @@ impl Replica {
         let epoch = self.epoch();
         let is_new_epoch = std::mem::replace(&mut self.transactions.epoch, epoch) != epoch;
         // Q9: in another epoch, the keys may be written by another head, or in another shard.
-        if is_new_epoch {
-            self.stamps = Stamps::default();
+        if is_new_epoch && !self.has_mutant(Mutant::StampOutlastsEpoch) {
+            self.stamps = Stamps::new(self.mutant);
         }
         if !self.transactions.is_idle() {
             self.advance_open_transactions(now, is_new_epoch, out);

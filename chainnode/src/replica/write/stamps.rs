@@ -15,6 +15,8 @@ use catena_proto::op::Expect;
 use catena_proto::rng::mix;
 use foldhash::quality::FixedState;
 
+use crate::replica::mutant::{ActiveMutant, Mutant};
+
 /// The number of other keys that can be stamped before a stamp is forgotten. It is enough for the
 /// largest batch, and limits the table to about 2 MiB.
 const GENERATION_MAX: usize = LARGE_BATCH_OPS_MAX;
@@ -27,9 +29,17 @@ pub(in crate::replica) struct Stamps {
     /// The previous generation, which is dropped when `newer` is full.
     older: HashMap<u64, Seq, FixedState>,
     issued: u64,
+    mutant: ActiveMutant,
 }
 
 impl Stamps {
+    pub(in crate::replica) fn new(mutant: ActiveMutant) -> Self {
+        Self {
+            mutant,
+            ..Self::default()
+        }
+    }
+
     /// Returns the stamp of `key`, which all its clients share. `salt` must differ between terms.
     pub(in crate::replica) fn issue(&mut self, key: &[u8], salt: u64) -> Seq {
         let stamp = self.remove(key).unwrap_or_else(|| {
@@ -55,7 +65,8 @@ impl Stamps {
 
     #[inline]
     pub(in crate::replica) fn on_write(&mut self, key: &[u8]) {
-        if !self.newer.is_empty() || !self.older.is_empty() {
+        let has_stamps = !self.newer.is_empty() || !self.older.is_empty();
+        if has_stamps && !self.mutant.is(Mutant::StampOutlastsWrite) {
             self.remove(key);
         }
     }

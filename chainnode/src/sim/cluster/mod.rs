@@ -12,6 +12,7 @@ pub(super) mod recoveries;
 pub(super) mod requests;
 pub(super) mod shards;
 pub(super) mod splits;
+mod stamps;
 pub(super) mod transactions;
 mod turns;
 pub(super) mod watches;

@@ -12,6 +12,9 @@ use crate::replica::Reply;
 impl World {
     /// Returns the text of a reply for the transcript, and keeps the turn that it may grant.
     pub(super) fn receive_reply(&mut self, reply: &Reply) -> String {
+        if self.receive_stamp(reply) {
+            return "stamped".to_owned();
+        }
         match &reply.result {
             Ok(Outcome::Granted(token)) => {
                 let granted = (*token, reply.found.clone());

@@ -23,6 +23,8 @@
 //! | `at 1 turn write a + read a + range c..f + age MS + hold MS` | asks for a turn |
 //! | `at 1 use 3,4` | sends the batch of these turns, if granted: it adds `+` to each written key |
 //! | `at 1 renew 3` | renews that turn, if granted |
+//! | `at 1 stamp a` | asks for the stamp of a key (Q9) |
+//! | `at 1 use 3 put b` | puts a key of any shard on the condition of that stamp, if granted |
 //! | `written 5` | requires that the changes of transaction #5 were applied |
 //! | `routes 1 keep\|pin\|follow` | keeps a node's routes until it asks for one; for good; not at all |
 //! | `rows 1 late\|prompt` | reads the rows of transactions at the next `apply`; at once |
@@ -172,6 +174,7 @@ pub fn execute(world: &mut World, command: &str) -> Result<(), ScriptError> {
                 .or_else(|| world.play_level(&words))
                 .or_else(|| world.play_transactions(&words))
                 .or_else(|| world.play_turns(&words))
+                .or_else(|| world.play_stamps(&words))
                 .or_else(|| world.play_merges(&words))
         })
     });

@@ -5,6 +5,7 @@
 //! forced thaw, a transaction may be applied in part, and nothing is checked.
 
 mod locks;
+mod stamps;
 mod timeline;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use catena_proto::internal::transaction::{Transaction, TransactionRecord};
 use catena_proto::op::{Command, Outcome, RequestId};
 
 use self::locks::Locks;
+use self::stamps::Stamps;
 use self::timeline::Timeline;
 use super::oracle::{Payload, Violation};
 use crate::replica::Reply;
@@ -33,6 +35,7 @@ const SETTLES: &str = "liveness: no lock or decision remains";
 pub(in crate::sim) struct Ledger {
     locks: Locks,
     timeline: Timeline,
+    pub(in crate::sim) stamps: Stamps,
     /// The moment at which each request for a transaction began, by its number.
     began: BTreeMap<u64, usize>,
     /// The same for the first request with each ID and home key. Its retries share that moment.
@@ -63,10 +66,10 @@ impl Ledger {
 }
 
 impl World {
-    /// Returns true once a client has sent a transaction.
+    /// Returns true once a client has sent a transaction, or has asked for a stamp to use in one.
     #[must_use]
     pub fn has_transactions(&self) -> bool {
-        !self.ledger.began.is_empty()
+        !self.ledger.began.is_empty() || !self.ledger.stamps.requests.is_empty()
     }
 
     fn report_across_shards(&mut self, rule: &'static str, what: String) {
@@ -78,7 +81,9 @@ impl World {
     /// Checks the records of the selected shard that were committed since the last call.
     pub(in crate::sim) fn check_new_records(&mut self) {
         for (seq, payload) in std::mem::take(&mut self.oracle.new_records) {
-            if let Err(Violation { rule, what }) = self.check_record(seq, payload) {
+            let of_record = self.check_record(seq, payload);
+            let of_stamps = self.ledger.stamps.check(&self.ledger.timeline);
+            if let Err(Violation { rule, what }) = of_record.and(of_stamps) {
                 self.report_across_shards(rule, format!("seq {seq}: {what}"));
             }
         }

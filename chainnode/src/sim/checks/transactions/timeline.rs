@@ -8,6 +8,7 @@ use catena_proto::batch::{Change, ChangeOp};
 use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;
 use catena_proto::internal::transaction::Transaction;
+use catena_proto::internal::turn::is_stamp;
 use catena_proto::op::{Expect, Found, Outcome};
 use catena_proto::record::{Effect, NewValue};
 
@@ -66,7 +67,7 @@ impl Timeline {
         changes[..shown].last()?.1.as_ref()
     }
 
-    fn value(&self, key: &Bytes, moment: usize) -> Option<&Bytes> {
+    pub(super) fn value(&self, key: &Bytes, moment: usize) -> Option<&Bytes> {
         self.row(key, moment).map(|(value, _)| value)
     }
 
@@ -98,7 +99,7 @@ impl Timeline {
     ) -> bool {
         let batch = &transaction.batch;
         (began..=self.now).any(|moment| {
-            let failures = self.failures(transaction, moment);
+            let failures = self.failures(transaction, outcome, moment);
             // T3: such a transaction ends at any failed condition, without locks.
             if let Outcome::ConditionFailed { condition, actual } = outcome
                 && batch.otherwise.is_empty()
@@ -138,7 +139,12 @@ impl Timeline {
     }
 
     /// Returns the conditions that fail at a moment, in order, each with its key's version.
-    fn failures(&self, transaction: &Transaction, moment: usize) -> Vec<(u16, Option<Seq>)> {
+    fn failures(
+        &self,
+        transaction: &Transaction,
+        outcome: Outcome,
+        moment: usize,
+    ) -> Vec<(u16, Option<Seq>)> {
         let conditions = &transaction.batch.conditions;
         let of_keys = conditions.iter().map(|condition| {
             let row = self.row(&condition.key, moment);
@@ -146,6 +152,10 @@ impl Timeline {
             let holds = match &condition.expect {
                 Expect::Absent => row.is_none(),
                 Expect::Present => row.is_some(),
+                // Q9: a head may forget a stamp at any time. `stamps` checks those that hold.
+                Expect::Version(version) if is_stamp(*version) => {
+                    row.is_none() && !matches!(outcome, Outcome::ConditionFailed { .. })
+                }
                 Expect::Version(version) => actual == Some(*version),
                 Expect::Value(value) => self.value(&condition.key, moment) == Some(value),
             };
