@@ -27,6 +27,11 @@ pub mod turn {
     pub use crate::model::turn::*;
 }
 
+/// The model of the stamps of a missing key.
+pub mod stamp {
+    pub use crate::model::stamp::*;
+}
+
 /// The workload that blocks one chain, and measures another.
 pub mod containment {
     pub use crate::live::containment::*;

@@ -7,7 +7,8 @@
 //! production replicas.
 //!
 //! [`split`] is a separate model of a shard split, `recovery` of the recoveries after one, `merge` of
-//! a merge, `transaction` of transactions across shards, and `turn` of turns on a contended key.
+//! a merge, `transaction` of transactions across shards, `turn` of turns on a contended key, and
+//! `stamp` of the stamps of a missing key.
 //!
 //! Rule numbers such as C3 and R2 refer to `docs/internals/protocol.md`.
 //!
@@ -56,6 +57,7 @@ mod replay;
 mod replication;
 mod rules;
 pub mod split;
+pub(crate) mod stamp;
 mod state;
 mod step;
 pub(crate) mod transaction;

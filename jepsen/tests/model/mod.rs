@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use catena_chainnode::sim;
-use catena_jepsen::internal::{merge, recovery, transaction, turn};
+use catena_jepsen::internal::{merge, recovery, stamp, transaction, turn};
 use catena_jepsen::model::{
     Bounds, Limits, Mutation, Rules, Scenario, check, format_steps, scenario, script, split,
 };
@@ -267,4 +267,14 @@ fn every_mutation_of_a_turn_is_caught_and_every_property_catches_one() {
     };
     let properties = rules.properties();
     assert_eq!(violated, properties.iter().map(|p| p.name).collect());
+}
+
+#[test]
+fn the_rule_of_stamps_holds_and_every_mutation_is_caught() {
+    let report = stamp::check(None, Limits::default());
+    assert!(report.complete && report.broken.is_none(), "{report}");
+    for &mutation in stamp::Mutation::ALL {
+        let report = stamp::check(Some(mutation), Limits::default());
+        assert!(report.broken.is_some(), "{}: {report}", mutation.name());
+    }
 }

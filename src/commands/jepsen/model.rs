@@ -9,7 +9,7 @@ use std::fmt::Display;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use catena_jepsen::internal::{merge, recovery, transaction, turn};
+use catena_jepsen::internal::{merge, recovery, stamp, transaction, turn};
 use catena_jepsen::model::{self, Limits, Report, split};
 
 use crate::cli::exit::Failure;
@@ -41,6 +41,7 @@ fn scenario_names() -> Vec<&'static str> {
         .chain(of_merge)
         .chain(of_transaction)
         .chain(of_turn)
+        .chain([stamp::SCENARIO])
         .collect()
 }
 
@@ -61,6 +62,9 @@ fn mutation_names() -> Vec<(&'static str, &'static str)> {
     let of_merge = merge::Mutation::ALL
         .iter()
         .map(|m| (m.name(), m.scenario()));
+    let of_stamp = stamp::Mutation::ALL
+        .iter()
+        .map(|m| (m.name(), m.scenario()));
     let of_turn = turn::Mutation::ALL.iter().map(|m| (m.name(), m.scenario()));
     of_chain
         .chain(of_split)
@@ -68,6 +72,7 @@ fn mutation_names() -> Vec<(&'static str, &'static str)> {
         .chain(of_merge)
         .chain(of_transaction)
         .chain(of_turn)
+        .chain(of_stamp)
         .collect()
 }
 
@@ -144,6 +149,10 @@ fn search(scenario: &str, mutation: Option<&str>, output: &mut Output) -> Result
     if let Some(found) = turn::Scenario::named(scenario) {
         let weakened = mutation.and_then(turn::Mutation::named);
         let report = turn::check(found.bounds, weakened, limits);
+        return print(scenario, mutation, &report, started, output);
+    }
+    if scenario == stamp::SCENARIO {
+        let report = stamp::check(mutation.and_then(stamp::Mutation::named), limits);
         return print(scenario, mutation, &report, started, output);
     }
     let Some(found) = model::Scenario::named(scenario) else {
