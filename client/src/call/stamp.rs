@@ -6,7 +6,7 @@ use catena_proto::internal::turn::TurnRequest;
 
 use crate::call::execute::check_key;
 use crate::plan::retry::{AttemptError, Kind};
-use crate::{Client, Error, Seq, turn};
+use crate::{Batch, Client, Error, Expect, Seq, turn};
 
 /// Returns a version for a condition of a batch. The condition holds only if `key` has been missing
 /// since this call. Returns `None` if the head is older than 0.5, and has no stamps.
@@ -29,7 +29,19 @@ pub async fn stamp(client: &Client, key: &Bytes) -> Result<Option<Seq>, Error> {
         let failure = match turn::send(shared, chain, node, request, until).await {
             Ok(granted) => return Ok(Some(Seq::new(granted.turn.token.id))),
             // The key is valid, so the node does not know the operation.
-            Err(AttemptError::Refused(why)) if why.reason == Reason::Invalid => return Ok(None),
+            Err(AttemptError::Refused(why)) if why.reason == Reason::Invalid => {
+                // It has refused before it checked the route, and may no longer be the head. A
+                // batch without changes finds the one that is.
+                let probe = Batch::new().within_one_shard();
+                let probe = client.batch(probe.expect(key.clone(), Expect::Absent));
+                probe
+                    .await
+                    .map_err(|error| Error::Failed(error.cause().clone()))?;
+                if (shared.topology.chain_for(key)).is_some_and(|now| now.is_head(node.id())) {
+                    return Ok(None);
+                }
+                AttemptError::NotSent("the chain has another head".into())
+            }
             Err(failure) => failure,
         };
         (shared.handle_failure(&mut op, failure, key, chain, node.id())).await?;
