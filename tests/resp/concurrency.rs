@@ -180,6 +180,18 @@ fn exec_fails_if_its_connection_saw_a_watched_key_come_and_go() {
 }
 
 #[test]
+fn keys_omits_a_key_that_has_expired_before_the_head_removes_it() {
+    let cluster = Cluster::start_with_resp(1);
+    let mut connection = Connection::open(cluster.resp_addr(1));
+    for _ in 0..20 {
+        connection.run("SET k 1 PX 1");
+        // Any read that waited for the expiry would also remove the row.
+        thread::sleep(std::time::Duration::from_millis(5));
+        assert_eq!(connection.run("KEYS *"), Value::bulks(&[]));
+    }
+}
+
+#[test]
 fn only_reads_and_deletes_that_exceed_a_batch_run_in_parts() {
     let cluster = Cluster::start_with_resp_split(1, &["resp/0/m"]);
     let mut connection = Connection::open(cluster.resp_addr(1));

@@ -2,8 +2,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::harness::Cluster;
+use rustix::process::Signal;
+
 use crate::harness::wire::{Connection, Value};
+use crate::harness::{Cluster, signal};
 
 /// Sends `lines` as one pipeline, and returns the last reply.
 fn pipeline(connection: &mut Connection, lines: &str) -> Value {
@@ -74,6 +76,46 @@ fn exec_survives_its_own_retries_across_shards() {
             assert!(executes(&mut own, "SET k 1\nINCR z\nDEL k"));
         }
     });
+}
+
+#[test]
+fn a_group_finds_all_its_ended_watches_after_one_failed_batch() {
+    let cluster = Cluster::start_with_resp(1);
+    let open = || Connection::open(cluster.resp_addr(1));
+    let (mut other, mut watchers) = (open(), [(); 100].map(|()| open()));
+    for (no, watcher) in watchers.iter_mut().enumerate() {
+        pipeline(watcher, &format!("WATCH k{no}\nMULTI\nINCR n"));
+        if no % 10 != 0 {
+            pipeline(&mut other, &format!("SET k{no} 1\nDEL k{no}"));
+        }
+    }
+    let position = || cluster.json(&["put", "p", "v"])["version"].as_u64();
+    let before = position().unwrap();
+    // The node receives all blocks at once, so that they form few groups.
+    signal(cluster.pid(1), Signal::STOP);
+    watchers
+        .iter_mut()
+        .for_each(|watcher| watcher.send(&["EXEC"]));
+    signal(cluster.pid(1), Signal::CONT);
+    for (no, watcher) in watchers.iter_mut().enumerate() {
+        assert_eq!(watcher.read().is_nil(), no % 10 != 0, "{no}");
+    }
+    let records = position().unwrap() - before;
+    assert!(records < 90, "{records} records for 90 ended watches");
+}
+
+#[test]
+#[ignore = "slow"]
+fn pipelined_watches_wait_only_once_for_a_shard_that_is_down() {
+    let mut cluster = Cluster::start_with_resp(2);
+    let (head, tail) = (cluster.with_role(1, "head"), cluster.with_role(1, "tail"));
+    let mut own = Connection::open(cluster.resp_addr(tail));
+    pipeline(&mut own, "SET a 1");
+    cluster.kill(head);
+    own.send_raw(b"WATCH b\nWATCH c\n");
+    own.read().expect_error("UNAVAILABLE");
+    let error = own.read().expect_error("UNAVAILABLE");
+    assert!(error.contains("an earlier command"), "{error}");
 }
 
 /// The watched key never outlasts a transaction, and is all that protects the counter.

@@ -149,7 +149,8 @@ impl Connection {
             }
         }
         let rows = Vec::from_iter(new);
-        let versions = self.executor()?.versions(rows.clone()).await?;
+        let executor = self.executor()?.clone();
+        let versions = executor.watch(&rows, &mut self.pipeline).await?;
         self.multi.watched_bytes += rows
             .iter()
             .map(|row| row.len() + ARGUMENT_OVERHEAD_BYTES)

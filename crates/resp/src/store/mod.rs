@@ -237,7 +237,7 @@ impl Executor {
     ) -> Vec<Reply> {
         let mut count = self.count_together(units);
         if let Some(outage) = pipeline.current_outage() {
-            let is_spared = |unit: &&Unit| !outage.affects(&self.store, unit);
+            let is_spared = |unit: &&Unit| !outage.affects(&self.store, unit.rows());
             count = units.iter().take(count).take_while(is_spared).count();
             if count == 0 {
                 units.pop_front();
@@ -320,21 +320,54 @@ impl Executor {
         units.iter().take_while(fits).count().max(1)
     }
 
-    /// Returns the version of each row, or a stamp if its key does not exist or has expired. Such a
-    /// key has `None` if its head has no stamps.
+    /// Returns the version of each row, or `None` if its key does not exist or has expired.
     pub(crate) async fn versions(&self, rows: Vec<Bytes>) -> Result<Vec<Option<Seq>>, Reply> {
-        let version = |row: Bytes| async move {
-            let read = Unit::Call(Call::of_rows(&VERSION, [row.clone()]));
-            match self.transact_one(read).await {
+        let version = |row| async move {
+            match self
+                .transact_one(Unit::Call(Call::of_rows(&VERSION, [row])))
+                .await
+            {
                 Reply::Integer(version) => Ok(Some(Seq::new(version.cast_unsigned()))),
                 error @ Reply::Error(_) => Err(error),
-                _ => Box::pin(async { stamp(self.store.client().await?, &row).await })
-                    .await
-                    .map_err(|error| Failure::from(error).reply(&self.resources.counters)),
+                _ => Ok(None),
             }
         };
         let versions = futures::stream::iter(rows).map(version);
         versions.buffered(CONCURRENT_READS_MAX).try_collect().await
+    }
+
+    /// Returns the versions for a `WATCH` of `rows`. A missing key has a stamp, or `None` if its head
+    /// has no stamps.
+    pub(crate) async fn watch(
+        &self,
+        rows: &[Bytes],
+        pipeline: &mut Pipeline,
+    ) -> Result<Vec<Option<Seq>>, Reply> {
+        let outage = pipeline.current_outage();
+        if outage.is_some_and(|outage| outage.affects(&self.store, rows.to_vec())) {
+            return Err(Failure::EarlierTimeout.reply(&self.resources.counters));
+        }
+        let began = Instant::now();
+        let versions = self.versions_or_stamps(rows.to_vec()).await;
+        if pipeline.has_more
+            && matches!(&versions, Err(reply) if outage::has_timed_out(reply, began))
+        {
+            Box::pin(pipeline.begin_outage().add(&self.store, rows.to_vec())).await;
+        }
+        versions
+    }
+
+    async fn versions_or_stamps(&self, rows: Vec<Bytes>) -> Result<Vec<Option<Seq>>, Reply> {
+        let versions = self.versions(rows.clone()).await?;
+        let or_stamp = |(row, version): (Bytes, Option<Seq>)| async move {
+            match version {
+                Some(_) => Ok(version),
+                None => stamp(self.store.client().await?, &row).await,
+            }
+        };
+        let versions = futures::stream::iter(rows.into_iter().zip(versions)).map(or_stamp);
+        let versions = versions.buffered(CONCURRENT_READS_MAX).try_collect().await;
+        versions.map_err(|error| Failure::from(error).reply(&self.resources.counters))
     }
 }
 

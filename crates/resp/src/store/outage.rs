@@ -15,7 +15,6 @@ use super::{Store, failure};
 use crate::keyspace::Database;
 use crate::limits::{CONCURRENT_READS_MAX, PATIENCE};
 use crate::reply::Reply;
-use crate::transaction::Unit;
 
 /// Time for which commands fail at once, after which one waits again. A command that fails sooner
 /// than this has not waited.
@@ -58,9 +57,9 @@ impl Outage {
         self.failed_at.elapsed() >= MEMORY
     }
 
-    /// Returns true if `unit` would wait for the same as one that has failed.
-    pub(super) fn affects(&self, store: &Store, unit: &Unit) -> bool {
-        let rows = BTreeSet::from_iter(unit.rows());
+    /// Returns true if a command on `rows` would wait for the same as one that has failed.
+    pub(super) fn affects(&self, store: &Store, rows: Vec<Bytes>) -> bool {
+        let rows = BTreeSet::from_iter(rows);
         let mut shards = store.shards_of(rows.iter()).into_keys();
         shards.any(|shard| self.shards.contains(&shard))
             || self.locked.iter().any(|failed| failed.is_subset(&rows))

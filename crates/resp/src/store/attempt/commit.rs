@@ -7,10 +7,9 @@ use catena_client::internal::{Claim, no_wait};
 use catena_client::{Batch, BatchOutcome, Cause, Error, Expect, Seq};
 use catena_proto::batch::{Change, ChangeOp, Condition};
 use catena_proto::internal::turn::is_stamp;
-use tokio::time::Instant;
 
 use super::step::Rerun;
-use super::{Attempt, GRACE, Transaction};
+use super::{Attempt, Transaction};
 use crate::reply::Reply;
 use crate::store::failure::Failure;
 use crate::store::shards::Shards;
@@ -51,9 +50,6 @@ impl Transaction<'_> {
                 && is_stamp(stamp)
             {
                 self.abort_watchers(&(key.clone(), Some(stamp)));
-                // A failover ends all stamps, and a batch reveals only one. Each such run settles a
-                // unit, so they are bounded, and must not make the other units time out.
-                self.deadline = self.deadline.max(Instant::now() + GRACE);
                 return Ok(Attempt::Again(Rerun::WatchEnded));
             }
             let claim = Claim {
@@ -80,15 +76,6 @@ impl Transaction<'_> {
             store.note_committed(*at, written.version);
         }
         Ok(Attempt::Done(replies))
-    }
-
-    /// Gives a null reply to each block that watches a key with a stamp which has ended.
-    fn abort_watchers(&mut self, ended: &(Bytes, Option<Seq>)) {
-        for unit in &mut self.units[..self.count] {
-            if matches!(unit, Unit::Exec(exec) if exec.watched.contains(ended)) {
-                *unit = Unit::Ready(Reply::NullArray);
-            }
-        }
     }
 
     /// Makes the client learn of a split by reading rows, so that later groups avoid spanning it.

@@ -2,6 +2,7 @@
 
 mod commit;
 mod contention;
+mod stamps;
 mod step;
 mod suspend;
 mod turn;
@@ -303,6 +304,7 @@ impl Transaction<'_> {
             Err(Failure::Sdk(Error::Failed(Cause::TimedOut { .. }))) if is_impatient => {
                 return Err(Failure::Blocked);
             }
+            Ok(Attempt::Again(Rerun::WatchEnded)) => Box::pin(self.check_stamps()).await,
             Ok(Attempt::Again(_)) | Err(_) => {}
         }
         result
