@@ -7,8 +7,9 @@ use catena_proto::conversion::frames::{CallBodyRef, Route};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
-use crate::call::execute::{Retry, check_key, pipe_request};
+use crate::call::execute::{Retry, pipe_request};
 use crate::call::request::Consistency::Linearizable;
+use crate::call::validate::check_key;
 use crate::context::{ClientContext, Operation, Step};
 use crate::limits::REQUEST_OVERHEAD_BYTES_MAX;
 use crate::node::Node;

@@ -6,3 +6,4 @@ pub(crate) mod request;
 pub(crate) mod response;
 pub(crate) mod stamp;
 pub(crate) mod unary;
+mod validate;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use catena_proto::errors::Reason;
 use catena_proto::internal::turn::TurnRequest;
 
-use crate::call::execute::check_key;
+use crate::call::validate::check_key;
 use crate::plan::retry::{AttemptError, Kind};
 use crate::{Batch, Client, Error, Expect, Seq, turn};
 
