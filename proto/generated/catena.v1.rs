@@ -307,6 +307,9 @@ pub struct ClusterConfig {
     /// The shards that the latest merges have ended. Empty below level 5.
     #[prost(message, repeated, tag = "14")]
     pub retired: ::prost::alloc::vec::Vec<RetiredShard>,
+    /// Absent below level 6, and until a floor is set. One copy is then enough.
+    #[prost(message, optional, tag = "15")]
+    pub floors: ::core::option::Option<Floors>,
 }
 impl ::prost::Name for ClusterConfig {
     const NAME: &'static str = "ClusterConfig";
@@ -316,6 +319,51 @@ impl ::prost::Name for ClusterConfig {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.ClusterConfig".into()
+    }
+}
+/// The floor of each chain: the number of members that must have a write on disk before it is
+/// acknowledged.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Floors {
+    /// The configuration version at which the floors last changed.
+    #[prost(message, optional, tag = "1")]
+    pub changed_at: ::core::option::Option<ConfigPosition>,
+    /// The floor of every chain that `shards` does not list.
+    #[prost(uint32, tag = "2")]
+    pub min_copies: u32,
+    #[prost(message, repeated, tag = "3")]
+    pub shards: ::prost::alloc::vec::Vec<ShardFloor>,
+    /// The splits whose parent fell below its floor. Both halves count as below theirs until each has
+    /// enough members in sync.
+    #[prost(message, repeated, tag = "4")]
+    pub short_splits: ::prost::alloc::vec::Vec<ShardParent>,
+}
+impl ::prost::Name for Floors {
+    const NAME: &'static str = "Floors";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.Floors".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.Floors".into()
+    }
+}
+/// The floor of one chain, where it differs from the cluster's.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardFloor {
+    #[prost(uint64, tag = "1")]
+    pub shard_id: u64,
+    #[prost(uint32, tag = "2")]
+    pub min_copies: u32,
+}
+impl ::prost::Name for ShardFloor {
+    const NAME: &'static str = "ShardFloor";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ShardFloor".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ShardFloor".into()
     }
 }
 /// The masters' plan to merge a shard into its left neighbor.
@@ -429,7 +477,7 @@ impl ::prost::Name for ShardParent {
 pub struct DeltaItem {
     #[prost(
         oneof = "delta_item::Item",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14"
     )]
     pub item: ::core::option::Option<delta_item::Item>,
 }
@@ -474,6 +522,9 @@ pub mod delta_item {
         /// Removes the shard's chain, learners and pending merge. Sent only at level 5.
         #[prost(message, tag = "13")]
         Retired(super::RetiredShard),
+        /// Sent only at level 6.
+        #[prost(message, tag = "14")]
+        Floors(super::Floors),
     }
 }
 impl ::prost::Name for DeltaItem {
@@ -6430,6 +6481,9 @@ pub struct Hello {
     /// True if the head has restarted and logged nothing since, and accepts `Suffix`.
     #[prost(bool, tag = "9")]
     pub wants_suffix: bool,
+    /// Present if the sender withholds the records after this position (rule F1). Only at level 6.
+    #[prost(uint64, optional, tag = "10")]
+    pub withheld_after_seq: ::core::option::Option<u64>,
 }
 impl ::prost::Name for Hello {
     const NAME: &'static str = "Hello";
@@ -6590,6 +6644,9 @@ pub struct Commit {
     /// Absent if every member from the sender to the tail has disk space.
     #[prost(message, optional, tag = "6")]
     pub shortage: ::core::option::Option<Shortage>,
+    /// True while the sender withholds records (rule F3). Only at level 6.
+    #[prost(bool, tag = "7")]
+    pub is_withholding: bool,
 }
 impl ::prost::Name for Commit {
     const NAME: &'static str = "Commit";
@@ -9798,6 +9855,57 @@ impl ::prost::Name for ChangeKeepTogetherResponse {
         "/catena.v1.ChangeKeepTogetherResponse".into()
     }
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetMinCopiesRequest {
+    /// The expected cluster, 16 bytes. Optional.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// The chain to change. 0 sets the floor of the cluster and of all its chains.
+    #[prost(uint64, tag = "2")]
+    pub shard_id: u64,
+    /// From 1 to the desired number of members.
+    #[prost(uint32, tag = "3")]
+    pub min_copies: u32,
+    /// Validates the change and returns its effects without applying it.
+    #[prost(bool, tag = "4")]
+    pub dry_run: bool,
+}
+impl ::prost::Name for SetMinCopiesRequest {
+    const NAME: &'static str = "SetMinCopiesRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SetMinCopiesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SetMinCopiesRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetMinCopiesResponse {
+    /// The floor of the chain or the cluster before the change.
+    #[prost(uint32, tag = "1")]
+    pub before: u32,
+    /// The effects of the change, one sentence each.
+    #[prost(string, repeated, tag = "2")]
+    pub effects: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The risks to data after the change. Use `dry_run` to review them first.
+    #[prost(string, repeated, tag = "3")]
+    pub risks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The version of the cluster configuration. The change is complete once it is in effect on the
+    /// members and learners.
+    #[prost(message, optional, tag = "4")]
+    pub position: ::core::option::Option<ConfigPosition>,
+}
+impl ::prost::Name for SetMinCopiesResponse {
+    const NAME: &'static str = "SetMinCopiesResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SetMinCopiesResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SetMinCopiesResponse".into()
+    }
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum NodeChange {
@@ -12171,6 +12279,302 @@ pub mod shards_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "catena.v1.Shards";
     impl<T> tonic::server::NamedService for ShardsServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod copies_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The number of copies of a write. Masters serve it, with the errors of `Admin`; those before 0.6
+    /// return UNIMPLEMENTED.
+    #[derive(Debug, Clone)]
+    pub struct CopiesClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> CopiesClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> CopiesClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            CopiesClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Sets the number of members that must have a write on disk before it is acknowledged. It takes
+        /// effect without a rollout.
+        pub async fn set_min_copies(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetMinCopiesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetMinCopiesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Copies/SetMinCopies",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Copies", "SetMinCopies"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod copies_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with CopiesServer.
+    #[async_trait]
+    pub trait Copies: std::marker::Send + std::marker::Sync + 'static {
+        /// Sets the number of members that must have a write on disk before it is acknowledged. It takes
+        /// effect without a rollout.
+        async fn set_min_copies(
+            &self,
+            request: tonic::Request<super::SetMinCopiesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetMinCopiesResponse>,
+            tonic::Status,
+        >;
+    }
+    /// The number of copies of a write. Masters serve it, with the errors of `Admin`; those before 0.6
+    /// return UNIMPLEMENTED.
+    #[derive(Debug)]
+    pub struct CopiesServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> CopiesServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for CopiesServer<T>
+    where
+        T: Copies,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Copies/SetMinCopies" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetMinCopiesSvc<T: Copies>(pub Arc<T>);
+                    impl<
+                        T: Copies,
+                    > tonic::server::UnaryService<super::SetMinCopiesRequest>
+                    for SetMinCopiesSvc<T> {
+                        type Response = super::SetMinCopiesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetMinCopiesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Copies>::set_min_copies(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetMinCopiesSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for CopiesServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Copies";
+    impl<T> tonic::server::NamedService for CopiesServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

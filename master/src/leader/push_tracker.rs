@@ -181,6 +181,7 @@ pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
         .keys()
         .map(|shard| DeltaItem::Learners(*shard, config.learners_of(*shard).to_vec()));
     let forced_thaw = Some(config.forced_thaw).filter(|epoch| epoch.get() > 0);
+    let floors = Some(&config.floors).filter(|floors| !floors.is_unset());
     Delta {
         cluster: config.cluster,
         base,
@@ -195,6 +196,7 @@ pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
             .chain(level)
             .chain(config.split_policy.clone().map(DeltaItem::SplitPolicy))
             .chain(forced_thaw.map(DeltaItem::ForcedThaw))
+            .chain(floors.cloned().map(DeltaItem::Floors))
             .collect(),
     }
 }

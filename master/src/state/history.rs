@@ -140,6 +140,7 @@ struct Merged<'a> {
     level: Option<&'a DeltaItem>,
     split_policy: Option<&'a DeltaItem>,
     forced_thaw: Option<&'a DeltaItem>,
+    floors: Option<&'a DeltaItem>,
 }
 
 impl<'a> Merged<'a> {
@@ -172,6 +173,7 @@ impl<'a> Merged<'a> {
             DeltaItem::Level(_) => self.level.get_or_insert(item),
             DeltaItem::SplitPolicy(_) => self.split_policy.get_or_insert(item),
             DeltaItem::ForcedThaw(_) => self.forced_thaw.get_or_insert(item),
+            DeltaItem::Floors(_) => self.floors.get_or_insert(item),
         };
     }
 
@@ -198,6 +200,7 @@ impl<'a> Merged<'a> {
             .chain(self.level)
             .chain(self.split_policy)
             .chain(self.forced_thaw)
+            .chain(self.floors)
     }
 
     fn len(&self) -> usize {

@@ -60,6 +60,14 @@ pub(crate) fn format_item(item: &DeltaItem) -> String {
         DeltaItem::Level(level) => format!("level {level}"),
         DeltaItem::SplitPolicy(_) => "split policy".to_owned(),
         DeltaItem::ForcedThaw(epoch) => format!("forced thaw at epoch {epoch}"),
+        DeltaItem::Floors(floors) => {
+            let shards = floors.shards.iter();
+            let shards = shards.map(|(shard, copies)| format!(", {copies} in shard {shard}"));
+            let splits = floors.short_splits.iter();
+            let splits = splits.map(|(child, parent)| format!(", short split {parent}+{child}"));
+            let others: String = shards.chain(splits).collect();
+            format!("min_copies {}{others}", floors.min_copies)
+        }
         DeltaItem::Parent { child, parent } => format!("shard {child} from {parent}"),
         DeltaItem::Merge(right, Some(plan)) => format!(
             "shard {right} may seal in epoch {}, then shard {} has epoch {}",

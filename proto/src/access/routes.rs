@@ -129,6 +129,7 @@ routes! {
     "/catena.v1.Admin/ThawMasters" Admin;
     "/catena.v1.Admin/Backup" Admin stream;
     "/catena.v1.Admin/ChangeRollout" Admin;
+    "/catena.v1.Copies/SetMinCopies" Admin;
     "/catena.v1.Scaling/GetScaling" Status;
     "/catena.v1.Scaling/ChangeScaling" Admin;
     "/catena.v1.Maintenance/Compact" Admin stream;

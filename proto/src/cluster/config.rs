@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::candidate::Candidate;
 use crate::ids::{ClusterId, ConfigVersion, DiskId, Epoch, Generation, NodeId, ShardId};
+use crate::internal::floor::Floors;
 use crate::internal::merge::{MergePlan, RETIRED_MAX, RetiredShard};
 use crate::level::Level;
 use crate::limits;
@@ -298,6 +299,10 @@ pub struct ClusterConfig {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub retired: SharedMap<ShardId, RetiredShard>,
+    /// The number of copies that a write needs in each chain. Unset below level 6.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Floors::is_unset")]
+    pub floors: Floors,
 }
 
 fn is_zero(epoch: &Epoch) -> bool {
@@ -360,6 +365,7 @@ impl ClusterConfig {
             forced_thaw: Epoch::ZERO,
             merges: SharedMap::new(),
             retired: SharedMap::new(),
+            floors: Floors::default(),
         }
     }
 
@@ -435,6 +441,7 @@ impl ClusterConfig {
                 )));
             }
         }
+        self.floors.check()?;
         self.settings.check()?;
         let candidate = self.candidate.as_ref();
         candidate.map_or(Ok(()), |candidate| candidate.settings.check())

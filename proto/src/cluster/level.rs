@@ -33,12 +33,14 @@ impl Level {
     pub const RELEASE_0_4: Self = Self(4);
     /// The level of catena 0.5.
     pub const RELEASE_0_5: Self = Self(5);
+    /// The level of catena 0.6.
+    pub const RELEASE_0_6: Self = Self(6);
 
     /// The oldest level that this build supports. An upgrade from the previous release is always
     /// possible.
     pub const OLDEST: Self = Self::RELEASE_0_1;
     /// The newest level that this build supports.
-    pub const NEWEST: Self = Self::RELEASE_0_5;
+    pub const NEWEST: Self = Self::RELEASE_0_6;
 
     /// Wraps a raw number. Zero, the value of an absent wire field, means the first level.
     #[must_use]
@@ -133,6 +135,15 @@ pub const LEVELS: &[(Level, &[&str])] = &[
             "`Sentinels.Probe` between the listeners for Redis clients",
             "tables of one file with the manifest that names them, and the file of hot keys",
             "`Suffix`, by which a restarted head adopts the records that it has lost",
+        ],
+    ),
+    (
+        Level::RELEASE_0_6,
+        &[
+            "floors: in the cluster config, a replica's metadata, `Hello` and `Commit`, and their \
+             commands in the masters' log",
+            "several learners of one chain that a controller adds, and failed links in the ledger",
+            "permits to stop a process, in the masters' log and state",
         ],
     ),
 ];

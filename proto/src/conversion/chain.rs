@@ -113,6 +113,7 @@ impl From<Message> for wire::ShardMessage {
                     log_full: shortage.log_full,
                     accepts_markers: shortage.accepts_markers,
                 }),
+                is_withholding: commit.is_withholding,
             }),
             Body::Announce { reply_wanted } => Wire::Announce(wire::Announce { reply_wanted }),
             Body::Refuse(chain) => Wire::Refuse(wire::Refuse {
@@ -189,6 +190,7 @@ impl TryFrom<wire::ShardMessage> for Message {
                     log_full: shortage.log_full,
                     accepts_markers: shortage.accepts_markers,
                 }),
+                is_withholding: commit.is_withholding,
             }),
             Wire::Announce(announce) => Body::Announce {
                 reply_wanted: announce.reply_wanted,
@@ -294,6 +296,7 @@ impl From<Hello> for wire::Hello {
             commit_seq: hello.commit.get(),
             origins: hello.origins.into_iter().map(span).collect(),
             wants_suffix: hello.wants_suffix,
+            withheld_after_seq: hello.withheld_after.map(Seq::get),
         }
     }
 }
@@ -329,6 +332,7 @@ impl TryFrom<wire::Hello> for Hello {
             commit: Seq::new(from.commit_seq),
             origins,
             wants_suffix: from.wants_suffix,
+            withheld_after: from.withheld_after_seq.map(Seq::new),
         })
     }
 }

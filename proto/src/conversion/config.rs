@@ -9,6 +9,7 @@ use crate::config::{
 use crate::ids::{
     ClusterId, ConfigVersion, DiskId, Epoch, Generation, MasterId, NodeId, SettingsVersion, ShardId,
 };
+use crate::internal::floor::Floors;
 use crate::internal::merge::RETIRED_MAX;
 use crate::level::{Level, ProtocolRange};
 use crate::shared_map::SharedMap;
@@ -344,11 +345,12 @@ impl From<&ClusterConfig> for wire::ClusterConfig {
             retired: (config.retired.iter())
                 .map(|(shard, retired)| merge::encode_retired(*shard, Some(retired)))
                 .collect(),
+            floors: (!config.floors.is_unset()).then(|| wire::Floors::from(&config.floors)),
         }
     }
 }
 
-const fn shard_parent((child, parent): (&ShardId, &ShardId)) -> wire::ShardParent {
+pub(super) const fn shard_parent((child, parent): (&ShardId, &ShardId)) -> wire::ShardParent {
     wire::ShardParent {
         child_shard_id: child.get(),
         parent_shard_id: parent.get(),
@@ -410,6 +412,9 @@ impl TryFrom<wire::ClusterConfig> for ClusterConfig {
             forced_thaw: Epoch::new(from.forced_thaw_epoch),
             merges,
             retired,
+            floors: from
+                .floors
+                .map_or(Ok(Floors::default()), Floors::try_from)?,
         };
         config.check()?;
         Ok(config)
@@ -449,6 +454,7 @@ impl From<&DeltaItem> for wire::DeltaItem {
                 DeltaItem::Parent { child, parent } => Item::Parent(shard_parent((child, parent))),
                 DeltaItem::SplitPolicy(policy) => Item::SplitPolicy(policy.into()),
                 DeltaItem::ForcedThaw(epoch) => Item::ForcedThawEpoch(epoch.get()),
+                DeltaItem::Floors(floors) => Item::Floors(floors.into()),
                 DeltaItem::Merge(right, plan) => {
                     Item::Merge(merge::encode_merge(*right, plan.as_ref()))
                 }
@@ -490,6 +496,7 @@ impl TryFrom<wire::DeltaItem> for DeltaItem {
             Item::Level(level) => Self::Level(Level::new(level)),
             Item::SplitPolicy(policy) => Self::SplitPolicy(policy.into()),
             Item::ForcedThawEpoch(epoch) => Self::ForcedThaw(Epoch::new(epoch)),
+            Item::Floors(floors) => Self::Floors(floors.try_into()?),
             Item::Merge(from) => {
                 let (right, plan) = merge::parse_merge(from)?;
                 Self::Merge(right, plan)

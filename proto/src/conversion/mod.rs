@@ -9,6 +9,7 @@ pub mod chain;
 pub mod config;
 pub mod control;
 mod expect;
+mod floor;
 pub mod frames;
 pub mod kv;
 mod load;

@@ -2,6 +2,7 @@
 
 pub mod audit;
 pub mod backoff;
+pub mod floor;
 pub mod keep_together;
 pub mod merge;
 pub mod reachability;

@@ -135,6 +135,9 @@ pub struct Hello {
     pub origins: Vec<OriginSpan>,
     /// True if the head has restarted and logged nothing since, and accepts a [`Body::Suffix`].
     pub wants_suffix: bool,
+    /// The position after which the sender withholds its records, if it does (rule F1).
+    #[doc(hidden)]
+    pub withheld_after: Option<Seq>,
 }
 
 /// The response to a [`Hello`].
@@ -197,6 +200,9 @@ pub struct CommitUp {
     pub round: Option<Round>,
     /// The worst shortage of disk space among the members from the sender to the tail, if any.
     pub shortage: Option<Shortage>,
+    /// True while the sender withholds records (rule F3).
+    #[doc(hidden)]
+    pub is_withholding: bool,
 }
 
 /// A member without disk space (rule D1).

@@ -67,6 +67,7 @@ fn message() -> impl Strategy<Value = Message> {
                     log_full: other.lease_ms % 2 == 0,
                     accepts_markers: other.lease_ms % 3 == 0,
                 }),
+                is_withholding: received < durable,
             }),
             _ => Body::Unlink { link },
         };
@@ -128,6 +129,7 @@ proptest! {
             commit: Seq::ZERO,
             origins: Vec::new(),
             wants_suffix: true,
+            withheld_after: Some(Seq::ZERO),
         };
         let (shard, epoch) = (ShardId::new(5), Epoch::new(6));
         let bodies = [Body::Hello(hello), Body::Suffix { link, groups }];

@@ -14,6 +14,7 @@ use catena_proto::ids::{
     ClusterId, ConfigVersion, DiskId, Epoch, Generation, MasterId, NodeId, RequestNo, Seq,
     SessionId, SettingsVersion, ShardId, SlotNo,
 };
+use catena_proto::internal::floor::Floors;
 use catena_proto::internal::merge::{MergePlan, RetiredShard};
 use catena_proto::level::Level;
 use catena_proto::limits;
@@ -213,8 +214,29 @@ pub(crate) fn cluster_config() -> impl Strategy<Value = ClusterConfig> {
             forced_thaw: Epoch::new(u64::from(rest.4) / 4),
             merges: (5..rest.4.into()).map(pending_merge).collect(),
             retired: (5..rest.4.into()).map(retired_shard).collect(),
+            floors: if rest.4 >= 6 {
+                floors(rest.4.into())
+            } else {
+                Floors::default()
+            },
         },
     )
+}
+
+fn floors(seed: u64) -> Floors {
+    Floors {
+        changed_at: ConfigPosition {
+            generation: Generation::new(1),
+            version: ConfigVersion::new(seed),
+        },
+        min_copies: 2,
+        shards: (0..seed % 3)
+            .map(|shard| (ShardId::new(shard), 1))
+            .collect(),
+        short_splits: (0..seed % 2)
+            .map(|_| (ShardId::new(seed), ShardId::new(1)))
+            .collect(),
+    }
 }
 
 fn split_policy(seed: u64) -> SplitPolicy {
@@ -242,6 +264,7 @@ pub(crate) fn delta_item() -> impl Strategy<Value = DeltaItem> {
         candidate().prop_map(DeltaItem::Candidate),
         (1..9_u32).prop_map(|level| DeltaItem::Level(Level::new(level))),
         (0..9_u64).prop_map(|seed| DeltaItem::SplitPolicy(split_policy(seed))),
+        (0..9_u64).prop_map(|seed| DeltaItem::Floors(floors(seed))),
         any::<u64>().prop_map(|epoch| DeltaItem::ForcedThaw(Epoch::new(epoch))),
         (2..9_u64).prop_map(|child| DeltaItem::Parent {
             child: ShardId::new(child),

@@ -153,6 +153,7 @@ impl UpLink {
         self.sent_received = received;
         self.sent_durable = durable;
         Some(CommitUp {
+            is_withholding: false,
             link: self.link,
             // A learner has no influence on the commit point.
             commit: if self.is_learner { Seq::ZERO } else { commit },

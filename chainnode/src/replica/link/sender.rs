@@ -237,6 +237,7 @@ impl DownLinks {
         let retained_after = log.sendable_after().min(last);
         let origins = log.origins.from(retained_after).into_iter();
         Some(Hello {
+            withheld_after: None,
             link: down.link,
             learner: down.is_learner,
             from_disk,

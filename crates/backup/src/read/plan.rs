@@ -202,6 +202,8 @@ impl Plan {
             forced_thaw: _,
             merges: _,
             retired: _,
+            // Not carried: the floor suits the restored cluster's own number of replicas.
+            floors: _,
         } = Arc::unwrap_or_clone(then.config);
         let mut access = Arc::unwrap_or_clone(then.access);
         let mut valid = (*newest.access).clone();

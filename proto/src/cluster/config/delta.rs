@@ -7,6 +7,7 @@ use super::{
     MasterInfo, NodeInfo, Settings, accept_chain,
 };
 use crate::ids::{ClusterId, Epoch, NodeId, ShardId};
+use crate::internal::floor::Floors;
 use crate::internal::merge::{MergePlan, RetiredShard};
 use crate::level::Level;
 use crate::split_policy::SplitPolicy;
@@ -48,6 +49,9 @@ pub enum DeltaItem {
     /// config forgets the shard altogether. Sent only at level 5.
     #[doc(hidden)]
     Retired(ShardId, Option<RetiredShard>),
+    /// The floors of all chains. Sent only at level 6.
+    #[doc(hidden)]
+    Floors(Floors),
 }
 
 /// The changes from one version of the cluster configuration to a later one.
@@ -111,6 +115,10 @@ impl ClusterConfig {
             DeltaItem::Level(level) => self.level = *level,
             DeltaItem::SplitPolicy(policy) => self.split_policy = Some(policy.clone()),
             DeltaItem::ForcedThaw(epoch) => self.forced_thaw = *epoch,
+            DeltaItem::Floors(floors) => {
+                floors.check()?;
+                self.floors.clone_from(floors);
+            }
             DeltaItem::Merge(right, Some(plan)) => {
                 plan.check()?;
                 self.merges.insert(*right, plan.clone());
@@ -249,6 +257,9 @@ impl ClusterConfig {
         }
         if self.forced_thaw != later.forced_thaw {
             items.push(DeltaItem::ForcedThaw(later.forced_thaw));
+        }
+        if self.floors != later.floors {
+            items.push(DeltaItem::Floors(later.floors.clone()));
         }
         Delta {
             cluster: self.cluster,

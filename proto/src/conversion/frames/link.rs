@@ -134,7 +134,7 @@ fn put_message(frame: &mut Frame, message: Message) {
             put_round(frame.plain(), ROUND, forward.round);
             put_round(frame.plain(), COMPLETED, forward.completed);
         }
-        Body::Commit(up) if up.shortage.is_none() => {
+        Body::Commit(up) if up.shortage.is_none() && !up.is_withholding => {
             let seqs = [up.commit, up.received, up.durable].map(Seq::get);
             open(
                 out,
@@ -255,6 +255,7 @@ fn parse_fast(frame: &Bytes, mut outer: Fields<'_>) -> Option<Message> {
             durable,
             round,
             shortage: None,
+            is_withholding: false,
         })
     };
     fields.end().map(|()| Message { shard, epoch, body })
