@@ -310,6 +310,9 @@ pub struct ClusterConfig {
     /// Absent below level 6, and until a floor is set. One copy is then enough.
     #[prost(message, optional, tag = "15")]
     pub floors: ::core::option::Option<Floors>,
+    /// The short chains, each with the members that it has lost. Empty below level 6.
+    #[prost(message, repeated, tag = "16")]
+    pub lost_members: ::prost::alloc::vec::Vec<LostMembers>,
 }
 impl ::prost::Name for ClusterConfig {
     const NAME: &'static str = "ClusterConfig";
@@ -319,6 +322,25 @@ impl ::prost::Name for ClusterConfig {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.ClusterConfig".into()
+    }
+}
+/// The nodes that a chain has lost since it last had its desired length.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LostMembers {
+    #[prost(uint64, tag = "1")]
+    pub shard_id: u64,
+    /// Oldest first.
+    #[prost(uint64, repeated, tag = "2")]
+    pub node_ids: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for LostMembers {
+    const NAME: &'static str = "LostMembers";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.LostMembers".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.LostMembers".into()
     }
 }
 /// The floor of each chain: the number of members that must have a write on disk before it is
@@ -477,7 +499,7 @@ impl ::prost::Name for ShardParent {
 pub struct DeltaItem {
     #[prost(
         oneof = "delta_item::Item",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15"
     )]
     pub item: ::core::option::Option<delta_item::Item>,
 }
@@ -525,6 +547,9 @@ pub mod delta_item {
         /// Sent only at level 6.
         #[prost(message, tag = "14")]
         Floors(super::Floors),
+        /// Replaces the lost members of one shard. Sent only at level 6.
+        #[prost(message, tag = "15")]
+        LostMembers(super::LostMembers),
     }
 }
 impl ::prost::Name for DeltaItem {
@@ -8881,6 +8906,9 @@ pub struct MasterStatusResponse {
     pub chains: ::prost::alloc::vec::Vec<ChainView>,
     #[prost(uint64, tag = "14")]
     pub uptime_ms: u64,
+    /// Leader only. Whether each master may stop now. Since catena 0.6.
+    #[prost(message, repeated, tag = "15")]
+    pub master_stops: ::prost::alloc::vec::Vec<MasterStop>,
     /// Leader only. Absent before catena 0.3.
     #[prost(message, optional, tag = "20")]
     pub scaling: ::core::option::Option<ScalingStatus>,
@@ -8933,6 +8961,13 @@ pub struct NodeView {
     /// The condition that the desired state is waiting for.
     #[prost(string, tag = "12")]
     pub why: ::prost::alloc::string::String,
+    /// The masters' trust in the node: "healthy", "slow", "stalled", "evicted" or "probation". Empty
+    /// before catena 0.6, and while the node does not report and has no penalty.
+    #[prost(string, tag = "13")]
+    pub health: ::prost::alloc::string::String,
+    /// Whether the node may stop now. Absent before catena 0.6.
+    #[prost(message, optional, tag = "14")]
+    pub stop: ::core::option::Option<StopResponse>,
 }
 impl ::prost::Name for NodeView {
     const NAME: &'static str = "NodeView";
@@ -8985,6 +9020,16 @@ pub struct ChainView {
     /// until every member has flushed it.
     #[prost(string, tag = "12")]
     pub merge_why: ::prost::alloc::string::String,
+    /// The members that are in sync and running. Absent before catena 0.6, and while a new leader has
+    /// had no report from a member.
+    #[prost(uint32, optional, tag = "13")]
+    pub copies: ::core::option::Option<u32>,
+    /// The floor: the number of members that must have a write on disk. 0 before catena 0.6.
+    #[prost(uint32, tag = "14")]
+    pub min_copies: u32,
+    /// True if the chain is below its floor, and so refuses writes. Since catena 0.6.
+    #[prost(bool, tag = "15")]
+    pub is_below_floor: bool,
 }
 impl ::prost::Name for ChainView {
     const NAME: &'static str = "ChainView";
@@ -9856,6 +9901,76 @@ impl ::prost::Name for ChangeKeepTogetherResponse {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StopRequest {
+    /// The expected cluster, 16 bytes. Optional.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// True if a process forwards a request from its HTTP port. Such calls have their own rate limit.
+    #[prost(bool, tag = "4")]
+    pub is_forwarded: bool,
+    #[prost(oneof = "stop_request::Process", tags = "2, 3")]
+    pub process: ::core::option::Option<stop_request::Process>,
+}
+/// Nested message and enum types in `StopRequest`.
+pub mod stop_request {
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Process {
+        #[prost(uint64, tag = "2")]
+        NodeId(u64),
+        #[prost(uint64, tag = "3")]
+        MasterId(u64),
+    }
+}
+impl ::prost::Name for StopRequest {
+    const NAME: &'static str = "StopRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.StopRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.StopRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StopResponse {
+    #[prost(enumeration = "StopVerdict", tag = "1")]
+    pub verdict: i32,
+    /// The reason for a verdict other than yes.
+    #[prost(string, tag = "2")]
+    pub why: ::prost::alloc::string::String,
+    /// The time until the process's permit expires, in milliseconds; 0 if it has none.
+    #[prost(uint64, tag = "3")]
+    pub permit_left_ms: u64,
+}
+impl ::prost::Name for StopResponse {
+    const NAME: &'static str = "StopResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.StopResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.StopResponse".into()
+    }
+}
+/// Whether one master may stop now.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MasterStop {
+    #[prost(uint64, tag = "1")]
+    pub master_id: u64,
+    #[prost(message, optional, tag = "2")]
+    pub stop: ::core::option::Option<StopResponse>,
+}
+impl ::prost::Name for MasterStop {
+    const NAME: &'static str = "MasterStop";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.MasterStop".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.MasterStop".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetMinCopiesRequest {
     /// The expected cluster, 16 bytes. Optional.
     #[prost(bytes = "bytes", tag = "1")]
@@ -9973,6 +10088,41 @@ impl RolloutChange {
             "ROLLOUT_CHANGE_PAUSE" => Some(Self::Pause),
             "ROLLOUT_CHANGE_RESUME" => Some(Self::Resume),
             "ROLLOUT_CHANGE_ABORT" => Some(Self::Abort),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum StopVerdict {
+    Unspecified = 0,
+    /// The process may stop.
+    Yes = 1,
+    /// The process must not stop now.
+    No = 2,
+    /// The cluster is too small for a yes, so waiting is useless. A stop costs availability or copies.
+    Never = 3,
+}
+impl StopVerdict {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "STOP_VERDICT_UNSPECIFIED",
+            Self::Yes => "STOP_VERDICT_YES",
+            Self::No => "STOP_VERDICT_NO",
+            Self::Never => "STOP_VERDICT_NEVER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "STOP_VERDICT_UNSPECIFIED" => Some(Self::Unspecified),
+            "STOP_VERDICT_YES" => Some(Self::Yes),
+            "STOP_VERDICT_NO" => Some(Self::No),
+            "STOP_VERDICT_NEVER" => Some(Self::Never),
             _ => None,
         }
     }
@@ -12283,6 +12433,439 @@ pub mod shards_server {
     }
 }
 /// Generated client implementations.
+pub mod stops_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Whether a node or a master may stop now. Masters serve it, with the errors of `Admin`; those before
+    /// 0.6 return UNIMPLEMENTED. A refused stop is a response and not an error. No process ever waits for
+    /// this service when it gets a signal.
+    #[derive(Debug, Clone)]
+    pub struct StopsClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> StopsClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> StopsClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            StopsClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the verdict and takes no permit, so two callers may both get a yes.
+        pub async fn check_stop(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StopRequest>,
+        ) -> std::result::Result<tonic::Response<super::StopResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Stops/CheckStop",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("catena.v1.Stops", "CheckStop"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the verdict, and with a yes takes a permit: the process then counts as stopped in every
+        /// other verdict, until it has restarted or the permit expires. A repeated call decides again, and
+        /// extends the permit. A node or master may call it only for itself.
+        pub async fn take_stop_permit(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StopRequest>,
+        ) -> std::result::Result<tonic::Response<super::StopResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Stops/TakeStopPermit",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Stops", "TakeStopPermit"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Ends the permit of a process that will not stop after all, if it has one, and returns the
+        /// verdict. A node or master may call it only for itself.
+        pub async fn release_stop_permit(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StopRequest>,
+        ) -> std::result::Result<tonic::Response<super::StopResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Stops/ReleaseStopPermit",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Stops", "ReleaseStopPermit"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod stops_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with StopsServer.
+    #[async_trait]
+    pub trait Stops: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the verdict and takes no permit, so two callers may both get a yes.
+        async fn check_stop(
+            &self,
+            request: tonic::Request<super::StopRequest>,
+        ) -> std::result::Result<tonic::Response<super::StopResponse>, tonic::Status>;
+        /// Returns the verdict, and with a yes takes a permit: the process then counts as stopped in every
+        /// other verdict, until it has restarted or the permit expires. A repeated call decides again, and
+        /// extends the permit. A node or master may call it only for itself.
+        async fn take_stop_permit(
+            &self,
+            request: tonic::Request<super::StopRequest>,
+        ) -> std::result::Result<tonic::Response<super::StopResponse>, tonic::Status>;
+        /// Ends the permit of a process that will not stop after all, if it has one, and returns the
+        /// verdict. A node or master may call it only for itself.
+        async fn release_stop_permit(
+            &self,
+            request: tonic::Request<super::StopRequest>,
+        ) -> std::result::Result<tonic::Response<super::StopResponse>, tonic::Status>;
+    }
+    /// Whether a node or a master may stop now. Masters serve it, with the errors of `Admin`; those before
+    /// 0.6 return UNIMPLEMENTED. A refused stop is a response and not an error. No process ever waits for
+    /// this service when it gets a signal.
+    #[derive(Debug)]
+    pub struct StopsServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> StopsServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for StopsServer<T>
+    where
+        T: Stops,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Stops/CheckStop" => {
+                    #[allow(non_camel_case_types)]
+                    struct CheckStopSvc<T: Stops>(pub Arc<T>);
+                    impl<T: Stops> tonic::server::UnaryService<super::StopRequest>
+                    for CheckStopSvc<T> {
+                        type Response = super::StopResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::StopRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Stops>::check_stop(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CheckStopSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Stops/TakeStopPermit" => {
+                    #[allow(non_camel_case_types)]
+                    struct TakeStopPermitSvc<T: Stops>(pub Arc<T>);
+                    impl<T: Stops> tonic::server::UnaryService<super::StopRequest>
+                    for TakeStopPermitSvc<T> {
+                        type Response = super::StopResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::StopRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Stops>::take_stop_permit(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TakeStopPermitSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Stops/ReleaseStopPermit" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReleaseStopPermitSvc<T: Stops>(pub Arc<T>);
+                    impl<T: Stops> tonic::server::UnaryService<super::StopRequest>
+                    for ReleaseStopPermitSvc<T> {
+                        type Response = super::StopResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::StopRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Stops>::release_stop_permit(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReleaseStopPermitSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for StopsServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Stops";
+    impl<T> tonic::server::NamedService for StopsServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
 pub mod copies_client {
     #![allow(
         unused_variables,
@@ -14143,6 +14726,9 @@ pub struct RaftReply {
     /// The protocol levels that the replying master supports.
     #[prost(message, optional, tag = "2")]
     pub speaks: ::core::option::Option<Speaks>,
+    /// Identifies this run of the replying master's process; 0 before catena 0.6.
+    #[prost(uint64, tag = "3")]
+    pub incarnation: u64,
 }
 impl ::prost::Name for RaftReply {
     const NAME: &'static str = "RaftReply";

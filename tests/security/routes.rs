@@ -59,6 +59,7 @@ const fn admitted(rule: Rule) -> &'static [Kind] {
         Rule::Admin | Rule::AccessAdmin => &[Admin],
         Rule::Node | Rule::NodeOverTls => &[Node],
         Rule::Master => &[Master],
+        Rule::AdminOrProcess => &[Admin, Node, Master],
     }
 }
 

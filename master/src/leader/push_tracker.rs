@@ -180,6 +180,10 @@ pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
         .chains
         .keys()
         .map(|shard| DeltaItem::Learners(*shard, config.learners_of(*shard).to_vec()));
+    let shards = config.chains.keys();
+    let lost_members = shards
+        .filter(|_| config.level >= Level::RELEASE_0_6)
+        .map(|shard| DeltaItem::LostMembers(*shard, config.lost_members_of(*shard).to_vec()));
     let forced_thaw = Some(config.forced_thaw).filter(|epoch| epoch.get() > 0);
     let floors = Some(&config.floors).filter(|floors| !floors.is_unset());
     Delta {
@@ -192,6 +196,7 @@ pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
             .chain(merges)
             .chain(parents)
             .chain(learners)
+            .chain(lost_members)
             .chain(rest)
             .chain(level)
             .chain(config.split_policy.clone().map(DeltaItem::SplitPolicy))

@@ -267,6 +267,7 @@ impl RaftHandle {
             states: states.clone(),
             speaks: speaks.clone(),
             bootstrap: Arc::new(options),
+            incarnation: LocalMaster::new_incarnation(),
             leader_commit: watch::Sender::new(None),
             newcomer: watch::Sender::new(None),
         };

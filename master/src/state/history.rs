@@ -131,6 +131,7 @@ struct Merged<'a> {
     chains: BTreeMap<u64, &'a DeltaItem>,
     parents: BTreeMap<u64, &'a DeltaItem>,
     learners: BTreeMap<u64, &'a DeltaItem>,
+    lost_members: BTreeMap<u64, &'a DeltaItem>,
     merges: BTreeMap<u64, &'a DeltaItem>,
     nodes: BTreeMap<u64, &'a DeltaItem>,
     forgotten: BTreeMap<u64, &'a DeltaItem>,
@@ -150,6 +151,7 @@ impl<'a> Merged<'a> {
         };
         if let DeltaItem::Chain(ChainConfig { shard, .. })
         | DeltaItem::Learners(shard, _)
+        | DeltaItem::LostMembers(shard, _)
         | DeltaItem::Merge(shard, _)
         | DeltaItem::Retired(shard, _) = item
             && has_ended(shard)
@@ -165,6 +167,9 @@ impl<'a> Merged<'a> {
             DeltaItem::Chain(chain) => self.chains.entry(chain.shard.get()).or_insert(item),
             DeltaItem::Parent { child, .. } => self.parents.entry(child.get()).or_insert(item),
             DeltaItem::Learners(shard, _) => self.learners.entry(shard.get()).or_insert(item),
+            DeltaItem::LostMembers(shard, _) => {
+                self.lost_members.entry(shard.get()).or_insert(item)
+            }
             DeltaItem::Node(info) => self.nodes.entry(info.node.get()).or_insert(item),
             DeltaItem::NodeForgotten(node) => self.nodes.entry(node.get()).or_insert(item),
             DeltaItem::Settings(_) => self.settings.get_or_insert(item),
@@ -180,13 +185,14 @@ impl<'a> Merged<'a> {
     /// Returns the maps in the order in which their items apply. A shard that is forgotten passes
     /// its children on to its parent, and makes room for a retired one, which does so for a wider
     /// chain.
-    const fn maps(&self) -> [&BTreeMap<u64, &'a DeltaItem>; 7] {
+    const fn maps(&self) -> [&BTreeMap<u64, &'a DeltaItem>; 8] {
         [
             &self.parents,
             &self.forgotten,
             &self.retired,
             &self.chains,
             &self.learners,
+            &self.lost_members,
             &self.merges,
             &self.nodes,
         ]

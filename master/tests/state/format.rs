@@ -68,6 +68,10 @@ pub(crate) fn format_item(item: &DeltaItem) -> String {
             let others: String = shards.chain(splits).collect();
             format!("min_copies {}{others}", floors.min_copies)
         }
+        DeltaItem::LostMembers(shard, nodes) => {
+            let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
+            format!("shard {shard} has lost [{}]", nodes.join(" "))
+        }
         DeltaItem::Parent { child, parent } => format!("shard {child} from {parent}"),
         DeltaItem::Merge(right, Some(plan)) => format!(
             "shard {right} may seal in epoch {}, then shard {} has epoch {}",

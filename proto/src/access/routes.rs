@@ -28,6 +28,8 @@ pub enum Rule {
     NodeOverTls,
     /// A master. Plaintext is accepted until TLS is required.
     Master,
+    /// An admin, a node or a master. The handler checks that a process acts only for itself.
+    AdminOrProcess,
 }
 
 impl Rule {
@@ -42,6 +44,7 @@ impl Rule {
             Self::Admin | Self::AccessAdmin => rights.is_admin(),
             Self::Node | Self::NodeOverTls => matches!(identity, Identity::Node(_)),
             Self::Master => matches!(identity, Identity::Master(_)),
+            Self::AdminOrProcess => identity.is_process() || rights.is_admin(),
         }
     }
 
@@ -57,6 +60,7 @@ impl Rule {
             Self::Admin | Self::AccessAdmin => "an admin",
             Self::Node | Self::NodeOverTls => "a node",
             Self::Master => "a master",
+            Self::AdminOrProcess => "an admin, a node or a master",
         }
     }
 }
@@ -130,6 +134,9 @@ routes! {
     "/catena.v1.Admin/Backup" Admin stream;
     "/catena.v1.Admin/ChangeRollout" Admin;
     "/catena.v1.Copies/SetMinCopies" Admin;
+    "/catena.v1.Stops/CheckStop" Status;
+    "/catena.v1.Stops/TakeStopPermit" AdminOrProcess;
+    "/catena.v1.Stops/ReleaseStopPermit" AdminOrProcess;
     "/catena.v1.Scaling/GetScaling" Status;
     "/catena.v1.Scaling/ChangeScaling" Admin;
     "/catena.v1.Maintenance/Compact" Admin stream;
@@ -179,7 +186,8 @@ routes! {
 pub fn http_rule(path: &str) -> Option<Rule> {
     match path {
         "/livez" | "/readyz" => Some(Rule::Open),
-        "/metrics" => Some(Rule::Monitor),
+        "/metrics" | "/may-stop" => Some(Rule::Monitor),
+        "/may-stop/permit" => Some(Rule::Admin),
         _ if is_console_path(path) => Some(Rule::Monitor),
         _ if path.starts_with("/debug/") => Some(Rule::Admin),
         _ => None,

@@ -303,6 +303,11 @@ pub struct ClusterConfig {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Floors::is_unset")]
     pub floors: Floors,
+    /// For each short chain, the nodes that it has lost since it last had its desired length, oldest
+    /// first. No list is empty. Empty below level 6.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub lost_members: SharedMap<ShardId, Vec<NodeId>>,
 }
 
 fn is_zero(epoch: &Epoch) -> bool {
@@ -366,6 +371,7 @@ impl ClusterConfig {
             merges: SharedMap::new(),
             retired: SharedMap::new(),
             floors: Floors::default(),
+            lost_members: SharedMap::new(),
         }
     }
 
@@ -382,6 +388,13 @@ impl ClusterConfig {
         let begin = self.learners.partition_point(|l| l.shard < shard);
         let rest = &self.learners[begin..];
         &rest[..rest.partition_point(|l| l.shard == shard)]
+    }
+
+    /// Returns the nodes that a short chain has lost; none if it has its desired length.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lost_members_of(&self, shard: ShardId) -> &[NodeId] {
+        self.lost_members.get(&shard).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the chain whose range contains `key`.

@@ -144,6 +144,7 @@ pub const LEVELS: &[(Level, &[&str])] = &[
              commands in the masters' log",
             "several learners of one chain that a controller adds, and failed links in the ledger",
             "permits to stop a process, in the masters' log and state",
+            "the members that short chains have lost, in the cluster config",
         ],
     ),
 ];

@@ -1,7 +1,7 @@
 //! Conversion of chains, nodes, settings, cluster configurations and deltas (`config.proto`).
 
-use super::merge;
 use super::{ParseError, bounded, counted, each, id_bytes};
+use super::{lost_members, merge};
 use crate::config::{
     Candidate, ChainConfig, ChainPhase, ClusterConfig, ConfigPosition, Delta, DeltaItem, KeyRange,
     Learner, MasterInfo, Member, NodeInfo, Settings,
@@ -346,6 +346,7 @@ impl From<&ClusterConfig> for wire::ClusterConfig {
                 .map(|(shard, retired)| merge::encode_retired(*shard, Some(retired)))
                 .collect(),
             floors: (!config.floors.is_unset()).then(|| wire::Floors::from(&config.floors)),
+            lost_members: lost_members::encode_all(&config.lost_members),
         }
     }
 }
@@ -415,6 +416,7 @@ impl TryFrom<wire::ClusterConfig> for ClusterConfig {
             floors: from
                 .floors
                 .map_or(Ok(Floors::default()), Floors::try_from)?,
+            lost_members: lost_members::parse_all(from.lost_members)?,
         };
         config.check()?;
         Ok(config)
@@ -455,6 +457,9 @@ impl From<&DeltaItem> for wire::DeltaItem {
                 DeltaItem::SplitPolicy(policy) => Item::SplitPolicy(policy.into()),
                 DeltaItem::ForcedThaw(epoch) => Item::ForcedThawEpoch(epoch.get()),
                 DeltaItem::Floors(floors) => Item::Floors(floors.into()),
+                DeltaItem::LostMembers(shard, nodes) => {
+                    Item::LostMembers(lost_members::encode(*shard, nodes))
+                }
                 DeltaItem::Merge(right, plan) => {
                     Item::Merge(merge::encode_merge(*right, plan.as_ref()))
                 }
@@ -497,6 +502,10 @@ impl TryFrom<wire::DeltaItem> for DeltaItem {
             Item::SplitPolicy(policy) => Self::SplitPolicy(policy.into()),
             Item::ForcedThawEpoch(epoch) => Self::ForcedThaw(Epoch::new(epoch)),
             Item::Floors(floors) => Self::Floors(floors.try_into()?),
+            Item::LostMembers(from) => {
+                let (shard, nodes) = lost_members::parse(from)?;
+                Self::LostMembers(shard, nodes)
+            }
             Item::Merge(from) => {
                 let (right, plan) = merge::parse_merge(from)?;
                 Self::Merge(right, plan)

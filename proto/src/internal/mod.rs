@@ -7,6 +7,7 @@ pub mod keep_together;
 pub mod merge;
 pub mod reachability;
 pub mod seams;
+pub mod stop;
 pub mod transaction;
 pub mod turn;
 

@@ -219,8 +219,14 @@ pub(crate) fn cluster_config() -> impl Strategy<Value = ClusterConfig> {
             } else {
                 Floors::default()
             },
+            lost_members: (5..rest.4.into()).map(lost_members).collect(),
         },
     )
+}
+
+fn lost_members(seed: u64) -> (ShardId, Vec<NodeId>) {
+    let nodes = (0..=seed % 3).map(NodeId::new);
+    (ShardId::new(seed), nodes.collect())
 }
 
 fn floors(seed: u64) -> Floors {
@@ -265,6 +271,9 @@ pub(crate) fn delta_item() -> impl Strategy<Value = DeltaItem> {
         (1..9_u32).prop_map(|level| DeltaItem::Level(Level::new(level))),
         (0..9_u64).prop_map(|seed| DeltaItem::SplitPolicy(split_policy(seed))),
         (0..9_u64).prop_map(|seed| DeltaItem::Floors(floors(seed))),
+        (0..9_u64)
+            .prop_map(lost_members)
+            .prop_map(|(shard, nodes)| DeltaItem::LostMembers(shard, nodes)),
         any::<u64>().prop_map(|epoch| DeltaItem::ForcedThaw(Epoch::new(epoch))),
         (2..9_u64).prop_map(|child| DeltaItem::Parent {
             child: ShardId::new(child),

@@ -202,6 +202,7 @@ impl Plan {
             forced_thaw: _,
             merges: _,
             retired: _,
+            lost_members: _,
             // Not carried: the floor suits the restored cluster's own number of replicas.
             floors: _,
         } = Arc::unwrap_or_clone(then.config);

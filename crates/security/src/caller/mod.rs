@@ -285,9 +285,12 @@ impl Caller {
             }
             Rule::Node | Rule::Master if !self.0.is_tls => AuthMode::Off,
             Rule::Node | Rule::NodeOverTls | Rule::Master | Rule::AccessAdmin => AuthMode::Enforce,
-            Rule::Authenticated | Rule::Data | Rule::Status | Rule::Monitor | Rule::Admin => {
-                security.auth()
-            }
+            Rule::Authenticated
+            | Rule::Data
+            | Rule::Status
+            | Rule::Monitor
+            | Rule::Admin
+            | Rule::AdminOrProcess => security.auth(),
         };
         if mode == AuthMode::Off {
             return None;

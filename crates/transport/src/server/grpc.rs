@@ -161,7 +161,11 @@ impl Gate {
         if has_tls
             && matches!(
                 route.rule,
-                Rule::Admin | Rule::AccessAdmin | Rule::Monitor | Rule::Status
+                Rule::Admin
+                    | Rule::AccessAdmin
+                    | Rule::AdminOrProcess
+                    | Rule::Monitor
+                    | Rule::Status
             )
         {
             let (body, caller) = (std::mem::take(request.body_mut()), caller.clone());

@@ -54,6 +54,7 @@ impl PushBacklog {
                     *shard
                 }
                 DeltaItem::Learners(shard, _)
+                | DeltaItem::LostMembers(shard, _)
                 | DeltaItem::Merge(shard, _)
                 | DeltaItem::Parent { child: shard, .. } => *shard,
                 // No other node needs the address of a new one before they share a chain.

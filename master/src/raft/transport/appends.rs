@@ -91,6 +91,7 @@ mod tests {
         RaftReply {
             payload: request.payload,
             speaks: None,
+            incarnation: 0,
         }
     }
 

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use catena_proto::ids::{Generation, MasterId};
+use catena_proto::ids::{Generation, Incarnation, MasterId};
 use catena_proto::level::ProtocolRange;
 use openraft::Raft;
 use serde::{Deserialize, Serialize};
@@ -82,6 +82,8 @@ pub(crate) struct LocalMaster {
     pub(crate) raft: Raft<MasterRaft>,
     pub(crate) states: watch::Receiver<Arc<MasterState>>,
     pub(crate) speaks: ProtocolRange,
+    /// Identifies this run of the process.
+    pub(crate) incarnation: Incarnation,
     pub(crate) bootstrap: Arc<BootstrapOptions>,
     /// The commit point of the first leader that has replicated to this master since its start.
     pub(crate) leader_commit: watch::Sender<Option<LogId>>,
@@ -90,6 +92,12 @@ pub(crate) struct LocalMaster {
 }
 
 impl LocalMaster {
+    /// Returns an ID for this run of the process. It is never 0, which stands for an unknown one.
+    pub(crate) fn new_incarnation() -> Incarnation {
+        let random = getrandom::u64().unwrap_or_else(|_| catena_daemon::clock::wall_ms());
+        Incarnation::new(random.max(1))
+    }
+
     /// Returns this master's current handshake, or `None` once Raft has stopped.
     pub(crate) async fn handshake(&self) -> Option<Handshake> {
         let agreed = self.raft.with_raft_state(|state| {

@@ -135,6 +135,7 @@ impl RaftService {
         Ok(Response::new(wire::RaftReply {
             payload: Bytes::from(payload),
             speaks: Some((&self.local.speaks).into()),
+            incarnation: self.local.incarnation.get(),
         }))
     }
 

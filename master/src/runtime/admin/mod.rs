@@ -88,6 +88,7 @@ impl wire::admin_server::Admin for AdminService {
                 .collect(),
             chains: view.chains,
             scaling: view.scaling,
+            master_stops: Vec::new(),
             uptime_ms: u64::try_from(clock::now().since(self.started).as_millis())
                 .unwrap_or(u64::MAX),
         }))

@@ -123,6 +123,7 @@ impl LeaderView {
                     r.order().iter().map(|node| node.get()).collect()
                 }),
                 usage: observed.shard_load(chain).as_ref().map(Into::into),
+                ..wire::ChainView::default()
             }
         });
         Self {

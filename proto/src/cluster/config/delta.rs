@@ -52,6 +52,9 @@ pub enum DeltaItem {
     /// The floors of all chains. Sent only at level 6.
     #[doc(hidden)]
     Floors(Floors),
+    /// The complete list of the members that a short chain has lost. Sent only at level 6.
+    #[doc(hidden)]
+    LostMembers(ShardId, Vec<NodeId>),
 }
 
 /// The changes from one version of the cluster configuration to a later one.
@@ -119,6 +122,12 @@ impl ClusterConfig {
                 floors.check()?;
                 self.floors.clone_from(floors);
             }
+            DeltaItem::LostMembers(shard, nodes) if nodes.is_empty() => {
+                self.lost_members.remove(shard);
+            }
+            DeltaItem::LostMembers(shard, nodes) => {
+                self.lost_members.insert(*shard, nodes.clone());
+            }
             DeltaItem::Merge(right, Some(plan)) => {
                 plan.check()?;
                 self.merges.insert(*right, plan.clone());
@@ -137,6 +146,7 @@ impl ClusterConfig {
     fn retire(&mut self, shard: ShardId, retired: Option<&RetiredShard>) {
         self.chains.remove(&shard);
         self.merges.remove(&shard);
+        self.lost_members.remove(&shard);
         self.learners.retain(|learner| learner.shard != shard);
         if let Some(retired) = retired {
             self.retired.insert(shard, retired.clone());
@@ -237,6 +247,14 @@ impl ClusterConfig {
                 items.push(item());
             }
         }
+        for (shard, nodes) in &later.lost_members {
+            if self.lost_members_of(*shard) != nodes {
+                items.push(DeltaItem::LostMembers(*shard, nodes.clone()));
+            }
+        }
+        let refilled = self.lost_members.keys();
+        let refilled = refilled.filter(|shard| !later.lost_members.contains_key(shard));
+        items.extend(refilled.map(|shard| DeltaItem::LostMembers(*shard, Vec::new())));
         for node in self.nodes.keys().filter(|n| !later.nodes.contains_key(n)) {
             items.push(DeltaItem::NodeForgotten(*node));
         }
