@@ -505,6 +505,8 @@ mod tests {
             inherited: catena_proto::ids::Seq::ZERO,
             ceded_for: Epoch::ZERO,
             merged: None,
+            floor: Default::default(),
+            withheld_after: None,
         };
         let replica = log.recovered(
             &found,

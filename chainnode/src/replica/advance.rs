@@ -23,6 +23,7 @@ impl Replica {
         self.advance_in_sync(out);
         self.advance_suffix();
         self.advance_commit();
+        self.advance_floor(out);
         self.advance_splits(out);
         self.advance_take_over(now, out);
         // T10: this drops the records that a commit has closed, so it must follow the forks. A
@@ -141,12 +142,12 @@ impl Replica {
         if !self.is_head() {
             return;
         }
-        let has_committed = self.clock.observe_commit(self.commit());
-        let is_ready = self.commit() == self.last() && self.write_refusal().is_none();
+        let has_committed = self.clock.observe_commit(self.disclosed());
+        let is_ready = self.disclosed() == self.last() && self.write_refusal().is_none();
         if is_ready || self.has_mutant(Mutant::TtlCountsOutage) {
             let round = self.settings.round_every(Activity::Idle);
             self.clock.run_while_ready(now, round);
-        } else if has_committed && self.head_refusal().is_none() {
+        } else if has_committed && self.head_refusal().is_none() && self.floor_refusal().is_none() {
             self.clock.run_after_commit(now);
         } else {
             // X1: a write is in flight, or the head refuses writes. If no commit follows soon, no
@@ -179,9 +180,21 @@ impl Replica {
         }
         if self.state.is_complete() {
             let end = self.meta.newest().and_then(|meta| meta.data_end.clone());
-            // J7: a seal can become void even after its commit, so the engine never gets it.
-            self.apply_up_to(self.before_seal(self.commit()), end, out);
+            self.apply_up_to(self.applicable(), end, out);
         }
+    }
+
+    /// Returns the last position that the engine may get, unless a split or merge record follows.
+    #[inline]
+    pub(super) fn applicable(&self) -> Seq {
+        if self.seal().is_some() {
+            // J7: a seal can become void even after its commit, so the engine never gets it. The
+            // left shard waits for all other records, even withheld ones.
+            return self.before_seal(self.commit());
+        }
+        // M4: transferred rows are already as new as `merge_until`.
+        let transferred = self.state.merge_until().min(self.commit());
+        self.settled().max(transferred)
     }
 
     /// Sends the engine the records up to `last`, for the keys before `data_end`.

@@ -68,6 +68,12 @@ impl Replica {
                 .is_none_or(|seal| seal.position.seq == self.log.last()),
             "J2: no record follows a seal"
         );
+        assert!(
+            self.withheld_after().is_some()
+                || self.role().is_none()
+                || self.floor_refusal().is_none(),
+            "F1: a member of a chain below its floor withholds what it commits"
+        );
         self.check_transaction_invariants();
         if self.down.has_successor() {
             assert!(

@@ -13,6 +13,7 @@ use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{
     DiskId, Epoch, Incarnation, LinkId, LogGeneration, LogTime, NodeId, Origin, Seq, ShardId,
 };
+use catena_proto::internal::floor::Floor;
 use catena_proto::internal::merge::MergeRecord;
 use catena_proto::internal::transaction::{LogPosition, OpenRecord};
 use catena_proto::level::Level;
@@ -266,6 +267,9 @@ pub enum Input {
     Room(MemoryBudget),
     /// The cluster's protocol level has risen (see [`Replica::level`](super::Replica::level)).
     Level(Level),
+    /// The floor of the chain in the cluster config. Pass it before the chain's config.
+    #[doc(hidden)]
+    Floor(Floor),
     /// Clients have read from this replica since the previous such input, so the chain is not idle.
     Asked,
     /// A timer from [`Outputs::timers`] has fired.

@@ -15,6 +15,7 @@
 //! | `link` | the two ends of a link, and state transfers (L, M4) |
 //! | `log` | the log window, the durable metadata, and startup (L5) |
 //! | `advance` | getting in sync, committing and applying (S2) |
+//! | `floor` | withholding records that have too few copies (F) |
 //! | `read` | point reads, scans and watches |
 //! | `split` | shard splits (P) |
 //! | `merge` | shard merges (J) |
@@ -25,6 +26,7 @@ mod advance;
 mod epoch;
 mod event;
 mod expiry;
+mod floor;
 mod invariants;
 mod io;
 mod link;
@@ -54,6 +56,7 @@ use self::epoch::rounds::Rounds;
 use self::epoch::sync::SyncState;
 use self::epoch::usage::Usage;
 use self::expiry::Expiry;
+use self::floor::FloorState;
 use self::link::catch_up::CatchUp;
 use self::link::learner::Learner;
 use self::link::receiver::UpLink;
@@ -128,6 +131,7 @@ pub struct Replica {
     announcements: Announcements,
     sync: SyncState,
     deletion: Deletion,
+    floor: FloorState,
 
     log: LogWindow,
     log_pins: LogPins,
@@ -208,6 +212,7 @@ impl Replica {
             Input::Settings(settings) => self.settings = settings,
             Input::Room(budget) => self.memory = budget,
             Input::Level(level) => self.level = level,
+            Input::Floor(floor) => self.on_floor(floor, out),
             Input::Asked => self.record_activity(now, out),
             Input::Timer(timer) => self.on_timer(now, timer, out),
         }
@@ -305,7 +310,8 @@ impl Replica {
             Some(search) if self.overlay.bytes() <= self.memory.pending => search,
             _ => self.applied(),
         };
-        self.overlay.drop_to(floor);
+        // F1: the overlay shows which keys the withheld records have changed.
+        self.overlay.drop_to(floor.min(self.settled()));
         // P4: the engine now has the child's own position, so the child may send it records.
         if self.ancestry.is_forking() && applied >= self.state.applied() {
             self.ancestry.finish_fork();
@@ -435,7 +441,8 @@ impl Replica {
             // S2: before the barrier, the commit point may be below a write that an earlier epoch
             // has acknowledged.
             barrier_passed: (self.sync.has_passed(self.commit()) || skips_barrier)
-                && !self.is_paused_by_merge(),
+                && !self.is_paused_by_merge()
+                && self.knows_withheld_keys(),
             commit: self.commit(),
             applied: self.applied(),
             log_time: self.clock.newest(),
@@ -493,7 +500,7 @@ impl Replica {
         }
         // L5: a start replays the log from what the engine has flushed, not from what it had
         // applied.
-        let floor = self.commit().min(self.positions.flushed());
+        let floor = self.settled().min(self.positions.flushed());
         match self.log_pins.oldest() {
             Some(pinned) if self.own_shortage().is_none() => floor.min(pinned),
             _ => floor,

@@ -207,6 +207,20 @@ catena_proto::named! {
         StampBeforeCommit = "stamp-before-commit",
         /// Q9: a replica keeps its stamps in a new epoch.
         StampOutlastsEpoch = "stamp-outlasts-epoch",
+        /// F1: a chain below its floor discloses the records that it commits.
+        ShortChainDiscloses = "short-chain-discloses",
+        /// F1: a linearizable read does not wait for a withheld record.
+        ReadShowsWithheld = "read-shows-withheld",
+        /// F1: a watch delivers withheld records.
+        WatchShowsWithheld = "watch-shows-withheld",
+        /// F1: a joiner discloses the records that its source withholds.
+        JoinerDiscloses = "joiner-discloses",
+        /// F1: the child of a split discloses the records that its parent withholds.
+        ChildDiscloses = "child-discloses",
+        /// F2: a chain below its floor logs new writes.
+        ShortChainLogs = "short-chain-logs",
+        /// F3: a member stops withholding as soon as its config has enough members.
+        DisclosesBeforeJoinerSyncs = "discloses-before-joiner-syncs",
     }
 }
 

@@ -69,6 +69,7 @@ impl Replica {
                 && self.sync.is_in_sync()
                 && !self.awaits_suffix()
                 && self.shortage().is_none()
+                && self.floor_refusal().is_none()
                 && !self.is_paused_by_merge(),
             last: self.log.last(),
             durable: self.log.durable(),
@@ -238,6 +239,10 @@ impl Replica {
             && self.down.live_successor().is_none()
         {
             return format!("the successor, node {}, does not respond", next.node);
+        }
+        if !self.knows_withheld_keys() {
+            return "it has writes with too few copies, and cannot tell their keys (rule F1)"
+                .into();
         }
         match self.read_view().admit(now) {
             Ok(()) => String::new(),

@@ -70,9 +70,10 @@ fn replica_state(replica: &Replica, forced_thaw: Epoch, is_current: bool) -> Opt
         recovered,
         range: replica.data_range()?,
         log_start: replica.retained_after(),
-        commit: view.commit,
+        commit: replica.backup_position()?,
         applied: view.applied,
-        is_current,
+        // F1: a lost member may have acknowledged a withheld record.
+        is_current: is_current && !replica.withholds_records(),
     })
 }
 

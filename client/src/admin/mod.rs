@@ -17,6 +17,7 @@
 mod access;
 mod access_versions;
 mod compaction;
+mod copies;
 mod leader;
 mod masters;
 mod monitor;

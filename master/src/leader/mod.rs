@@ -393,7 +393,11 @@ impl Leader {
             change,
         };
         let Some(config) = state.config() else {
-            let cause = match input.create {
+            let creation = match input.create {
+                Some(Change::CreateWithFloor { creation, .. }) => Some(&**creation),
+                other => other,
+            };
+            let cause = match creation {
                 Some(Change::CreateWithScaling(_)) => {
                     crate::state::ledger::legacy::CREATED_WITH_MERGES
                 }

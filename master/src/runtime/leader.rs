@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catena_daemon::essential;
-use catena_proto::ids::ClusterId;
 use catena_proto::report::NodeFrame;
 use catena_proto::time::Mono;
 use catena_snapshots::SnapshotStore;
@@ -24,7 +23,7 @@ use super::relay::leader::Relays;
 use super::subscriptions::push_limiter;
 use super::subscriptions::streams::{self, Streams};
 use super::view::{self, LeaderView};
-use super::{Bootstrap, clock, snapshots};
+use super::{Bootstrap, clock, creation, snapshots};
 use crate::control::limits::STALL_EXCLUDED_AFTER;
 use crate::control::{self, Explanation, Target};
 use crate::leader::{self, StepInput, TICK};
@@ -263,7 +262,8 @@ impl TermState {
     fn step(&mut self, state: &Arc<MasterState>, bootstrap: Option<&Bootstrap>) -> Mono {
         let now = clock::now();
         let bootstrap = bootstrap.filter(|_| state.config().is_none());
-        let create = bootstrap.map(|plan| creation(self.context.cluster, plan));
+        let age = now.since(self.began);
+        let create = bootstrap.and_then(|plan| creation::when_due(&self.context, plan, age));
         self.proposing.take_if(|proposing| proposing.is_finished());
         let voters = self.context.raft.voters();
         self.streams.relays.follow(&voters);
@@ -484,73 +484,5 @@ struct AbortOnDrop(JoinHandle<()>);
 impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
-    }
-}
-
-/// Returns the one change that creates a cluster with all options of `plan`.
-fn creation(cluster: ClusterId, plan: &Bootstrap) -> Change {
-    let creation = Change::CreateCluster {
-        cluster,
-        split_keys: plan.split_keys.clone(),
-        replicas: plan.replicas,
-        nodes: plan.nodes,
-        settings: plan.settings.clone(),
-    };
-    if plan.scaling {
-        Change::CreateWithScaling(Box::new(creation))
-    } else {
-        creation
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use catena_proto::config::{ClusterConfig, Settings};
-    use catena_proto::level::Level;
-
-    use super::*;
-
-    const CLUSTER: ClusterId = ClusterId::new(7);
-
-    fn create(state: &mut MasterState, scaling: bool) -> Applied {
-        let plan = Bootstrap {
-            split_keys: Vec::new(),
-            replicas: 3,
-            nodes: 3,
-            settings: Settings::default(),
-            scaling,
-        };
-        state.apply(&Command {
-            at: clock::wall(),
-            by: Controller::System,
-            cause: "a test".to_owned(),
-            change: creation(CLUSTER, &plan),
-        })
-    }
-
-    #[test]
-    fn a_leader_that_crashes_after_its_first_command_leaves_scaling_on() {
-        let mut state = MasterState::new();
-        let Applied::Changed(delta) = create(&mut state, true) else {
-            panic!("no cluster was created");
-        };
-        assert!(state.is_scaling());
-        let mut config = ClusterConfig::empty(CLUSTER);
-        for item in &delta.items {
-            config.apply_item(item).expect("a valid item");
-        }
-        assert_eq!(config.level, Level::RELEASE_0_4);
-        assert!(config.split_policy.is_some_and(|policy| policy.enabled));
-    }
-
-    #[test]
-    fn an_existing_cluster_keeps_its_scaling_setting() {
-        for scaling in [false, true] {
-            let mut state = MasterState::new();
-            create(&mut state, scaling);
-            let before = state.clone();
-            assert_eq!(create(&mut state, !scaling), Applied::Kept);
-            assert_eq!((state.is_scaling(), state), (scaling, before));
-        }
     }
 }

@@ -21,6 +21,7 @@ mod audit;
 mod auto_join;
 mod clock;
 mod context;
+mod creation;
 mod discovery;
 mod http;
 mod inbox;
@@ -56,6 +57,7 @@ use tokio::sync::{mpsc, watch};
 use self::access::{AccessService, SyncService};
 use self::admin::AdminService;
 use self::admin::audit_log::AuditLogService;
+use self::admin::copies::CopiesService;
 use self::admin::scaling::ScalingService;
 use self::context::MasterContext;
 use self::discovery::DiscoveryService;
@@ -482,6 +484,7 @@ async fn serve(
         context: Arc::clone(&context),
         inbox: inbox.clone(),
     });
+    let copies = wire::copies_server::CopiesServer::new(CopiesService(Arc::clone(&context)));
     let admin = wire::admin_server::AdminServer::new(admin);
     let audit_log = AuditLogService::new(Arc::clone(&context));
     let audit_log = wire::audit_log_server::AuditLogServer::new(audit_log);
@@ -513,6 +516,7 @@ async fn serve(
         .add_service(exchanges.guard(sync, nodes))
         .add_service(admission.guard(audit_log, Callers::Clients))
         .add_service(admission.guard(access, Callers::Clients))
+        .add_service(admission.guard(copies, Callers::Clients))
         .add_service(admission.guard(scaling, Callers::Clients))
         .add_service(admission.guard(discovery, Callers::Clients))
         .add_service(admission.guard(relay, Callers::Peers))

@@ -10,6 +10,7 @@ use std::time::Duration;
 use catena_proto::access::{AccessChange, AccessTable};
 use catena_proto::config::{ChainConfig, ConfigPosition, Delta, MasterInfo, NodeInfo, Settings};
 use catena_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, SettingsVersion, ShardId};
+use catena_proto::internal::floor::Floors;
 use catena_proto::internal::merge::RetiredShard;
 use catena_proto::level::Level;
 use serde::{Deserialize, Serialize};
@@ -394,6 +395,27 @@ pub enum Change {
     AdoptMerges(Vec<(ShardId, RetiredShard)>),
     /// A split, a merge or a verdict of the scaling controller. Refused below level 5.
     Scale(ScalingStep),
+    /// Creates the cluster, which gets a floor as soon as it reaches level 6. It is proposed only if
+    /// no master is known to lack that level.
+    #[doc(hidden)]
+    CreateWithFloor {
+        /// A [`Change::CreateCluster`] or a [`Change::CreateWithScaling`].
+        creation: Box<Change>,
+        /// The number of members that must have a write on disk.
+        min_copies: usize,
+    },
+    /// Sets the number of members that must have a write on disk (F1). Refused below level 6.
+    #[doc(hidden)]
+    SetMinCopies {
+        /// The chain; `None` for the cluster and all its chains.
+        shard: Option<ShardId>,
+        /// From 1 to the desired number of members.
+        min_copies: usize,
+    },
+    /// Adopts newer floors that a node holds into a restored state. Only a cluster that has reached
+    /// level 6 has any, so this raises the state to that level.
+    #[doc(hidden)]
+    AdoptFloors(Floors),
 }
 
 /// One reconfiguration of a chain (M1).

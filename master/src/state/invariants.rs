@@ -281,6 +281,9 @@ fn touched(change: &Change) -> Touched<'_> {
         | Change::AdoptSplits { .. }
         | Change::AdoptForcedThaw(_)
         | Change::AdoptMerges(_)
+        | Change::CreateWithFloor { .. }
+        | Change::SetMinCopies { .. }
+        | Change::AdoptFloors(_)
         | Change::Scale(_)
         | Change::CompleteMerge { .. }
         | Change::Freeze { .. }

@@ -12,6 +12,7 @@
 //!   - [`reconfigure`]: the rules for a chain's next config;
 //!   - [`placement`]: drains, moves and chain orders;
 //!   - `split`, [`keep_together`]: shard splits, and the key prefixes that they do not divide;
+//!   - `floor`: the number of copies that a write needs;
 //!   - `merge`, `retired`: shard merges, and the shards that they have ended;
 //!   - `scaling`, `boundary`: the policy of automatic splits and merges, and what they remember;
 //! - `settings`, [`rollout`]: settings versions and their rollout;
@@ -50,6 +51,7 @@ mod shards;
 
 pub use self::shards::boundary::ScalingStep;
 pub(crate) use self::shards::boundary::{Boundary, Origin, ScalingMemory};
+pub(crate) use self::shards::floor::default_min_copies;
 pub use self::shards::keep_together::KeepTogether;
 pub(crate) use self::shards::merge::MergeRequest;
 pub use self::shards::placement::{DesiredNodeState, next_to_rejoin};
@@ -129,6 +131,10 @@ struct CreationPlan {
     replicas: usize,
     #[serde(default)]
     nodes: usize,
+    /// The floor that the cluster gets when it reaches level 6. A cluster that an earlier release
+    /// has created gets none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    min_copies: Option<usize>,
 }
 
 impl MasterState {
@@ -178,6 +184,7 @@ impl MasterState {
         // The command may have raised the level.
         self.open_ledger();
         let applied = outcome.unwrap_or_else(Applied::Refused);
+        let applied = self.settle_floors(command, applied);
         match &applied {
             Applied::Changed(delta) => {
                 assert_eq!(
@@ -218,10 +225,15 @@ impl MasterState {
                     split_keys: split_keys.clone(),
                     replicas: *replicas,
                     nodes: *nodes,
+                    min_copies: None,
                 };
                 self.create_cluster(command, *cluster, plan, settings)
             }
             Change::CreateWithScaling(creation) => self.create_with_scaling(command, creation),
+            Change::CreateWithFloor {
+                creation,
+                min_copies,
+            } => self.create_with_floor(command, creation, *min_copies),
             _ if self.config.is_none() => Err(Refused::Invalid(
                 "there is no cluster yet: start a master with `--bootstrap`".into(),
             )),
@@ -286,6 +298,10 @@ impl MasterState {
                 self.complete_merge(command, *right, *reported)
             }
             Change::AdoptMerges(retired) => self.adopt_merges(command, retired),
+            Change::SetMinCopies { shard, min_copies } => {
+                self.set_min_copies(command, *shard, *min_copies)
+            }
+            Change::AdoptFloors(floors) => self.adopt_floors(command, floors),
             Change::AddKeepTogether { pattern } => self.add_keep_together(command, pattern),
             Change::RemoveKeepTogether { pattern } => self.remove_keep_together(command, pattern),
             Change::ForgetNode { node } => self.forget_node(command, *node),

@@ -56,5 +56,7 @@ catena_proto::named! {
         MergeCanceledEarly = "merge-canceled-early",
         /// J1: the left chain of a pending merge is reconfigured like any other.
         LeftNotFrozen = "left-not-frozen",
+        /// F4: each half of a split that fell below its floor discloses once it has its own copies.
+        HalvesDiscloseAlone = "halves-disclose-alone",
     }
 }

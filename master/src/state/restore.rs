@@ -120,6 +120,7 @@ impl MasterState {
                 nodes: 0,
                 split_keys: Vec::new(),
                 replicas: replicas.unwrap_or_default(),
+                min_copies: None,
             },
             shards: shards
                 .map(|shard| (*shard, ShardRecord::default()))
@@ -140,6 +141,7 @@ impl MasterState {
         }
         let parents = config.parents.clone();
         state.config = Some(Arc::new(config));
+        state.want_enough_replicas();
         for (&child, &parent) in &parents {
             state.presume_pending(PendingSplit { parent, child });
         }
@@ -165,6 +167,7 @@ impl MasterState {
                 | Change::AdoptSplits { .. }
                 | Change::AdoptForcedThaw(_)
                 | Change::AdoptMerges(_)
+                | Change::AdoptFloors(_)
                 | Change::Thaw { .. }
                 | Change::StopWaiting
                 | Change::AdoptAccess(_)

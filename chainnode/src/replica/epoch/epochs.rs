@@ -70,6 +70,7 @@ impl Replica {
                 self.diverge_if_range_undone(&mut meta);
                 self.apply_recovery(&mut meta, out);
                 self.state.invalidate_if_superseded(&mut meta);
+                self.apply_floor(&mut meta);
                 // C1: the config comes into force only once this write is durable. Otherwise a
                 // restart could return to an epoch after the replica has announced a newer one.
                 self.meta.persist(meta, out);
@@ -189,6 +190,7 @@ impl Replica {
         self.down.clear();
         self.rounds.lease = Lease::default();
         self.sync.end_epoch(now);
+        self.floor.end_epoch();
         let Some(chain) = self.chain().cloned() else {
             return;
         };

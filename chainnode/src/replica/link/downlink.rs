@@ -137,6 +137,7 @@ impl Replica {
             }
         }
         self.shortages.downstream = commit.shortage;
+        self.floor.on_commit(commit.is_withholding);
         // L5: capped at our own log. A committed record is durable on every member, including this
         // one.
         let commit_up = commit.commit.min(self.log.durable());
@@ -251,6 +252,7 @@ impl Replica {
             watermark: self.watermark_down(),
             completed: self.rounds.lease.completed(),
             wants_suffix: self.wants_suffix(),
+            withheld_after: self.withheld_after(),
             mutant: self.mutant,
         }
     }

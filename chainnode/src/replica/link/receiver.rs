@@ -38,6 +38,7 @@ pub(in crate::replica) struct UpLink {
     sent_received: Seq,
     sent_durable: Seq,
     sent_shortage: Option<Shortage>,
+    sent_withholding: bool,
     unacked_bytes: usize,
     /// True if the last `Commit` message may have been lost and must be resent.
     must_resend: bool,
@@ -66,6 +67,7 @@ impl UpLink {
             sent_received: Seq::ZERO,
             sent_durable: Seq::ZERO,
             sent_shortage: None,
+            sent_withholding: false,
             unacked_bytes: 0,
             // The peer may have restarted with a lower commit point (L5), so it gets ours at once.
             must_resend: true,
@@ -123,11 +125,13 @@ impl UpLink {
         log: &LogWindow,
         commit: Seq,
         shortage: Option<Shortage>,
+        is_withholding: bool,
         is_engine_lagging: impl FnOnce() -> bool,
     ) -> Option<CommitUp> {
         let durable = log.durable();
         let has_update = self.must_resend
             || shortage != self.sent_shortage
+            || is_withholding != self.sent_withholding
             || self.round_up.is_some()
             || (!self.is_learner && commit > self.sent_commit)
             || (self.is_learner && durable > self.sent_durable);
@@ -146,6 +150,7 @@ impl UpLink {
         }
         self.must_resend = false;
         self.sent_shortage = shortage;
+        self.sent_withholding = is_withholding;
         if received > self.sent_received {
             self.unacked_bytes = 0;
         }
@@ -153,7 +158,6 @@ impl UpLink {
         self.sent_received = received;
         self.sent_durable = durable;
         Some(CommitUp {
-            is_withholding: false,
             link: self.link,
             // A learner has no influence on the commit point.
             commit: if self.is_learner { Seq::ZERO } else { commit },
@@ -161,6 +165,7 @@ impl UpLink {
             durable,
             round: self.round_up.take(),
             shortage,
+            is_withholding,
         })
     }
 

@@ -30,6 +30,8 @@ pub(super) struct Outgoing {
     pub(super) completed: Option<Round>,
     /// True if the head would adopt the successor's further records (L6).
     pub(super) wants_suffix: bool,
+    /// The position after which the replica withholds records (F1).
+    pub(super) withheld_after: Option<Seq>,
     pub(super) mutant: ActiveMutant,
 }
 
@@ -237,7 +239,6 @@ impl DownLinks {
         let retained_after = log.sendable_after().min(last);
         let origins = log.origins.from(retained_after).into_iter();
         Some(Hello {
-            withheld_after: None,
             link: down.link,
             learner: down.is_learner,
             from_disk,
@@ -247,6 +248,7 @@ impl DownLinks {
             commit: state.commit,
             origins: origins.filter(|span| span.first <= last).collect(),
             wants_suffix: state.wants_suffix && !down.is_learner,
+            withheld_after: state.withheld_after,
         })
     }
 

@@ -60,14 +60,14 @@ impl Replica {
                         self.down.clear();
                     }
                 }
-                self.link_up(now, from, &hello, None);
+                self.link_up(now, from, &hello, None, out);
                 self.welcome(from, &hello, at, false, out);
             }
             // The sender repeats its `Hello`.
             LogMatch::Transfer if !self.prepare_wipe(out) => {}
             LogMatch::Transfer => {
                 let transfer = Transfer::new(now, &self.state, hello.retained_after);
-                self.link_up(now, from, &hello, Some(transfer));
+                self.link_up(now, from, &hello, Some(transfer), out);
                 self.welcome(from, &hello, Seq::ZERO, true, out);
                 self.request_chunk(now, out);
                 out.events.push(Event::Scan { done: false });
@@ -85,7 +85,15 @@ impl Replica {
         }
     }
 
-    fn link_up(&mut self, now: Mono, from: NodeId, hello: &Hello, transfer: Option<Transfer>) {
+    fn link_up(
+        &mut self,
+        now: Mono,
+        from: NodeId,
+        hello: &Hello,
+        transfer: Option<Transfer>,
+        out: &mut Outputs,
+    ) {
+        self.follow_withholding(hello.withheld_after, out);
         let end = self.log.last();
         self.catch_up
             .begin(now, end, hello.last, transfer.is_some());
@@ -175,13 +183,20 @@ impl Replica {
     /// Sends any new commit point, received and durable positions, and lease round upstream.
     pub(in crate::replica) fn flush_up(&mut self, out: &mut Outputs) {
         let commit = self.commit().min(self.log.last());
-        let shortage = self.shortage();
+        let (shortage, applicable) = (self.shortage(), self.applicable());
+        let is_withholding = self.withheld_after().is_some();
         let Some(up) = &mut self.up else { return };
-        // Uncommitted records do not count as lag. All of them may be needed to reach the barrier,
-        // and nothing commits before that.
+        // Uncommitted and withheld records do not count as lag. All of them may be needed to reach
+        // the barrier, and none is applied before that.
         let lag_max = 2 * self.memory.pending;
-        let is_engine_lagging = || self.log.exceeds(self.state.applied(), commit, lag_max);
-        if let Some(body) = up.next_commit(&self.log, commit, shortage, is_engine_lagging) {
+        let is_engine_lagging = || self.log.exceeds(self.state.applied(), applicable, lag_max);
+        if let Some(body) = up.next_commit(
+            &self.log,
+            commit,
+            shortage,
+            is_withholding,
+            is_engine_lagging,
+        ) {
             let peer = up.peer();
             self.send(peer, Body::Commit(body), out);
         }

@@ -37,14 +37,15 @@ impl Replica {
     /// one outside its chain, or stopped by a merge. A seal counts only once the merge record is
     /// committed, because it can become void until then (J7).
     pub(crate) fn former_commit(&self, forced_thaw: Epoch) -> Option<Seq> {
+        let disclosed = self.disclosed();
         if self.is_merged() {
-            return Some(self.commit());
+            return Some(disclosed);
         }
         // A paused replica has applied neither a seal nor a merge record.
         let (is_stopped, commit) = if self.is_paused_by_merge() {
-            (self.is_synced(), self.commit().min(self.applied()))
+            (self.is_synced(), disclosed.min(self.applied()))
         } else {
-            (false, self.commit())
+            (false, disclosed)
         };
         let is_former = is_stopped || self.role().is_none();
         (is_former && self.has_history_since(forced_thaw)).then_some(commit)

@@ -4,8 +4,9 @@
 //! can never roll a replica back.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use catena_proto::config::{ChainConfig, ChainPhase, KeyRange, Member};
-use catena_proto::ids::{DiskId, Epoch, NodeId, Seq, ShardId};
+use catena_proto::config::{ChainConfig, ChainPhase, ConfigPosition, KeyRange, Member};
+use catena_proto::ids::{ConfigVersion, DiskId, Epoch, Generation, NodeId, Seq, ShardId};
+use catena_proto::internal::floor::Floor;
 use catena_proto::limits;
 
 use crate::replica::PastMerge;
@@ -40,6 +41,12 @@ pub struct Meta {
     /// The last merge record that this replica has committed in its own log (rule J5).
     #[doc(hidden)]
     pub merged: Option<PastMerge>,
+    /// The newest floor of the chain that the replica has seen.
+    #[doc(hidden)]
+    pub floor: Floor,
+    /// The position after which committed records may have too few copies (rule F1).
+    #[doc(hidden)]
+    pub withheld_after: Option<Seq>,
 }
 
 /// A failure to decode [`Meta`].
@@ -54,6 +61,8 @@ const FORMAT_SPLITTING: u8 = 3;
 const FORMAT_RUNS: u8 = 4;
 /// [`FORMAT_RUNS`], followed by the last merge. Written only after one, so at level 5.
 const FORMAT_MERGED: u8 = 5;
+/// The floor, followed by any other format. Written only once a floor is set, so at level 6.
+const FORMAT_FLOOR: u8 = 6;
 const EVIDENCE_BYTES_MAX: usize = 4096;
 
 impl Meta {
@@ -72,6 +81,8 @@ impl Meta {
             inherited: Seq::ZERO,
             ceded_for: Epoch::ZERO,
             merged: None,
+            floor: Floor::default(),
+            withheld_after: None,
         }
     }
 
@@ -88,6 +99,10 @@ impl Meta {
         let has_runs = self.merged.is_some() || self.forks.iter().any(|fork| fork.run.is_some());
         // The oldest format that can hold the metadata is used, so that an earlier release can read
         // it until the cluster uses a newer feature.
+        if self.floor != Floor::default() || self.withheld_after.is_some() {
+            out.put_u8(FORMAT_FLOOR);
+            put_floor(&mut out, self.floor, self.withheld_after);
+        }
         out.put_u8(if self.merged.is_some() {
             FORMAT_MERGED
         } else if has_runs {
@@ -157,7 +172,12 @@ impl Meta {
     /// [`MetaError`] if the bytes are truncated, have trailing bytes or are in an unknown format.
     pub fn decode(mut from: Bytes) -> Result<Self, MetaError> {
         let from = &mut from;
-        let format = from.try_get_u8().map_err(|_| TRUNCATED)?;
+        let mut format = from.try_get_u8().map_err(|_| TRUNCATED)?;
+        let (mut floor, mut withheld_after) = (Floor::default(), None);
+        if format == FORMAT_FLOOR {
+            (floor, withheld_after) = get_floor(from)?;
+            format = from.try_get_u8().map_err(|_| TRUNCATED)?;
+        }
         if !(FORMAT..=FORMAT_MERGED).contains(&format) {
             return Err(MetaError("unknown format"));
         }
@@ -249,11 +269,37 @@ impl Meta {
             ceded_for,
             inherited,
             merged,
+            floor,
+            withheld_after,
         })
     }
 }
 
 const TRUNCATED: MetaError = MetaError("truncated");
+
+fn put_floor(out: &mut BytesMut, floor: Floor, withheld_after: Option<Seq>) {
+    out.put_u64_le(floor.changed_at.generation.get());
+    out.put_u64_le(floor.changed_at.version.get());
+    out.put_u8(floor.min_copies as u8);
+    out.put_u8(u8::from(floor.is_in_short_split));
+    out.put_u8(u8::from(withheld_after.is_some()));
+    if let Some(seq) = withheld_after {
+        out.put_u64_le(seq.get());
+    }
+}
+
+fn get_floor(from: &mut Bytes) -> Result<(Floor, Option<Seq>), MetaError> {
+    let floor = Floor {
+        changed_at: ConfigPosition {
+            generation: Generation::new(get_u64(from)?),
+            version: ConfigVersion::new(get_u64(from)?),
+        },
+        min_copies: from.try_get_u8().map_err(|_| TRUNCATED)?.into(),
+        is_in_short_split: get_bool(from)?,
+    };
+    let withheld_after = get_bool(from)?.then(|| get_u64(from).map(Seq::new));
+    Ok((floor, withheld_after.transpose()?))
+}
 
 fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     out.put_u32_le(bytes.len() as u32);
@@ -325,6 +371,8 @@ mod tests {
             inherited: Seq::ZERO,
             ceded_for: Epoch::ZERO,
             merged: None,
+            floor: Floor::default(),
+            withheld_after: None,
         };
         let splitting = Meta {
             data_end: Some("c".into()),
@@ -356,8 +404,20 @@ mod tests {
             }),
             ..splitting.clone()
         };
-        let all = [meta, splitting, with_run, merged];
-        for (meta, format) in all.into_iter().zip(FORMAT..=FORMAT_MERGED) {
+        let withholding = Meta {
+            floor: Floor {
+                changed_at: ConfigPosition {
+                    generation: Generation::new(1),
+                    version: ConfigVersion::new(8),
+                },
+                min_copies: 2,
+                is_in_short_split: true,
+            },
+            withheld_after: Some(Seq::new(49)),
+            ..merged.clone()
+        };
+        let all = [meta, splitting, with_run, merged, withholding];
+        for (meta, format) in all.into_iter().zip(FORMAT..=FORMAT_FLOOR) {
             let bytes = meta.encode();
             assert_eq!(bytes[0], format);
             assert_eq!(Meta::decode(bytes.clone()), Ok(meta));

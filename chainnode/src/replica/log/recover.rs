@@ -3,6 +3,7 @@
 
 use catena_proto::config::Role;
 use catena_proto::ids::{Origin, Seq};
+use catena_proto::internal::floor::Floor;
 use catena_proto::level::Level;
 use catena_proto::message::OriginSpan;
 use catena_proto::record::{Group, ORIGIN_NONE};
@@ -23,6 +24,7 @@ use crate::replica::epoch::rounds::Rounds;
 use crate::replica::epoch::sync::SyncState;
 use crate::replica::epoch::usage::Usage;
 use crate::replica::expiry::Expiry;
+use crate::replica::floor::FloorState;
 use crate::replica::link::catch_up::CatchUp;
 use crate::replica::link::learner::Learner;
 use crate::replica::link::sender::DownLinks;
@@ -124,6 +126,7 @@ impl Replica {
             level: startup.level,
             timers: Timers::default(),
             config: InForce::default(),
+            floor: FloorState::new(meta.as_ref()),
             meta: MetaWrites::new(meta, mutant),
             announcements: Announcements::default(),
             sync: SyncState::default(),
@@ -214,6 +217,9 @@ impl Replica {
         }
         if let Some(taken) = taken {
             replica.start_taken(taken, out);
+        }
+        if replica.floor() != Floor::default() {
+            replica.disclose_merged(out);
         }
         replica.advance(now, out);
         replica.wall_ms = None;

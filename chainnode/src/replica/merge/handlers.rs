@@ -23,6 +23,9 @@ impl Replica {
             MergeInput::Adopt(chain) => self.on_config(now, chain, out),
             MergeInput::Offer(right, offer) => self.on_offer(right, offer, out),
             MergeInput::Take(taken) => self.on_take(now, taken, out),
+            // A later split may have given the shard its keys back, and its own chain then decides.
+            MergeInput::Disclose if self.is_merged() => self.stop_withholding(out),
+            MergeInput::Disclose => {}
         }
     }
 

@@ -33,6 +33,7 @@ pub(in crate::replica) fn hand_over(
         }
         MergeRequest::Offer(left, offer) => (left, MergeInput::Offer(shard, offer)),
         MergeRequest::Take(right, taken) => (right, MergeInput::Take(taken)),
+        MergeRequest::Disclose(right) => (right, MergeInput::Disclose),
     };
     if host.has_replica(to) {
         host.step_replica(to, input.into());

@@ -233,6 +233,12 @@ impl Left {
 }
 
 impl Merges {
+    /// F1: returns true if `group` is a merge record, and the right replica withholds no write.
+    pub(in crate::replica) fn brings_no_withheld_write(&self, group: &Group) -> bool {
+        let offer = group.merge().and_then(|merge| self.left.offer_for(&merge));
+        offer.is_some_and(|offer| !offer.has_withheld_writes)
+    }
+
     /// J5: releases the right replica, because the engine has flushed the rows of both.
     pub(super) fn finish_take_over(&mut self, meta: &mut MetaWrites, out: &mut Outputs) {
         self.release_right(meta, out);

@@ -49,6 +49,8 @@ pub struct Offer {
     seal: Seal,
     /// True once the engine has the rows.
     is_applied: bool,
+    /// True if the replica withholds a record before its seal (F1).
+    has_withheld_writes: bool,
 }
 
 /// The last merge record that a replica has committed, as its metadata has it.
@@ -79,6 +81,8 @@ pub enum MergeInput {
     Offer(ShardId, Option<Offer>),
     /// For the right replica: see [`MergeRequest::Take`].
     Take(Taken),
+    /// For the right replica: see [`MergeRequest::Disclose`].
+    Disclose,
 }
 
 /// A request to the other replica of a merge, on the same node.
@@ -92,6 +96,8 @@ pub enum MergeRequest {
     Offer(ShardId, Option<Offer>),
     /// The left replica reports its progress in taking over the rows of this right shard.
     Take(ShardId, Taken),
+    /// The left replica has enough copies of the rows that it took from this right shard (F3).
+    Disclose(ShardId),
 }
 
 /// The progress of a take-over, as the right replica needs to know it.

@@ -14,7 +14,7 @@ use catena_proto::record::Group;
 use catena_proto::time::Mono;
 
 use super::{MergeRequest, Merges, Offer, Seal, Taken};
-use crate::replica::{Apply, Handover, Mutant, Outputs, Recovered, Replica};
+use crate::replica::{Apply, Handover, Meta, Mutant, Outputs, Recovered, Replica};
 
 /// Time for which the head refuses new prepares while it waits for its open transactions. Those
 /// that take longer depend on a blocked shard, which must not stop this one.
@@ -138,18 +138,25 @@ fn seal_in(group: &Group, shard: ShardId, recovered: Epoch) -> Option<Seal> {
     })
 }
 
+impl Offer {
+    fn new(seal: Seal, meta: &Meta, is_applied: bool) -> Self {
+        let is_before_seal = |after: Seq| after.next() < seal.position.seq;
+        Self {
+            has_withheld_writes: meta.withheld_after.is_some_and(is_before_seal),
+            seal,
+            is_applied,
+        }
+    }
+}
+
 impl Recovered {
     /// Returns the offer that the replica will most likely make. The left replica starts first, and
     /// must know that its rows are not lost. A wrong guess is corrected like any other change.
     pub(in crate::replica) fn expected_offer(&self) -> Option<Offer> {
-        let chain = &self
-            .meta
-            .as_ref()
-            .filter(|meta| meta.has_chain_history())?
-            .chain;
+        let meta = self.meta.as_ref().filter(|meta| meta.has_chain_history())?;
+        let chain = &meta.chain;
         let seal = seal_in(self.groups.last()?, chain.shard, chain.recovered)?;
-        let is_applied = false;
-        (!seal.plan.is_void_in(chain)).then_some(Offer { seal, is_applied })
+        (!seal.plan.is_void_in(chain)).then(|| Offer::new(seal, meta, false))
     }
 }
 
@@ -194,6 +201,7 @@ impl Replica {
     pub(super) fn is_stable_head(&self) -> bool {
         self.head_refusal().is_none()
             && self.acknowledgeable().is_some()
+            && self.withheld_after().is_none()
             && self.is_past_splits()
             && !self.is_merging()
     }
@@ -208,17 +216,17 @@ impl Replica {
             && !self.is_fenced();
         // P4: until the engine has applied a fork, `applied` is a position in the parent's log.
         let is_applied = !self.ancestry.is_forking() && self.applied().next() >= seal.position.seq;
-        (has_rows && !self.is_void_under(&meta.chain)).then(|| Offer {
-            seal: seal.clone(),
-            is_applied,
-        })
+        (has_rows && !self.is_void_under(&meta.chain))
+            .then(|| Offer::new(seal.clone(), meta, is_applied))
     }
 
     /// J3: returns the left chain's next config, if this head has committed the seal and has not
     /// passed that on yet. Being in sync proves that every member of this epoch has the seal.
     pub(super) fn merged_config(&self) -> Option<ChainConfig> {
         let (seal, chain) = self.seal().zip(self.chain())?;
-        let is_committed = self.acknowledgeable() >= Some(seal.position.seq)
+        // F1: a withheld seal counts, because neither chain can grow before the merge has ended.
+        let is_committed = (self.sync.has_passed(self.commit())
+            && self.commit() >= seal.position.seq)
             || self.has_mutant(Mutant::MergeBeforeSealCommits);
         let is_due = self.is_head()
             && self.merges.right.adopted_in != chain.epoch

@@ -132,6 +132,16 @@ pub enum KeyState {
 }
 
 impl Replica {
+    /// F1: returns the position after which a record keeps the linearizable reads of its keys
+    /// waiting. A withheld record does so like an uncommitted one.
+    #[inline]
+    pub(crate) fn readable(&self) -> Seq {
+        if self.has_mutant(Mutant::ReadShowsWithheld) {
+            return self.commit();
+        }
+        self.disclosed()
+    }
+
     /// Looks `key` up in the overlay, for a linearizable read.
     #[must_use]
     pub fn key_state(&self, key: &[u8]) -> KeyState {
@@ -142,7 +152,7 @@ impl Replica {
         }
         match self
             .overlay
-            .key_state(key, self.commit(), self.clock.newest())
+            .key_state(key, self.readable(), self.clock.newest())
         {
             KeyState::WaitFor(_) if self.has_mutant(Mutant::ReadIgnoresPending) => {
                 self.committed_state(key)
@@ -155,7 +165,7 @@ impl Replica {
     /// committed state. It waits for no later write or lock, or a hot key could never be read.
     #[inline]
     pub(crate) fn is_settled(&self, key: &[u8], seq: Seq) -> bool {
-        self.commit() >= seq && !self.is_locked(key, seq)
+        self.readable() >= seq && !self.is_locked(key, seq)
     }
 
     /// Looks up the committed state of `key` in the overlay and ignores pending writes, for a stale
@@ -172,13 +182,13 @@ impl Replica {
         if self.has_mutant(Mutant::ScanIgnoresPending) {
             return None;
         }
-        self.overlay.range_wait(range, self.commit())
+        self.overlay.range_wait(range, self.readable())
     }
 
     /// Returns the first key in scan order that an uncommitted record touches. A page that ends
     /// before it need not wait, because it implies nothing about the later keys.
     pub(crate) fn first_pending(&self, range: &KeyRange, reverse: bool) -> Option<Bytes> {
-        let mut keys = self.overlay.pending_keys(range, self.commit());
+        let mut keys = self.overlay.pending_keys(range, self.readable());
         let first = if self.has_mutant(Mutant::PageChecksNewestPending) {
             keys.next()
         } else if reverse {

@@ -146,7 +146,7 @@ impl Watch {
         }
         let began_at = *self.began_at.get_or_insert(now);
         // The log of a merged shard is final. Until then, its seal can still be truncated (J7).
-        let is_final = replica.is_merged();
+        let is_final = replica.is_merged() && !replica.withholds_records();
         if replica.is_paused_by_merge() && !is_final {
             self.fresh_at.get_or_insert(now);
             return if self.is_stale_too_long(now) {
@@ -176,8 +176,10 @@ impl Watch {
         let (last, oldest) = (replica.last(), replica.log.start());
         let commit = if is_final || replica.has_mutant(Mutant::WatchShowsUncommitted) {
             last
-        } else {
+        } else if replica.has_mutant(Mutant::WatchShowsWithheld) {
             view.commit
+        } else {
+            replica.disclosed()
         };
         self.commit = commit;
         if at.seq > commit {
@@ -196,7 +198,10 @@ impl Watch {
             return WatchStep::End(WatchEnd::Compacted { oldest });
         }
         // Without a lease, the commit point may still be before the split record.
-        if self.has_moved_keys && fresh && at.seq >= *self.split_by.get_or_insert(commit) {
+        if self.has_moved_keys
+            && fresh
+            && at.seq >= *self.split_by.get_or_insert(commit.max(view.commit))
+        {
             return WatchStep::End(if replica.is_past_split_records() {
                 WatchEnd::Uncovered
             } else {

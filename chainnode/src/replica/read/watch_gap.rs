@@ -30,13 +30,13 @@ impl WatchGap {
         let is_provable = range.end == Some(key_after(&range.start))
             && chain.range.contains(&range.start)
             && at.recovered.is_none_or(|epoch| epoch == chain.recovered)
-            && at.seq < replica.commit();
+            && at.seq < replica.disclosed();
         is_provable.then(|| Self {
             key: range.start.clone(),
             after: at.seq,
             end: WatchPosition {
                 shard: at.shard,
-                seq: replica.commit(),
+                seq: replica.disclosed(),
                 recovered: Some(chain.recovered),
             },
             ignores_version: replica.has_mutant(Mutant::WatchSkipsChangedKey),

@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{Epoch, LogTime, NodeId, Origin, Seq, SessionId};
+use catena_proto::internal::floor::Floor;
 use catena_proto::internal::transaction::OpenRecord;
 use catena_proto::level::Level;
 use catena_proto::message::{Body, SessionState};
@@ -42,6 +43,8 @@ pub struct Fork {
     pub(in crate::replica) overlay: Overlay,
     /// The position that the engine has reached in the parent's log.
     pub(in crate::replica) applied: Seq,
+    pub(in crate::replica) floor: Floor,
+    pub(in crate::replica) withheld_after: Option<Seq>,
 }
 
 impl PartialEq for Fork {
@@ -169,6 +172,7 @@ impl Replica {
     /// P4: starts from the parent's state at the split record.
     pub(in crate::replica) fn on_inherit(&mut self, now: Mono, fork: Fork, out: &mut Outputs) {
         self.ancestry.set_covered(true);
+        self.on_floor(fork.floor, out);
         if self
             .newest_config()
             .is_none_or(|held| held.epoch < fork.child.epoch)
@@ -185,6 +189,8 @@ impl Replica {
             descends: self.descent_of(&fork).encode(),
             data_end: fork.data_end.clone(),
             inherited: fork.at,
+            // F1: the child's own members have had no part in the parent's commits.
+            withheld_after: fork.withheld_after,
             ..meta
         };
         self.merges.forget_take_over();
@@ -216,6 +222,7 @@ impl Replica {
         self.diverge_if_range_undone(&mut meta);
         self.apply_recovery(&mut meta, out);
         self.state.invalidate_if_superseded(&mut meta);
+        self.apply_floor(&mut meta);
         self.meta.persist(meta, out);
         out.persist.append(&mut reset.persist);
     }

@@ -136,8 +136,12 @@ impl Replica {
     #[inline]
     fn pending_split_key(&self) -> Option<&Bytes> {
         let key = self.chain()?.range.end.as_ref()?;
-        let is_pending =
-            self.is_head() && self.has_unlogged_split() && self.write_refusal().is_none();
+        // F2: a chain gains no member before its split has ended, so it must log this record below
+        // its floor too, and however much it withholds.
+        let is_pending = self.is_head()
+            && self.has_unlogged_split()
+            && self.head_refusal().is_none()
+            && (self.withheld_after().is_some() || !self.is_overloaded());
         is_pending.then_some(key)
     }
 
@@ -230,6 +234,9 @@ impl Replica {
             transactions,
             overlay,
             applied: self.applied(),
+            floor: self.floor(),
+            withheld_after: (self.withheld_after())
+                .filter(|_| !self.has_mutant(Mutant::ChildDiscloses)),
         })));
         let child = logged.child.shard;
         out.events.push(Event::Split { child, at });
@@ -323,6 +330,10 @@ impl Replica {
         };
         if !self.has_mutant(Mutant::SalvageKeepsHistory) {
             meta.set_descent(Descent::Diverged);
+        }
+        // F1: the rest of this log commits on this disk alone.
+        if self.floor().min_copies > 1 {
+            meta.withheld_after.get_or_insert(self.commit());
         }
         self.state.invalidate_if_superseded(&mut meta);
         self.meta.change(out, |held| *held = meta);

@@ -143,7 +143,7 @@ impl Splits {
 
     /// Returns true if the engine may still write keys that the replica has given up.
     #[inline]
-    pub(super) const fn has_released(&self) -> bool {
+    pub(in crate::replica) const fn has_released(&self) -> bool {
         !self.released.is_empty()
     }
 

@@ -500,8 +500,9 @@ impl Replica {
         if is_new_epoch || !is_leading {
             self.end_term(now, out);
         }
-        let commit = self.commit();
-        self.transactions.table.commit(commit);
+        // F1: a withheld resolve leaves its keys locked for readers.
+        let settled = self.settled();
+        self.transactions.table.commit(settled);
         // T3, T7, T8: a vote, an acknowledgment or a verdict is a promise that the next head must
         // keep, so it leaves only after its record is committed.
         if let Some(last) = self.acknowledgeable() {

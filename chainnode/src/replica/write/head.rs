@@ -40,7 +40,10 @@ impl Replica {
         out: &mut Outputs,
     ) {
         self.record_activity(now, out);
-        if let Some(refusal) = self.write_refusal() {
+        // F2: a chain below its floor still looks at each request, because a retry must wait for
+        // its first attempt.
+        let is_refused = self.head_refusal().is_some() || self.is_overloaded();
+        if is_refused && let Some(refusal) = self.write_refusal() {
             let refused = |s: &Submission| Reply::refused(s.request.reply_to, refusal.clone());
             out.replies.extend(requests.iter().map(refused));
             return;
@@ -67,16 +70,22 @@ impl Replica {
 
     /// Returns the reason why no write can be accepted now, if any.
     pub(in crate::replica) fn write_refusal(&self) -> Option<Refusal> {
-        self.head_refusal().or_else(|| {
-            let (last, pending) = (self.last(), self.memory.pending);
-            // Backpressure: records stay in memory until they are applied, so a chain that does not
-            // commit, or an engine that lags, must stop new writes.
-            let is_overloaded = self.log.exceeds(self.commit(), last, pending)
-                || self.log.exceeds(self.state.applied(), last, 2 * pending)
-                || self.waiters.len() > limits::PENDING_RECORDS_MAX;
-            let shard = self.id.shard;
-            is_overloaded.then_some(Refusal::Overloaded { shard })
-        })
+        let shard = self.id.shard;
+        self.head_refusal()
+            .or_else(|| self.floor_refusal())
+            .or_else(|| {
+                self.is_overloaded()
+                    .then_some(Refusal::Overloaded { shard })
+            })
+    }
+
+    /// Backpressure: records stay in memory until they are applied, so a chain that does not commit,
+    /// or an engine that lags, must stop new writes.
+    pub(in crate::replica) fn is_overloaded(&self) -> bool {
+        let (last, pending) = (self.last(), self.memory.pending);
+        self.log.exceeds(self.commit(), last, pending)
+            || self.log.exceeds(self.state.applied(), last, 2 * pending)
+            || self.waiters.len() > limits::PENDING_RECORDS_MAX
     }
 
     /// Returns the reason why this replica cannot append a record for a request now, if any.
@@ -157,6 +166,7 @@ impl Replica {
         {
             return Ok(None);
         }
+        self.floor_refusal().map_or(Ok(()), Err)?;
         if arrival == Arrival::New && self.needs_queue_or_coordinator(&request.command) {
             self.queue_or_coordinate(now, batch, Submission { request, caller }, out)?;
             return Ok(None);
@@ -432,7 +442,7 @@ impl Replica {
         }
     }
 
-    /// Returns the position up to which records may be acknowledged, if any may (S2).
+    /// Returns the position up to which records may be acknowledged, if any may (S2, F1).
     ///
     /// Being in sync excludes a lease wait (R3), during which a former member that lacks a record
     /// might still serve reads.
@@ -442,7 +452,9 @@ impl Replica {
         }
         // S2: before the barrier, a new head's commit point may be below what its predecessor has
         // acknowledged.
-        Some(self.commit()).filter(|commit| self.sync.has_passed(*commit))
+        self.sync
+            .has_passed(self.commit())
+            .then(|| self.disclosed())
     }
 
     /// Replies to all clients whose records are now committed.

@@ -71,6 +71,20 @@ pub enum Refusal {
         /// The reason why the replica is unavailable.
         why: &'static str,
     },
+    /// The chain is below its floor (rule F2). The request was not executed.
+    #[doc(hidden)]
+    #[error(
+        "shard {shard} has too few copies to accept writes: {members} of the {min_copies} that \
+         min_copies requires; retry, and see `catena why chain/{shard}` if this persists"
+    )]
+    TooFewCopies {
+        /// The shard that refused the request.
+        shard: ShardId,
+        /// The number of members in its config.
+        members: usize,
+        /// Its floor.
+        min_copies: usize,
+    },
     /// Too many writes are in flight. The request was not executed.
     #[error("shard {shard} has too many writes in flight: retry later")]
     Overloaded {
@@ -226,7 +240,10 @@ impl Refusal {
     pub fn to_client_error(&self) -> errors::Refusal {
         let reason = match self {
             Self::NotInCharge { .. } | Self::OutOfRange { .. } => Reason::WrongChain,
-            Self::NotReady { .. } | Self::TurnRanOut { .. } | Self::ReadAgain => Reason::NotReady,
+            Self::NotReady { .. }
+            | Self::TooFewCopies { .. }
+            | Self::TurnRanOut { .. }
+            | Self::ReadAgain => Reason::NotReady,
             Self::Overloaded { .. } | Self::LogFull { .. } => Reason::Overloaded,
             Self::UnknownSession => Reason::UnknownSession,
             Self::ForeignSession => Reason::PermissionDenied,

@@ -301,6 +301,7 @@ impl Driver {
                 }
                 self.start_empty(chain);
             }
+            self.pass_floor(chain.shard, config);
             self.step(chain.shard, Input::Learn(learns));
             self.step(chain.shard, Input::Config(chain.clone()));
         }
@@ -320,6 +321,14 @@ impl Driver {
         self.ctx.reads.storage.engine.set_level(config.level);
         self.on_disk_space();
         self.chains_changed = true;
+    }
+
+    /// Passes the floor of `shard` to its replica, unless that has it.
+    fn pass_floor(&mut self, shard: ShardId, config: &ClusterConfig) {
+        let held = self.shards.get(&shard).map(|of| of.replica.read().floor());
+        if held.is_some_and(|held| held.changed_at < config.floors.changed_at) {
+            self.step(shard, Input::Floor(config.floors.of(shard)));
+        }
     }
 
     fn on_disk_space(&mut self) {
@@ -365,7 +374,12 @@ impl Driver {
             }
             let mark = |r: &Replica| {
                 let epoch = r.chain().map(|chain| chain.epoch);
-                (r.commit(), epoch, r.is_paused_by_merge(), r.is_merged())
+                (
+                    (r.commit(), r.disclosed()),
+                    epoch,
+                    r.is_paused_by_merge(),
+                    r.is_merged(),
+                )
             };
             let (before, last) = (mark(&replica), replica.last());
             let wall_ms = self.ctx.stamps_records.then(clock::wall_ms);

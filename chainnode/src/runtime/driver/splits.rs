@@ -27,7 +27,9 @@ impl Host for Driver {
     }
 
     fn configure_replica(&mut self, shard: ShardId) {
-        let (level, space) = (self.ctx.topology.config().level, self.ctx.space.plan());
+        let config = self.ctx.topology.config();
+        let (level, space) = (config.level, self.ctx.space.plan());
+        self.pass_floor(shard, &config);
         for input in [
             Input::Room(self.memory_per_replica()),
             Input::Level(level),

@@ -101,7 +101,10 @@ impl ReadPath {
     ) -> Result<bool, Refusal> {
         let is_locked = |replica: &Replica| replica.is_locked(key, seq);
         let deadline = deadline_for(is_locked(&shard.replica.read()), deadline);
-        let waited = self.wait_while(shard, view, seq, deadline, is_locked).await;
+        let is_blocked = |replica: &Replica| replica.readable() < seq || is_locked(replica);
+        let waited = self
+            .wait_while(shard, view, seq, deadline, is_blocked)
+            .await;
         waited.map_err(|late| {
             let replica = shard.replica.read();
             if is_locked(&replica) {
@@ -112,7 +115,7 @@ impl ReadPath {
         })
     }
 
-    /// Like [`Self::wait_for_key`], for all keys of a range.
+    /// Waits until `seq` is committed, and for the prepares up to it that lock a key of `range`.
     pub(crate) async fn wait_for_range(
         &self,
         shard: &Shard,

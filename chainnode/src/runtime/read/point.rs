@@ -484,7 +484,7 @@ impl ReadPath {
         self.topology.with_route(shard.id, refusal)
     }
 
-    /// Waits until `seq` is committed. Returns false if the epoch changes or the log is truncated
+    /// Waits until `seq` is committed and not withheld (F1). Returns false if the epoch changes or the log is truncated
     /// first.
     pub(crate) async fn wait_for_commit(
         &self,
@@ -493,11 +493,13 @@ impl ReadPath {
         seq: Seq,
         deadline: Mono,
     ) -> Result<bool, Refusal> {
-        self.wait_while(shard, view, seq, deadline, |_| false).await
+        let is_withheld = |replica: &Replica| replica.readable() < seq;
+        self.wait_while(shard, view, seq, deadline, is_withheld)
+            .await
     }
 
-    /// Like [`Self::wait_for_commit`], and continues to wait while `is_blocked` holds. Only a commit
-    /// may end that.
+    /// Waits until `seq` is committed and `is_blocked` no longer holds, which only a commit or a
+    /// disclosure may bring about. Returns false like [`Self::wait_for_commit`].
     pub(super) async fn wait_while(
         &self,
         shard: &Shard,
@@ -521,7 +523,15 @@ impl ReadPath {
             }
             let left = clock::until(deadline);
             if left.is_zero() || tokio::time::timeout(left, moved.changed()).await.is_err() {
-                let why = format!("seq {seq} of shard {} was not committed in time", shard.id);
+                let id = shard.id;
+                let why = if now_view.commit >= seq && shard.replica.read().disclosed() < seq {
+                    format!(
+                        "the read depends on a write that has too few copies in shard {id}: retry, \
+                         read it as stale, or see `catena why chain/{id}`"
+                    )
+                } else {
+                    format!("seq {seq} of shard {id} was not committed in time")
+                };
                 return Err(Refusal::new(Reason::Deadline, why));
             }
         }

@@ -7,6 +7,7 @@
 #![allow(clippy::disallowed_methods, reason = "runtime: sleeps between polls")]
 
 mod chain;
+mod copies;
 mod masters;
 mod merge;
 mod node;

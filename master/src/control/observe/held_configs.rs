@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, NodeInfo};
 use catena_proto::ids::{DiskId, Epoch, Generation, NodeId, SettingsVersion, ShardId};
+use catena_proto::internal::floor::Floors;
 use catena_proto::internal::merge::RetiredShard;
 use catena_proto::level::Level;
 use catena_proto::time::Mono;
@@ -28,6 +29,8 @@ pub struct HeldConfigs {
     pub(crate) newest: ConfigPosition,
     pub(crate) settings: SettingsVersion,
     pub(crate) forced_thaw: Epoch,
+    /// The floors that were changed last.
+    pub(crate) floors: Floors,
     /// The generation that these masters announced to the nodes. They must thaw in a higher one.
     beyond: Option<Generation>,
 }
@@ -59,6 +62,9 @@ impl HeldConfigs {
         }
         self.newest = self.newest.max(config.position);
         self.forced_thaw = self.forced_thaw.max(config.forced_thaw);
+        if config.floors.changed_at > self.floors.changed_at {
+            self.floors.clone_from(&config.floors);
+        }
         let candidate = config
             .candidate
             .as_ref()

@@ -184,6 +184,10 @@ fn adopt(round: &mut Round<'_>, layout: Option<&Layout>) -> bool {
     if forced_thaw > config.forced_thaw {
         round.propose(cause(), Change::AdoptForcedThaw(forced_thaw));
     }
+    let floors = &round.observed.held_configs().floors;
+    if floors.changed_at > config.floors.changed_at {
+        round.propose(cause(), Change::AdoptFloors(floors.clone()));
+    }
     round.action_count() > before
 }
 

@@ -1,6 +1,7 @@
 //! The gRPC service `Admin` of a master, which handles operators' requests.
 
 pub(super) mod audit_log;
+pub(super) mod copies;
 pub(super) mod masters;
 mod propose;
 mod rollouts;

@@ -234,6 +234,14 @@ fn recovery(
             "this can leave half of a transaction: its changes in shard {shard} can be lost while other shards keep theirs, and so can changes that another shard has only prepared"
         ));
     }
+    let min_copies = state
+        .config()
+        .map_or(1, |config| config.floors.min_copies_of(shard));
+    if min_copies > 1 {
+        effects.push(format!(
+            "shard {shard} refuses writes until it has {min_copies} members; if no other node can join, `catena chain min-copies 1 --shard {shard}` lets it write to one copy"
+        ));
+    }
     let with_cause = |change| ("an operator accepts data loss".to_owned(), change);
     Ok((changes.into_iter().map(with_cause).collect(), effects))
 }

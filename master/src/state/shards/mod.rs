@@ -2,6 +2,7 @@
 
 pub(super) mod boundary;
 pub mod chains;
+pub(super) mod floor;
 pub mod keep_together;
 pub(super) mod merge;
 pub mod placement;

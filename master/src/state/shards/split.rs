@@ -113,6 +113,8 @@ impl MasterState {
             "is being created".to_owned()
         } else if !unsynced.is_empty() {
             format!("has members that are not in sync ({})", named(&unsynced))
+        } else if self.created_config().floors.is_below(chain) {
+            "has fewer copies than its min_copies".to_owned()
         } else if !self.created_config().learners_of(chain.shard).is_empty() {
             "has a learner".to_owned()
         } else if !record.moves.is_empty() {

@@ -4,6 +4,7 @@ mod change;
 mod in_doubt;
 mod keep_together;
 mod merge;
+mod min_copies;
 mod part;
 mod raise;
 mod split;
@@ -92,13 +93,17 @@ Examples:
     /// Declare key prefixes that no automatic split divides
     #[command(subcommand, after_help = keep_together::HELP)]
     KeepTogether(keep_together::Command),
+    /// Set the number of members that must have a write on disk
+    #[command(after_help = min_copies::HELP)]
+    MinCopies(min_copies::Args),
     /// Force a chain to restart from a single node (can lose data)
     #[command(after_help = "\
 Use this when every in-sync member is permanently lost, or when a replica is fenced. The chain
 continues with this node's data; writes that only other members had are lost. If no running node has
 any of the shard's data, the shard restarts empty. `catena why chain/SHARD` suggests the best node.
 Transactions that some shard has applied are completed in the other shards. The command shows what
-will be lost, with the keys of the remaining transactions, and asks for confirmation.
+will be lost, with the keys of the remaining transactions, and asks for confirmation. The chain
+accepts writes again once it has `min_copies` members; `catena chain min-copies` lowers that number.
 
 Examples:
   catena chain recover 1 2 --dry-run
@@ -135,6 +140,7 @@ pub(crate) async fn run(
         Command::Reorder(args) => args.run(global, output).await,
         Command::Split(args) => args.run(global, output).await,
         Command::Merge(args) => args.run(global, output).await,
+        Command::MinCopies(args) => args.run(global, output).await,
         Command::KeepTogether(command) => keep_together::run(command, global, output).await,
     }
 }

@@ -65,9 +65,11 @@ impl Watch {
             .is_some_and(|keys| self.extends_past(&keys));
         let mut at = match self.at {
             None if self.has_moved_keys || is_final => return Err(WatchEnd::Misrouted),
+            // F1: the withheld records are in the parent's log, so a watch from here would skip them.
+            None if replica.disclosed() < replica.log.start() => return Err(WatchEnd::Behind),
             None => WatchPosition {
                 shard: self.shard,
-                seq: replica.commit(),
+                seq: replica.disclosed(),
                 recovered: None,
             },
             Some(at) if is_final && at.seq >= replica.last() => {

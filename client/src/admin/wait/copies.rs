@@ -1,0 +1,59 @@
+//! Waiting for a new value of `min_copies` to take effect.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use catena_proto::config::ConfigPosition;
+use catena_proto::wire;
+
+use super::{Check, ClusterMonitor, Progress, pending};
+
+impl ClusterMonitor {
+    /// Waits, without a time limit, until the change of `min_copies` that the masters have accepted
+    /// with `response` is in effect on the members and learners of `shard`, or of all chains.
+    ///
+    /// A node that is down could still return with the old value, so a raised one waits for it. A
+    /// lowered one does not. Calls `on_progress` after each poll that does not end the wait.
+    pub async fn wait_for_min_copies(
+        &self,
+        shard: Option<u64>,
+        response: &wire::SetMinCopiesResponse,
+        on_progress: impl FnMut(&Progress),
+    ) {
+        self.poll_until(on_progress, |view| match view.leader() {
+            Some(leader) => check(leader, shard, response),
+            None => ControlFlow::Continue(Progress::no_leader()),
+        })
+        .await;
+    }
+}
+
+fn check(
+    leader: &wire::MasterStatusResponse,
+    shard: Option<u64>,
+    response: &wire::SetMinCopiesResponse,
+) -> Check<()> {
+    let Some(config) = &leader.config else {
+        return ControlFlow::Continue(Progress::no_leader());
+    };
+    let is_concerned = |id: u64| shard.is_none_or(|shard| shard == id);
+    let chains = config.chains.iter().filter(|c| is_concerned(c.shard_id));
+    let members = chains.flat_map(|chain| &chain.members).map(|m| m.node_id);
+    let learners = config.learners.iter().filter(|l| is_concerned(l.shard_id));
+    let mut awaited: BTreeSet<u64> = members.chain(learners.map(|l| l.node_id)).collect();
+    let position = |wire: Option<wire::ConfigPosition>| wire.map(ConfigPosition::from);
+    let is_lowered = !response.risks.is_empty();
+    for node in &leader.nodes {
+        let is_down = ["down", "suspect"].contains(&node.state.as_str());
+        if position(node.effective) >= position(response.position) || (is_lowered && is_down) {
+            awaited.remove(&node.node_id);
+        }
+    }
+    match awaited.first() {
+        None => ControlFlow::Break(()),
+        Some(node) => pending(format!(
+            "{} nodes have yet to apply it, such as node {node}",
+            awaited.len()
+        )),
+    }
+}

@@ -1,0 +1,103 @@
+//! The gRPC service `Copies`: operators' requests about the floors of the chains.
+
+use std::sync::Arc;
+
+use catena_proto::config::ClusterConfig;
+use catena_proto::ids::ShardId;
+use catena_proto::redirect::no_such;
+use catena_proto::wire;
+use tonic::{Request, Response, Status};
+
+use super::propose::{operator_command, propose_or_simulate};
+use crate::runtime::audit::Operator;
+use crate::runtime::context::MasterContext;
+use crate::state::Change;
+
+/// The gRPC service `Copies` of a master.
+pub(crate) struct CopiesService(pub(crate) Arc<MasterContext>);
+
+#[tonic::async_trait]
+impl wire::copies_server::Copies for CopiesService {
+    async fn set_min_copies(
+        &self,
+        request: Request<wire::SetMinCopiesRequest>,
+    ) -> Result<Response<wire::SetMinCopiesResponse>, Status> {
+        let (context, operator) = (&self.0, Operator::of(&request));
+        let request = request.into_inner();
+        context.check_cluster_bytes(&request.cluster_id)?;
+        context.check_leading()?;
+        let shard = Some(ShardId::new(request.shard_id)).filter(|id| *id != ShardId::ZERO);
+        let min_copies = request.min_copies as usize;
+        let before = context.state();
+        if let Some((shard, config)) = shard.zip(before.config())
+            && !config.chains.contains_key(&shard)
+        {
+            return Err(no_such(before.no_shard(shard).to_string()));
+        }
+        let command = operator_command("", Change::SetMinCopies { shard, min_copies })?;
+        // The trial checks the level: masters of the previous release cannot read this command.
+        let mut after = propose_or_simulate(context, &operator, command.clone(), true).await?;
+        if !request.dry_run {
+            after = propose_or_simulate(context, &operator, command, false).await?;
+        }
+        let Some((old, new)) = before.config().zip(after.config()) else {
+            return Err(Status::unavailable("the cluster is being created; retry"));
+        };
+        let floors = &old.floors;
+        let held = shard.map_or(floors.min_copies, |shard| floors.min_copies_of(shard));
+        Ok(Response::new(wire::SetMinCopiesResponse {
+            before: held as u32,
+            effects: effects(old, new, min_copies, after.replicas_wanted()),
+            risks: Vec::from_iter(risk(old, new, min_copies)),
+            position: Some(after.position().into()),
+        }))
+    }
+}
+
+fn effects(
+    old: &ClusterConfig,
+    new: &ClusterConfig,
+    min_copies: usize,
+    replicas: usize,
+) -> Vec<String> {
+    let mut effects = vec![match min_copies {
+        1 => {
+            "a write is acknowledged once all members have it, even if only one is left".to_owned()
+        }
+        _ => format!("a chain with fewer than {min_copies} members refuses writes"),
+    }];
+    if min_copies == replicas && replicas > 1 {
+        effects.push(
+            "a chain needs all its members, so each restart or failure stops its writes until a \
+             member returns or a spare has joined"
+                .to_owned(),
+        );
+    }
+    for (is_below, effect) in [(false, "accept writes again"), (true, "refuse writes now")] {
+        let chains = new.chains.values().filter(|chain| {
+            new.floors.is_below(chain) == is_below && old.floors.is_below(chain) != is_below
+        });
+        match chains.count() {
+            0 => {}
+            count => effects.push(format!("chains that {effect}: {count}")),
+        }
+    }
+    effects
+}
+
+/// Returns the risk of the change, if it lowers the floor of any chain.
+fn risk(old: &ClusterConfig, new: &ClusterConfig, min_copies: usize) -> Option<String> {
+    let mut shards = new.chains.keys();
+    let is_lowered = new.floors.min_copies < old.floors.min_copies
+        || shards.any(|shard| new.floors.min_copies_of(*shard) < old.floors.min_copies_of(*shard));
+    let disks = match min_copies {
+        1 => "one disk".to_owned(),
+        _ => format!("{min_copies} disks"),
+    };
+    is_lowered.then(|| {
+        format!(
+            "an acknowledged write may be on only {disks}, and the loss of {disks} then loses it; \
+             this lasts until you raise min_copies again"
+        )
+    })
+}

@@ -1,0 +1,94 @@
+//! The command that creates the cluster of masters that were started with `--bootstrap`.
+
+use std::time::Duration;
+
+use catena_proto::ids::ClusterId;
+use catena_proto::level::Level;
+
+use super::Bootstrap;
+use super::context::MasterContext;
+use crate::control::limits::NEW_LEADER_GRACE;
+use crate::state::{Change, default_min_copies};
+
+/// Returns the change that creates the cluster, unless a leader of this `age` should still wait to
+/// learn the release of another master. One that stays silent is assumed to run this release.
+pub(super) fn when_due(context: &MasterContext, plan: &Bootstrap, age: Duration) -> Option<Change> {
+    let level = context.raft.known_level();
+    let is_due = level == context.raft.level() || age >= NEW_LEADER_GRACE;
+    is_due.then(|| creation(context.cluster, plan, level))
+}
+
+/// Returns the one change that creates a cluster with all options of `plan`, for masters that
+/// support `level`.
+fn creation(cluster: ClusterId, plan: &Bootstrap, level: Level) -> Change {
+    let mut creation = Change::CreateCluster {
+        cluster,
+        split_keys: plan.split_keys.clone(),
+        replicas: plan.replicas,
+        nodes: plan.nodes,
+        settings: plan.settings.clone(),
+    };
+    if plan.scaling {
+        creation = Change::CreateWithScaling(Box::new(creation));
+    }
+    match default_min_copies(plan.replicas).filter(|_| level >= Level::RELEASE_0_6) {
+        Some(min_copies) => Change::CreateWithFloor {
+            creation: Box::new(creation),
+            min_copies,
+        },
+        None => creation,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::config::{ClusterConfig, Settings};
+
+    use super::*;
+    use crate::runtime::clock;
+    use crate::state::{Applied, Command, Controller, MasterState};
+
+    const CLUSTER: ClusterId = ClusterId::new(7);
+
+    fn create(state: &mut MasterState, scaling: bool) -> Applied {
+        let plan = Bootstrap {
+            split_keys: Vec::new(),
+            replicas: 3,
+            nodes: 3,
+            settings: Settings::default(),
+            scaling,
+        };
+        state.apply(&Command {
+            at: clock::wall(),
+            by: Controller::System,
+            cause: "a test".to_owned(),
+            change: creation(CLUSTER, &plan, Level::NEWEST),
+        })
+    }
+
+    #[test]
+    fn a_leader_that_crashes_after_its_first_command_leaves_scaling_on() {
+        let mut state = MasterState::new();
+        let Applied::Changed(delta) = create(&mut state, true) else {
+            panic!("no cluster was created");
+        };
+        assert!(state.is_scaling());
+        let mut config = ClusterConfig::empty(CLUSTER);
+        for item in &delta.items {
+            config.apply_item(item).expect("a valid item");
+        }
+        assert_eq!(config.level, Level::RELEASE_0_4);
+        assert!(config.split_policy.is_some_and(|policy| policy.enabled));
+    }
+
+    #[test]
+    fn an_existing_cluster_keeps_its_scaling_setting() {
+        for scaling in [false, true] {
+            let mut state = MasterState::new();
+            create(&mut state, scaling);
+            let before = state.clone();
+            assert_eq!(create(&mut state, !scaling), Applied::Kept);
+            assert_eq!((state.is_scaling(), state), (scaling, before));
+        }
+    }
+}

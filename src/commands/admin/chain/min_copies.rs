@@ -1,0 +1,122 @@
+//! `catena chain min-copies`: sets the number of members that must have a write on disk.
+
+use catena_client::admin::Progress;
+use catena_proto::wire;
+use serde::Serialize;
+
+use crate::cli::Global;
+use crate::cli::change_flags::{ChangeFlags, confirm_data_loss, wait_with_timeout};
+use crate::cli::exit::Failure;
+use crate::cli::output::Output;
+use crate::commands::admin::cluster;
+use crate::commands::admin::progress::Spinner;
+
+/// The text after the options in `--help`.
+pub(super) const HELP: &str = "\
+A chain with fewer members refuses writes, and still serves reads. New clusters with three or more
+replicas start with 2, so that one lost disk loses no acknowledged write. The change takes effect
+without a rollout. Lowering the number shows the risk, and asks for confirmation. `catena chain list`
+shows the number of each chain.
+
+Examples:
+  catena chain min-copies 2                 # all chains, such as after an upgrade from 0.5
+  catena chain min-copies 1 --shard 3       # in an emergency: let shard 3 write to one copy
+  catena chain min-copies 2 --shard 3       # and protect it again afterward";
+
+/// Arguments of `catena chain min-copies`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Number of members that must have a write on disk, from 1 to the number of replicas
+    copies: u32,
+    /// Change only this shard [default: the cluster and all its shards]
+    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
+    shard: Option<u64>,
+    #[command(flatten)]
+    flags: ChangeFlags,
+}
+
+/// The JSON output.
+#[derive(Clone, Debug, Serialize)]
+struct MinCopiesLine {
+    /// The shard, or null for the cluster.
+    shard: Option<u64>,
+    before: u32,
+    min_copies: u32,
+    dry_run: bool,
+    effects: Vec<String>,
+    risks: Vec<String>,
+    config_version: Option<u64>,
+    /// True if the command waited until the nodes had applied the change.
+    in_force: bool,
+}
+
+impl Args {
+    /// Runs the command.
+    pub(crate) async fn run(self, global: &Global, output: &mut Output) -> Result<(), Failure> {
+        let (what, flags) = (format!("chain min-copies {}", self.copies), &self.flags);
+        let masters = cluster::masters(global).await?;
+        let send = async |dry_run| {
+            let request = wire::SetMinCopiesRequest {
+                shard_id: self.shard.unwrap_or(0),
+                min_copies: self.copies,
+                dry_run,
+                ..Default::default()
+            };
+            let response = masters.set_min_copies(request, global.timeout).await;
+            response.map_err(|error| Failure::write(what.clone(), &error))
+        };
+        if flags.needs_confirmation() {
+            let plan = send(true).await?;
+            if !plan.risks.is_empty() {
+                confirm_data_loss(&what, &plan.risks)?;
+            }
+        }
+        let response = send(flags.dry_run).await?;
+        if flags.waits() {
+            let (monitor, spinner) = (cluster::monitor(global)?, Spinner::new());
+            let on_progress = |progress: &Progress| spinner.update(progress.message.clone());
+            let done = monitor.wait_for_min_copies(self.shard, &response, on_progress);
+            wait_with_timeout(&what, flags.wait_timeout, "catena config", done).await?;
+        }
+        let line = MinCopiesLine {
+            shard: self.shard,
+            before: response.before,
+            min_copies: self.copies,
+            dry_run: flags.dry_run,
+            effects: response.effects,
+            risks: response.risks,
+            config_version: response.position.map(|position| position.version),
+            in_force: flags.waits(),
+        };
+        line.show(output)
+    }
+}
+
+impl MinCopiesLine {
+    fn show(&self, output: &mut Output) -> Result<(), Failure> {
+        if output.is_json() {
+            return output.json(self);
+        }
+        let subject = match self.shard {
+            Some(shard) => format!("shard {shard}"),
+            None => "the cluster".to_owned(),
+        };
+        let verb = match (self.dry_run, self.in_force) {
+            (true, _) => "would change",
+            (false, true) => "changed",
+            (false, false) => "is changing",
+        };
+        let (before, after) = (self.before, self.min_copies);
+        output.line(format!("min_copies of {subject} {verb}: {before} -> {after}").as_bytes())?;
+        for effect in &self.effects {
+            output.line(format!("  {effect}").as_bytes())?;
+        }
+        for risk in &self.risks {
+            output.line(format!("  RISK: {risk}").as_bytes())?;
+        }
+        if self.dry_run {
+            output.line(b"nothing was changed")?;
+        }
+        Ok(())
+    }
+}
