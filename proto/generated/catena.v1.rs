@@ -13772,6 +13772,9 @@ pub struct ReplicaReport {
     /// True while the storage engine still moves the shard's expiry entries after a split or a merge.
     #[prost(bool, tag = "19")]
     pub handing_over: bool,
+    /// The epoch in which the record at `last_seq` was created. 0 before catena 0.6.
+    #[prost(uint64, tag = "20")]
+    pub last_epoch: u64,
 }
 impl ::prost::Name for ReplicaReport {
     const NAME: &'static str = "ReplicaReport";

@@ -126,6 +126,7 @@ impl Replica {
         } else {
             status.why
         };
+        let newest_origin = self.log.origins.at(status.last);
         Some(ReplicaReport {
             shard: self.id.shard,
             epoch: chain.epoch,
@@ -154,6 +155,7 @@ impl Replica {
             is_merging: self.is_merging(),
             // Once the engine has applied the split, the node asks the engine.
             is_handing_over: self.ancestry.is_forking(),
+            last_epoch: newest_origin.map_or(Epoch::ZERO, |origin| origin.epoch),
         })
     }
 

@@ -139,6 +139,7 @@ impl NodeModel {
             copying: false,
             is_merging: false,
             is_handing_over: false,
+            last_epoch: Default::default(),
             copied_bytes: None,
             why: String::new(),
         }

@@ -160,6 +160,7 @@ impl Cluster {
                 copied_bytes: None,
                 is_merging: false,
                 is_handing_over: false,
+                last_epoch: Default::default(),
                 copying: false,
                 why: String::new(),
             })

@@ -382,6 +382,7 @@ fn observe(world: &World, all: &[Observation], now: u64) -> Observed {
                 copied_bytes: None,
                 is_merging: false,
                 is_handing_over: false,
+                last_epoch: Default::default(),
                 copying: false,
                 why: String::new(),
             })

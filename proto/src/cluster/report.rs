@@ -156,6 +156,9 @@ pub struct ReplicaReport {
     /// True while the engine still moves the shard's expiry entries after a split or a merge. A
     /// merge that ends the shard would have to wait for that while requests are paused.
     pub is_handing_over: bool,
+    /// The epoch in which the record at `last` was created; zero from a node before 0.6.
+    #[doc(hidden)]
+    pub last_epoch: Epoch,
 }
 
 /// The latencies of a peer, as measured by its neighbor in a chain.

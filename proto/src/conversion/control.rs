@@ -114,6 +114,7 @@ impl From<ReplicaReport> for wire::ReplicaReport {
             copied_bytes: replica.copied_bytes,
             merging: replica.is_merging,
             handing_over: replica.is_handing_over,
+            last_epoch: replica.last_epoch.get(),
         }
     }
 }
@@ -142,6 +143,7 @@ impl TryFrom<wire::ReplicaReport> for ReplicaReport {
             copied_bytes: from.copied_bytes,
             is_merging: from.merging,
             is_handing_over: from.handing_over,
+            last_epoch: Epoch::new(from.last_epoch),
             why: bounded("why", from.why, limits::REFUSAL_MESSAGE_BYTES_MAX)?,
         })
     }

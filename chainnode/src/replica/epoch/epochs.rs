@@ -105,6 +105,10 @@ impl Replica {
             // recovery.
             self.drop_void_records(self.first_undone(meta), out);
             self.state.accept();
+            if !self.is_synced() {
+                // F1: a mark that the replica has taken from a peer is a position in that peer's log.
+                meta.withheld_after = meta.withheld_after.map(|after| after.min(self.commit()));
+            }
             meta.synced_for = Some((member.disk, member.joined_epoch));
             meta.adopt_chain_history();
             if let Some(evidence) = meta.fenced.take() {

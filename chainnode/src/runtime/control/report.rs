@@ -217,6 +217,7 @@ fn stable_part(report: &Report, link_silence: Duration) -> Report {
         ] {
             *seq = Seq::ZERO;
         }
+        replica.last_epoch = Default::default();
         replica.serving_reads = false;
         replica.copied_bytes = None;
         replica.why = String::new();

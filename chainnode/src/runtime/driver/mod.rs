@@ -323,10 +323,13 @@ impl Driver {
         self.chains_changed = true;
     }
 
-    /// Passes the floor of `shard` to its replica, unless that has it.
+    /// Passes the floor of `shard` to its replica, unless that has it. The child of a split that
+    /// `config` lacks gets its parent's floor instead, with its rows.
     fn pass_floor(&mut self, shard: ShardId, config: &ClusterConfig) {
         let held = self.shards.get(&shard).map(|of| of.replica.read().floor());
-        if held.is_some_and(|held| held.changed_at < config.floors.changed_at) {
+        if held.is_some_and(|held| held.changed_at < config.floors.changed_at)
+            && config.chains.contains_key(&shard)
+        {
             self.step(shard, Input::Floor(config.floors.of(shard)));
         }
     }

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use catena_proto::config::ConfigPosition;
 use catena_proto::wire;
 
-use super::{Check, ClusterMonitor, Progress, pending};
+use super::{Check, ClusterMonitor, ClusterView, Progress, pending};
 
 impl ClusterMonitor {
     /// Waits, without a time limit, until the change of `min_copies` that the masters have accepted
@@ -18,21 +18,29 @@ impl ClusterMonitor {
         &self,
         shard: Option<u64>,
         response: &wire::SetMinCopiesResponse,
-        on_progress: impl FnMut(&Progress),
+        mut on_progress: impl FnMut(&Progress),
     ) {
-        self.poll_until(on_progress, |view| match view.leader() {
-            Some(leader) => check(leader, shard, response),
-            None => ControlFlow::Continue(Progress::no_leader()),
-        })
-        .await;
+        let skips_down = !response.risks.is_empty();
+        let mut position = response.position;
+        // A member that was removed meanwhile may lack the value, and can acknowledge writes until
+        // the others have left its epoch. The second wait is for the config without it.
+        for _ in 0..2 {
+            let check = |view: &ClusterView| match view.leader() {
+                Some(leader) => check(leader, shard, position, skips_down),
+                None => ControlFlow::Continue(Progress::no_leader()),
+            };
+            position = self.poll_until(&mut on_progress, check).await;
+        }
     }
 }
 
+/// Ends with the leader's position, once `awaited_position` is in effect on the nodes concerned.
 fn check(
     leader: &wire::MasterStatusResponse,
     shard: Option<u64>,
-    response: &wire::SetMinCopiesResponse,
-) -> Check<()> {
+    awaited_position: Option<wire::ConfigPosition>,
+    skips_down: bool,
+) -> Check<Option<wire::ConfigPosition>> {
     let Some(config) = &leader.config else {
         return ControlFlow::Continue(Progress::no_leader());
     };
@@ -42,15 +50,14 @@ fn check(
     let learners = config.learners.iter().filter(|l| is_concerned(l.shard_id));
     let mut awaited: BTreeSet<u64> = members.chain(learners.map(|l| l.node_id)).collect();
     let position = |wire: Option<wire::ConfigPosition>| wire.map(ConfigPosition::from);
-    let is_lowered = !response.risks.is_empty();
     for node in &leader.nodes {
         let is_down = ["down", "suspect"].contains(&node.state.as_str());
-        if position(node.effective) >= position(response.position) || (is_lowered && is_down) {
+        if position(node.effective) >= position(awaited_position) || (skips_down && is_down) {
             awaited.remove(&node.node_id);
         }
     }
     match awaited.first() {
-        None => ControlFlow::Break(()),
+        None => ControlFlow::Break(config.position),
         Some(node) => pending(format!(
             "{} nodes have yet to apply it, such as node {node}",
             awaited.len()

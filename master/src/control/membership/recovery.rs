@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 
 use catena_proto::config::ChainConfig;
-use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
 use catena_proto::level::Level;
 use catena_proto::report::{ReplicaReport, ReplicaRole, STATE_INCOMPLETE};
 use catena_proto::time::Mono;
@@ -199,14 +199,30 @@ impl Recovery<'_> {
         last.into_iter().flat_map(|last| &last.report.replicas)
     }
 
-    /// Returns the running node with the longest log, if that is longer than the one of `node`.
+    /// Returns the running node with the best log, if that is newer than the one of `node`.
     pub(crate) fn ahead_of(&self, node: NodeId) -> Option<(NodeId, Seq)> {
         let (best, last) = self.best_data()?;
-        (self.data(node) < Some(last)).then_some((best, last))
+        let end = |node| Some((self.last_epoch(node), self.data(node)?));
+        (end(node) < end(best)).then_some((best, last))
+    }
+
+    /// Returns the epoch of the last record in a node's log, or zero unless all nodes report that.
+    /// As in Raft, it counts before the length: a deposed head may have a longer log than the members
+    /// that went on without it, and none of their writes.
+    fn last_epoch(&self, node: NodeId) -> Epoch {
+        let is_reported =
+            self.desired.config().map(|config| config.level) >= Some(Level::RELEASE_0_6);
+        let replica = self
+            .reporting(node)
+            .and_then(|seen| seen.replica(self.chain.shard));
+        replica
+            .filter(|_| is_reported)
+            .map_or(Epoch::ZERO, |replica| replica.last_epoch)
     }
 
     /// Returns the node with the best surviving replica, and the end of its log. Members are
-    /// preferred, because a longer log on another node may predate an earlier recovery.
+    /// preferred, because a longer log on another node may predate an earlier recovery. One that is
+    /// not synced may still have been catching up, so its log is compared if the epochs are known.
     fn best_data(&self) -> Option<(NodeId, Seq)> {
         let nodes = self.observed.nodes();
         let holders = nodes.filter_map(|(node, _)| Some((node, self.data(node)?)));
@@ -215,7 +231,18 @@ impl Recovery<'_> {
             // One whose rows end where a shard was merged has missed that merge instead.
             let has_forked =
                 (self.lost_split_key(*node)).is_some_and(|key| !self.is_merged_at(key));
-            (self.is_member(*node), has_forked, *last, Reverse(*node))
+            let (is_member, epoch) = (self.is_member(*node), self.last_epoch(*node));
+            let mut replicas = self.replicas(*node);
+            let is_synced = replicas.any(|of| of.shard == self.chain.shard && of.synced);
+            let is_complete = is_member && (is_synced || epoch == Epoch::ZERO);
+            (
+                is_complete,
+                has_forked,
+                epoch,
+                *last,
+                is_member,
+                Reverse(*node),
+            )
         })
     }
 

@@ -118,6 +118,7 @@ mod tests {
             copied_bytes: None,
             is_merging: false,
             is_handing_over: false,
+            last_epoch: Default::default(),
             copying: false,
             why: String::new(),
         };

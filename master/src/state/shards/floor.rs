@@ -67,19 +67,21 @@ impl MasterState {
         match shard {
             Some(shard) => {
                 self.chain(shard)?;
-                floors.shards.insert(shard, min_copies);
+                // The nodes complete a planned merge by themselves, under the left chain's floor.
+                let plan = self.pending_merge(shard);
+                let halves = plan.map_or([shard; 2], |(right, plan)| [plan.left(), right]);
+                floors.shards.extend(halves.map(|half| (half, min_copies)));
             }
             None => {
                 floors.min_copies = min_copies;
                 floors.shards.clear();
             }
         }
-        // An operator who lowers the floor of one half does not want it to wait for the other.
-        let is_lowered = |half: &ShardId| {
-            shard.is_none_or(|shard| shard == *half) && min_copies < held.min_copies_of(*half)
-        };
-        let splits = &mut floors.short_splits;
-        splits.retain(|child, parent| !is_lowered(child) && !is_lowered(parent));
+        // F4: every write has one copy, so a half that needs no more does not wait for the other.
+        if let Some(half) = shard.filter(|_| min_copies == 1) {
+            let splits = &mut floors.short_splits;
+            splits.retain(|child, parent| ![*child, *parent].contains(&half));
+        }
         self.drop_needless_floors(&mut floors);
         if floors == *held && !held.is_unset() {
             return Ok(Applied::Kept);
@@ -178,13 +180,6 @@ impl MasterState {
                 DeltaItem::Floors(_) => changed.extend(config.chains.keys()),
                 DeltaItem::Parent { child, parent } => {
                     floors.shards.insert(*child, floors.min_copies_of(*parent));
-                }
-                // The nodes complete the merge by themselves, under the left chain's floor.
-                DeltaItem::Merge(right, Some(plan)) => {
-                    let of_both = [plan.left(), *right].map(|shard| floors.min_copies_of(shard));
-                    floors
-                        .shards
-                        .insert(plan.left(), of_both[0].max(of_both[1]));
                 }
                 _ => {}
             }

@@ -103,6 +103,9 @@ impl MasterState {
                  shard {right} with its right neighbor instead"
             )));
         }
+        if let Some(obstacle) = self.unequal_floors(left, right) {
+            return Err(rule("J1", format!("shard {left} {obstacle}")));
+        }
         for chain in chains {
             let shard = chain.shard;
             if chain.phase == ChainPhase::Creating {
@@ -184,7 +187,22 @@ impl MasterState {
                 members.find(|node| self.is_draining(*node) || record.unwanted.contains(node));
             let leaving = node.map(|node| format!("has yet to replace node {node}"));
             let joining = || Some(format!("has yet to add node {}", record.wanted.first()?));
-            leaving.or_else(joining)
+            let floors = || {
+                let (left, right) = self.wanted_merge(shard)?;
+                self.unequal_floors(left, right).filter(|_| shard == left)
+            };
+            leaving.or_else(joining).or_else(floors)
+        })
+    }
+
+    /// Returns an obstacle of `left` if the floors differ. It would disclose what `right` withholds.
+    fn unequal_floors(&self, left: ShardId, right: ShardId) -> Option<String> {
+        let floors = &self.created_config().floors;
+        (floors.min_copies_of(left) != floors.min_copies_of(right)).then(|| {
+            format!(
+                "has another min_copies than shard {right}: make them equal with \
+                 `catena chain min-copies`"
+            )
         })
     }
 
