@@ -17,6 +17,11 @@ pub mod merge {
     pub use crate::model::merge::*;
 }
 
+/// The model of the floor of a chain.
+pub mod floor {
+    pub use crate::model::floor::*;
+}
+
 /// The model of transactions across shards.
 pub mod transaction {
     pub use crate::model::transaction::*;

@@ -7,8 +7,8 @@
 //! production replicas.
 //!
 //! [`split`] is a separate model of a shard split, `recovery` of the recoveries after one, `merge` of
-//! a merge, `transaction` of transactions across shards, `turn` of turns on a contended key, and
-//! `stamp` of the stamps of a missing key.
+//! a merge, `floor` of the floor, `transaction` of transactions across shards, `turn` of turns on a
+//! contended key, and `stamp` of the stamps of a missing key.
 //!
 //! Rule numbers such as C3 and R2 refer to `docs/internals/protocol.md`.
 //!
@@ -47,6 +47,7 @@ mod mutation_list;
 mod bounds;
 mod check;
 mod deletion;
+pub(crate) mod floor;
 mod lease;
 mod master;
 pub(crate) mod merge;

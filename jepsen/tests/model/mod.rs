@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use catena_chainnode::sim;
-use catena_jepsen::internal::{merge, recovery, stamp, transaction, turn};
+use catena_jepsen::internal::{floor, merge, recovery, stamp, transaction, turn};
 use catena_jepsen::model::{
     Bounds, Limits, Mutation, Rules, Scenario, check, format_steps, scenario, script, split,
 };
@@ -241,6 +241,45 @@ fn every_mutation_of_a_merge_is_caught_and_every_property_catches_one() {
     };
     let properties = rules.properties();
     assert_eq!(violated, properties.iter().map(|p| p.name).collect());
+}
+
+#[test]
+fn the_rules_of_the_floor_hold_in_every_scenario() {
+    let runs_all = catena_testkit::require::is_long_run();
+    let scenarios = floor::Scenario::ALL.iter();
+    for scenario in scenarios.filter(|scenario| runs_all || !scenario.is_slow) {
+        let report = floor::check(scenario.bounds, None, Limits::default());
+        assert!(report.complete, "{}: {report}", scenario.name);
+    }
+}
+
+#[test]
+fn every_mutation_of_the_floor_is_caught_and_every_property_catches_one() {
+    let mut violated = BTreeSet::new();
+    for &mutation in floor::Mutation::ALL {
+        let name = mutation.name();
+        let scenario = floor::Scenario::named(mutation.scenario()).expect("a scenario");
+        let report = floor::check(scenario.bounds, Some(mutation), Limits::default());
+        assert!(report.broken.is_some(), "{name} was not caught: {report}");
+        violated.extend(report.broken.map(|(property, _)| property));
+    }
+    let rules = floor::Rules {
+        bounds: floor::Scenario::ALL[0].bounds,
+        mutation: None,
+    };
+    let properties = rules.properties();
+    assert_eq!(violated, properties.iter().map(|p| p.name).collect());
+}
+
+#[test]
+fn a_floor_on_commits_deadlocks_a_split_and_a_merge() {
+    let mutation = Some(floor::Mutation::FloorOnCommits);
+    for name in ["floor-split", "floor-merge"] {
+        let scenario = floor::Scenario::named(name).expect("a scenario");
+        let report = floor::check(scenario.bounds, mutation, Limits::default());
+        let violated = report.broken.as_ref().map(|(property, _)| *property);
+        assert_eq!(violated, Some("progress"), "{name}: {report}");
+    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::fmt::Display;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use catena_jepsen::internal::{merge, recovery, stamp, transaction, turn};
+use catena_jepsen::internal::{floor, merge, recovery, stamp, transaction, turn};
 use catena_jepsen::model::{self, Limits, Report, split};
 
 use crate::cli::exit::Failure;
@@ -34,11 +34,13 @@ fn scenario_names() -> Vec<&'static str> {
     let of_recovery = recovery::Scenario::ALL.iter().map(|s| s.name);
     let of_transaction = transaction::Scenario::ALL.iter().map(|s| s.name);
     let of_merge = merge::Scenario::ALL.iter().map(|s| s.name);
+    let of_floor = floor::Scenario::ALL.iter().map(|s| s.name);
     let of_turn = turn::Scenario::ALL.iter().map(|s| s.name);
     of_chain
         .chain(of_split)
         .chain(of_recovery)
         .chain(of_merge)
+        .chain(of_floor)
         .chain(of_transaction)
         .chain(of_turn)
         .chain([stamp::SCENARIO])
@@ -62,6 +64,9 @@ fn mutation_names() -> Vec<(&'static str, &'static str)> {
     let of_merge = merge::Mutation::ALL
         .iter()
         .map(|m| (m.name(), m.scenario()));
+    let of_floor = floor::Mutation::ALL
+        .iter()
+        .map(|m| (m.name(), m.scenario()));
     let of_stamp = stamp::Mutation::ALL
         .iter()
         .map(|m| (m.name(), m.scenario()));
@@ -70,6 +75,7 @@ fn mutation_names() -> Vec<(&'static str, &'static str)> {
         .chain(of_split)
         .chain(of_recovery)
         .chain(of_merge)
+        .chain(of_floor)
         .chain(of_transaction)
         .chain(of_turn)
         .chain(of_stamp)
@@ -144,6 +150,11 @@ fn search(scenario: &str, mutation: Option<&str>, output: &mut Output) -> Result
     if let Some(found) = merge::Scenario::named(scenario) {
         let weakened = mutation.and_then(merge::Mutation::named);
         let report = merge::check(found.bounds, weakened, limits);
+        return print(scenario, mutation, &report, started, output);
+    }
+    if let Some(found) = floor::Scenario::named(scenario) {
+        let weakened = mutation.and_then(floor::Mutation::named);
+        let report = floor::check(found.bounds, weakened, limits);
         return print(scenario, mutation, &report, started, output);
     }
     if let Some(found) = turn::Scenario::named(scenario) {
