@@ -106,7 +106,7 @@ class Process(subprocess.Popen[bytes]):
     """A child in its own process group, which Ctrl-C does not reach. Its output goes to files."""
 
     def __init__(self, words: list[str], out: Path, err: Path, **options: Any) -> None:
-        self.command, self.out, self.err = " ".join(words), out, err
+        self.words, self.command, self.out, self.err = words, " ".join(words), out, err
         self.stop_signal = signal.SIGKILL
         with out.open("w") as stdout, err.open("w") as stderr:
             options.setdefault("env", ENV)

@@ -1,9 +1,10 @@
 """The time that Catena and etcd need to heal from one fault, under a steady write load.
 
 Each round starts a new cluster of three hosts. The result is the longest time without an
-acknowledged write or, for a slow fault, the time until 80% of the throughput is back. The disk
-faults need strace and root. The faults from `link` to `slow-masters` need root, ip and nft, and
-their rounds take turns among the victims and the leader's hosts.
+acknowledged write or, for a slow fault, the time until 80% of the throughput is back. The fault
+then ends, and `whole` is the time from there until every chain of Catena has all its members in
+sync. The disk faults need strace and root. The faults from `link` to `slow-masters` need root, ip
+and nft, and their rounds take turns among the victims and the leader's hosts.
 
 faults:
   kill            a member is killed
@@ -40,6 +41,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from typing import NamedTuple
 
 from runner import link_faults
 from runner.arguments import Parser, executable
@@ -64,6 +66,19 @@ WINDOW_S, HEALED_SHARE = 1, 0.8
 # The shortest observation of a fault in ROUTED_FAULTS. A removed member runs on, so its return or
 # another election can stop the writes again.
 ROUTED_WATCH_S = 8
+# The time after which a chain counts as not whole. A node that was slow must first wait.
+WHOLE_MAX_S = 120
+
+# A function that ends a fault.
+End = Callable[[], object]
+
+
+class Result(NamedTuple):
+    """One round. The errors and the time until the chains are whole are not known for all."""
+
+    seconds: float
+    errors: int | None = None
+    whole_s: float | None = None
 
 
 def add_flags(parser: Parser) -> None:
@@ -80,6 +95,7 @@ class Load:
     """Writers that record the time of each acknowledgment and error, until the store stops."""
 
     def __init__(self, store: Catena | Etcd, hosts: Sequence[Host], shards: int = 1) -> None:
+        self.store = store
         self.acknowledged: list[list[float]] = [[] for _ in range(shards)]
         self.errors: list[float] = []
         self.done = threading.Event()
@@ -108,7 +124,7 @@ class Load:
         return max(later - earlier for earlier, later in itertools.chain(*pairs))
 
 
-def delay_syncs(scope: Scope, processes: list[Process], delay_s: float) -> None:
+def delay_syncs(scope: Scope, processes: list[Process], delay_s: float) -> End:
     calls, delay_us = "fsync,fdatasync", round(delay_s * 1e6)
     words = f"strace -f -qq -e trace={calls} -e inject={calls}:delay_enter={delay_us} -p"
     tracers = [scope.spawn(*words.split(), process.pid) for process in processes]
@@ -116,17 +132,37 @@ def delay_syncs(scope: Scope, processes: list[Process], delay_s: float) -> None:
     if any(tracer.poll() is not None for tracer in tracers):
         raise BenchError("strace cannot attach to a process: run this as root")
 
+    def end() -> None:
+        for tracer in tracers:
+            tracer.kill()
 
-def inject(scope: Scope, fault: str, victim: Host) -> None:
+    return end
+
+
+def inject(scope: Scope, fault: str, victim: Host) -> End:
     processes = victim.processes if "host" in fault else victim.processes[-1:]
-    if fault in SIGNALS:
-        for process in processes:
-            process.send_signal(SIGNALS[fault])
-    elif fault in SYNC_DELAYS_S:
-        delay_syncs(scope, processes, SYNC_DELAYS_S[fault])
-    else:
+    if fault in SYNC_DELAYS_S:
+        return delay_syncs(scope, processes, SYNC_DELAYS_S[fault])
+    if fault not in SIGNALS:
         # Both stores send each direction on a connection of its own, so only one is delayed.
         victim.relay.delay_s = 0.3
+        return partial(setattr, victim.relay, "delay_s", 0)
+    for process in processes:
+        process.send_signal(SIGNALS[fault])
+
+    def end() -> None:
+        for process in processes:
+            process.send_signal(signal.SIGCONT)
+            if process.poll() is not None:
+                with victim.inside():
+                    scope.spawn(*process.words)
+
+    return end
+
+
+def fail(network: Network, connections: list[Connection]) -> End:
+    network.fail(connections)
+    return partial(network.fail, [])
 
 
 def flap(network: Network, connections: list[Connection]) -> None:
@@ -144,17 +180,15 @@ def flap(network: Network, connections: list[Connection]) -> None:
     network.scope.callback(done.set)
 
 
-def observe(
-    args: Namespace, load: Load, fault: str, turn: int, begin: Callable[[], None]
-) -> tuple[float, int]:
-    """Begins the fault after a warm-up. Returns the seconds and the errors."""
+def observe(args: Namespace, load: Load, fault: str, turn: int, begin: Callable[[], End]) -> Result:
+    """Begins the fault after a warm-up, and ends it once the store has healed."""
     # Periodic timers must not always be in the same phase at the fault.
     period_s = FLAP_DOWN_S + FLAP_UP_S if fault == "flapping-master" else 1
     sleep(WARM_UP_S + turn * 0.13 % 1 * period_s)
     healed_rate, began = HEALED_SHARE * load.rate(2 * WINDOW_S), time.monotonic()
     if healed_rate == 0:
         raise BenchError(f"no write succeeds before the fault {fault}: lower --jobs")
-    begin()
+    end = begin()
     sleep(ROUTED_WATCH_S if fault in ROUTED_FAULTS else 2 * WINDOW_S)
     left_s = began + args.seconds - time.monotonic()
     is_back = seconds_until(lambda: load.rate(WINDOW_S) >= healed_rate, left_s, 0.05) is not None
@@ -163,10 +197,15 @@ def observe(
     if not is_back and load.longest_gap(time.monotonic() - WINDOW_S) >= WINDOW_S:
         # The last gap has not ended.
         seconds = float(args.seconds)
-    return seconds, sum(at > began for at in load.errors)
+    errors = sum(at > began for at in load.errors)
+    if not isinstance(load.store, Catena):
+        return Result(seconds, errors)
+    end()
+    whole_s = seconds_until(load.store.is_healthy, WHOLE_MAX_S, 0.05)
+    return Result(seconds, errors, WHOLE_MAX_S if whole_s is None else whole_s)
 
 
-def on_loopback(args: Namespace, store: Catena | Etcd, fault: str, turn: int) -> tuple[float, int]:
+def on_loopback(args: Namespace, store: Catena | Etcd, fault: str, turn: int) -> Result:
     hosts = [Host(store, number) for number in (1, 2, 3)]
     store.start_hosts(hosts)
     victim = store.choose_victim(hosts, "host" in fault, turn)
@@ -174,7 +213,7 @@ def on_loopback(args: Namespace, store: Catena | Etcd, fault: str, turn: int) ->
     return observe(args, load, fault, turn, partial(inject, store, fault, victim))
 
 
-def fail_links(args: Namespace, store: Catena | Etcd, fault: str, turn: int) -> tuple[float, int]:
+def fail_links(args: Namespace, store: Catena | Etcd, fault: str, turn: int) -> Result:
     network, shards = Network(store), 1
     hosts = [RoutedHost(network, number) for number in (1, 2, 3)]
     if fault == "zone" and isinstance(store, Catena):
@@ -186,11 +225,11 @@ def fail_links(args: Namespace, store: Catena | Etcd, fault: str, turn: int) -> 
     case = link_faults.case(fault, turn)
     hit = link_faults.victims(fault, case, store.arrange(hosts, case.leader))
     others = [host for host in hosts if host not in hit]
-    begin = partial(network.fail, link_faults.connections(fault, hit, others))
+    begin = partial(fail, network, link_faults.connections(fault, hit, others))
     return observe(args, Load(store, others, shards), fault, turn, begin)
 
 
-def impair_masters(args: Namespace, store: Catena, fault: str, turn: int) -> tuple[float, int]:
+def impair_masters(args: Namespace, store: Catena, fault: str, turn: int) -> Result:
     network = Network(store)
     hosts = [RoutedHost(network, number) for number in (1, 2, 3)]
     store.start_hosts(hosts)
@@ -203,10 +242,10 @@ def impair_masters(args: Namespace, store: Catena, fault: str, turn: int) -> tup
         pairs = [pair for pair in itertools.permutations(hosts, 2) if follower in pair]
         flap(network, [(a.ip, b.master) for a, b in pairs])
     load = Load(store, [host for host in hosts if host is not victim])
-    return observe(args, load, fault, turn, victim.processes[-1].kill)
+    return observe(args, load, fault, turn, partial(inject, store, "kill", victim))
 
 
-def lose_large_zone(args: Namespace) -> tuple[float, None]:
+def lose_large_zone(args: Namespace) -> Result:
     with Cluster(args.simulator or args.binary) as cluster:
         size = {"nodes": 300, "shards": 3000, "seconds": 2 * WARM_UP_S}
         scale = cluster.start("jepsen", "scale", binary=args.binary, lose_zone=args.seconds, **size)
@@ -216,13 +255,12 @@ def lose_large_zone(args: Namespace) -> tuple[float, None]:
         scale.succeeds()
         for line in map(json.loads, scale.out.read_text().splitlines()):
             if line.get("part") == "zone":
-                return line["seconds"], None
+                return Result(line["seconds"])
         raise scale.error("failed; if it is older than 0.5, pass --simulator")
 
 
-def measure(args: Namespace, name: str, fault: str, turn: int) -> tuple[float, int | None]:
-    """Returns the seconds of one round, and the errors of its clients if it has any."""
-    result: tuple[float, int | None]
+def measure(args: Namespace, name: str, fault: str, turn: int) -> Result:
+    """Runs one round."""
     if fault == "large-zone":
         result = lose_large_zone(args)
     elif fault in MASTER_FAULTS:
@@ -233,14 +271,14 @@ def measure(args: Namespace, name: str, fault: str, turn: int) -> tuple[float, i
         with store:
             one_round = fail_links if fault in link_faults.CASES else on_loopback
             result = one_round(args, store, fault, turn)
-    seconds = min(result[0], float(args.seconds))
+    seconds = min(result.seconds, float(args.seconds))
     case = (
         f" ({link_faults.case(fault, turn)})"
         if fault in link_faults.CASES.keys() - {"zone"}
         else ""
     )
     note(f"{name}, {fault}, round {turn + 1}{case}: {seconds:.2f} s")
-    return seconds, result[1]
+    return result._replace(seconds=seconds)
 
 
 def run(args: Namespace) -> Rows:
@@ -255,7 +293,8 @@ def run(args: Namespace) -> Rows:
         # The masters' CPU time is part of the result of `large-zone`.
         with ThreadPoolExecutor(1 if fault == "large-zone" else args.jobs) as pool:
             results = pool.map(partial(measure, args, name, fault), range(args.rounds))
-            times, errors = zip(*results, strict=True)
+            times, errors, whole = zip(*results, strict=True)
         row = {"fault": fault, "store": name, "seconds": spread(times)}
+        row["whole"] = None if None in whole else spread(whole)
         error_count = None if None in errors else sum(errors)
         yield row | {"healed": max(times) < args.seconds, "errors": error_count}
