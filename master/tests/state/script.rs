@@ -232,6 +232,10 @@ impl Script {
             "level" => Change::RaiseLevel {
                 level: Level::new(number(first)? as u32),
             },
+            "min-copies" => Change::SetMinCopies {
+                shard: option(words, "shard")?.map(ShardId::new),
+                min_copies: number(first)? as usize,
+            },
             "access" => access::change(words)?,
             "stop-waiting" => Change::StopWaiting,
             "thaw" => Change::Thaw {
