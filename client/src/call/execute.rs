@@ -30,6 +30,7 @@ use crate::limits::{
 use crate::node::Node;
 use crate::pipe::Request;
 use crate::plan::retry::{AttemptError, Kind};
+use crate::plan::session::NoRequestId;
 use crate::routing::topology::{ChainHandle, Topology};
 use crate::session::RequestIdGuard;
 use crate::{Cause, Error};
@@ -167,6 +168,8 @@ impl ClientContext {
         let mut request_id: Option<RequestIdGuard> = None;
         // The rows that a batch reads may not fit in a pipe frame.
         let reads = batch_of(command).is_some_and(|batch| !batch.reads.is_empty());
+        let is_read_only = batch_of(command)
+            .is_some_and(|batch| batch.changes.is_empty() && batch.otherwise.is_empty());
         let mut unary = reads || weight > PIPE_REQUEST_BYTES_MAX;
         let follows = self.topology.unpositioned_count();
         let mut waiting = None;
@@ -180,14 +183,16 @@ impl ClientContext {
             };
             let mut now = op.now();
             if kind == Kind::Session && request_id.is_none() {
-                request_id = Some(match chain.sessions.try_acquire() {
-                    Ok(request_id) => request_id,
+                request_id = match chain.sessions.try_acquire() {
+                    Ok(request_id) => Some(request_id),
+                    // It is safe to repeat, and a chain below its floor would open no session.
+                    Err(NoRequestId::NoSession) if is_read_only => None,
                     Err(_) => {
                         let request_id = Box::pin(self.request_id(&op, chain)).await?;
                         now = Instant::now();
-                        request_id
+                        Some(request_id)
                     }
-                });
+                };
             } else if (request_id.as_ref()).is_some_and(|id| !id.is_from(&chain.sessions)) {
                 Box::pin(self.wait_for_new_shard(&op, chain)).await;
                 now = Instant::now();

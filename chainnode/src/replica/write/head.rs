@@ -166,7 +166,11 @@ impl Replica {
         {
             return Ok(None);
         }
-        self.floor_refusal().map_or(Ok(()), Err)?;
+        if let Some(refusal) = self.floor_refusal() {
+            let reply = self.read_without_record(now, batch.at, &request)?;
+            out.replies.push(reply.ok_or(refusal)?);
+            return Ok(None);
+        }
         if arrival == Arrival::New && self.needs_queue_or_coordinator(&request.command) {
             self.queue_or_coordinate(now, batch, Submission { request, caller }, out)?;
             return Ok(None);

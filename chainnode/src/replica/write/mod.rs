@@ -12,4 +12,5 @@ pub(super) mod refusal;
 pub(super) mod restore;
 pub(super) mod shortage;
 pub(super) mod stamps;
+mod unlogged;
 pub(super) mod waiters;
