@@ -512,3 +512,38 @@ fn every_copy_that_succeeds_during_drains_splits_merges_and_store_faults_matches
         );
     }
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_disk_that_is_lost_after_an_outage_costs_no_write_and_would_without_the_floor() {
+    disk_loss("outage-then-disk", "no-floor", "not linearizable");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_rolling_replacement_keeps_two_copies_and_would_not_without_the_gate() {
+    disk_loss("rolling-replace", "no-gate", "may stop, but");
+}
+
+/// Runs a fault that destroys disks, and then again with a mutant, which must have `violation`.
+fn disk_loss(fault: &str, mutant: &str, violation: &str) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let history = dir.path().join("history.jsonl").display().to_string();
+    let size = "--seconds 24 --nodes 4";
+    let flags = format!("--seed 1 --faults {fault} --workload register,counter --history");
+    let flags = Vec::from_iter(flags.split(' ').chain([&*history]));
+    let (_, summary) = live_with(size, &flags);
+    assert!(summary["faults"][fault].as_u64() > Some(0), "{summary:#}");
+    if require::skips_long_check() {
+        return;
+    }
+    let ended = harness::catena()
+        .args(format!("jepsen live {size} --masters 1 --clients 3").split(' '))
+        .args(flags)
+        .env("CATENA_TESTING_LIVE_MUTANT", mutant)
+        .output()
+        .expect("the process is running");
+    let stdout = String::from_utf8_lossy(&ended.stdout);
+    assert_eq!(ended.status.code(), Some(1), "{stdout}");
+    assert!(stdout.contains(violation), "{stdout}");
+}

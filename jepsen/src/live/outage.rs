@@ -60,7 +60,9 @@ impl Outage {
                 | Kind::HostStop
                 | Kind::HostDiskHangs
                 | Kind::MasterDiskHangs
-                | Kind::MasterDiskSlow,
+                | Kind::MasterDiskSlow
+                | Kind::OutageThenDisk
+                | Kind::RollingReplace,
             ) => Some("there are no masters"),
             (Self::Masters, Kind::Emptied | Kind::OldDisk | Kind::BitFlip | Kind::DiskLies) => {
                 Some("a node that lost its data cannot rejoin a chain without masters")

@@ -163,6 +163,14 @@ impl ChainHealth {
         chains.any(|chain| chain.members.contains(&node))
     }
 
+    /// Describes a chain of `node` that has fewer than two other members, if there is one.
+    pub(super) fn lacks_members_without(&self, node: u64) -> Option<String> {
+        let mut chains = self.chains.iter();
+        let short =
+            chains.find(|chain| chain.members.contains(&node) && chain.members.len() < REPLICAS);
+        short.map(|chain| format!("shard {} has only {:?}", chain.shard, chain.members))
+    }
+
     /// Returns the reason why the data of `node` must not be destroyed now: a chain has fewer than
     /// two other in-sync members. Two are required because one may be in the process of being
     /// removed.

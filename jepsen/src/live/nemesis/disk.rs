@@ -200,3 +200,10 @@ async fn check_loss_is_safe(context: &FaultContext<'_>, victim: Member) -> Resul
         None => Ok(()),
     }
 }
+
+/// Empties the data directory of a stopped process.
+pub(super) async fn empty(context: &FaultContext<'_>, victim: Member) -> Result<(), String> {
+    let dir = context.dirs.get(&victim).cloned();
+    let dir = dir.ok_or("the victim's data directory is unknown")?;
+    run_blocking(move || corruption::empty(&dir)).await
+}

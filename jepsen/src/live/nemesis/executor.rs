@@ -14,10 +14,11 @@ use catena_proto::ids::ClusterId;
 use catena_proto::wire;
 use catena_proto::wire::change_chain_request::Change;
 use futures::future::join_all;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
 use super::chain_health::ChainHealth;
+use super::disk_loss::{self, Outcome};
 use super::heal_bound::{Activity, HealCheck};
 use super::merge::Merge;
 use super::{Fault, Kind, Planned, disk, split};
@@ -30,7 +31,7 @@ pub(in crate::live) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const MASTERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that the cluster has to recover on its own. It is generous because the machine may be busy;
 /// only a stuck cluster uses all of it.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between polls of the cluster.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -86,11 +87,12 @@ pub async fn execute(
 ) {
     let (stop_sender, stopping) = watch::channel(false);
     let (began, on_event) = (Instant::now(), &on_event);
-    let activity = &Activity::default();
+    let (activity, disk_loss) = (&Activity::default(), &Mutex::new(()));
     let all = planned.iter().enumerate().map(|(number, planned)| {
         let run = Execution {
             context,
             activity,
+            disk_loss,
             fault: &planned.fault,
             stopping: stopping.clone(),
             number,
@@ -141,6 +143,7 @@ enum Active {
 struct Execution<'a, T> {
     context: &'a FaultContext<'a>,
     activity: &'a Activity,
+    disk_loss: &'a Mutex<()>,
     fault: &'a Fault,
     stopping: watch::Receiver<bool>,
     /// The fault's index in the schedule, and its description.
@@ -164,6 +167,11 @@ impl<T: Fn(FaultEvent)> Execution<'_, T> {
         if *self.stopping.borrow() {
             return;
         }
+        // These faults take as long as the cluster needs, and two at once would destroy two disks.
+        let _alone = match self.fault.kind {
+            kind if kind.is_on_request() => Some(self.disk_loss.lock().await),
+            _ => None,
+        };
         let _active = self.activity.begin(self.fault.kind);
         let check = HealCheck::prepare(self.context.lab, self.activity, self.fault, lasts).await;
         if let Some(required) = check.as_ref().and_then(HealCheck::requirement) {
@@ -250,6 +258,7 @@ impl<T: Fn(FaultEvent)> Execution<'_, T> {
                 disk::impair_all(self.context, self.fault)?;
             }
             Kind::RollingRestart => self.restart_each(until).await,
+            Kind::OutageThenDisk | Kind::RollingReplace => Box::pin(self.lose_disks()).await?,
             Kind::Churn => return self.remove().await.map(Active::Removed),
             Kind::StoreGone => return self.move_store().map(Active::StoreMoved),
             Kind::Partition
@@ -301,6 +310,20 @@ impl<T: Fn(FaultEvent)> Execution<'_, T> {
             _ => {}
         }
         start(testbed, victims).await
+    }
+
+    async fn lose_disks(&self) -> Result<(), String> {
+        let is_stopping = || *self.stopping.borrow();
+        let outcome = match self.fault.kind {
+            Kind::OutageThenDisk => {
+                disk_loss::after_outage(self.context, self.fault, is_stopping).await?
+            }
+            _ => disk_loss::replace_each(self.context, self.fault, is_stopping).await?,
+        };
+        if let Outcome::Finding(finding) = outcome {
+            self.report(Phase::Finding(finding));
+        }
+        Ok(())
     }
 
     fn set_clocks(&self, ahead_s: i64) -> Result<(), String> {

@@ -79,7 +79,12 @@ impl Fault {
             Kind::Kill | Kind::Stop | Kind::Clock => fault.victims.push(victim),
             Kind::MastersDead => fault.victims.extend(topology.masters()),
             Kind::PowerCut => fault.victims = topology.members(),
-            Kind::RollingRestart => {
+            // Its victims are chosen among the members of a chain, when it begins.
+            Kind::OutageThenDisk => fault
+                .victims
+                .extend(master.map(|_| topology.members()).into_iter().flatten()),
+            Kind::RollingReplace if master.is_none() => {}
+            Kind::RollingRestart | Kind::RollingReplace => {
                 let mut nodes = topology.nodes.clone();
                 while !nodes.is_empty() {
                     let next = nodes.swap_remove(rng.index(nodes.len()));

@@ -90,6 +90,8 @@ kinds! {
     MergeKill "merge-kill" Nothing "two shards are merged, and a node or all masters are killed meanwhile"
     MergeStop "merge-stop" Nothing "two shards are merged, and a node is paused meanwhile"
     MergePartition "merge-partition" Hosts "two shards are merged, and a node is partitioned meanwhile"
+    OutageThenDisk "outage-then-disk" Nothing "all members of a chain but one are away, and that one then loses its disk (not in `all`)"
+    RollingReplace "rolling-replace" Nothing "each node in turn gets an empty disk, as soon as it may stop (not in `all`)"
 }
 
 impl Kind {
@@ -100,6 +102,14 @@ impl Kind {
         Self::MergeStop,
         Self::MergePartition,
     ];
+
+    /// Returns true if a run has the fault only when it is named. Such a fault uses up all that the
+    /// cluster tolerates, for longer than a schedule can foresee.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_on_request(self) -> bool {
+        matches!(self, Self::OutageThenDisk | Self::RollingReplace)
+    }
 
     /// Returns true if the fault adds a shard.
     pub(super) const fn is_split(self) -> bool {

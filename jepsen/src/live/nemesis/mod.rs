@@ -15,6 +15,7 @@
 
 mod chain_health;
 mod disk;
+mod disk_loss;
 mod executor;
 mod fault;
 mod heal_bound;

@@ -87,7 +87,8 @@ impl Planned {
 const fn lasts_ms(kind: Kind) -> (u64, u64) {
     match kind {
         // Long enough to restart every node and wait for each.
-        Kind::RollingRestart => (15_000, 30_000),
+        Kind::RollingRestart | Kind::RollingReplace => (15_000, 30_000),
+        Kind::OutageThenDisk => (12_000, 16_000),
         Kind::MastersDead => (5_000, 20_000),
         // Longer than the time within which the chains must heal.
         Kind::HostStop | Kind::HostDiskHangs | Kind::Pattern => (6_500, 9_000),
@@ -202,12 +203,14 @@ mod tests {
 
     #[test]
     fn every_fault_ends_in_time_and_every_kind_is_scheduled() {
-        for seed in 0..200 {
-            let planned = plan(seed, Kind::ALL, &topology(), 2 * MINUTES);
+        let (named, usual): (Vec<Kind>, _) =
+            Kind::ALL.iter().partition(|kind| kind.is_on_request());
+        for (seed, kinds) in (0..200).flat_map(|seed| [(seed, &named), (seed, &usual)]) {
+            let planned = plan(seed, kinds, &topology(), 2 * MINUTES);
             for one in &planned {
                 assert!(one.at >= QUIET_START && one.end() + RECOVERY <= 2 * MINUTES);
             }
-            for kind in Kind::ALL {
+            for kind in kinds {
                 let is_scheduled = planned.iter().any(|one| one.fault.kind == *kind);
                 assert!(is_scheduled, "seed {seed}: {kind} was never scheduled");
             }
@@ -222,7 +225,7 @@ mod tests {
                 !matches!(
                     one.fault.kind,
                     Kind::PowerCut | Kind::RollingRestart | Kind::Pattern
-                )
+                ) && !one.fault.kind.is_on_request()
             };
             // The number of impaired members peaks at the start of some fault.
             for moment in &planned {

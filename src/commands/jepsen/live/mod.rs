@@ -55,6 +55,7 @@ Examples:
   catena jepsen live --faults kill,partition --workload register,counter --history h.jsonl
   catena jepsen check --model catena h.jsonl             # check that history again
   catena jepsen live --faults pattern --nodes 6 --zoned  # failed links, ports and zones
+  catena jepsen live --faults outage-then-disk,rolling-replace --workload register,append
   catena jepsen live --hours 10 --report night.html
   catena jepsen live --seed 7 --dir run7                 # repeat seed 7; keep data and logs
   catena jepsen live --without masters,store --faults kill,power-cut,rolling-restart
@@ -212,9 +213,16 @@ pub(super) fn executable(path: &str) -> Result<String, String> {
 #[derive(Clone, Debug)]
 struct FaultKinds(Vec<Kind>);
 
+impl FaultKinds {
+    fn all() -> Self {
+        let kinds = Kind::ALL.iter().copied();
+        Self(kinds.filter(|kind| !kind.is_on_request()).collect())
+    }
+}
+
 fn kinds(list: &str) -> Result<FaultKinds, String> {
     match list {
-        "all" => Ok(FaultKinds(Kind::ALL.to_vec())),
+        "all" => Ok(FaultKinds::all()),
         "none" => Ok(FaultKinds(Vec::new())),
         list => list
             .split(',')
@@ -407,7 +415,8 @@ fn available_faults(args: &LiveArgs, sandbox: &Sandbox) -> Result<Vec<Kind>, Fai
     }
     let mut available_faults = Vec::new();
     let mut last = None;
-    for kind in args.faults.as_ref().map_or(Kind::ALL, |kinds| &kinds.0) {
+    let selected = args.faults.clone().unwrap_or_else(FaultKinds::all);
+    for kind in &selected.0 {
         let ruled_out = args
             .without
             .iter()
