@@ -2,6 +2,7 @@
 
 mod bootstrap;
 mod control_loop;
+mod floor;
 mod healing;
 mod master_membership;
 mod masters;
