@@ -370,6 +370,16 @@ pub const SCHEDULES: &[Schedule] = &[
     ),
     schedule!(Master(MasterMutant::LeftNotFrozen), "left-not-frozen", "J1"),
     schedule!(
+        Master(MasterMutant::ReturnerWaits),
+        "returner-waits",
+        "the masters restore"
+    ),
+    schedule!(
+        Master(MasterMutant::FloorIgnored),
+        "floor-ignored",
+        "floor: no voluntary step"
+    ),
+    schedule!(
         Control(ControlMutant::OlderIncarnationCounts),
         "older-incarnation-counts",
         "M2"

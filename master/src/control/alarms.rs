@@ -8,6 +8,7 @@ use std::fmt;
 use catena_proto::ids::{NodeId, ShardId};
 
 use super::limits::{ALARM_CHANGES_MAX, ALARM_DURATION_MIN, FULL_WINDOW};
+use super::membership::shortage::Shortage;
 use crate::state::ledger::wall_distance;
 use crate::state::{Change, Controller, Event, MasterState, WallMs};
 
@@ -77,6 +78,8 @@ pub(crate) enum Subject {
     Port(NodeId),
     Shard(ShardId),
     Replica(ShardId, NodeId),
+    /// A shortage of one chain, or of all chains that have no alarm of their own for it.
+    Shortage(Shortage, Option<ShardId>),
 }
 
 impl fmt::Display for Subject {
@@ -90,6 +93,8 @@ impl fmt::Display for Subject {
             Self::Port(node) => write!(f, "port of node {node}"),
             Self::Shard(shard) => write!(f, "shard {shard}"),
             Self::Replica(shard, node) => write!(f, "shard {shard} node {node}"),
+            Self::Shortage(kind, Some(shard)) => write!(f, "{} of shard {shard}", kind.topic()),
+            Self::Shortage(kind, None) => write!(f, "{} of other shards", kind.topic()),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::time::Mono;
 
-use super::membership::admission::budget::TransferBudget;
+use super::membership::admission::budget::{Lane, TransferBudget};
 use super::membership::admission::candidates::{choose, describe_no_candidate};
 use super::observe::{DiscrepancyAges, Observed};
 use super::reconcile::compare;
@@ -52,12 +52,12 @@ pub fn forecast(
         let follows = round.config.learners_of(chain.shard).first();
         let joins = match follows {
             Some(learner) => Some(learner.node),
-            None => choose(&round, chain, record, &budget, true).map(|(node, _)| node),
+            None => choose(&round, chain, record, &budget).map(|(node, _)| node),
         };
         if before.len() > desired.replicas_wanted() {
             after.retain(|member| *member != node);
         } else if let Some(joins) = joins {
-            budget.add(chain.shard, joins);
+            budget.add(chain.shard, joins, Lane::Move);
             after.retain(|member| *member != node);
             after.push(joins);
         } else {

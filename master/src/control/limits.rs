@@ -55,15 +55,39 @@ pub const FLAP_WINDOW: Duration = ledger::FAILURES_FORGOTTEN_AFTER;
 pub const FLAPS_MIN: u32 = ledger::PENALIZED_FROM;
 /// The first wait of a penalized node, from its last failure. It doubles with each further one.
 pub const FLAP_WAIT_FIRST: Duration = ledger::WAIT_FIRST;
-/// The longest time for which a chain with a single copy keeps out the node that has just failed it.
-/// A second copy is worth an occasional pause.
+/// The longest time for which a chain with a single copy keeps out the node that has just failed it,
+/// even if that node is never sound for long. A second copy is worth an occasional pause.
 pub const FLAP_WAIT_MAX: Duration = Duration::from_secs(160);
+/// The shortest time for which an evicted node must be sound before it joins a chain that has no
+/// other candidate. With its catch-up, a repaired node is then a member within a minute.
+pub(crate) const SOUND_TIME_MIN: Duration = Duration::from_secs(45);
+/// The ratio of that time to the time for which the node's last fault lasted before its removal. A
+/// node that fails after every return then holds up its chains for about 5% of the time.
+pub(crate) const SOUND_PER_FAULT_TIME: u32 = 20;
+/// The longest such time. A fault that lasted longer was kept by a budget or by a pause.
+pub(crate) const SOUND_TIME_MAX: Duration = Duration::from_secs(5 * 60);
+/// The time within which a link's second failure makes it unreliable.
+pub(crate) const LINK_FAILURE_REMEMBERED: Duration = Duration::from_secs(10 * 60);
+/// The time after its last failure for which placement avoids an unreliable link. Nodes that share
+/// no chain do not watch their link, so using it again is the only test.
+pub(crate) const UNRELIABLE_LINK_REMEMBERED: Duration = Duration::from_secs(4 * 60 * 60);
+/// The time after its last failure within which a chain changes to leave an unreliable link. It
+/// outlasts [`SOUND_TIME_MIN`], for which one end may be kept out.
+pub(crate) const LINK_LEFT_WITHIN: Duration = Duration::from_secs(2 * 60);
+/// The maximum number of links whose failures a leader remembers. More fail only with the network.
+pub(crate) const LINKS_REMEMBERED_MAX: usize = 4_096;
+/// The time after which a short chain raises an alarm unless a refill progresses. A new leader counts
+/// again, and the alarm is still raised within about a minute.
+pub(crate) const SHORT_ALARM_AFTER: Duration = Duration::from_secs(30);
+/// The number of chains that get their own alarm for the same shortage of copies. A failed node can
+/// shorten thousands, whose alarms would fill the event log.
+pub(crate) const SHORTAGE_ALARMS_MAX: usize = 8;
 /// The time that a chain waits for a lost member before it starts a state transfer to a spare. A
 /// restart takes less, and the member's log is nearly current. A chain with only one in-sync member
 /// does not wait.
 pub const SPARE_AFTER: Duration = Duration::from_secs(10);
 /// The time after which an unreachable learner is dropped. Until then its source must retain log
-/// records, and no other learner can join the chain.
+/// records, and no spare takes its position unless the chain is in danger.
 pub const LEARNER_GONE_AFTER: Duration = Duration::from_secs(10);
 /// The time after which a learner is replaced that does not report, or has no link to the tail. A
 /// link reconnects several times within it.
@@ -82,8 +106,8 @@ pub const LEARNER_LAG_TIME_MAX: Duration = Duration::from_secs(1);
 /// The maximum number of chains in which one node is a learner, so that state transfers do not
 /// overload it.
 pub const LEARNERS_PER_NODE_MAX: usize = 16;
-/// The limit on concurrent state transfers in a small cluster. Most catch up from a log and finish
-/// quickly. In a larger cluster the limit is the number of nodes.
+/// The limit on concurrent state transfers of one kind in a small cluster. In a larger cluster the
+/// limit is the number of nodes.
 pub const TRANSFERS_MIN: usize = 16;
 /// Moves may use one in this many of the concurrent state transfers. The rest are reserved for
 /// repairs.

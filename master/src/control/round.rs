@@ -13,6 +13,7 @@ use catena_proto::time::Mono;
 use super::alarms::{Alarms, LoggedAlarms};
 use super::discrepancy::Discrepancy;
 use super::limits::{FULL_TIMES_MAX, NEW_LEADER_GRACE, PUSH_RETRY_AFTER};
+use super::observe::gaps::Gap;
 use super::observe::node_state::NodeState;
 use super::observe::probes::Port;
 use super::observe::reachability::Reachability;
@@ -180,9 +181,7 @@ impl<'a> Round<'a> {
 
     /// Returns true while this leader is new, and some nodes have yet to find it.
     pub(super) fn awaits_nodes(&self) -> bool {
-        let mut registered = self.config.nodes.keys();
-        self.observed.time_in_term(self.now) < NEW_LEADER_GRACE
-            && registered.any(|node| self.observed.node(*node).is_none())
+        self.observed.awaits_nodes(self.config, self.now)
     }
 
     /// Returns true if most nodes in service do not report to this leader.
@@ -198,6 +197,17 @@ impl<'a> Round<'a> {
             members.len() >= self.desired.replicas_wanted()
                 && members.all(|member| record.in_sync().contains(&member.node))
         })
+    }
+
+    /// Returns true if the chain is below its floor, or has fallen to a single copy.
+    pub(super) fn is_endangered(&self, chain: &ChainConfig, record: &ShardRecord) -> bool {
+        self.config.floors.is_below(chain)
+            || record.in_sync().len() < self.desired.replicas_wanted().min(2)
+    }
+
+    /// Returns the data that `node` lacks to be in sync in `chain`.
+    pub(super) fn gap(&self, chain: &ChainConfig, node: NodeId) -> Gap {
+        Gap::of(self.config, self.observed, chain, node)
     }
 
     pub(super) fn is_changed(&self, shard: ShardId) -> bool {

@@ -301,7 +301,7 @@ impl Leader {
             found.retain(|one| (one.lagging_node()).is_none_or(|node| !waiting.contains(&node)));
         }
         self.ages.record_observed(&found, &self.observed, now);
-        (self.observed).record_states(state, &found, (now, input.wall));
+        (self.observed).record_states(state, (&found, &self.ages), (now, input.wall));
         (self.observed).record_scaling(state, &found, (now, input.wall));
         // An outdated state leads to no commands, pushes or deletions.
         let is_current = matches!(rollback, Verdict::Current);

@@ -11,6 +11,7 @@
 //!   - [`chains`], [`shard`]: the commands and the record of one shard;
 //!   - [`reconfigure`]: the rules for a chain's next config;
 //!   - [`placement`]: drains, moves and chain orders;
+//!   - `voluntary`: the rule that those keep a chain's floor;
 //!   - `split`, [`keep_together`]: shard splits, and the key prefixes that they do not divide;
 //!   - `floor`: the number of copies that a write needs;
 //!   - `merge`, `retired`: shard merges, and the shards that they have ended;
@@ -60,6 +61,7 @@ pub(crate) use self::shards::retired::first_key;
 pub use self::shards::scaling::{SCALING, ScalingChange, ScalingPolicy};
 pub use self::shards::shard::ShardRecord;
 pub use self::shards::split::PendingSplit;
+pub(crate) use self::shards::voluntary::TooFewCopies;
 pub use self::shards::{chains, keep_together, placement, reconfigure, shard};
 pub use command::{
     Applied, ChainStep, Change, Command, Controller, Evidence, Refused, Removal, WallMs,

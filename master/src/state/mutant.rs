@@ -58,5 +58,9 @@ catena_proto::named! {
         LeftNotFrozen = "left-not-frozen",
         /// F4: each half of a split that fell below its floor discloses once it has its own copies.
         HalvesDiscloseAlone = "halves-disclose-alone",
+        /// A member that returns with its log waits until the chain's learner has joined.
+        ReturnerWaits = "returner-waits",
+        /// A voluntary step, such as a reordering, may take a chain below its floor.
+        FloorIgnored = "floor-ignored",
     }
 }

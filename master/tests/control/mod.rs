@@ -6,10 +6,13 @@
 #![allow(clippy::disallowed_methods, reason = "a test reads its files")]
 
 mod automatic_merges;
+mod copy_rules;
+mod flapping_links;
 mod growth;
 mod node;
 mod outbox;
 mod properties;
+mod refill;
 mod restore;
 mod restore_merges;
 mod restore_splits;

@@ -16,7 +16,7 @@ use crate::control::rules::Rules;
 use crate::control::world::{PushBehavior, Space, World};
 
 #[derive(Clone, Debug)]
-enum Fault {
+pub(super) enum Fault {
     Kill(u64),
     Start(u64, bool),
     Leave(u64),
@@ -41,7 +41,7 @@ enum Fault {
     Run(u64),
 }
 
-fn fault(nodes: u64) -> impl Strategy<Value = Fault> {
+pub(super) fn fault(nodes: u64) -> impl Strategy<Value = Fault> {
     let n = || 1..=nodes;
     let behavior = prop_oneof![
         3 => Just(PushBehavior::Good),
@@ -76,7 +76,7 @@ fn fault(nodes: u64) -> impl Strategy<Value = Fault> {
     ]
 }
 
-fn inject(world: &mut World, fault: &Fault) {
+pub(super) fn inject(world: &mut World, fault: &Fault) {
     let id = |n: &u64| NodeId::new(*n);
     match fault {
         Fault::Kill(n) => world.kill(id(n)),
@@ -123,7 +123,7 @@ fn set_desired_state(world: &mut World, node: NodeId, wish: DesiredNodeState) {
     world.propose(Change::WishNode { node, wish });
 }
 
-fn heal(world: &mut World) {
+pub(super) fn heal(world: &mut World) {
     for id in world.ids() {
         // This ends a penalty too, which can last for hours.
         set_desired_state(world, id, DesiredNodeState::Return);

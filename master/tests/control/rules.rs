@@ -13,10 +13,13 @@ use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::report::{Deletion, RANGE_CEDED, ReplicaReport, Report};
 use catena_proto::time::Mono;
 
+use crate::control::copy_rules::{Transfers, assert_floor_kept};
+
 /// The checker's state between steps.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rules {
     exclusions: Vec<(WallMs, NodeId, ShardId)>,
+    transfers: Transfers,
 }
 
 impl Rules {
@@ -28,7 +31,10 @@ impl Rules {
         wall: WallMs,
         commands: &[Command],
     ) {
-        let mut copies = state.config().map_or(0, |c| c.learners.len());
+        self.transfers.check(state, observed, commands);
+        commands
+            .iter()
+            .for_each(|command| assert_floor_kept(state, observed, now, command));
         let mut reconfigured = BTreeSet::new();
         for command in commands
             .iter()
@@ -54,14 +60,9 @@ impl Rules {
                     || !state.is_paused(name),
                 "a paused loop proposes nothing of its own: {command:?}"
             );
-            if matches!(command.change, Change::DropLearner { .. }) {
-                copies -= 1;
-            }
-            if let Change::AddLearner { shard, node } = &command.change {
-                copies += 1;
+            if let Change::AddLearner { node, .. } = &command.change {
                 let seen = observed.node(*node);
                 assert!(seen.is_some_and(|s| !s.is_full()), "node {node} is full");
-                assert_transfer_budget(state, *shard, *node, copies);
             }
             let Change::ReconfigureChain {
                 shard,
@@ -182,7 +183,12 @@ fn is_down(observed: &Observed, now: Mono, sender: NodeId, receiver: NodeId) -> 
 }
 
 /// Returns true if the reports show no reason why `chain` could not commit.
-fn serves(state: &MasterState, observed: &Observed, now: Mono, chain: &ChainConfig) -> bool {
+pub(super) fn serves(
+    state: &MasterState,
+    observed: &Observed,
+    now: Mono,
+    chain: &ChainConfig,
+) -> bool {
     let nodes = &state.config().expect("created").nodes;
     chain.members.iter().all(|member| {
         let Some(report) = report(observed, now, member.node) else {
@@ -197,23 +203,6 @@ fn serves(state: &MasterState, observed: &Observed, now: Mono, chain: &ChainConf
                 .is_none_or(|health| health.disk_stall.is_zero())
             && !others.any(|other| is_down(observed, now, other.node, member.node))
     })
-}
-
-/// Repairs and moves share one transfer budget, most of which is reserved for repairs.
-fn assert_transfer_budget(state: &MasterState, shard: ShardId, node: NodeId, copies: usize) {
-    let config = state.config().expect("created");
-    let nodes = config.nodes.len();
-    let is_healed = config.chains[&shard].members.len() >= state.replicas_wanted();
-    let requested = state.shard(shard).expect("a record").wanted();
-    let most = if is_healed && !requested.contains(&node) {
-        limits::moves_max(nodes)
-    } else {
-        limits::transfers_max(nodes)
-    };
-    assert!(
-        copies <= most,
-        "{copies} concurrent transfers exceed the limit of {most}"
-    );
 }
 
 /// A move adds before it removes. Only a reordering shortens a chain, and only while all other

@@ -8,6 +8,7 @@
 //! | `kill N`, `leave N`, `start N [new-disk]` | crash, shut down gracefully, restart |
 //! | `damage N`, `stop N`, `cont N` | corrupt the logs; SIGSTOP; SIGCONT |
 //! | `cut A->B`, `heal A->B` | partition one direction of a link |
+//! | `flap A-B DOWN EVERY` | from now on, partition a link for DOWN seconds at this interval; 0 ends that |
 //! | `cut master N`, `heal master N` | partition a node, or `all`, from the master |
 //! | `port N closed`, `port N open` | make a node impossible to dial, or possible |
 //! | `probes fail` | keep the masters from dialing any node |
@@ -18,8 +19,9 @@
 //! | `disk N STATE` | set free space: `ok`, `low` or `full` |
 //! | `stalls N MS SECONDS` | stall the disk for MS at this interval |
 //! | `leader`, `touch`, `level newest` | change the leader; change a setting; raise the level |
-//! | `pause [CONTROLLER]`, `resume [CONTROLLER]` | operator commands, as are the next two rows |
+//! | `pause [CONTROLLER]`, `resume [CONTROLLER]` | operator commands, as are the next rows |
 //! | `want S N`, `unwant S N`, `move S FROM TO`, `order S N…` | change a chain |
+//! | `remove S N`, `min-copies N [S]` | remove a member; set the floor of all chains, or of one |
 //! | `drain N`, `decommission N`, `undrain N`, `forget N` | change a node |
 //! | `split S KEY`, `cede S N`, `recover S N` | split a shard; make a member cede; recover |
 //! | `merge LEFT RIGHT`, `withdraw S` | request a merge; withdraw the request |
@@ -136,6 +138,20 @@ fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
             world.cut(from, to, *verb == "cut");
         }
         ["port", n, how @ ("closed" | "open")] => world.close_port(node(n)?, *how == "closed"),
+        ["flap", l, down, every] => {
+            let (a, b) = l.split_once('-').ok_or("a link is A-B")?;
+            let times = (number(down)? * 1_000, number(every)? * 1_000);
+            world.flap(node(a)?, node(b)?, times);
+            world.flap(node(b)?, node(a)?, times);
+        }
+        ["remove", s, n] => world.remove(ShardId::new(number(s)?), node(n)?),
+        ["min-copies", copies, rest @ ..] => world.propose(Change::SetMinCopies {
+            shard: rest
+                .first()
+                .map(|s| number(s).map(ShardId::new))
+                .transpose()?,
+            min_copies: number(copies)? as usize,
+        }),
         ["probes", "fail"] => world.are_probes_blocked = true,
         ["ignore", n] => world.behavior(node(n)?, PushBehavior::Ignores),
         ["refuse", n] => world.behavior(node(n)?, PushBehavior::Refuses("test refusal".into())),

@@ -5,6 +5,7 @@ mod describe;
 mod load;
 mod merges;
 mod network;
+mod operator;
 mod slowness;
 mod splits;
 
@@ -61,6 +62,7 @@ pub(crate) struct World {
     leader: Leader,
     nodes: BTreeMap<NodeId, Node>,
     cuts: BTreeSet<(NodeId, NodeId)>,
+    flaps: BTreeMap<(NodeId, NodeId), network::Flap>,
     /// The nodes that nobody can dial.
     closed_ports: BTreeSet<NodeId>,
     pub(crate) are_probes_blocked: bool,
@@ -122,6 +124,7 @@ impl World {
             leader: Leader::new(Mono::ZERO, None),
             nodes: BTreeMap::new(),
             cuts: BTreeSet::new(),
+            flaps: BTreeMap::new(),
             closed_ports: BTreeSet::new(),
             are_probes_blocked: false,
             slow_logs: BTreeMap::new(),
@@ -350,7 +353,7 @@ impl World {
         Mono::from_millis(self.now)
     }
 
-    fn wall(&self) -> WallMs {
+    pub(crate) fn wall(&self) -> WallMs {
         let at = i64::try_from(WALL_START_MS + self.now).expect("a short scenario");
         WallMs(u64::try_from(at + self.wall_shift).expect("after 1970"))
     }

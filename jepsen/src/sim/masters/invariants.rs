@@ -48,8 +48,9 @@ pub(super) struct Invariants {
     known: BTreeMap<(ShardId, Epoch), BTreeSet<NodeId>>,
     /// The control loop's exclusions since each chain was last at full length and in sync.
     unhealed: Vec<(WallMs, NodeId, ShardId)>,
-    /// The chains, each with its epoch, from which an exclusion was proposed while they served.
-    serving: BTreeSet<(ShardId, Epoch)>,
+    /// The chains, each with its epoch, from which an exclusion was proposed while they served, and
+    /// their floors at that time.
+    serving: BTreeMap<(ShardId, Epoch), usize>,
     /// The nodes that the control loop excluded and that have not been appended since.
     out: BTreeSet<NodeId>,
     /// The newest config position and epochs that each disk has held.
@@ -107,14 +108,44 @@ fn check_append(world: &mut World, proposed: &Proposed<'_>) {
     }
 }
 
-/// Checks that a drained node joins no chain, and that placement leaves no chain short.
-fn check_placement(world: &mut World, after: &MasterState, command: &Command) {
+/// Checks that only a failure takes a chain below its floor.
+fn check_floor(world: &mut World, after: &MasterState, command: &Command, was_serving: bool) {
+    let Change::ReconfigureChain {
+        shard,
+        step: ChainStep::Remove(removals),
+        ..
+    } = &command.change
+    else {
+        return;
+    };
+    let loses_live_copy = |removal: &Removal| matches!(removal.evidence, Evidence::Lives { .. });
+    let is_voluntary = (command.by != Controller::Membership || was_serving)
+        && removals.iter().any(loses_live_copy);
+    let copies = after.shard(*shard).map_or(0, |r| r.in_sync().len());
+    let floor = after.config().map_or(1, |c| c.floors.min_copies_of(*shard));
+    if is_voluntary && copies < floor {
+        let what = format!("shard {shard} has {copies} copies: {}", command.cause);
+        let rule = "floor: no voluntary step goes below it";
+        world.oracle.report_violation(rule, what);
+    }
+}
+
+/// Checks that a drained node joins only a chain below its floor, and that placement leaves no chain
+/// short.
+fn check_placement(
+    world: &mut World,
+    before: Option<&ClusterConfig>,
+    after: &MasterState,
+    command: &Command,
+) {
+    let is_below = |shard| before.is_some_and(|c| c.floors.is_below(&c.chains[shard]));
     let joins = match &command.change {
         Change::ReconfigureChain {
+            shard,
             step: ChainStep::Append { node, .. },
             ..
         }
-        | Change::AddLearner { node, .. } => Some(*node),
+        | Change::AddLearner { shard, node } => (!is_below(shard)).then_some(*node),
         _ => None,
     };
     if let Some(node) = joins.filter(|node| after.is_draining(*node)) {
@@ -262,7 +293,8 @@ impl Invariants {
             return;
         };
         if serves(world, proposed, chain) {
-            self.serving.insert((shard, chain.epoch));
+            let floor = config.floors.min_copies_of(shard);
+            self.serving.insert((shard, chain.epoch), floor);
         }
         for removal in removals {
             let node = removal.node;
@@ -366,7 +398,19 @@ impl Invariants {
         {
             self.out.remove(node);
         }
-        check_placement(world, after, command);
+        check_placement(world, before, after, command);
+        // The floor may have been raised while an eviction was in flight.
+        let was_evicted = |(shard, _)| {
+            let epoch = before.and_then(|c| c.chains.get(&shard)).map(|c| c.epoch);
+            let floor = after.config().map(|c| c.floors.min_copies_of(shard));
+            epoch.is_some_and(|epoch| self.serving.get(&(shard, epoch)) == floor.as_ref())
+        };
+        check_floor(
+            world,
+            after,
+            command,
+            exclusions(command).is_some_and(was_evicted),
+        );
         if let Some((shard, removals)) = exclusions(command) {
             let chain = before.and_then(|c| c.chains.get(&shard));
             // C4: a chain that is being created has never served, so the budgets do not apply.
@@ -388,7 +432,7 @@ impl Invariants {
         (chain, removal): (&ChainConfig, &Removal),
     ) {
         let (shard, node) = (chain.shard, removal.node);
-        let was_serving = self.serving.contains(&(shard, chain.epoch));
+        let was_serving = self.serving.contains_key(&(shard, chain.epoch));
         let every = u64::try_from(EXCLUSION_INTERVAL.as_millis()).unwrap_or(u64::MAX);
         let soon = |at: &WallMs| command.at.0.abs_diff(at.0) < every;
         let other = self

@@ -23,6 +23,7 @@
 //! | `op thaw` | restored masters stop waiting for reports |
 //! | `op add N`, `op remove N` | an operator adds or removes a member |
 //! | `op recover N` | an operator recovers the chain from N, accepting the loss of what N lacks |
+//! | `op min-copies N [here]` | an operator sets the floor of all chains, or of the shard's |
 //! | `op drain N`, `op undrain N`, `op rest` | drains or undrains a node; pauses placement |
 //! | `op move F T`, `op order A,B,C` | replaces member F with node T; reorders the members |
 //! | `op split KEY` | an operator splits the shard |
@@ -122,6 +123,10 @@ impl Masters {
             ["op", "add", n] => {
                 let node = NodeId::new(n.parse().ok()?);
                 self.submit(world, Change::WantMember { shard, node });
+            }
+            ["op", "min-copies", copies, scope @ ..] if matches!(scope, [] | ["here"]) => {
+                let (shard, min_copies) = (scope.first().map(|_| shard), copies.parse().ok()?);
+                self.submit(world, Change::SetMinCopies { shard, min_copies });
             }
             ["op", "recover", n] => {
                 let node = NodeId::new(n.parse().ok()?);

@@ -10,6 +10,7 @@ use catena_proto::limits::{LEASE_MAX, VALUE_BYTES_MAX};
 use catena_proto::report::{RANGE_CEDED, ReplicaReport, ReplicaRole};
 use catena_proto::time::Mono;
 
+use super::admission::candidates::is_kept_out;
 use super::deletion;
 use crate::control::discrepancy::{Discrepancy, DropReason};
 use crate::control::limits::{
@@ -280,7 +281,7 @@ impl Comparison<'_> {
         let shard = chain.shard;
         let (members, wanted) = (
             self.desired.staying_count(chain, record),
-            self.desired.replicas_wanted(),
+            self.desired.length_wanted(chain, record),
         );
         if chain.phase == ChainPhase::Creating {
             return;
@@ -330,15 +331,15 @@ impl Comparison<'_> {
                 *to == node && !self.desired.is_move_obsolete(chain, record, *from)
             };
             let wanted = record.wanted().contains(&node) || record.moves().iter().any(succeeds);
-            let full = self.desired.staying_count(chain, record) >= self.desired.replicas_wanted()
-                && !wanted;
+            let length = self.desired.length_wanted(chain, record);
+            let full = self.desired.staying_count(chain, record) >= length && !wanted;
             let why = if registered.is_none() || self.is_long_gone(node) {
                 Some(DropReason::Gone)
             } else if registered != Some(learner.disk) {
                 Some(DropReason::DiskChanged)
             } else if record.unwanted().contains(&node) {
                 Some(DropReason::Unwanted)
-            } else if self.desired.must_leave(shard, node) {
+            } else if is_kept_out(self.desired, self.config, chain, node) {
                 Some(DropReason::Leaves)
             } else if self.observed.node(node).is_some_and(ObservedNode::is_full) {
                 Some(DropReason::DiskFull)

@@ -15,7 +15,7 @@ use crate::state::{ChainStep, Controller, Evidence, Removal};
 
 /// Removes each stopping node from the chains that keep two in-sync members, or one if the chain
 /// has its desired length. Other chains keep the node, so that stopping nodes one after another
-/// does not shrink a chain to a single disk.
+/// does not shrink a chain to a single disk. So does a chain whose floor needs the node.
 pub(crate) fn run(round: &mut Round<'_>) {
     let leaving: BTreeSet<NodeId> = round.found.iter().filter_map(leaves).collect();
     if leaving.is_empty() {

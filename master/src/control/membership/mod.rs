@@ -13,6 +13,7 @@ pub(super) mod lost_split;
 pub(crate) mod recovery;
 pub(super) mod register;
 pub(super) mod remedies;
+pub(super) mod shortage;
 pub(super) mod sync;
 
 pub(super) use self::compare::compare;
@@ -34,6 +35,7 @@ pub(super) fn run(round: &mut Round<'_>) {
 /// Raises the alarms that apply in this round, also while the controller is paused.
 pub(super) fn raise_alarms(round: &mut Round<'_>) {
     blocked::raise_alarms(round);
+    shortage::raise_alarms(round);
     stale::raise_alarms(round);
     slow::raise_alarms(round);
     full_disk::raise_alarms(round);

@@ -17,7 +17,7 @@ use crate::control::membership::exclusion::budget::join_ids;
 use crate::control::observe::Observed;
 use crate::control::observe::node_state::NodeState;
 use crate::control::placement::load::REORDER_LEN_MIN;
-use crate::control::placement::{PLACEMENT, can_complete};
+use crate::control::placement::{PLACEMENT, can_complete, keeps_links};
 use crate::control::round::Round;
 use crate::state::{Change, Controller, MasterState, Origin};
 
@@ -202,13 +202,14 @@ impl<'a> Pair<'a> {
             joining,
             step,
         };
-        if is_automatic && alignment.leaves_one_copy() {
-            Err(format!(
-                "a reordering would leave shard {shard} with one copy"
-            ))
-        } else {
-            Ok(alignment)
+        if is_automatic && let Some(why) = alignment.drawback(self.desired) {
+            return Err(why);
         }
+        if matches!(alignment.step, Step::Order(_)) {
+            let checked = self.desired.check_reordering(moving);
+            checked.map_err(|why| why.to_string())?;
+        }
+        Ok(alignment)
     }
 
     /// Returns the reason why `node` cannot join `chain`, as text that follows "node 3".
@@ -236,12 +237,33 @@ impl<'a> Pair<'a> {
 }
 
 impl Alignment<'_> {
-    /// Returns true if the moving chain has only two members, and must be reordered in the end.
-    pub(crate) fn leaves_one_copy(&self) -> bool {
+    /// Returns true if the moving chain must be reordered in the end.
+    fn ends_with_reordering(&self) -> bool {
         let (mut members, order) = (member_nodes(self.moving), member_nodes(self.target));
         members.retain(|node| order.contains(node));
         members.extend(&self.joining);
-        order.len() < REORDER_LEN_MIN && members != order
+        members != order
+    }
+
+    /// Returns true if the moving chain has only one member during its reordering.
+    pub(crate) fn leaves_one_copy(&self, desired: &MasterState) -> bool {
+        self.target.members.len() < REORDER_LEN_MIN
+            && desired.copies_to_keep(self.moving.shard) == 1
+            && self.ends_with_reordering()
+    }
+
+    /// Returns the reason why only an operator may ask for this alignment.
+    pub(crate) fn drawback(&self, desired: &MasterState) -> Option<String> {
+        let shard = self.moving.shard;
+        if self.leaves_one_copy(desired) {
+            return Some(format!(
+                "a reordering would leave shard {shard} with one copy"
+            ));
+        }
+        let is_at_floor = self.target.members.len() <= desired.copies_to_keep(shard);
+        (is_at_floor && self.ends_with_reordering()).then(|| {
+            format!("shard {shard} would need another member to keep its floor during a reordering")
+        })
     }
 }
 
@@ -266,6 +288,6 @@ impl Step {
             Self::Move { from, to } => RebalanceStep::Move { shard, from, to },
             Self::Order(order) => RebalanceStep::Order { shard, order },
         };
-        can_complete(round, &step).then(|| step.change())
+        (can_complete(round, &step) && keeps_links(round, &step)).then(|| step.change())
     }
 }

@@ -4,7 +4,10 @@
 //! this module proposes a command.
 
 mod ages;
+pub(super) mod gaps;
 mod held_configs;
+mod history;
+pub(super) mod link_history;
 mod load_history;
 pub(super) mod node_state;
 mod observed;
@@ -15,6 +18,7 @@ pub(super) mod reachability;
 pub(super) mod scaling;
 mod shard_load;
 pub(super) mod slow;
+mod soundness;
 pub(super) mod window;
 
 pub use self::ages::DiscrepancyAges;

@@ -15,7 +15,9 @@ use catena_proto::report::{
 };
 use catena_proto::time::Mono;
 
+use super::ages::DiscrepancyAges;
 use super::held_configs::HeldConfigs;
+use super::history::History;
 use super::load_history::LoadHistory;
 use super::node_state::NodeStates;
 use super::probes::Probes;
@@ -25,7 +27,7 @@ use super::scaling::ScalingTracker;
 use super::{reachability, slow};
 use crate::control::discrepancy::{AbsenceReason, Discrepancy};
 use crate::control::limits::{
-    COMMITS_PER_SECOND_MAX, PUSH_RETRY_AFTER, RATE_SPAN_MIN, SILENT_AFTER,
+    COMMITS_PER_SECOND_MAX, NEW_LEADER_GRACE, PUSH_RETRY_AFTER, RATE_SPAN_MIN, SILENT_AFTER,
 };
 use crate::state::{MasterState, WallMs};
 
@@ -40,6 +42,7 @@ pub struct Observed {
     pub(crate) backlog: PushBacklog,
     pub(crate) probes: Probes,
     states: NodeStates,
+    history: History,
     scaling: ScalingTracker,
 }
 
@@ -259,6 +262,7 @@ impl Observed {
             backlog: PushBacklog::default(),
             probes: Probes::default(),
             states: NodeStates::default(),
+            history: History::default(),
             scaling: ScalingTracker::default(),
         }
     }
@@ -273,6 +277,13 @@ impl Observed {
     pub(crate) fn is_unknown(&self, node: NodeId, now: Mono) -> bool {
         self.time_in_term(now) < crate::control::limits::LEADER_SEARCH_MAX
             && self.node(node).is_none_or(|seen| seen.last.is_none())
+    }
+
+    /// Returns true while this leader is new, and some nodes have yet to find it.
+    pub(crate) fn awaits_nodes(&self, config: &ClusterConfig, now: Mono) -> bool {
+        let mut registered = config.nodes.keys();
+        self.time_in_term(now) < NEW_LEADER_GRACE
+            && registered.any(|node| self.node(*node).is_none())
     }
 
     /// Returns `at` as an offset from the start of this term, the form that evidence uses.
@@ -461,16 +472,26 @@ impl Observed {
         &self.states
     }
 
-    /// Advances the nodes' states. Call it after each comparison.
+    /// Returns what this leader remembers of earlier comparisons.
+    pub(crate) const fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// Advances the nodes' states and the history. Call it after each comparison.
     pub(crate) fn record_states(
         &mut self,
         desired: &MasterState,
-        found: &[Discrepancy],
+        (found, ages): (&[Discrepancy], &DiscrepancyAges),
         (now, wall): (Mono, WallMs),
     ) {
         let ledger = desired.ledger();
         let symptoms = slow::symptoms(found, self, &ledger);
         self.states.advance(&symptoms, &ledger, (now, wall));
+        if let Some(config) = desired.config() {
+            let mut history = std::mem::take(&mut self.history);
+            history.record((config, &ledger), self, (found, ages), (now, wall));
+            self.history = history;
+        }
     }
 
     /// Returns the quiet boundaries and the splits on trial.

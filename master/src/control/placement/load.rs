@@ -27,6 +27,12 @@ pub(super) const TARGETS_MAX: usize = 8;
 /// while one rejoins.
 pub(crate) const REORDER_LEN_MIN: usize = 3;
 
+/// Returns true if a controller may reorder the chain: it keeps two members and its floor meanwhile.
+pub(crate) fn may_reorder(desired: &MasterState, chain: &ChainConfig) -> bool {
+    let members = chain.members.len();
+    members >= REORDER_LEN_MIN && members > desired.copies_to_keep(chain.shard)
+}
+
 /// The counts of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Load {
@@ -51,6 +57,7 @@ pub(crate) struct LoadModel<'a> {
     /// The chains that have their desired length, are in sync, and have no pending change.
     settled: Vec<&'a ChainConfig>,
     stable: bool,
+    has_unreliable_links: bool,
 }
 
 impl<'a> LoadModel<'a> {
@@ -68,12 +75,14 @@ impl<'a> LoadModel<'a> {
             available: Vec::new(),
             settled: Vec::new(),
             stable: true,
+            has_unreliable_links: observed.history().links.has_unreliable(),
         };
         let followed: BTreeSet<_> = config.learners.iter().map(|l| l.shard).collect();
         for (chain, record) in desired.chains_with_records() {
             model.count(chain, record);
             let wanted = !record.moves().is_empty()
                 || !record.order().is_empty()
+                || !record.stand_ins().is_empty()
                 || chain.members.iter().any(|m| desired.is_draining(m.node))
                 // A split or a merge is no repair, unless it has lost a member.
                 || ((record.pending_split().is_some() || record.has_merge_request())
@@ -227,7 +236,9 @@ impl<'a> LoadModel<'a> {
         let (from, zone) = second?;
         let targets = self.available.iter().copied().filter(|node| {
             let other = self.zone(*node).is_some_and(|zone| !zones.contains(&zone));
-            other && self.may_join(chain, *node)
+            let members = member_nodes(chain);
+            let after = || replaced(&members, from, *node);
+            other && self.may_join(chain, *node) && self.keeps_links(&members, &after())
         });
         let cost = |node: &NodeId| self.balance.cost_of_replica(chain.shard, *node);
         let to = if self.balance.is_weightless() {
@@ -303,24 +314,31 @@ impl<'a> LoadModel<'a> {
     }
 
     /// Returns true if giving `chain` the members that `change` makes of them does not raise the
-    /// potential.
+    /// potential, and needs no unreliable link.
     fn is_harmless(&self, chain: &ChainConfig, change: impl Fn(&[NodeId]) -> Vec<NodeId>) -> bool {
-        self.balance.is_weightless() || {
-            let (weight, members) = (self.balance.weight(chain.shard), member_nodes(chain));
-            let gain = self.balance.gain(weight, &members, &change(&members));
-            gain.is_harmless()
+        if self.balance.is_weightless() && !self.has_unreliable_links {
+            return true;
         }
+        let (weight, members) = (self.balance.weight(chain.shard), member_nodes(chain));
+        let after = change(&members);
+        let keeps_potential = || self.balance.gain(weight, &members, &after).is_harmless();
+        self.keeps_links(&members, &after) && (self.balance.is_weightless() || keeps_potential())
+    }
+
+    /// Returns true if a change of members brings no unreliable link into a chain.
+    pub(super) fn keeps_links(&self, before: &[NodeId], after: &[NodeId]) -> bool {
+        !self.has_unreliable_links || self.observed.history().links.allows_change(before, after)
+    }
+
+    pub(super) fn may_reorder(&self, chain: &ChainConfig) -> bool {
+        may_reorder(self.desired, chain)
     }
 
     /// Returns true if `to` can replace `from` and zones, disks and the potential get no worse.
     fn may_replace(&self, chain: &ChainConfig, from: NodeId, to: NodeId) -> bool {
-        let replaced = |members: &[NodeId]| {
-            let staying = members.iter().copied().filter(|member| *member != from);
-            staying.chain([to]).collect()
-        };
         self.keeps_zones(chain.members.iter().map(|m| m.node), from, to)
             && self.balance.has_space(to, self.balance.weight(chain.shard))
-            && self.is_harmless(chain, replaced)
+            && self.is_harmless(chain, |members| replaced(members, from, to))
     }
 
     /// Returns a move to one of `targets`, from the most loaded node that is in at least two more
@@ -368,7 +386,7 @@ impl<'a> LoadModel<'a> {
         if spread(|load| load.heads) < 2 && spread(|load| load.tails) < 2 {
             return None;
         }
-        let long = |chain: &&&ChainConfig| chain.members.len() >= REORDER_LEN_MIN;
+        let long = |chain: &&&ChainConfig| self.may_reorder(chain);
         let options = self.settled.iter().filter(long).flat_map(|chain| {
             let all = Reordering::all(chain.members.len()).into_iter();
             all.map(|reordering| {
@@ -405,6 +423,12 @@ impl<'a> LoadModel<'a> {
         };
         (heads, passes(load(tail).tails, load(last).tails))
     }
+}
+
+/// Returns the members after a move.
+pub(super) fn replaced(members: &[NodeId], from: NodeId, to: NodeId) -> Vec<NodeId> {
+    let staying = members.iter().copied().filter(|member| *member != from);
+    staying.chain([to]).collect()
 }
 
 /// A reordering of a chain. Those that need fewer rejoins sort first.

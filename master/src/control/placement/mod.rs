@@ -3,8 +3,9 @@
 //! It chooses replacements, and removes a leaving member once the chain can spare it. It never adds
 //! a node: the membership controller does that for moves and repairs alike, so that they share one
 //! budget. A move adds before it removes, so the chain never gets shorter than desired. Only a
-//! reordering shortens it, while a member rejoins as the tail (M1).
+//! reordering shortens it, while a member rejoins as the tail (M1), and never below its floor.
 
+pub(super) mod detour;
 pub(super) mod load;
 pub(super) mod search;
 
@@ -14,14 +15,17 @@ use std::time::Duration;
 use catena_proto::config::{ChainConfig, ChainPhase};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
 
-use self::load::{LoadModel, REORDER_LEN_MIN};
+use self::load::{LoadModel, may_reorder, replaced};
 
+use super::balance::member_nodes;
 use super::discrepancy::{BalanceStep, Discrepancy, Measure, RebalanceStep};
 use super::limits::{
     LOAD_REBALANCE_AFTER_MIN, MOVE_CANCELED_AFTER, REBALANCE_AFTER, SLOW_HEAD_DEMOTED_AFTER,
     moves_max,
 };
 use super::membership::MEMBERSHIP;
+use super::membership::admission::budget::TransferBudget;
+use super::membership::admission::candidates::choose;
 use super::membership::exclusion::evidence::evidence;
 use super::membership::remedies::full_disk;
 use super::observe::node_state::NodeState;
@@ -55,6 +59,7 @@ pub(super) fn run(round: &mut Round<'_>) {
     cancel_stuck_moves(round);
     // A reordering removes a member that only the membership controller can add again.
     if !round.desired.is_paused(MEMBERSHIP) {
+        cancel_without_stand_in(round);
         reorder(round);
         begin(round);
     }
@@ -77,11 +82,15 @@ fn remove_replaced(round: &mut Round<'_>) {
             members()
                 .find(|node| round.desired.desired_state(*node) == Some(DesiredNodeState::Return))
         };
-        let Some(node) = leaves.or_else(replaced) else {
+        let stand_in = record.stand_ins().first().copied();
+        let stand_in = stand_in.filter(|_| record.order().is_empty());
+        let Some(node) = leaves.or(stand_in).or_else(replaced) else {
             continue;
         };
         let cause = if round.desired.is_draining(node) {
             format!("node {node} is draining")
+        } else if stand_in == Some(node) {
+            format!("node {node} was a member only for a reordering")
         } else {
             format!("node {node} has been replaced")
         };
@@ -129,6 +138,28 @@ fn cancel_stuck_moves(round: &mut Round<'_>) {
     }
 }
 
+/// Cancels the reorderings whose floor needs another member, if no node can join.
+fn cancel_without_stand_in(round: &mut Round<'_>) {
+    let mut budget = None;
+    for discrepancy in round.found {
+        let Discrepancy::Short { shard, wanted, .. } = *discrepancy else {
+            continue;
+        };
+        if wanted > round.desired.replicas_wanted()
+            && round.age(discrepancy) >= MOVE_CANCELED_AFTER
+            && round.config.learners_of(shard).is_empty()
+            && let Some((chain, record)) = round.shard(shard)
+        {
+            let unbounded = || TransferBudget::of(round, BTreeSet::new()).without_budget();
+            if choose(round, chain, record, budget.get_or_insert_with(unbounded)).is_none() {
+                let (cause, order) = (round.desired.describe_no_stand_in(shard), Vec::new());
+                round.mark_changed(shard);
+                round.propose(cause, Change::OrderChain { shard, order });
+            }
+        }
+    }
+}
+
 /// Takes the next step of each pending reordering: removes one member, which rejoins as the tail.
 fn reorder(round: &mut Round<'_>) {
     let orders: Vec<(ShardId, Vec<NodeId>)> = round
@@ -141,7 +172,8 @@ fn reorder(round: &mut Round<'_>) {
         let Some((chain, record)) = round.shard(shard) else {
             continue;
         };
-        let is_full_length = chain.members.len() >= round.desired.replicas_wanted();
+        let length = round.desired.length_wanted(chain, record);
+        let is_full_length = chain.members.len() >= length;
         if let Some(away) = order.iter().find(|n| chain.position(**n).is_none()) {
             let returns = record.wanted().contains(away) && round.is_healthy(*away);
             if is_full_length && !returns {
@@ -153,13 +185,14 @@ fn reorder(round: &mut Round<'_>) {
         }
         let members: Vec<NodeId> = chain.members.iter().map(|m| m.node).collect();
         let follows = !round.config.learners_of(shard).is_empty();
+        let is_detour = !round.observed.history().links.is_avoided_by(&members);
         if let Some(node) = next_to_rejoin(&members, &order)
             && is_full_length
             && !follows
             // A full node could not come back.
             && !round.full.contains_key(&node)
             && all_in_sync_except(chain, record, None)
-            && round.config.learners.len() < moves_max(round.config.nodes.len())
+            && (is_detour || round.config.learners.len() < moves_max(round.config.nodes.len()))
         {
             let picture = &round.reachability;
             if picture.needs(chain, node) || picture.blocks(order.iter().copied()) {
@@ -173,7 +206,7 @@ fn reorder(round: &mut Round<'_>) {
             let was_changed = round.is_changed(shard);
             remove(round, chain, node, cause.clone());
             // No repair would bring back a member beyond the desired length.
-            let is_additional = chain.members.len() > round.desired.replicas_wanted();
+            let is_additional = chain.members.len() > length;
             if is_additional && !was_changed && round.is_changed(shard) {
                 round.propose(cause, Change::WantMember { shard, node });
             }
@@ -195,6 +228,7 @@ fn begin(round: &mut Round<'_>) {
         in_flight += 1;
         round.propose(cause, step.change());
     }
+    in_flight += detour::begin(round, in_flight);
     let slow = slow_nodes(round);
     let mut rebalanced = false;
     for discrepancy in round.found {
@@ -267,6 +301,20 @@ pub(super) fn can_complete(round: &Round<'_>, step: &RebalanceStep) -> bool {
         && !members().any(|a| members().any(|b| round.reachability.is_down(a, b)))
 }
 
+/// Returns true if the step brings no unreliable link into its chain.
+pub(super) fn keeps_links(round: &Round<'_>, step: &RebalanceStep) -> bool {
+    let links = &round.observed.history().links;
+    round.config.chains.get(&step.shard()).is_some_and(|chain| {
+        let members = member_nodes(chain);
+        match step {
+            RebalanceStep::Move { from, to, .. } => {
+                links.allows_change(&members, &replaced(&members, *from, *to))
+            }
+            RebalanceStep::Order { order, .. } => links.allows_change(&members, order),
+        }
+    })
+}
+
 /// Returns the changes to one chain that remedy a discrepancy, and the age from which they are due.
 fn remedy(round: &Round<'_>, discrepancy: &Discrepancy) -> Option<(Vec<RebalanceStep>, Duration)> {
     let wait = |at_once: bool| {
@@ -331,19 +379,15 @@ fn demote_slow_head(round: &Round<'_>, slow: &Discrepancy, node: NodeId) -> Opti
                 && record.moves().is_empty()
                 && all_in_sync_except(chain, record, None)
         });
-        settled
-            && chain.members.len() >= REORDER_LEN_MIN
-            && chain.head().is_some_and(|m| m.node == node)
+        settled && may_reorder(round.desired, chain) && chain.head().is_some_and(|m| m.node == node)
     });
     let demoted = |chain: &ChainConfig| {
         let mut order: Vec<NodeId> = chain.members.iter().map(|m| m.node).collect();
         // Skip other slow nodes, which would be demoted next.
         let next = order.iter().position(|n| !slow.contains(n))?;
         order.rotate_left(next);
-        Some(RebalanceStep::Order {
-            shard: chain.shard,
-            order,
-        })
+        let shard = chain.shard;
+        Some(RebalanceStep::Order { shard, order }).filter(|step| keeps_links(round, step))
     };
     { headed }.find_map(demoted)
 }

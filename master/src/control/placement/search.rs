@@ -7,7 +7,7 @@
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::NodeId;
 
-use super::load::{LoadModel, REORDER_LEN_MIN, TARGETS_MAX};
+use super::load::{LoadModel, TARGETS_MAX};
 use crate::control::balance::{Balance, Gain, MARGIN, member_nodes};
 use crate::control::discrepancy::{BalanceStep, Measure, RebalanceStep};
 use crate::control::observe::Weight;
@@ -82,7 +82,7 @@ impl<'a> Search<'a> {
 
     /// Returns the best rotation, which passes the head's work to another member.
     pub(super) fn best_rotation(&self) -> Option<BalanceStep> {
-        let chains = self.promising(|chain| chain.members.len() >= REORDER_LEN_MIN);
+        let chains = self.promising(|chain| self.model.may_reorder(chain));
         let found = chains.flat_map(|chain| {
             let (members, weight) = (member_nodes(chain), self.balance.weight(chain.shard));
             (1..members.len()).map(move |by| {
@@ -91,6 +91,8 @@ impl<'a> Search<'a> {
                 (chain, self.balance.gain(weight, &members, &order), order)
             })
         });
+        let found =
+            found.filter(|(chain, _, order)| self.model.keeps_links(&member_nodes(chain), order));
         let (chain, gain, order) = best_by(found, |(_, gain, _)| gain.beyond(MARGIN))?;
         let shard = chain.shard;
         Some(self.step(chain, vec![RebalanceStep::Order { shard, order }], gain))
@@ -194,7 +196,8 @@ impl<'a> Search<'a> {
             moves.push((from, to));
         }
         let gain = self.balance.gain(weight, members, &after);
-        Some(Relocation { moves, after, gain })
+        let keeps_links = self.model.keeps_links(members, &after);
+        keeps_links.then_some(Relocation { moves, after, gain })
     }
 }
 

@@ -111,11 +111,8 @@ pub(in crate::control) fn delay(
         Ok(alignment) => alignment?,
         Err(why) => return Some(why),
     };
-    if alignment.leaves_one_copy() {
-        let shard = alignment.moving.shard;
-        return Some(format!(
-            "a reordering would leave shard {shard} with one copy"
-        ));
+    if let Some(why) = alignment.drawback(round.desired) {
+        return Some(why);
     }
     let copies = candidate.reason == MergeReason::Idle && !alignment.joining.is_empty();
     (copies && in_flight > 0).then(|| "it copies data, and so waits for all other merges".into())

@@ -1,7 +1,7 @@
 //! Explains the state of a chain.
 
 use catena_proto::config::{ChainConfig, ChainPhase};
-use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::ids::ShardId;
 
 use super::{Explanation, add_open_alarms, add_paused_controllers, full_disk, with_age};
 use crate::control::alarms::Subject;
@@ -10,10 +10,12 @@ use crate::control::limits::SPARE_AFTER;
 use crate::control::membership::MEMBERSHIP;
 use crate::control::membership::admission::budget::TransferBudget;
 use crate::control::membership::admission::candidates::{
-    Ineligible, awaits_return, choose, describe_no_candidate, ineligibility,
+    awaits_return, choose, describe_no_candidate,
 };
 use crate::control::membership::blocked::diagnose;
 use crate::control::membership::recovery::{Recovery, RemainingData};
+use crate::control::membership::shortage::{self, Shortage};
+use crate::control::placement::detour;
 use crate::control::round::Round;
 use crate::control::split;
 use crate::state::ShardRecord;
@@ -63,6 +65,16 @@ pub(super) fn explain(
     }
     full_disk::chain(round, budget, chain, record, &mut explanation);
     let is_blocked = round.found.contains(&Discrepancy::Blocked { shard });
+    let worst = Shortage::of(round, chain, record)
+        .next()
+        .filter(|_| !is_blocked);
+    if let Some(shortage) = worst.filter(|worst| *worst != Shortage::Short) {
+        let lines = match shortage {
+            Shortage::BelowFloor => &mut explanation.blocked_by,
+            _ => &mut explanation.waits_for,
+        };
+        lines.push(shortage.describe(round, chain));
+    }
     for discrepancy in round.found.iter().filter(|d| d.shard() == Some(shard)) {
         match discrepancy {
             // No node can join a chain that has no source.
@@ -96,6 +108,13 @@ pub(super) fn explain(
         {
             explanation.waits_for.push(with_age(round, discrepancy));
         }
+    }
+    if worst == Some(Shortage::BelowFloor) {
+        explanation.to_do.push(shortage::emergency_advice(shard));
+    }
+    if let Some((cause, remedy)) = detour::explain(round, chain) {
+        explanation.waits_for.push(cause);
+        explanation.to_do.extend(remedy);
     }
     for (from, to) in record.moves() {
         let line = format!("node {to} will replace node {from}");
@@ -174,11 +193,6 @@ fn recovery(
     ));
 }
 
-/// Returns the advice for a node that an operator has removed from a chain.
-pub(super) fn add_back(shard: ShardId, node: NodeId) -> String {
-    format!("to undo the removal of node {node}: `catena chain add-member {shard} {node}`")
-}
-
 /// Explains what delays the new member of a chain that is short or is losing a member.
 pub(super) fn explain_join(
     round: &Round<'_>,
@@ -189,12 +203,12 @@ pub(super) fn explain_join(
     explanation: &mut Explanation,
 ) {
     let shard = chain.shard;
-    if let Some(learner) = round.config.learners_of(shard).first() {
-        let line = format!(
-            "shard {shard}: node {} is catching up as a learner",
-            learner.node
-        );
+    let learners = round.config.learners_of(shard);
+    for node in learners.iter().map(|learner| learner.node) {
+        let line = format!("shard {shard}: node {node} is catching up as a learner");
         explanation.waits_for.push(line);
+    }
+    if !learners.is_empty() {
         return;
     }
     explanation.waits_for.push(with_age(round, short));
@@ -207,25 +221,16 @@ pub(super) fn explain_join(
     if round.desired.is_paused(MEMBERSHIP) {
         return;
     }
-    if choose(round, chain, record, &unbounded, true).is_none() {
+    if choose(round, chain, record, &unbounded).is_none() {
         let line = describe_no_candidate(round, chain, record, &unbounded);
         Explanation::add(
             &mut explanation.blocked_by,
             format!("shard {shard}: {line}"),
         );
-        let is_distrusted = |node| {
-            let reason = ineligibility(round, chain, record, &unbounded, node);
-            matches!(reason, Some(Ineligible::Distrusted(_)))
-        };
-        let line = if round.config.nodes.keys().copied().any(is_distrusted) {
-            "start another node, or see `catena why node/NODE` for one that is kept out"
-        } else {
-            "start another node, or one that is down"
-        };
-        Explanation::add(&mut explanation.to_do, line.to_owned());
-        let removed = record.unwanted().iter().filter(|n| round.is_healthy(**n));
-        (explanation.to_do).extend(removed.map(|node| add_back(shard, *node)));
-    } else if choose(round, chain, record, budget, true).is_none()
+        for line in shortage::remedies(round, chain, record, &unbounded) {
+            Explanation::add(&mut explanation.to_do, line);
+        }
+    } else if choose(round, chain, record, budget).is_none()
         || (is_full_length && !budget.allows_move())
     {
         Explanation::add(&mut explanation.budgets, budget.describe());

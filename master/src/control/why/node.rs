@@ -3,13 +3,14 @@
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::level::Level;
 
-use super::chain::{add_back, explain_join};
+use super::chain::explain_join;
 use super::{Explanation, add_open_alarms, add_paused_controllers, full_disk, with_age};
 use crate::control::alarms::Subject;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::membership::admission::budget::TransferBudget;
 use crate::control::membership::deletion;
 use crate::control::membership::exclusion::evidence::evidence;
+use crate::control::membership::shortage::add_back;
 use crate::control::observe::node_state::NodeState;
 use crate::control::observe::probes::Port;
 use crate::control::round::Round;
@@ -113,9 +114,16 @@ fn explain_penalty(round: &Round<'_>, node: NodeId, explanation: &mut Explanatio
         return;
     }
     let state = round.state(node);
-    let consequence = match state {
-        NodeState::OnProbation { .. } => "it joins only chains that no healthy node can repair",
-        _ => "it joins no chain that has two copies",
+    let left = round.observed.history().soundness.left(node);
+    let consequence = match (state, left.unwrap_or_default().as_millis().div_ceil(1_000)) {
+        (NodeState::OnProbation { .. }, _) | (NodeState::Evicted { .. }, 0) => {
+            "it joins only chains that no healthy node can repair".to_owned()
+        }
+        (NodeState::Evicted { left }, seconds) if u128::from(left.as_secs()) > seconds => format!(
+            "if it stays sound for {seconds} s more, it joins the chains that no other node can \
+             repair"
+        ),
+        _ => "it joins no chain that has two copies and accepts writes".to_owned(),
     };
     explanation.budgets.push(format!(
         "it has failed repeatedly, or was slow, and is {state}: {consequence}"

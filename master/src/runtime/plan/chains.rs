@@ -56,7 +56,7 @@ pub(crate) fn plan(
         Wanted::AddNodeId(node) => addition(state, before, NodeId::new(*node))?,
         Wanted::Recover(recover) => recovery(state, observed, before, recover, now)?,
         Wanted::Move(wanted) => moves::plan_move(state, observed, before, wanted, now)?,
-        Wanted::Reorder(order) => moves::plan_order(before, order),
+        Wanted::Reorder(order) => moves::plan_order(state, before, order),
     };
     let commands: Vec<Command> = changes
         .into_iter()
@@ -88,7 +88,7 @@ pub(crate) fn plan(
         Wanted::RemoveNodeId(_) | Wanted::Recover(_) => {}
     }
     let risks = match wanted {
-        Wanted::Reorder(_) => moves::risks(before, &after),
+        Wanted::Reorder(_) if !state.needs_stand_in(before) => moves::risks(before, &after),
         _ => Vec::new(),
     };
     Ok(Plan {

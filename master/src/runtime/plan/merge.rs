@@ -122,7 +122,7 @@ fn forecast(state: &MasterState, pair: &Pair<'_>, response: &mut wire::MergeShar
                 response.copied_bytes =
                     pair.bytes(moving).map(|bytes| bytes.saturating_mul(copies));
             }
-            if alignment.leaves_one_copy() {
+            if alignment.leaves_one_copy(state) {
                 response.warnings.push(format!(
                     "while shard {} is reordered, only one node has its new writes: if that disk \
                      fails then, they are lost",

@@ -63,12 +63,20 @@ pub(crate) fn plan_move(
 }
 
 /// Plans a new order of the members.
-pub(crate) fn plan_order(chain: &ChainConfig, wanted: &wire::MemberOrder) -> PlannedChanges {
+pub(crate) fn plan_order(
+    state: &MasterState,
+    chain: &ChainConfig,
+    wanted: &wire::MemberOrder,
+) -> PlannedChanges {
     let shard = chain.shard;
     let order = ids(wanted);
     let steps = rejoin_count(chain, &order);
     let effects = vec![match steps {
         0 => format!("shard {shard} already has this order"),
+        _ if state.needs_stand_in(chain) => format!(
+            "a spare node gets a copy of shard {shard} and joins it, to keep its floor; then, \
+             {steps} times, a member leaves and rejoins as the tail (M1); then the spare leaves"
+        ),
         _ => format!(
             "{steps} times, a member of shard {shard} leaves and rejoins as the tail, \
              catching up from its own log (M1); {} members stay meanwhile",

@@ -16,11 +16,20 @@ use crate::state::{MasterState, Mutant, ShardRecord};
 /// The maximum number of learners per shard, including those that operators add. A source replica
 /// serves no more than this.
 pub const LEARNERS_PER_SHARD_MAX: usize = 4;
-/// The maximum number of learners per shard that the membership controller adds. One state transfer
-/// at a time slows the chain least.
+/// The maximum number of learners per shard that the membership controller adds below level 6. From
+/// that level on, it is [`LEARNERS_PER_SHARD_MAX`].
 pub const LEARNERS_PER_SHARD_BY_LOOP: usize = 1;
 
 impl MasterState {
+    /// Returns the number of learners up to which the membership controller may add one to a shard.
+    pub(crate) fn learners_max(&self) -> usize {
+        if self.config().map(|config| config.level) >= Some(Level::RELEASE_0_6) {
+            LEARNERS_PER_SHARD_MAX
+        } else {
+            LEARNERS_PER_SHARD_BY_LOOP
+        }
+    }
+
     pub(in crate::state) fn begin_serving(
         &mut self,
         command: &Command,
@@ -106,14 +115,17 @@ impl MasterState {
         if let ChainStep::Append { node, .. } = step {
             self.check_not_splitting(shard)?;
             self.check_unwanted(command, shard, *node)?;
-            self.check_not_draining(*node)?;
+            self.check_may_join(chain, *node)?;
         }
         if let ChainStep::Recover { .. } = step {
             self.check_parent_recovered(shard)?;
         }
-        if let ChainStep::Remove(_) = step {
+        if let ChainStep::Remove(removals) = step {
             self.check_placement_removal(command, chain)?;
+            self.check_voluntary_removal(command, shard, removals)?;
         }
+        let is_stand_in =
+            matches!(step, ChainStep::Append { node, .. } if self.joins_as_stand_in(chain, *node));
         let config = self.created_config();
         let all_members: BTreeSet<NodeId> = chain.members.iter().map(|m| m.node).collect();
         let ignores_sync = match step {
@@ -164,6 +176,7 @@ impl MasterState {
                 let record = self.record_mut(shard)?;
                 record.wanted.remove(node);
                 record.unwanted.remove(node);
+                record.stand_ins.extend(is_stand_in.then_some(*node));
                 self.log_member(command, "append-member", shard, *node);
                 self.record_fact(command, Fact::Appended(shard, *node));
             }
@@ -202,7 +215,7 @@ impl MasterState {
         self.check_not_splitting(shard)?;
         self.check_merge_allows(shard, None)?;
         self.check_unwanted(command, shard, node)?;
-        self.check_not_draining(node)?;
+        self.check_may_join(chain, node)?;
         let disk = info.disk;
         let mut learners: Vec<Learner> = self.created_config().learners_of(shard).to_vec();
         if learners.iter().any(|l| l.node == node) {
@@ -210,7 +223,7 @@ impl MasterState {
         }
         let most = match command.by {
             Controller::Operator => LEARNERS_PER_SHARD_MAX,
-            _ => LEARNERS_PER_SHARD_BY_LOOP,
+            _ => self.learners_max(),
         };
         if learners.len() >= most {
             return Err(Refused::Invalid(format!(

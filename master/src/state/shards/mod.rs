@@ -11,3 +11,4 @@ pub(super) mod retired;
 pub(super) mod scaling;
 pub mod shard;
 pub(super) mod split;
+pub(super) mod voluntary;

@@ -76,7 +76,8 @@ impl MasterState {
             .is_some_and(DesiredNodeState::is_draining)
     }
 
-    fn is_barred(&self, node: NodeId) -> bool {
+    /// Returns true if the node's drain keeps it out of chains.
+    pub(crate) fn is_barred(&self, node: NodeId) -> bool {
         self.is_draining(node) && !self.has_mutant(Mutant::DrainedJoins)
     }
 
@@ -173,6 +174,15 @@ impl MasterState {
         Ok(())
     }
 
+    /// Like [`Self::check_not_draining`], but a chain below its floor may take any node. The drain
+    /// continues once the chain can spare it.
+    pub(super) fn check_may_join(&self, chain: &ChainConfig, node: NodeId) -> Result<(), Refused> {
+        if self.created_config().floors.is_below(chain) {
+            return Ok(());
+        }
+        self.check_not_draining(node)
+    }
+
     /// Checks a removal by the placement controller: the chain must have a surplus member, or a
     /// pending reordering. An operator may have canceled the reordering while the removal was in
     /// flight.
@@ -260,6 +270,7 @@ impl MasterState {
         if order.is_empty() || members == order {
             if !record.order.is_empty() {
                 self.record_mut(shard)?.order.clear();
+                self.settle_stand_ins(shard);
                 self.log(command, "order-over", &subject);
             }
             return Ok(Applied::Kept);
@@ -279,6 +290,7 @@ impl MasterState {
                 "a member of shard {shard} is being moved: wait until the move is complete"
             )));
         }
+        self.check_reordering(chain)?;
         self.record_mut(shard)?.order = order.to_vec();
         let annotated =
             command.with_cause(&format!("{} (order {})", command.cause, join_ids(order)));
@@ -304,6 +316,7 @@ impl MasterState {
         if in_sync && next_to_rejoin(&nodes(&chain), &record.order).is_none() {
             record.order.clear();
         }
+        self.settle_stand_ins(shard);
     }
 
     pub(in crate::state) fn forget_node(

@@ -35,6 +35,9 @@ pub struct ShardRecord {
     /// The desired order of the members, head first; empty if no reordering is pending.
     #[serde(default)]
     pub(in crate::state) order: Vec<NodeId>,
+    /// The members that joined only to keep the floor during a reordering. Only at level 6.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(in crate::state) stand_ins: BTreeSet<NodeId>,
     /// The pending split of which the shard is one half. The other half's record has it too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::state) split: Option<PendingSplit>,
@@ -68,6 +71,11 @@ impl ShardRecord {
     /// Returns the pending split of which the shard is one half.
     pub(crate) const fn pending_split(&self) -> Option<PendingSplit> {
         self.split
+    }
+
+    /// Returns the members that joined only to keep the floor during a reordering.
+    pub(crate) const fn stand_ins(&self) -> &BTreeSet<NodeId> {
+        &self.stand_ins
     }
 
     /// Returns true if the shard is to be merged with a neighbor.

@@ -119,7 +119,7 @@ impl MasterState {
             "has a learner".to_owned()
         } else if !record.moves.is_empty() {
             "is moving a member".to_owned()
-        } else if !record.order.is_empty() {
+        } else if !record.order.is_empty() || !record.stand_ins.is_empty() {
             "is being reordered".to_owned()
         } else {
             return None;

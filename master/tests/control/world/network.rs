@@ -9,7 +9,20 @@ use catena_proto::report::{ForwardedLinks, LinkReport};
 
 use super::World;
 
+/// One direction of a link that fails periodically. Times are in milliseconds.
+pub(super) struct Flap {
+    since: u64,
+    down: u64,
+    every: u64,
+}
+
 impl World {
+    /// Makes a link fail now for `down` milliseconds, and again at the interval `every`.
+    pub(crate) fn flap(&mut self, from: NodeId, to: NodeId, (down, every): (u64, u64)) {
+        let since = self.now;
+        self.flaps.insert((from, to), Flap { since, down, every });
+    }
+
     pub(crate) fn cut_master(&mut self, id: NodeId, cut: bool) {
         let now = self.now;
         self.node(id).master_cut = cut;
@@ -52,7 +65,11 @@ impl World {
                 continue;
             }
             for from in &running {
-                if *from != node.model.id && !self.cuts.contains(&(*from, node.model.id)) {
+                let link = (*from, node.model.id);
+                let is_down = |flap: &Flap| (self.now - flap.since - 1) % flap.every < flap.down;
+                let is_cut =
+                    self.cuts.contains(&link) || self.flaps.get(&link).is_some_and(is_down);
+                if *from != node.model.id && !is_cut {
                     node.last_contact.insert(*from, self.now);
                 }
             }

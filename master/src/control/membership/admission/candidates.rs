@@ -4,17 +4,18 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fmt;
 
-use catena_proto::config::{ChainConfig, ChainPhase};
+use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig};
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::limits::CHAIN_MEMBERS_MAX;
 
-use super::budget::TransferBudget;
-use crate::control::limits::{EVICTION_LEAVES_MIN, FLAP_WAIT_MAX};
+use super::budget::{Lane, TransferBudget};
+use crate::control::limits::{FLAP_WAIT_MAX, FULL_TIMES_MAX};
+use crate::control::observe::gaps::Gap;
 use crate::control::observe::node_state::NodeState;
 use crate::control::observe::probes::Port;
 use crate::control::round::Round;
-use crate::state::ShardRecord;
 use crate::state::ledger::{Departure, wall_distance};
+use crate::state::{MasterState, ShardRecord};
 
 /// The reason why a node cannot join a chain now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +50,8 @@ impl fmt::Display for Ineligible {
     }
 }
 
-/// Returns the reason why `node` cannot join, or `None` if it can.
+/// Returns the reason why `node` cannot join, or `None` if it can. A chain below its floor takes any
+/// node that works.
 pub(crate) fn ineligibility(
     round: &Round<'_>,
     chain: &ChainConfig,
@@ -57,36 +59,64 @@ pub(crate) fn ineligibility(
     budget: &TransferBudget,
     node: NodeId,
 ) -> Option<Ineligible> {
-    if !is_free(round, chain, node) || budget.is_dropped(chain.shard, node) {
+    let (shard, gap) = (chain.shard, round.gap(chain, node));
+    let is_below_floor = round.config.floors.is_below(chain);
+    let is_leaving = round.desired.must_leave(shard, node)
+        && (gap == Gap::Everything || is_kept_out(round.desired, round.config, chain, node));
+    let may_fit = || {
+        is_returning(round, chain, record, node)
+            || (is_below_floor && round.logged_alarms.times_full(node) < FULL_TIMES_MAX)
+    };
+    if !is_free(round, chain, node) || budget.is_dropped(shard, node) || budget.has(shard, node) {
         Some(Ineligible::NotFree)
-    } else if round.desired.must_leave(chain.shard, node) {
+    } else if is_leaving {
         Some(Ineligible::ToLeave)
     } else if record.unwanted().contains(&node) {
         Some(Ineligible::Unwanted)
     } else if !round.is_healthy(node) {
         Some(Ineligible::Unhealthy)
-    } else if round.is_short_of_space(node) && !is_returning(round, chain, record, node) {
+    } else if round.is_short_of_space(node) && !may_fit() {
         Some(Ineligible::LowSpace)
-    } else if !is_trusted(round, chain.shard, record, node) {
+    } else if !is_trusted(round, chain, record, node) {
         Some(Ineligible::Distrusted(round.state(node)))
     } else {
-        (!budget.allows_learner(node)).then_some(Ineligible::Busy)
+        let lane = Lane::of(round, chain, record, gap);
+        (!is_below_floor && !budget.allows_learner(node, lane)).then_some(Ineligible::Busy)
     }
 }
 
-/// Returns true if the node's state lets it join the chain. A chain with a single copy takes any
-/// node whose disk responds, though not at once the one that has just failed it.
-fn is_trusted(round: &Round<'_>, shard: ShardId, record: &ShardRecord, node: NodeId) -> bool {
-    let is_needed =
-        record.in_sync().len() < EVICTION_LEAVES_MIN.min(round.desired.replicas_wanted());
+/// Returns true if a drain or a move keeps `node` out of the chain even though it has a replica. The
+/// source of a move may return to a short chain, and a draining node to one below its floor.
+pub(crate) fn is_kept_out(
+    desired: &MasterState,
+    config: &ClusterConfig,
+    chain: &ChainConfig,
+    node: NodeId,
+) -> bool {
+    let is_short = chain.members.len() < desired.replicas_wanted();
+    desired.must_leave(chain.shard, node)
+        && !config.floors.is_below(chain)
+        && (desired.is_barred(node) || !is_short)
+}
+
+/// Returns true if the node's state lets it join the chain.
+///
+/// A chain in danger takes any node whose disk responds. While it still accepts writes, it does not
+/// at once take the node that has just failed it. Any short chain takes an evicted node that has
+/// been sound for long enough, although last of all.
+fn is_trusted(round: &Round<'_>, chain: &ChainConfig, record: &ShardRecord, node: NodeId) -> bool {
     let has_just_failed =
         |last: &Departure| last.node == node && wall_distance(round.wall, last.at) < FLAP_WAIT_MAX;
     match round.state(node) {
         NodeState::Healthy | NodeState::OnProbation { .. } => true,
         NodeState::Stalled => false,
-        NodeState::Slow { .. } => is_needed,
+        NodeState::Slow { .. } => round.is_endangered(chain, record),
         NodeState::Evicted { .. } => {
-            is_needed && !(round.ledger.departures(shard).last()).is_some_and(has_just_failed)
+            let last = round.ledger.departures(chain.shard).last();
+            let is_short = chain.members.len() < round.desired.replicas_wanted();
+            round.config.floors.is_below(chain)
+                || (round.is_endangered(chain, record) && !last.is_some_and(has_just_failed))
+                || (is_short && round.observed.history().soundness.is_proven(node))
         }
     }
 }
@@ -102,8 +132,10 @@ pub(super) fn may_append(round: &Round<'_>, shard: ShardId, node: NodeId) -> boo
         link.is_some_and(|link| link.pace.link.is_some())
     };
     let mut links = (chain.tail().into_iter()).flat_map(|t| [(t.node, node), (node, t.node)]);
-    let is_tested = !round.observed.states().get(node).is_penalized || links.any(is_measured);
-    record.wanted().contains(&node) || (is_trusted(round, shard, record, node) && is_tested)
+    let is_tested = !round.observed.states().get(node).is_penalized
+        || round.config.floors.is_below(chain)
+        || links.any(is_measured);
+    record.wanted().contains(&node) || (is_trusted(round, chain, record, node) && is_tested)
 }
 
 /// Returns false if the member that the chain lost last cannot return soon, so that waiting for it
@@ -168,6 +200,8 @@ pub(crate) enum SelectionReason {
     Reordering,
     /// The node was a member recently, so its log is nearly current.
     RecentMember,
+    /// The node still has a replica, for example after a move.
+    HasReplica,
     /// The node is a spare.
     Spare,
 }
@@ -178,20 +212,33 @@ impl SelectionReason {
         match self {
             Self::Reordering => "rejoins in its new position",
             Self::RecentMember => "was a member recently",
+            Self::HasReplica => "still has a replica",
             Self::Spare => "is a spare",
         }
     }
 }
 
-/// Selects the best node to join the chain. Recent members come first. Spares are ranked by whether
-/// they add a new zone, then by their load and data, then by their number of chains. Nodes that are
-/// not healthy, have a closed port or are short of disk space come last.
+/// Selects the best of all nodes to join the chain.
 pub(crate) fn choose(
     round: &Round<'_>,
     chain: &ChainConfig,
     record: &ShardRecord,
     budget: &TransferBudget,
-    spares_too: bool,
+) -> Option<(NodeId, SelectionReason)> {
+    let nodes = round.config.nodes.keys().copied();
+    choose_among(round, chain, record, budget, nodes)
+}
+
+/// Selects the best of `nodes` to join the chain: the one that lacks the least, and then a recent
+/// member. Spares are ranked by their link to the tail, by whether they add a new zone, by their
+/// load and data, and by their number of chains. Nodes that are not healthy, have a closed port or
+/// are short of disk space come last, except in their own reordering.
+pub(crate) fn choose_among(
+    round: &Round<'_>,
+    chain: &ChainConfig,
+    record: &ShardRecord,
+    budget: &TransferBudget,
+    nodes: impl Iterator<Item = NodeId>,
 ) -> Option<(NodeId, SelectionReason)> {
     let shard = chain.shard;
     let members = chain.members.iter();
@@ -201,40 +248,47 @@ pub(crate) fn choose(
         .map(|info| info.zone.as_str())
         .filter(|zone| !zone.is_empty())
         .collect();
-    // After the loss of a zone, every chain waits for its former member. That must cost little.
-    let departures = round.ledger.departures(shard);
-    let former = departures
-        .iter()
-        .map(|departure| &departure.node)
-        .chain(record.order());
-    let former = former
-        .filter(|_| !spares_too)
-        .filter_map(|node| round.config.nodes.get(node));
-    let all = spares_too.then(|| round.config.nodes.values());
-    let candidates = former.chain(all.into_iter().flatten()).filter_map(|info| {
-        let node = info.node;
-        let left = departures
-            .iter()
-            .position(|departure| departure.node == node);
+    let (departures, links) = (
+        round.ledger.departures(shard),
+        &round.observed.history().links,
+    );
+    let eligible = nodes.filter(|n| ineligibility(round, chain, record, budget, *n).is_none());
+    let candidates = eligible.filter_map(|node| {
+        let zone = round.config.nodes.get(&node)?.zone.as_str();
+        let left = departures.iter().position(|d| d.node == node);
+        let gap = round.gap(chain, node);
         let reason = match left {
             _ if record.order().contains(&node) => SelectionReason::Reordering,
             Some(_) => SelectionReason::RecentMember,
+            None if gap != Gap::Everything => SelectionReason::HasReplica,
             None => SelectionReason::Spare,
         };
-        ineligibility(round, chain, record, budget, node)
-            .is_none()
-            .then_some((
-                !round.is_sound(node),
-                reason != SelectionReason::Reordering && !round.has_capacity(node),
-                reason,
-                Reverse(left),
-                zones.contains(info.zone.as_str()),
-                budget.cost(shard, node),
-                budget.chains(node),
-                node,
-            ))
+        let is_closed = round.observed.probes.port(node) == Port::Closed;
+        let doubts = (
+            reason != SelectionReason::Reordering || is_closed,
+            !round.is_sound(node),
+            matches!(round.state(node), NodeState::Evicted { .. }),
+            !round.has_capacity(node) || round.desired.must_leave(shard, node),
+        );
+        let is_unreliable = chain
+            .tail()
+            .is_some_and(|t| links.is_unreliable(t.node, node));
+        let placement = (
+            zones.contains(zone),
+            budget.cost(shard, node),
+            budget.chains(node),
+        );
+        Some((
+            doubts,
+            gap,
+            is_unreliable,
+            reason,
+            Reverse(left),
+            placement,
+            node,
+        ))
     });
-    let (_, _, reason, .., node) = candidates.min()?;
+    let (_, _, _, reason, .., node) = candidates.min()?;
     Some((node, reason))
 }
 

@@ -1,8 +1,8 @@
 //! The end of learners that do not become members: those that are useless, and those that are
 //! stuck.
 //!
-//! A chain has one learner at a time, so one that never catches up keeps every spare out. It is
-//! replaced if a healthy node can take over, and is penalized so that it is not chosen again soon.
+//! A chain gets one full copy at a time, so a learner that never catches up keeps every spare out.
+//! It is replaced if a healthy node can take over, and is penalized so that it is not chosen again soon.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::candidates::{choose, may_append};
 use crate::control::alarms::Subject;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::limits::{
-    ALARM_AFTER, LEARNER_PATIENCE_MAX, LEARNER_STUCK_AFTER, SLOW_EVICTED_AFTER,
+    ALARM_AFTER, LEARNER_PATIENCE_MAX, LEARNER_STUCK_AFTER, LINK_BROKEN_AFTER, SLOW_EVICTED_AFTER,
 };
 use crate::control::observe::node_state::NodeState;
 use crate::control::observe::probes::Port;
@@ -43,8 +43,13 @@ pub(super) fn drop_hopeless(round: &mut Round<'_>) -> BTreeSet<(ShardId, NodeId)
         if record.wanted().contains(&node) || dropped.contains(&(shard, node)) {
             continue;
         }
+        // A chain in danger adds the next node beside it, and takes whichever is ready first.
+        let has_room = round.config.learners_of(shard).len() < round.desired.learners_max();
+        if has_room && round.is_endangered(chain, record) {
+            continue;
+        }
         let replaced = record.moves().iter().find(|(_, to)| **to == node);
-        let other = choose(round, chain, record, &budget, true);
+        let other = choose(round, chain, record, &budget);
         let has_other = other.is_some_and(|(other, _)| round.is_sound(other));
         // A move can simply be given up, because the member that was to leave is still there.
         let is_optional =
@@ -66,6 +71,22 @@ pub(super) fn drop_hopeless(round: &mut Round<'_>) -> BTreeSet<(ShardId, NodeId)
         }
     }
     dropped
+}
+
+/// Returns the learners that a short chain no longer counts on, so that another node may join beside
+/// them. A chain in danger gives a learner only the time to connect.
+pub(super) fn idle(round: &Round<'_>) -> BTreeSet<(ShardId, NodeId)> {
+    let stuck = stuck(round).into_iter();
+    let overdue = stuck.filter(|(shard, _, _, waited)| *waited >= patience(round, *shard));
+    let overdue = overdue.map(|(shard, node, ..)| (shard, node));
+    let doubtful = round.found.iter().filter_map(|found| match *found {
+        Discrepancy::StuckLearner { shard, node, .. } if round.age(found) >= LINK_BROKEN_AFTER => {
+            let (chain, record) = round.shard(shard)?;
+            round.is_endangered(chain, record).then_some((shard, node))
+        }
+        _ => None,
+    });
+    overdue.chain(doubtful).collect()
 }
 
 /// Raises an alarm for each learner that is stuck and has not been replaced.

@@ -4,27 +4,20 @@
 pub(in crate::control) mod budget;
 pub(in crate::control) mod candidates;
 pub(super) mod learners;
+mod refill;
 
+use catena_proto::config::ChainConfig;
 use catena_proto::ids::{NodeId, ShardId};
 
-use self::budget::TransferBudget;
-use self::candidates::{awaits_return, choose, is_free, may_append};
+use self::budget::{Lane, TransferBudget};
+use self::candidates::{choose, is_free, may_append};
 use crate::control::discrepancy::Discrepancy;
-use crate::control::limits::SPARE_AFTER;
 use crate::control::round::Round;
 use crate::control::split;
-use crate::state::{ChainStep, Change};
+use crate::state::{ChainStep, Change, ShardRecord};
 
-/// The purpose of a new member. Repairs take precedence when the transfer budget is short.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Need {
-    /// The chain has lost a member.
-    Repair,
-    /// The chain has its desired length, but a member has to leave.
-    Move,
-}
-
-/// Drops useless learners, appends those that have caught up, and adds learners to short chains.
+/// Drops useless learners, appends those that have caught up, and adds learners: first to the chains
+/// that have lost members, and then for requests and moves.
 pub(crate) fn run(round: &mut Round<'_>) {
     let dropped = learners::drop_hopeless(round);
     append(round);
@@ -33,10 +26,19 @@ pub(crate) fn run(round: &mut Round<'_>) {
         return;
     }
     let mut budget = TransferBudget::of(round, dropped);
-    wanted(round, &mut budget);
-    fill(round, Need::Repair, &mut budget);
+    refill::run(round, &mut budget);
+    for (shard, record) in round.pending.clone() {
+        if let Some(chain) = round.config.chains.get(&shard) {
+            add_wanted(round, &mut budget, chain, record);
+        }
+    }
     successors(round, &mut budget);
-    fill(round, Need::Move, &mut budget);
+    extend(round, &mut budget);
+}
+
+/// Returns false while a split or a merge keeps learners out of the chain.
+pub(in crate::control) fn accepts_learners(round: &Round<'_>, chain: &ChainConfig) -> bool {
+    round.desired.pending_split(chain.shard).is_none() && !split::bars_learners(round, chain)
 }
 
 fn append(round: &mut Round<'_>) {
@@ -57,16 +59,16 @@ fn append(round: &mut Round<'_>) {
     }
 }
 
-/// Adds the nodes that an operator requested as learners, regardless of the chain's length.
-fn wanted(round: &mut Round<'_>, budget: &mut TransferBudget) {
-    let wanted: Vec<(ShardId, NodeId)> = round
-        .pending
-        .iter()
-        .flat_map(|(shard, record)| record.wanted().iter().map(|node| (*shard, *node)))
-        .collect();
-    for (shard, node) in wanted {
-        let is_reordered =
-            (round.desired.shard(shard)).is_some_and(|record| record.order().contains(&node));
+/// Adds a node that an operator requested as a learner, regardless of the chain's length.
+fn add_wanted(
+    round: &mut Round<'_>,
+    budget: &mut TransferBudget,
+    chain: &ChainConfig,
+    record: &ShardRecord,
+) {
+    let shard = chain.shard;
+    for &node in record.wanted() {
+        let is_reordered = record.order().contains(&node);
         let by = match round.desired.wanted_merge(shard) {
             _ if is_reordered => "a reordering",
             Some(_) => "a merge or an operator",
@@ -106,64 +108,43 @@ fn follow(
     node: NodeId,
     cause: String,
 ) {
-    let Some(chain) = round.config.chains.get(&shard) else {
+    let Some((chain, record)) = round.shard(shard) else {
         return;
     };
+    let lane = Lane::of(round, chain, record, round.gap(chain, node));
     if !budget.has_learner(shard)
-        && round.desired.pending_split(shard).is_none()
-        && !split::bars_learners(round, chain)
+        && accepts_learners(round, chain)
         && is_free(round, chain, node)
-        && budget.allows_learner(node)
+        && budget.allows_learner(node, lane)
         && round.is_healthy(node)
     {
-        budget.add(shard, node);
+        budget.add(shard, node, lane);
         round.propose(cause, Change::AddLearner { shard, node });
     }
 }
 
-/// Adds a learner to each short chain: a recent member if possible, since its log is nearly
-/// current, and otherwise a spare.
-fn fill(round: &mut Round<'_>, need: Need, budget: &mut TransferBudget) {
+/// Adds a learner to each chain that has its desired length but needs another member: to replace a
+/// draining one, or to keep its floor during a reordering.
+fn extend(round: &mut Round<'_>, budget: &mut TransferBudget) {
     for discrepancy in round.found {
-        // Thousands of chains may be short. Skip the search once the budget is used up.
-        if !budget.has_capacity() {
+        if !budget.allows_move() {
             return;
         }
-        let Discrepancy::Short { shard, .. } = discrepancy else {
+        let Discrepancy::Short { shard, .. } = *discrepancy else {
             continue;
         };
-        let shard = *shard;
         let Some((chain, record)) = round.shard(shard) else {
             continue;
         };
-        let is_full_length = chain.members.len() >= round.desired.replicas_wanted();
-        let this = if is_full_length {
-            Need::Move
-        } else {
-            Need::Repair
-        };
-        let is_busy = budget.has_learner(shard)
-            || round.desired.pending_split(shard).is_some()
-            || split::bars_learners(round, chain);
-        if this != need || round.is_changed(shard) || is_busy {
-            continue;
+        let is_due = chain.members.len() >= round.desired.replicas_wanted()
+            && !round.is_changed(shard)
+            && !budget.has_learner(shard)
+            && accepts_learners(round, chain);
+        if is_due && let Some((node, reason)) = choose(round, chain, record, budget) {
+            budget.add(shard, node, Lane::Move);
+            let (state, reason) = (round.state(node), reason.as_str());
+            let cause = format!("{discrepancy}; node {node} is {state} and {reason}");
+            round.propose(cause, Change::AddLearner { shard, node });
         }
-        if need == Need::Move && !budget.allows_move() {
-            return;
-        }
-        // The delay gives a lost member time to return, so it does not apply to moves.
-        let spares_too = is_full_length
-            || round.age(discrepancy) >= SPARE_AFTER
-            || record.in_sync().len() < 2
-            || !awaits_return(round, chain);
-        let Some((node, reason)) = choose(round, chain, record, budget, spares_too) else {
-            continue;
-        };
-        budget.add(shard, node);
-        let cause = format!(
-            "{discrepancy}; node {node} is healthy and {}",
-            reason.as_str()
-        );
-        round.propose(cause, Change::AddLearner { shard, node });
     }
 }

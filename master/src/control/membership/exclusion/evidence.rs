@@ -1,6 +1,6 @@
 //! Builds the evidence that rule M2 requires for removing a member, from the leader's observations.
 
-use catena_proto::config::ChainPhase;
+use catena_proto::config::{ChainConfig, ChainPhase};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
 use catena_proto::time::Mono;
 
@@ -8,7 +8,7 @@ use crate::control::observe::reachability::{PeerEvidence, Reachability};
 use crate::control::observe::{Observed, ObservedNode};
 use crate::control::round::Round;
 use crate::control::split;
-use crate::state::{Evidence, MasterState, Mutant, PendingSplit};
+use crate::state::{Evidence, MasterState, Mutant, PendingSplit, TooFewCopies};
 
 /// The reason why a removal has no evidence. Its message includes the remedy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -41,6 +41,8 @@ pub(crate) enum NoEvidence {
         node: NodeId,
         epoch: Epoch,
     },
+    #[error(transparent)]
+    BelowFloor(#[from] TooFewCopies),
 }
 
 /// Returns the evidence that allows `node` to be removed from `shard` (M2). Controllers and
@@ -48,7 +50,8 @@ pub(crate) enum NoEvidence {
 ///
 /// An unreachable node whose failure a peer confirms gives [`Evidence::SeemsDead`]. Any other
 /// in-sync node gives [`Evidence::Lives`], from a peer that currently reports the chain's epoch.
-/// The caller decides whether the node should be removed.
+/// Such a removal is voluntary, and is refused if the chain's floor needs the node. The caller
+/// decides whether the node should be removed.
 ///
 /// # Errors
 /// A message for operators with the violated rule or the missing report, and the remedy.
@@ -65,7 +68,7 @@ pub fn removal_evidence(
         reachability: &Reachability::of(desired, observed, now),
         now,
     };
-    gather(sources, shard, node, |_| true).map_err(|error| error.to_string())
+    gather_voluntary(sources, shard, node).map_err(|error| error.to_string())
 }
 
 /// Like [`removal_evidence`], for the removal of one member by a controller.
@@ -74,24 +77,27 @@ pub(in crate::control) fn evidence(
     shard: ShardId,
     node: NodeId,
 ) -> Result<Evidence, NoEvidence> {
-    evidence_among(round, shard, node, |_| true)
+    gather_voluntary(Sources::of(round), shard, node)
 }
 
-/// Like [`evidence`], when several members leave at once. The evidence comes from a member for
-/// which `stays` returns true.
+/// Returns true if the chain's floor allows `node` to leave although it works.
+pub(in crate::control) fn keeps_floor(
+    round: &Round<'_>,
+    chain: &ChainConfig,
+    node: NodeId,
+) -> bool {
+    check_floor(Sources::of(round), chain.shard, node).is_ok()
+}
+
+/// Returns the evidence for an exclusion, in which several members may leave at once, regardless of
+/// the floor. The evidence comes from a member for which `stays` returns true.
 pub(super) fn evidence_among(
     round: &Round<'_>,
     shard: ShardId,
     node: NodeId,
     stays: impl Fn(NodeId) -> bool,
 ) -> Result<Evidence, NoEvidence> {
-    let sources = Sources {
-        desired: round.desired,
-        observed: round.observed,
-        reachability: &round.reachability,
-        now: round.now,
-    };
-    gather(sources, shard, node, stays)
+    gather(Sources::of(round), shard, node, stays)
 }
 
 /// The knowledge from which evidence is built.
@@ -101,6 +107,50 @@ struct Sources<'a> {
     observed: &'a Observed,
     reachability: &'a Reachability,
     now: Mono,
+}
+
+impl<'a> Sources<'a> {
+    const fn of(round: &'a Round<'_>) -> Self {
+        Self {
+            desired: round.desired,
+            observed: round.observed,
+            reachability: &round.reachability,
+            now: round.now,
+        }
+    }
+}
+
+/// Checks that the chain keeps its floor without `node`. Unlike the state machine, this also leaves
+/// out the members that have just failed or are shutting down.
+fn check_floor(sources: Sources<'_>, shard: ShardId, node: NodeId) -> Result<(), TooFewCopies> {
+    let in_sync = sources.desired.shard(shard).map(|record| record.in_sync());
+    let Some(in_sync) = in_sync.filter(|in_sync| in_sync.contains(&node)) else {
+        return Ok(());
+    };
+    let stays = |other: &&NodeId| {
+        let seen = sources.observed.node(**other);
+        let has_lost_data = seen
+            .and_then(|s| s.replica(shard))
+            .is_some_and(|r| !r.synced);
+        **other != node
+            && sources.reachability.reaches_anyone(**other)
+            && !seen.is_some_and(ObservedNode::is_leaving)
+            && !has_lost_data
+    };
+    let copies = in_sync.iter().filter(stays).count();
+    sources.desired.check_copies(shard, node, copies)
+}
+
+fn gather_voluntary(
+    sources: Sources<'_>,
+    shard: ShardId,
+    node: NodeId,
+) -> Result<Evidence, NoEvidence> {
+    let evidence = gather(sources, shard, node, |_| true)?;
+    if matches!(evidence, Evidence::Lives { .. }) {
+        check_floor(sources, shard, node)?;
+    }
+    Ok(evidence)
 }
 
 fn gather(

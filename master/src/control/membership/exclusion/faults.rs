@@ -14,13 +14,13 @@ use super::budget::{HOLD, OVERRIDE, join_ids};
 use crate::control::alarms::Subject;
 use crate::control::discrepancy::{AbsenceReason, Discrepancy};
 use crate::control::limits::{
-    ALARM_AFTER, LINK_BROKEN_AFTER, OVERLOAD_PATIENCE, STALE_EXCLUDED_AFTER, THROTTLE_PATIENCE,
+    ALARM_AFTER, OVERLOAD_PATIENCE, STALE_EXCLUDED_AFTER, THROTTLE_PATIENCE,
     UNFORKED_EXCLUDED_AFTER,
 };
 use crate::control::membership::remedies::stale::{describe_lag, had_time_to_accept};
 use crate::control::membership::remedies::{full_disk, slow};
-use crate::control::observe::reachability::{PeerEvidence, link_silence};
-use crate::control::observe::{ObservedNode, Subscription};
+use crate::control::observe::link_history::link_patience;
+use crate::control::observe::reachability::PeerEvidence;
 use crate::control::round::Round;
 use crate::control::split;
 use crate::state::Mutant;
@@ -72,7 +72,8 @@ impl Faults {
         }
         for discrepancy in round.found {
             if let Discrepancy::LinkBroken { low, high } = *discrepancy
-                && round.age(discrepancy) >= link_patience(round, low, high)
+                && round.age(discrepancy)
+                    >= link_patience(round.config, round.observed, (low, high), round.now)
             {
                 faults.links.insert((low, high), round.since(discrepancy));
             }
@@ -267,34 +268,6 @@ fn full(round: &Round<'_>) -> impl Iterator<Item = (NodeId, Fault)> {
         };
         (node, fault)
     })
-}
-
-/// Returns the time for which a link must be reported as down before it counts as failed.
-fn link_patience(round: &Round<'_>, a: NodeId, b: NodeId) -> Duration {
-    let ends = [a, b].map(|node| round.observed.node(node));
-    let is_recent = |seen: &ObservedNode| match seen.subscription {
-        Subscription::Connected { since } => round.now.since(since) < LINK_BROKEN_AFTER,
-        Subscription::Broken { .. } => false,
-    };
-    let has_started = |seen: &ObservedNode| {
-        let last = seen.last.as_ref();
-        last.is_none_or(|last| last.report.uptime < LINK_BROKEN_AFTER)
-    };
-    let is_unused = |(sender, receiver): (NodeId, NodeId)| {
-        let link = (round.observed.node(receiver)).and_then(|seen| seen.link(sender));
-        link.is_some_and(|link| link.silent.is_none())
-    };
-    // With its report's delay, a steady link fails after a second of silence. The others may be
-    // connecting still: after a start, an outage of the whole network, or behind a large frame. And
-    // an end that has yet to find a new leader may be the better one to keep.
-    let is_unsteady = ends.into_iter().flatten().any(has_started)
-        || ends.into_iter().flatten().all(is_recent)
-        || [(a, b), (b, a)].into_iter().any(is_unused)
-        || [a, b].iter().any(|n| round.health(*n).has_bulk_traffic)
-        || (ends.iter().any(Option::is_none) && round.awaits_nodes());
-    let steady = link_silence(round.config) * 3 / 2;
-    let least = LINK_BROKEN_AFTER * u32::from(is_unsteady);
-    steady.max(least) + overload_patience(round, a).max(overload_patience(round, b))
 }
 
 /// Returns the additional time that a node gets because it is overloaded.

@@ -2,7 +2,7 @@
 //!
 //! A chain that a fault blocks goes on with its best working subchain, at once: no budget can
 //! protect a chain that does not serve. A chain that serves gives up a slow, full or stale member
-//! only within the budgets. Either way, a chain shrinks to one copy only while the leader gets
+//! only within the budgets, and above its floor. Either way, a chain shrinks to one copy only while the leader gets
 //! reports from at least half of the cluster.
 
 pub(in crate::control) mod budget;
@@ -17,7 +17,7 @@ use catena_proto::ids::NodeId;
 use catena_proto::time::Mono;
 
 use self::budget::{Exceeded, ExclusionBudget, HOLD, OVERRIDE, join_ids};
-use self::evidence::evidence_among;
+use self::evidence::{evidence_among, keeps_floor};
 use self::faults::{Fault, FaultKind, Faults};
 use self::subchain::{Candidate, Link};
 use crate::control::alarms::Subject;
@@ -88,6 +88,7 @@ fn decide<'a>(
     let link = |a, b| match faults.link_failed_at(a, b) {
         Some(_) => Link::Failed,
         None if round.reachability.is_broken(a, b) => Link::Doubtful,
+        None if round.observed.history().links.is_unreliable(a, b) => Link::Unreliable,
         None => Link::Working,
     };
     let blocking = |node| {
@@ -107,7 +108,8 @@ fn decide<'a>(
         members.iter().find_map(|node| {
             let fault = faults.of_member(round, chain, *node).next()?;
             let staying: Vec<NodeId> = members.iter().copied().filter(|n| n != node).collect();
-            subchain::works(&staying, link).then(|| (staying, vec![(*node, Some(fault))]))
+            let can_spare = subchain::works(&staying, link) && keeps_floor(round, chain, *node);
+            can_spare.then(|| (staying, vec![(*node, Some(fault))]))
         })?
     };
     let pairs = members.iter().enumerate();

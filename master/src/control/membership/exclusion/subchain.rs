@@ -39,17 +39,21 @@ pub(super) struct Candidate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Link {
     Working,
+    /// The link works now, but keeps failing.
+    Unreliable,
     /// The link is down, but not for long enough to remove a member.
     Doubtful,
     Failed,
 }
 
-/// The merits of a subchain, in order of importance.
+/// The merits of a subchain, in order of importance. Copies come first, so a subchain that has enough
+/// of them for the floor beats every one that has not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Score {
     in_sync: usize,
     length: usize,
     doubtful_links: Reverse<usize>,
+    unreliable_links: Reverse<usize>,
     probed: Reverse<usize>,
     unreachable: Reverse<usize>,
     unreachable_inbound: Reverse<usize>,
@@ -87,6 +91,7 @@ pub(super) fn choose(
             in_sync: count(|m| m.is_in_sync),
             length: members.len(),
             doubtful_links: Reverse(links.iter().filter(|l| **l == Link::Doubtful).count()),
+            unreliable_links: Reverse(links.iter().filter(|l| **l == Link::Unreliable).count()),
             probed: Reverse(count(|m| m.is_probed)),
             unreachable: sum(|m| m.unreachable),
             unreachable_inbound: sum(|m| m.unreachable_inbound),

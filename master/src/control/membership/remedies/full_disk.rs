@@ -17,8 +17,9 @@ use crate::control::alarms::Subject;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::discrepancy::RebalanceStep;
 use crate::control::limits::{ALARM_AFTER, FULL_REPLACED_AFTER};
-use crate::control::membership::admission::budget::TransferBudget;
+use crate::control::membership::admission::budget::{Lane, TransferBudget};
 use crate::control::membership::admission::candidates::{choose, ineligibility};
+use crate::control::membership::exclusion::evidence::keeps_floor;
 use crate::control::round::Round;
 use crate::state::ShardRecord;
 
@@ -28,7 +29,7 @@ pub(crate) enum Remedy {
     /// The member is removed now; the other members can accept writes.
     Remove,
     /// A spare joins first, since the others could not accept writes: there are none, they are full
-    /// too, or they cannot reach each other.
+    /// too, they cannot reach each other, or they are too few for the floor.
     Move,
     /// The chain has to finish a repair or a move first.
     Wait,
@@ -78,6 +79,7 @@ impl Spares {
         if chain.members.len() == 1
             || others().any(|n| round.full.contains_key(&n))
             || round.reachability.needs(chain, node)
+            || !keeps_floor(round, chain, node)
         {
             let is_idle = !has_replacement
                 && learners.is_empty()
@@ -133,8 +135,8 @@ pub(crate) fn moves(round: &Round<'_>, moves_max: usize) -> Vec<(String, Rebalan
     let mut budget = TransferBudget::of(round, BTreeSet::new()).without_budget();
     let moves = due.into_iter().filter_map(|(shard, from)| {
         let (chain, record) = round.shard(shard).filter(|_| !round.is_changed(shard))?;
-        let (to, _) = choose(round, chain, record, &budget, true)?;
-        budget.add(shard, to);
+        let (to, _) = choose(round, chain, record, &budget)?;
+        budget.add(shard, to, Lane::Move);
         let cause = Discrepancy::DiskFull { node: from }.to_string();
         Some((cause, RebalanceStep::Move { shard, from, to }))
     });

@@ -75,8 +75,8 @@ pub(crate) fn faults<'a>(round: &'a Round<'_>) -> impl Iterator<Item = (NodeId, 
     })
 }
 
-/// Returns a move for a slow member whose chain cannot evict it first: it is too short, or the
-/// member stands between two that cannot reach each other.
+/// Returns a move for a slow member whose chain cannot evict it first: it is too short for that or
+/// for its floor, or the member stands between two that cannot reach each other.
 pub(in crate::control) fn replacement(round: &Round<'_>, node: NodeId) -> Option<RebalanceStep> {
     let wanted = round.desired.replicas_wanted();
     if !may_evict(round, node) {
@@ -88,11 +88,12 @@ pub(in crate::control) fn replacement(round: &Round<'_>, node: NodeId) -> Option
             && record.in_sync().len() == wanted
             && record.moves().is_empty()
             && !budget.has_learner(chain.shard);
-        let can_evict = || wanted > EVICTION_LEAVES_MIN && !round.reachability.needs(chain, node);
+        let copies_min = EVICTION_LEAVES_MIN.max(round.desired.copies_to_keep(chain.shard));
+        let can_evict = || wanted > copies_min && !round.reachability.needs(chain, node);
         if !is_settled || chain.position(node).is_none() || can_evict() {
             return None;
         }
-        let (to, _) = choose(round, chain, record, &budget, true)?;
+        let (to, _) = choose(round, chain, record, &budget)?;
         round.is_sound(to).then_some(RebalanceStep::Move {
             shard: chain.shard,
             from: node,
