@@ -3,6 +3,10 @@
 #   docker compose run --rm --build init    # once: writes the configs and certificates
 #   docker compose up --detach --wait
 #   docker compose run --rm cli put greeting hello
+#
+# Restart or upgrade one process at a time, once the masters allow it. `down` waits for nothing.
+#
+#   docker compose run --rm cli may-stop node/1 --wait && docker compose restart node1
 
 name: catena
 

@@ -30,3 +30,11 @@ mod space;
 
 #[doc(hidden)]
 pub use crate::compat::root::*;
+
+/// Items for tests and the harness, which the compatibility promises do not cover.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::control::readiness::{
+        ReadinessFacts, ReplicaFacts, StartPhase, Unready, readiness,
+    };
+}

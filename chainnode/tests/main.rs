@@ -7,5 +7,6 @@ mod control;
 mod cost;
 mod engine_conformance;
 mod nodes;
+mod readiness;
 mod scenarios;
 mod three_nodes;

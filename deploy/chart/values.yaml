@@ -48,7 +48,7 @@ nodes:
   # Time between leaving the Services and closing the ports, in which the routes are updated.
   stopDelaySeconds: 5
   # Time for which a restarted node must be ready before the next one restarts. A node is ready
-  # once it serves one shard, and rejoins the others meanwhile.
+  # once every chain that lost it is complete again.
   minReadySeconds: 10
   nodeSelector: {}
   tolerations: []
@@ -105,6 +105,10 @@ cli:
   tolerations: []
   affinity: {}
   priorityClassName: ""
+
+# The longest time for which a deleted pod waits for `catena may-stop` before it gets SIGTERM. An
+# uninstall takes up to this much longer. 0 turns the wait off.
+stopWaitSeconds: 30
 
 # Run the hooks that resize the cluster at every upgrade, and not only if a count has changed.
 # A tool that renders the chart without access to Kubernetes cannot detect a change.

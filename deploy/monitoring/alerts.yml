@@ -90,6 +90,50 @@ groups:
             Run `catena status`. Unless a learner is catching up, start the missing node or a
             spare.
 
+      # A failover ends within the delay, and so does the refill from a node that has only restarted.
+      - alert: CatenaChainsSingleCopy
+        expr: max by (cluster) (catena_master_chains_single_copy) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Chains of {{ $labels.cluster }} have at most one running copy ({{ $value }}).
+          action: >-
+            Stop no further node. Run `catena status`, and start the missing nodes or a spare. One
+            lost disk now loses these shards.
+
+      - alert: CatenaChainsBelowFloor
+        expr: max by (cluster) (catena_master_chains_below_floor) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: Chains of {{ $labels.cluster }} are below their floor ({{ $value }}).
+          action: >-
+            They refuse writes. Start the missing nodes or a spare. In an emergency, `catena chain
+            min-copies` lowers the floor, and says what that risks.
+
+      # Clusters with fewer than three replicas never have three copies.
+      - alert: CatenaFloorLow
+        expr: >-
+          count by (cluster) (catena_master_chain_min_copies < 2 and catena_master_chain_copies > 2)
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: Chains of {{ $labels.cluster }} may acknowledge a write on one copy ({{ $value }}).
+          action: Run `catena chain min-copies 2`, unless you prefer availability to that guarantee.
+
+      - alert: CatenaNodeDistrusted
+        expr: max by (cluster, node) (catena_master_node_state{state=~"slow|stalled|evicted"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.node }} of {{ $labels.cluster }} is slow, stalled or evicted.
+          action: >-
+            Run `catena why node/ID`, and check its disk and its network. After a repair, `catena
+            node undrain` ends its wait.
+
       - alert: CatenaReplicasNotServing
         expr: catena_replicas_not_serving > 0
         for: 2m

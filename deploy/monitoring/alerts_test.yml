@@ -164,6 +164,84 @@ tests:
         exp_samples:
           - {labels: '{cluster="a"}', value: 1}
 
+  - name: CatenaChainsSingleCopy
+    interval: 1m
+    input_series:
+      - series: catena_master_chains_single_copy{cluster="a"}
+        values: 1x5
+      - series: catena_master_chains_single_copy{cluster="b"}
+        values: 1 0x4
+    alert_rule_test:
+      - {alertname: CatenaChainsSingleCopy, eval_time: 0m, exp_alerts: []}
+    promql_expr_test:
+      - expr: >-
+          count without (alertname, alertstate, severity)
+          (ALERTS{alertname="CatenaChainsSingleCopy", alertstate="firing"})
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{cluster="a"}', value: 1}
+
+  - name: CatenaChainsBelowFloor
+    interval: 1m
+    input_series:
+      - series: catena_master_chains_below_floor{cluster="a"}
+        values: 0 1x4
+      - series: catena_master_chains_below_floor{cluster="b"}
+        values: 0x5
+    alert_rule_test:
+      - {alertname: CatenaChainsBelowFloor, eval_time: 0m, exp_alerts: []}
+    promql_expr_test:
+      - expr: >-
+          count without (alertname, alertstate, severity)
+          (ALERTS{alertname="CatenaChainsBelowFloor", alertstate="firing"})
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{cluster="a"}', value: 1}
+
+  - name: CatenaFloorLow
+    interval: 1m
+    input_series:
+      - series: catena_master_chain_min_copies{cluster="lowered", shard="1"}
+        values: 1x70
+      - series: catena_master_chain_copies{cluster="lowered", shard="1"}
+        values: 3x70
+      - series: catena_master_chain_min_copies{cluster="usual", shard="1"}
+        values: 2x70
+      - series: catena_master_chain_copies{cluster="usual", shard="1"}
+        values: 3x70
+      - series: catena_master_chain_min_copies{cluster="two-replicas", shard="1"}
+        values: 1x70
+      - series: catena_master_chain_copies{cluster="two-replicas", shard="1"}
+        values: 2x70
+    alert_rule_test:
+      - {alertname: CatenaFloorLow, eval_time: 59m, exp_alerts: []}
+    promql_expr_test:
+      - expr: >-
+          count without (alertname, alertstate, severity)
+          (ALERTS{alertname="CatenaFloorLow", alertstate="firing"})
+        eval_time: 60m
+        exp_samples:
+          - {labels: '{cluster="lowered"}', value: 1}
+
+  - name: CatenaNodeDistrusted
+    interval: 1m
+    input_series:
+      - series: catena_master_node_state{cluster="a", node="1", state="healthy"}
+        values: 1x10
+      - series: catena_master_node_state{cluster="a", node="2", state="evicted"}
+        values: 1x10
+      - series: catena_master_node_state{cluster="a", node="3", state="probation"}
+        values: 1x10
+    alert_rule_test:
+      - {alertname: CatenaNodeDistrusted, eval_time: 4m, exp_alerts: []}
+    promql_expr_test:
+      - expr: >-
+          count without (alertname, alertstate, severity)
+          (ALERTS{alertname="CatenaNodeDistrusted", alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{cluster="a", node="2"}', value: 1}
+
   - name: CatenaReplicasNotServing
     interval: 1m
     input_series:

@@ -130,8 +130,11 @@ class PodRunner:
     def _stop(self, pod: Object, process: subprocess.Popen[bytes] | None) -> None:
         name, spec = pod["metadata"]["name"], pod["spec"]
         if process is not None:
-            if lifecycle := spec["containers"][0].get("lifecycle"):
-                time.sleep(lifecycle["preStop"]["sleep"]["seconds"])
+            hook = spec["containers"][0].get("lifecycle", {}).get("preStop", {})
+            if "exec" in hook:
+                attempt("podman", "exec", name, *hook["exec"]["command"])
+            elif "sleep" in hook:
+                time.sleep(hook["sleep"]["seconds"])
             while process.poll() is None:
                 attempt("podman", "stop", f"--time={spec['terminationGracePeriodSeconds']}", name)
                 time.sleep(0.1)

@@ -6,7 +6,7 @@ from release import Release
 from commands import output_of, wait_until
 
 # Shortens only the pauses of a rolling restart.
-QUICK = ("nodes.stopDelaySeconds=1", "nodes.minReadySeconds=1")
+QUICK = ("nodes.stopDelaySeconds=1", "nodes.minReadySeconds=1", "stopWaitSeconds=10")
 
 
 def test_an_install_without_values_serves_and_replaces_lost_volumes(release: Release) -> None:
@@ -58,6 +58,9 @@ def test_scaling_and_a_rolling_upgrade_lose_no_request(release: Release) -> None
         release.apply("nodes.config.log=debug", "masters.config.log=debug")
         assert not first & release.servers(), "a new config restarts every pod"
         cli.wait_healthy()
+    events = cli.records("events")
+    permitted = {event["subject"] for event in events if event["action"] == "permit-stop"}
+    assert {"node 1", "master 1"} <= permitted, "each pod asks before it stops"
     # A removed master exits, shortly before its pod is stopped.
     assert set(release.runner.exits) <= {"catena-master-4", "catena-master-5"}
 

@@ -41,6 +41,19 @@ def test_a_config_may_be_null_and_a_volume_may_have_no_class(tmp_path: Path) -> 
     assert text.count('storageClassName: ""') == 2
 
 
+def test_a_pod_waits_for_its_permit_within_its_grace_period_unless_that_is_off(
+    tmp_path: Path,
+) -> None:
+    secured = {"stopWaitSeconds": 100, "tls": {"secret": "certs"}, "clusterId": "1" * 32}
+    text = output_of(render(CHART, secured, tmp_path))
+    for role in ("master", "node"):
+        own_id = f"${{CATENA_{role.upper()}_ID}}"
+        assert f"timeout 100 catena may-stop {role}/{own_id} --wait" in text
+        assert f"--key-file /etc/catena-tls/{role}-{own_id}.key" in text
+    assert text.count("terminationGracePeriodSeconds: 160") == 2
+    assert "may-stop" not in output_of(render(CHART, {"stopWaitSeconds": 0}, tmp_path))
+
+
 @pytest.mark.parametrize(
     ("values", "key"),
     [

@@ -100,5 +100,6 @@ def test_three_hosts_serve_through_a_kill_and_replaced_volumes(project: Project)
     restore = "backup restore /var/backups/catena --to-file all.jsonl"
     wait_until("the backup can be restored", lambda: cli.succeeds(restore))
     assert execute("cli", "grep", "greeting", "all.jsonl").returncode == 0
+    cli.run("may-stop node/3 --wait --wait-timeout 60s")
     run("podman", "stop", "--time=60", "node3")
     assert run("podman", "inspect", "--format={{.State.ExitCode}}", "node3").strip() == "0"

@@ -13,6 +13,7 @@ mod errors;
 mod grants;
 mod impostor;
 mod local_pipe;
+mod may_stop;
 mod readiness;
 mod resp;
 mod revocation;

@@ -85,7 +85,7 @@ impl Replica {
     /// Returns false if the engine has withheld records, and the overlay no longer shows their keys.
     /// That takes a merge, a restart after a split, or a member that has joined since.
     #[inline]
-    pub(super) fn knows_withheld_keys(&self) -> bool {
+    pub(crate) fn knows_withheld_keys(&self) -> bool {
         !self.withholds_records() || self.overlay.floor() <= self.disclosed()
     }
 

@@ -5,6 +5,7 @@
 //! | Check the health of masters, nodes and chains | [`ClusterMonitor::status`] |
 //! | Change chains, nodes, masters or settings | [`ClusterView::masters_client`], then [`Masters`] |
 //! | Wait until a change has taken effect | [`ClusterMonitor::wait_for_chain`] and its siblings |
+//! | Stop a process without losing copies or the majority | [`Masters::take_stop_permit`] |
 //! | Split a shard | [`Masters::split_shard`], [`ClusterMonitor::wait_for_split`] |
 //! | Merge two shards | [`Masters::merge_shards`], [`ClusterMonitor::wait_for_merge`] |
 //! | Manage users and roles | [`Masters::change_access`], [`generate_token`] |
@@ -28,6 +29,7 @@ mod scaling;
 mod shards;
 mod sizes;
 mod status;
+mod stops;
 mod wait;
 
 use catena_proto::errors::Refusal;
@@ -44,7 +46,8 @@ pub use self::process::{ProcessStatus, node_status_at, replica_sizes_at, status_
 pub use self::sizes::ShardSizes;
 pub use self::status::{
     Alarm, BackupState, BackupSummary, ChainState, ChainSummary, ClusterStatus, ControlPlaneState,
-    DiskState, LearnerSummary, MasterSummary, MemberRole, MemberSummary, NodeSummary,
+    DiskState, FloorSummary, LearnerSummary, MasterSummary, MemberRole, MemberSummary, NodeSummary,
+    StopSummary, StopVerdict,
 };
 pub use self::wait::{ChainGoal, ChangeCanceled, MastersGoal, Progress};
 use crate::error::located;

@@ -127,8 +127,15 @@ function row(chain) {
     h("td", "number epoch", String(chain.epoch)),
     h("td", "wide", h("ol", "chain", replicas), chain.why && h("p", "reason", chain.why)),
     h("td", { class: "number lag", title: "Records that are not committed" }, count(chain.lag)),
-    h("td", "", badge(chain.state)),
+    h("td", "", badge(chain.state), copies(chain)),
   );
+}
+
+/** @param {Chain} chain */
+function copies(chain) {
+  const wanted = chain.replicas === null ? "" : ` of ${chain.replicas}`;
+  const text = `copies ${chain.copies}${wanted} · floor ${chain.min_copies}`;
+  return h("p", `copies ${chain.below_floor ? "reason" : "note"}`, text);
 }
 
 /** @param {Member} it */

@@ -2,7 +2,7 @@
 
 import { h, show } from "./dom.js";
 import { count, duration, time } from "./format.js";
-import { badge, staleNote, symbol, toneOf } from "./widgets.js";
+import { badge, staleNote, stopNote, symbol, toneOf } from "./widgets.js";
 
 /** @import { Master, Rollout, State } from "./types.js" */
 
@@ -42,6 +42,7 @@ function master(it, isLeader) {
     h("p", "heading", h("strong", "", `master ${it.id}`), badge(it.role, tone)),
     h("p", "note", h("bdi", "", it.addr)),
     it.term !== null && h("p", "note", position),
+    stopNote(it.may_stop),
     why && h("p", "reason", why),
   );
 }

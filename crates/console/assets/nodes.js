@@ -2,7 +2,7 @@
 
 import { h, show } from "./dom.js";
 import { UNKNOWN, bytes, count, percent, rate } from "./format.js";
-import { badge, paged, problemsFirst, symbol, table, toneOf } from "./widgets.js";
+import { badge, paged, problemsFirst, stopNote, symbol, table, toneOf } from "./widgets.js";
 
 /** @import { Disk, State, StorageNode } from "./types.js" */
 
@@ -21,7 +21,12 @@ export function showNodes(state) {
 /** @param {StorageNode} node */
 function urgency(node) {
   if (!node.responds) return "bad";
-  return node.state === "up" && node.why ? "warn" : toneOf(node.state);
+  return node.state === "up" && (node.why || isDistrusted(node)) ? "warn" : toneOf(node.state);
+}
+
+/** @param {StorageNode} node */
+function isDistrusted({ health }) {
+  return health !== null && health !== "healthy";
 }
 
 /**
@@ -40,7 +45,14 @@ function row(node, newest) {
     "tr",
     "",
     h("th", { scope: "row" }, `node ${node.id}`, h("bdi", "facts note", facts.join(" · "))),
-    h("td", "", badge(node.state), !node.responds && h("p", "reason", "no response")),
+    h(
+      "td",
+      "",
+      badge(node.state),
+      isDistrusted(node) && h("p", "reason health", node.health),
+      !node.responds && h("p", "reason", "no response"),
+      stopNote(node.may_stop),
+    ),
     [node.sent, node.acked, node.effective].map(version),
     h("td", "number", count(node.settings)),
     h("td", "number", rate(node.rates?.reads ?? null)),

@@ -19,6 +19,8 @@ export interface State extends Collection {
   /** The ID of the leader, if it has a majority. */
   leader: string | null;
   paused_controllers: string[];
+  /** One sentence each if the floor is missing or lowered, and if chains are below theirs. */
+  floor_warnings: string[];
   masters: Master[];
   nodes: StorageNode[];
   chains: Chain[];
@@ -48,6 +50,7 @@ export interface Master {
   role: string;
   term: number | null;
   applied: number | null;
+  may_stop: Stop | null;
   why: string;
 }
 
@@ -57,6 +60,9 @@ export interface StorageNode {
   zone: string;
   state: string;
   responds: boolean;
+  /** The masters' trust in the node. Null if it is unknown. */
+  health: "healthy" | "slow" | "stalled" | "evicted" | "probation" | null;
+  may_stop: Stop | null;
   program: string | null;
   sent: number | null;
   acked: number | null;
@@ -69,6 +75,13 @@ export interface StorageNode {
   /** The resident memory. Null if it is unknown. */
   memory_bytes: number | null;
   why: string;
+}
+
+/** The leader's verdict on whether a process may stop now. */
+export interface Stop {
+  verdict: "yes" | "no" | "never";
+  why: string;
+  has_permit: boolean;
 }
 
 export interface Disk {
@@ -87,6 +100,13 @@ export interface Chain {
   usage: { bytes: number; writes: number; reads: number } | null;
   epoch: number;
   state: string;
+  /** The members that are in sync and running. */
+  copies: number;
+  /** The desired number of members. Null without a leader. */
+  replicas: number | null;
+  /** The floor: the members that must have a write on disk. */
+  min_copies: number;
+  below_floor: boolean;
   /** The records that the first responding member has and that are not committed. */
   lag: number | null;
   /** Head first. */

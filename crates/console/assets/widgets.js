@@ -48,6 +48,16 @@ export function badge(state, tone = toneOf(state)) {
 }
 
 /**
+ * Returns the line that says whether a process may stop now, if a leader has decided that.
+ * @param {import("./types.js").Stop | null} stop
+ */
+export function stopNote(stop) {
+  if (stop === null) return null;
+  const text = `may stop: ${stop.verdict}${stop.has_permit ? ", has a permit" : ""}`;
+  return h("p", { class: "note stop", title: stop.why || null }, text);
+}
+
+/**
  * @param {string[]} headers A leading `#` marks a column of numbers.
  * @param {Element[]} rows
  */

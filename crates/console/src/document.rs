@@ -4,7 +4,7 @@
 //! masters are strings, because JavaScript rounds large integers.
 
 use catena_client::admin::{
-    ChainSummary, ClusterStatus, ClusterView, DiskState, MasterSummary, NodeSummary,
+    ChainSummary, ClusterStatus, ClusterView, DiskState, MasterSummary, NodeSummary, StopSummary,
 };
 use catena_proto::range::printable;
 use catena_proto::wire;
@@ -38,6 +38,7 @@ pub(crate) fn build(
         "control_plane": status.control_plane.as_str(),
         "leader": view.leader().map(|leader| leader.master_id.to_string()),
         "paused_controllers": status.paused_controllers,
+        "floor_warnings": status.floor.warnings,
         "backup": {
             "state": status.backup.state.as_str(),
             "age_ms": status.backup.age.map(|age| age.as_millis()),
@@ -69,6 +70,7 @@ fn master(master: &MasterSummary) -> Value {
         "role": master.role.as_deref().unwrap_or("down"),
         "term": master.term,
         "applied": master.applied,
+        "may_stop": master.stop.as_ref().map(stop),
         "why": master.reason,
     })
 }
@@ -94,6 +96,8 @@ fn node(node: &NodeSummary, view: &ClusterView, traffic: &Traffic) -> Value {
         "addr": node.addr,
         "zone": node.zone,
         "state": node.state,
+        "health": node.health,
+        "may_stop": node.stop.as_ref().map(stop),
         "responds": status.is_some(),
         "program": node.version,
         "sent": node.sent_version,
@@ -144,10 +148,22 @@ fn chain(chain: &ChainSummary) -> Value {
         "usage": usage,
         "epoch": chain.epoch,
         "state": chain.state.as_str(),
+        "copies": chain.copies,
+        "replicas": chain.replicas_wanted,
+        "min_copies": chain.min_copies,
+        "below_floor": chain.is_below_floor,
         "lag": first.map(|replica| replica.last_seq.saturating_sub(replica.commit_seq)),
         "members": members.collect::<Value>(),
         "learners": learners.collect::<Value>(),
         "why": chain.reason,
+    })
+}
+
+fn stop(stop: &StopSummary) -> Value {
+    json!({
+        "verdict": stop.verdict.as_str(),
+        "why": stop.reason,
+        "has_permit": stop.permit_left.is_some(),
     })
 }
 

@@ -3,6 +3,7 @@
 //! - [`stderr`]: log output that never blocks or fails its caller;
 //! - [`essential`]: tasks and threads whose panic ends the process;
 //! - [`health`], [`http`]: liveness and readiness, over gRPC and HTTP;
+//! - `may_stop`: the HTTP endpoints that ask the masters whether the process may stop;
 //! - [`metrics`]: the formats of `/metrics`, and the metrics of the process;
 //! - [`data_dir`], [`atomic_file`]: the lock of a data directory, and durable file replacement;
 //! - [`private_dir`]: the permissions of a data directory;
@@ -23,7 +24,14 @@ pub mod essential;
 pub mod failpoints;
 pub mod health;
 pub mod http;
+mod may_stop;
 pub mod metrics;
 mod ordered_start;
 pub mod private_dir;
 pub mod stderr;
+
+/// Items for other crates of the workspace, which the compatibility promises do not cover.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::may_stop::routes as may_stop_routes;
+}

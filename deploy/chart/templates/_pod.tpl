@@ -33,6 +33,25 @@ resources: {{ toJson (last .).resources }}
 envFrom: {{ toJson $.Values.envFrom }}
 {{- end -}}
 
+{{/*
+The script that runs before a server gets SIGTERM. It takes the root context, the role and its
+values. A hook cannot refuse a stop, so the script only delays it, and never fails.
+*/}}
+{{- define "catena.preStop" -}}
+{{- $ := first . -}}
+{{- $role := index . 1 -}}
+{{- $id := printf "${CATENA_%s_ID}" (upper $role) -}}
+{{- $wait := int $.Values.stopWaitSeconds -}}
+{{- $ask := printf "timeout %d catena may-stop %s/%s --wait" $wait $role $id -}}
+{{- $ask = printf "%s --endpoints ${CATENA_ADVERTISE}" $ask -}}
+{{- if include "catena.tls" $ -}}
+{{- $own := printf "/etc/catena-tls/%s-%s" $role $id -}}
+{{- $ask = printf "%s --ca-file /etc/catena-tls/ca.pem" $ask -}}
+{{- $ask = printf "%s --cert-file %s.pem --key-file %s.key" $ask $own $own -}}
+{{- end -}}
+sleep {{ (last .).stopDelaySeconds | default 0 | int }}; {{ $ask }} >/proc/1/fd/2 2>&1; true
+{{- end -}}
+
 {{- define "catena.podLabels" -}}
 {{- $own := include "catena.selector" . | fromYaml -}}
 {{ merge $own (first .).Values.podLabels | toYaml }}

@@ -9,6 +9,7 @@ metadata:
 {{- $component := list $ $role }}
 {{- $name := printf "%s-%s" (include "catena.name" $) $role }}
 {{- $port := include "catena.port" $role }}
+{{- $stopWait := int $.Values.stopWaitSeconds }}
 {{- $config := include "catena.config" $component | fromYaml }}
 {{- $config = mergeOverwrite $config ($values.config | default dict | deepCopy) }}
 {{- /* A running process learns of new masters by itself, and needs no restart for these keys. */}}
@@ -44,7 +45,7 @@ spec:
       annotations: {{- merge $checksum $.Values.podAnnotations | toYaml | nindent 8 }}
     spec:
       {{- include "catena.pod" (list $ $values) | nindent 6 }}
-      terminationGracePeriodSeconds: 60
+      terminationGracePeriodSeconds: {{ add 60 $stopWait }}
       # Both are preferences, so that one zone or one machine is enough.
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
@@ -107,10 +108,18 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 2
-          {{- with $values.stopDelaySeconds }}
+          {{- if $stopWait }}
           lifecycle:
             preStop:
-              sleep: {seconds: {{ . }}}
+              exec:
+                command:
+                  - sh
+                  - -c
+                  - {{ include "catena.preStop" (list $ $role $values) | toJson }}
+          {{- else if $values.stopDelaySeconds }}
+          lifecycle:
+            preStop:
+              sleep: {seconds: {{ $values.stopDelaySeconds }}}
           {{- end }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/catena}

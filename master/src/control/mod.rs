@@ -22,6 +22,7 @@ mod restore;
 mod round;
 mod scaling;
 mod split;
+pub(crate) mod stop;
 mod upgrade;
 mod why;
 
@@ -39,6 +40,7 @@ pub use self::membership::lost_split::recovery_changes;
 pub(crate) use self::membership::recovery;
 pub use self::membership::register::registrations;
 pub(crate) use self::merge::Pair;
+pub(crate) use self::observe::node_state::NodeState;
 pub use self::observe::probes::ProbeOutcome;
 pub(crate) use self::observe::window::{Window, WindowStats};
 pub use self::observe::{

@@ -4,6 +4,10 @@
 mod node_model;
 
 pub use self::node_model::NodeModel;
+pub use crate::control::stop::{
+    MasterStanding, STOP_PERMIT_LIFETIME, Shortfall, SizeLimit, StopFacts, StopObstacle,
+    StopVerdict, may_stop,
+};
 
 /// Adds `delay` to each fsync of a master's Raft log, also to one that is in progress.
 #[cfg(feature = "testing")]

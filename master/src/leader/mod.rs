@@ -13,6 +13,7 @@ mod push_order;
 pub mod push_tracker;
 mod rest;
 mod rollback;
+mod stops;
 mod subscribers;
 #[cfg(test)]
 mod tests;
@@ -34,6 +35,7 @@ use self::rest::Rest;
 use self::rollback::{Rollback, Verdict};
 use self::subscribers::Subscribers;
 pub use self::subscribers::{Rejection, SubscriptionId};
+use crate::control::stop::PermitTracker;
 use crate::control::{self, Action, Discrepancy, DiscrepancyAges, Observed, ProbeOutcome};
 use crate::rollout::RolloutController;
 use crate::state::{Change, Command, Controller, MasterState, WallMs};
@@ -115,6 +117,7 @@ pub struct Leader {
     rest: Option<Rest>,
     rollout: RolloutController,
     rollback: Rollback,
+    permits: PermitTracker,
     mutant: Option<Mutant>,
     /// The commands in flight; kept only for [`Mutant::UnappliedPushed`].
     unapplied: Vec<Command>,
@@ -134,6 +137,7 @@ impl Leader {
             rest: None,
             rollout: RolloutController::default(),
             rollback: Rollback::default(),
+            permits: PermitTracker::default(),
             mutant,
             unapplied: Vec::new(),
         }
@@ -303,6 +307,7 @@ impl Leader {
         self.ages.record_observed(&found, &self.observed, now);
         (self.observed).record_states(state, (&found, &self.ages), (now, input.wall));
         (self.observed).record_scaling(state, &found, (now, input.wall));
+        self.permits.record(state, &self.observed, now);
         // An outdated state leads to no commands, pushes or deletions.
         let is_current = matches!(rollback, Verdict::Current);
         let commands = match rollback {
@@ -416,6 +421,8 @@ impl Leader {
             let cause = format!("the voting masters are {}", ids.join(", "));
             commands.push(by_system(cause, Change::SetMasters { masters }));
         }
+        let ended = self.permits.ended(state, &self.observed, now).into_iter();
+        commands.extend(ended.map(|(cause, change)| by_system(cause, change)));
         let level = input.masters_level;
         commands.extend(control::raise_level(
             state,

@@ -1,11 +1,13 @@
-//! The HTTP endpoints of a master: readiness and metrics.
+//! The HTTP endpoints of a master: readiness, metrics, and whether it may stop.
 
 use std::sync::Arc;
 
 use axum::Router;
 use axum::http::HeaderMap;
 use axum::routing::get;
+use catena_daemon::internal::may_stop_routes;
 use catena_daemon::metrics::{gauge_value, register_alarms, respond, text};
+use catena_proto::internal::stop::Process;
 use catena_proto::report::MASTER_UNREACHABLE;
 use catena_proto::wire;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -35,7 +37,7 @@ pub(crate) fn readiness(context: &MasterContext) -> Result<(), String> {
     }
 }
 
-/// Returns the master's own HTTP routes: `/metrics`, and the failpoints of a testing build.
+/// Returns the master's own HTTP routes: `/metrics`, `/may-stop`, and the failpoints of a testing build.
 pub(crate) fn routes(context: &Arc<MasterContext>, inbox: mpsc::Sender<LeaderEvent>) -> Router {
     let counted = Arc::clone(context);
     let router = Router::new().route(
@@ -49,6 +51,19 @@ pub(crate) fn routes(context: &Arc<MasterContext>, inbox: mpsc::Sender<LeaderEve
             }
         }),
     );
+    let asked = Arc::clone(context);
+    let router = router.merge(may_stop_routes(
+        (context.cluster, Process::Master(context.me)),
+        context.security.clone(),
+        move || {
+            asked
+                .raft
+                .voters()
+                .into_iter()
+                .map(|info| info.addr)
+                .collect()
+        },
+    ));
     #[cfg(feature = "testing")]
     let router = router.route("/debug/testing/cut-nodes", {
         let context = Arc::clone(context);
@@ -209,6 +224,7 @@ fn metrics(context: &MasterContext, view: &LeaderView) -> String {
     if context.is_leading() {
         register_nodes(view, &mut registry);
         register_health(view, &state, &mut registry);
+        super::copy_metrics::register(view, &mut registry);
         if let Some(status) = &view.scaling {
             register_scaling(status, &mut registry);
         }

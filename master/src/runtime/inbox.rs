@@ -10,6 +10,7 @@ use tonic::Status;
 
 use super::context::MasterContext;
 use super::plan::ChangeRequest;
+use super::stops::StopCall;
 use super::view::LeaderView;
 use crate::control::{Explanation, ProbeOutcome, Target};
 use crate::leader::SubscriptionId;
@@ -38,6 +39,8 @@ pub(crate) enum LeaderEvent {
     ChangeRequest(ChangeRequest),
     /// A request for `catena why`.
     Explain(Target, oneshot::Sender<Option<Explanation>>),
+    /// A request whether a process may stop.
+    Stop(StopCall),
     /// A request for the leader's view of the cluster.
     View(oneshot::Sender<LeaderView>),
 }

@@ -243,6 +243,10 @@ impl TermState {
             }
             LeaderEvent::Probed(node, outcome) => self.leader.on_probe(now, node, outcome),
             LeaderEvent::ChangeRequest(request) => self.plan_request(request),
+            LeaderEvent::Stop(call) => {
+                let (state, masters) = (self.context.state(), self.context.raft.standings());
+                call.decide(&mut self.leader, &state, masters);
+            }
             LeaderEvent::View(reply) => self.viewers.push(reply),
             LeaderEvent::Explain(target, reply) => self.explainers.push((target, reply)),
         }
@@ -267,6 +271,7 @@ impl TermState {
         self.proposing.take_if(|proposing| proposing.is_finished());
         let voters = self.context.raft.voters();
         self.streams.relays.follow(&voters);
+        self.leader.on_masters(self.context.raft.standings());
         let input = StepInput {
             state,
             now,
@@ -291,6 +296,7 @@ impl TermState {
         for reply in self.viewers.drain(..) {
             let (observed, ages) = (leader.observed(), leader.ages());
             let view = LeaderView::new(state, observed, &output.found, ages, leader.rollout(), now);
+            let view = view.with_stops(&leader.stop_facts(state, now));
             let _ = reply.send(view.with_refused(leader.refused_addresses(now)));
         }
         for (target, reply) in std::mem::take(&mut self.explainers) {

@@ -21,6 +21,7 @@ mod audit;
 mod auto_join;
 mod clock;
 mod context;
+mod copy_metrics;
 mod creation;
 mod discovery;
 mod http;
@@ -31,6 +32,7 @@ mod plan;
 mod relay;
 mod replication;
 mod snapshots;
+mod stops;
 mod subscriptions;
 mod view;
 
@@ -485,6 +487,8 @@ async fn serve(
         inbox: inbox.clone(),
     });
     let copies = wire::copies_server::CopiesServer::new(CopiesService(Arc::clone(&context)));
+    let stops = admin::stops::StopsService::new(Arc::clone(&context), inbox.clone());
+    let stops = wire::stops_server::StopsServer::new(stops);
     let admin = wire::admin_server::AdminServer::new(admin);
     let audit_log = AuditLogService::new(Arc::clone(&context));
     let audit_log = wire::audit_log_server::AuditLogServer::new(audit_log);
@@ -518,6 +522,7 @@ async fn serve(
         .add_service(admission.guard(access, Callers::Clients))
         .add_service(admission.guard(copies, Callers::Clients))
         .add_service(admission.guard(scaling, Callers::Clients))
+        .add_service(admission.guard(stops, Callers::Clients))
         .add_service(admission.guard(discovery, Callers::Clients))
         .add_service(admission.guard(relay, Callers::Peers))
         .add_service(admission.guard(raft, Callers::Peers));

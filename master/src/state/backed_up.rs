@@ -30,6 +30,7 @@ impl MasterState {
             desired_states: _,
             shard_ids_skipped_to: _,
             frozen: _,
+            stop_permits: _,
             // Not carried: the past of this cluster. The settings in effect are in the config.
             settings: _,
             rollouts: _,

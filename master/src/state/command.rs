@@ -12,6 +12,7 @@ use catena_proto::config::{ChainConfig, ConfigPosition, Delta, MasterInfo, NodeI
 use catena_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, SettingsVersion, ShardId};
 use catena_proto::internal::floor::Floors;
 use catena_proto::internal::merge::RetiredShard;
+use catena_proto::internal::stop::Process;
 use catena_proto::level::Level;
 use serde::{Deserialize, Serialize};
 
@@ -349,6 +350,23 @@ pub enum Change {
     PenalizeNode {
         /// The node, which was too slow as a member, or made no progress as a learner.
         node: NodeId,
+    },
+    /// Stores a permit to stop a process, or renews it. Refused below level 6.
+    #[doc(hidden)]
+    PermitStop {
+        /// The number of permits that were ever issued when this one was decided. The command is
+        /// refused if there is a later one, which the decision has not counted.
+        no: u64,
+        /// The node or master.
+        process: Process,
+        /// The run of the process that may stop; `None` if the leader knows of none.
+        incarnation: Option<Incarnation>,
+    },
+    /// Ends a permit to stop a process, if it still exists. It is proposed only at level 6.
+    #[doc(hidden)]
+    EndStopPermit {
+        /// The permit's number.
+        no: u64,
     },
     /// Requests that a shard take over the keys of its right neighbor. The control loop then aligns
     /// their members and plans the merge. Refused below level 5.

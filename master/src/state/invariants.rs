@@ -269,6 +269,8 @@ fn touched(change: &Change) -> Touched<'_> {
         | Change::AdoptAccess(_)
         | Change::AddKeepTogether { .. }
         | Change::RemoveKeepTogether { .. }
+        | Change::PermitStop { .. }
+        | Change::EndStopPermit { .. }
         | Change::PenalizeNode { .. }
         | Change::StopWaiting => Touched::Nothing,
         Change::Audited { change, .. } => touched(change),

@@ -22,6 +22,7 @@
 //! - `access`: users, roles and revoked certificates;
 //! - [`history`], [`event`], `audit`: the delta history, the event log and its actors;
 //! - `ledger`: the past failures and removals that budgets and waits depend on;
+//! - `lost_members`, `stop_permits`: what readiness and planned stops depend on;
 //! - `invariants`: the checks after each command.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,11 +45,13 @@ pub mod event;
 pub mod history;
 mod invariants;
 pub(crate) mod ledger;
+mod lost_members;
 mod mutant;
 mod restore;
 pub mod rollout;
 mod settings;
 mod shards;
+pub(crate) mod stop_permits;
 
 pub use self::shards::boundary::ScalingStep;
 pub(crate) use self::shards::boundary::{Boundary, Origin, ScalingMemory};
@@ -120,6 +123,9 @@ pub struct MasterState {
     /// The past failures and removals; `None` below level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     ledger: Option<ledger::Ledger>,
+    /// The processes that may stop. Unused below level 6.
+    #[serde(default, skip_serializing_if = "stop_permits::StopPermits::is_unused")]
+    stop_permits: stop_permits::StopPermits,
     /// The enabled mutant. Production builds do not have this field.
     #[cfg(feature = "mutants")]
     #[serde(skip)]
@@ -308,6 +314,19 @@ impl MasterState {
             Change::RemoveKeepTogether { pattern } => self.remove_keep_together(command, pattern),
             Change::ForgetNode { node } => self.forget_node(command, *node),
             Change::PenalizeNode { node } => self.penalize_node(command, *node),
+            &Change::PermitStop {
+                no,
+                process,
+                incarnation,
+            } => self.permit_stop(
+                command,
+                stop_permits::StopPermit {
+                    no,
+                    process,
+                    incarnation,
+                },
+            ),
+            Change::EndStopPermit { no } => Ok(self.end_stop_permit(command, *no)),
             Change::SetSettings { values } => self.set_settings(command, values),
             Change::SetMasters { masters } => self.set_masters(command, masters),
             Change::Rollout(step) => self.step_rollout(command, step),
@@ -471,7 +490,8 @@ impl MasterState {
     }
 
     /// Like [`MasterState::publish`], and moves the config to `generation`.
-    fn publish_in(&mut self, generation: Generation, items: Vec<DeltaItem>) -> Delta {
+    fn publish_in(&mut self, generation: Generation, mut items: Vec<DeltaItem>) -> Delta {
+        items.extend(self.lost_member_items(&items));
         let config = self
             .config
             .as_mut()

@@ -19,6 +19,7 @@ mod restore_splits;
 mod rules;
 mod script;
 mod script_load;
+mod stops;
 mod traffic;
 mod transactions;
 mod upgrade;

@@ -8,6 +8,7 @@ mod network;
 mod operator;
 mod slowness;
 mod splits;
+mod stops;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

@@ -10,6 +10,7 @@ mod config;
 mod controller;
 mod events;
 mod master;
+mod may_stop;
 mod node;
 mod progress;
 mod resize;
@@ -49,6 +50,8 @@ pub(crate) enum Command {
         after_help = "Examples:\n  catena master list\n  catena master transfer"
     )]
     Master(master::Command),
+    /// Ask whether a node or master may stop now, or wait until it may
+    MayStop(may_stop::Args),
     /// Retire the nodes and masters above an ID, before an orchestrator stops them
     Resize(resize::Args),
     /// List, verify and restore backups
@@ -96,6 +99,7 @@ pub(crate) fn run(command: Command, global: &Global, output: &mut Output) -> Res
         Command::Chain(command) => block_on(chain::run(command, global, output)),
         Command::Node(command) => block_on(node::run(command, global, output)),
         Command::Master(command) => block_on(master::run(command, global, output)),
+        Command::MayStop(args) => block_on(may_stop::run(&args, global, output)),
         Command::Resize(args) => block_on(resize::run(&args, global, output)),
         // Downloads must go on while the command checks, sorts or writes what it has.
         Command::Backup(command) => run_multi_threaded(backup::run(command, global, output)),

@@ -43,7 +43,7 @@ pub(crate) struct CommonFlags {
     /// --listen]
     #[arg(long, env = "CATENA_ADVERTISE", value_name = "ADDR", value_parser = address::parse)]
     pub(crate) advertise: Option<String>,
-    /// Address to listen on for the web console, /livez, /readyz and /metrics [default:
+    /// Address to listen on for the web console, the probes, /may-stop and /metrics [default:
     /// 127.0.0.1:7402 for a node, 127.0.0.1:7502 for a master]
     #[arg(long, env = "CATENA_HTTP", value_name = "ADDR", value_parser = address::parse)]
     pub(crate) http: Option<String>,

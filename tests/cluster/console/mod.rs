@@ -60,6 +60,10 @@ fn the_console_shows_a_failover_and_goes_on_without_masters() {
     assert_eq!((before[0], before[2]), (head, tail));
     browser.wait_for_text("#chains .range", MARKUP);
     browser.wait_for_text("#nodes", "<b>z</b>");
+    browser.wait_for_text("#chains .copies", "copies 3 of 3 · floor 2");
+    for panel in ["#nodes", "#control"] {
+        browser.wait_for_text(&format!("{panel} .stop"), "may stop: yes");
+    }
     cluster.run(&["put", "key", &"v".repeat(2048)]).ended(0);
     browser.wait_for_text("[data-shard='2'] .size", "2.0 KiB");
     for (column, unit) in [("#nodes .cpu", "%"), ("#nodes .memory", "iB")] {
@@ -72,6 +76,8 @@ fn the_console_shows_a_failover_and_goes_on_without_masters() {
     cluster.kill(tail);
     browser.wait_for_text("#events", "remove-member");
     browser.wait_for_text("#chains", "degraded");
+    browser.wait_for_text("#chains .copies", "copies 2 of 3");
+    browser.wait_for_text("#nodes .stop", "may stop: no");
     let (after, next_epoch) = drawn_chain(&mut browser, 2);
     assert_eq!(after, before[..2]);
     assert!(next_epoch > epoch);

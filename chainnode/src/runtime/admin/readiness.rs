@@ -1,24 +1,22 @@
-//! Readiness of a node: the result behind `/readyz` and gRPC health.
-//!
-//! A rolling restart stops the next node as soon as this one is ready. A chain member is therefore
-//! ready only once it serves, and a former member that its chains are about to take back is not
-//! mistaken for a spare node.
+//! Readiness of a node: the result behind `/readyz` and gRPC health. It gathers the inputs of the
+//! rule in `crate::control::readiness`, and adds the conditions of the process.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use catena_security::{AuthMode, Security};
+use parking_lot::Mutex;
 
+use crate::control::readiness::{ReadinessFacts, ReplicaFacts, StartPhase, readiness};
 use crate::runtime::base::clock;
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::topology::Topology;
 use crate::runtime::storage::disk_watch::DiskWatch;
 
-/// Time after its start that a former member waits to be taken back before it counts as a spare.
-/// The masters add a returning node to a short chain within a few seconds.
-const REJOIN_GRACE: Duration = Duration::from_secs(10);
+/// The interval between two checks of a node that has not settled. An idle spare wakes this often.
+const SETTLE_CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The state that decides readiness.
 pub(crate) struct ReadinessContext {
@@ -27,6 +25,26 @@ pub(crate) struct ReadinessContext {
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) topology: Arc<Topology>,
     pub(crate) disk: Arc<DiskWatch>,
+    pub(crate) phase: Mutex<StartPhase>,
+}
+
+/// Returns the phase of a node that has read its data directory, and has contacted no master yet.
+pub(crate) fn first_phase(topology: &Topology) -> StartPhase {
+    if topology.shards.read().is_empty() {
+        StartPhase::Empty
+    } else {
+        StartPhase::Restarted
+    }
+}
+
+/// Checks the node until it has settled, so that its phase does not depend on who probes it.
+pub(crate) async fn settle(ctx: Arc<ReadinessContext>) {
+    while *ctx.phase.lock() != StartPhase::Settled && !ctx.lifecycle.is_stopping() {
+        let _ = check(&ctx);
+        ctx.lifecycle
+            .sleep(clock::until_next(SETTLE_CHECK_EVERY))
+            .await;
+    }
 }
 
 /// Checks whether the node is ready. The error describes what it is waiting for.
@@ -41,46 +59,24 @@ pub(crate) fn check(ctx: &ReadinessContext) -> Result<(), String> {
         let why = "the node refuses all users until a master or a peer sends the access table";
         return Err(why.to_owned());
     }
-    let (now, me, config) = (clock::now(), ctx.identity, ctx.topology.config());
+    let (now, config) = (clock::now(), ctx.topology.config());
     let shards: Vec<_> = ctx.topology.shards.read().values().cloned().collect();
-    let (mut waiting, mut left) = (None, None);
-    for shard in shards {
-        let replica = shard.replica.read();
-        let Some(chain) = replica.chain().filter(|_| !replica.is_deleted()) else {
-            continue;
-        };
-        let status = replica.status(now);
-        if status.serving_reads {
-            return Ok(());
-        }
-        match chain.position(me.node) {
-            Some(_) => waiting = Some(format!("shard {}: {}", shard.id, status.why)),
-            None => left = Some(shard.id),
-        }
+    let replicas = shards
+        .iter()
+        .filter_map(|shard| Some((shard.id, ReplicaFacts::of(&shard.replica.read(), now)?)));
+    let (phase, is_cut_off) = (*ctx.phase.lock(), *ctx.lifecycle.is_cut_off.borrow());
+    let next = readiness(&ReadinessFacts {
+        node: ctx.identity.node,
+        disk: ctx.identity.disk,
+        config: &config,
+        replicas: &replicas.collect(),
+        phase,
+        uptime: now.since(ctx.lifecycle.started),
+        is_cut_off,
+    });
+    let next = next.map_err(|unready| unready.to_string())?;
+    if next != phase {
+        *ctx.phase.lock() = next;
     }
-    if let Some(why) = waiting {
-        return Err(why);
-    }
-    if *ctx.lifecycle.is_cut_off.borrow() {
-        return Err("the node reaches no member of any chain".to_owned());
-    }
-    let listed = config.nodes.get(&me.node);
-    if listed.is_none_or(|listed| listed.disk != me.disk) {
-        return Err("the node is not registered with this data directory".to_owned());
-    }
-    let mut chains = config.chains.values();
-    let member = chains.find(|chain| chain.position(me.node).is_some());
-    let learner = config.learners.iter().find(|entry| entry.node == me.node);
-    if let Some(shard) = member
-        .map(|chain| chain.shard)
-        .or(learner.map(|entry| entry.shard))
-    {
-        return Err(format!("shard {shard}: the node is joining the chain"));
-    }
-    match left {
-        Some(shard) if now.since(ctx.lifecycle.started) < REJOIN_GRACE => Err(format!(
-            "shard {shard}: the node waits to be added to the chain again"
-        )),
-        _ => Ok(()),
-    }
+    Ok(())
 }

@@ -260,6 +260,7 @@ impl Node {
             limits.disk_warn_bytes,
         )?;
 
+        let phase = super::admin::readiness::first_phase(&parts.topology);
         let configs = parts.config_store();
         tasks::start_background(&parts, &configs, store.clone());
         let control = tasks::new_control(&parts, &configs, store, config.masters.clone());
@@ -268,8 +269,16 @@ impl Node {
 
         let (stop, stopping) = watch::channel(false);
         let extras = (limits.http_routes, limits.metrics);
-        let health =
-            services::start_http(&parts, &configs, http_socket, extras, stopping.clone()).await?;
+        let at_start = (config.masters.clone(), phase);
+        let health = services::start_http(
+            &parts,
+            &configs,
+            http_socket,
+            extras,
+            at_start,
+            stopping.clone(),
+        )
+        .await?;
         if limits.ordered_start {
             let (topology, node) = (Arc::clone(&parts.topology), config.node);
             health.allow_ordered_start(move || {

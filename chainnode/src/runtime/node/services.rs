@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use catena_daemon::health::Health;
 use catena_proto::errors::Reason;
+use catena_proto::internal::stop::Process;
 use catena_proto::{limits, wire};
 use catena_transport::{Admission, Callers, Http2Settings, Routes};
 use prometheus_client::registry::Registry;
@@ -12,6 +13,7 @@ use tokio::sync::watch;
 
 use super::StartError;
 use super::components::Components;
+use crate::control::readiness::StartPhase;
 use crate::runtime::access::sync::AccessSyncService;
 use crate::runtime::admin::compaction::MaintenanceService;
 use crate::runtime::admin::metrics_page::{self, MetricsContext};
@@ -44,15 +46,18 @@ pub(super) async fn start_http(
     configs: &Arc<ConfigStore>,
     socket: TcpListener,
     (extra_routes, extra_metrics): (axum::Router, Arc<Registry>),
+    (masters, phase): (Vec<String>, StartPhase),
     stop: watch::Receiver<bool>,
 ) -> Result<Health, StartError> {
-    let probed = ReadinessContext {
+    let probed = Arc::new(ReadinessContext {
         identity: parts.identity,
         security: parts.security.clone(),
         lifecycle: Arc::clone(&parts.lifecycle),
         topology: Arc::clone(&parts.topology),
         disk: Arc::clone(&parts.disk),
-    };
+        phase: phase.into(),
+    });
+    catena_daemon::essential::spawn("readiness", readiness::settle(Arc::clone(&probed)));
     let health = Health::new(move || readiness::check(&probed), stop);
     let routes = metrics_page::route(MetricsContext {
         identity: parts.identity,
@@ -69,6 +74,16 @@ pub(super) async fn start_http(
         watches: Arc::clone(&parts.watches),
         extra_metrics,
     });
+    let (me, topology) = (parts.identity, Arc::clone(&parts.topology));
+    let routes = routes.merge(catena_daemon::internal::may_stop_routes(
+        (me.cluster, Process::Node(me.node)),
+        parts.security.clone(),
+        move || {
+            let config = topology.config();
+            let current = config.masters.iter().map(|info| &info.addr);
+            current.chain(&masters).cloned().collect()
+        },
+    ));
     #[cfg(feature = "testing")]
     let routes = routes.merge(crate::runtime::admin::failpoints::routes(
         Arc::clone(configs),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use catena_proto::report::DISK_FULL;
 use catena_proto::wire;
 
-use super::{ChainState, ChainSummary, LearnerSummary, MemberRole, MemberSummary};
+use super::{ChainState, ChainSummary, LearnerSummary, MemberRole, MemberSummary, floor};
 use crate::admin::ClusterView;
 
 /// The time without a lease after which a chain is blocked, when no leader is there to judge it.
@@ -84,7 +84,20 @@ fn summarize(chain: &wire::ChainConfig, view: &ClusterView) -> ChainSummary {
         }
         _ => (state, reason),
     };
+    let (min_copies, is_below_floor) = floor::of_chain(&view.config, chain);
+    let (state, reason) = if is_below_floor {
+        below_floor(state, &reason, min_copies)
+    } else {
+        (state, reason)
+    };
+    let replicas = members.iter().filter_map(|member| member.replica.as_ref());
+    let responding = replicas.filter(|replica| replica.synced && !replica.fenced);
+    let responding = u32::try_from(responding.count()).unwrap_or(u32::MAX);
     ChainSummary {
+        copies: leader_view.and_then(|it| it.copies).unwrap_or(responding),
+        replicas_wanted: leader_view.map(|it| it.replicas_wanted),
+        min_copies,
+        is_below_floor,
         shard: chain.shard_id,
         start: chain.start_key.clone(),
         end: chain.end_key.clone(),
@@ -93,6 +106,15 @@ fn summarize(chain: &wire::ChainConfig, view: &ClusterView) -> ChainSummary {
         members,
         learners,
         reason,
+    }
+}
+
+/// Returns the state and the reason of a chain that refuses writes because it is below its floor.
+fn below_floor(state: ChainState, reason: &str, min_copies: u32) -> (ChainState, String) {
+    let below = format!("writes are refused: the chain is below its floor of {min_copies} copies");
+    match state {
+        ChainState::Healthy => (ChainState::Degraded, below),
+        _ => (state, format!("{below}; {reason}")),
     }
 }
 

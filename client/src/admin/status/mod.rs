@@ -5,6 +5,7 @@
 
 mod backup;
 mod chain;
+mod floor;
 mod summarize;
 #[cfg(test)]
 mod tests;
@@ -43,6 +44,48 @@ pub struct ClusterStatus {
     pub scaling: Option<wire::ScalingStatus>,
     /// The state of the continuous backup.
     pub backup: BackupSummary,
+    /// The number of copies that a write needs.
+    pub floor: FloorSummary,
+}
+
+/// The cluster's floor: the number of members that must have a write on disk before it is
+/// acknowledged.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FloorSummary {
+    /// The floor of every chain that has none of its own.
+    pub min_copies: u32,
+    /// False if the cluster has never had a floor, as after an upgrade from catena 0.5.
+    pub is_set: bool,
+    /// One sentence each if the floor is missing or lowered, and if chains are below theirs.
+    pub warnings: Vec<String>,
+}
+
+/// The leader's verdict on whether a process may stop now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StopSummary {
+    /// The verdict.
+    pub verdict: StopVerdict,
+    /// The reason for a verdict other than yes.
+    pub reason: String,
+    /// The time until the process's permit to stop expires; `None` if it has none.
+    pub permit_left: Option<Duration>,
+}
+
+impl From<&wire::StopResponse> for StopSummary {
+    fn from(response: &wire::StopResponse) -> Self {
+        let left_ms = Some(response.permit_left_ms).filter(|ms| *ms > 0);
+        Self {
+            verdict: match response.verdict() {
+                wire::StopVerdict::Yes => StopVerdict::Yes,
+                wire::StopVerdict::Never => StopVerdict::Never,
+                wire::StopVerdict::No | wire::StopVerdict::Unspecified => StopVerdict::No,
+            },
+            reason: response.why.clone(),
+            permit_left: left_ms.map(Duration::from_millis),
+        }
+    }
 }
 
 /// The state of the continuous backup of all shards, according to the nodes.
@@ -76,6 +119,8 @@ pub struct MasterSummary {
     pub applied: Option<u64>,
     /// The reason why the master takes no part in the quorum. Empty if it is healthy.
     pub reason: String,
+    /// Whether the master may stop now; `None` without a leader of catena 0.6 or later.
+    pub stop: Option<StopSummary>,
 }
 
 /// The health of one node, and the state of config propagation to it.
@@ -114,6 +159,11 @@ pub struct NodeSummary {
     pub report_age: Option<Duration>,
     /// The last config item that the node refused, with the reason. Empty if there is none.
     pub refusal: String,
+    /// The masters' trust in the node: `healthy`, `slow`, `stalled`, `evicted` or `probation`. `None`
+    /// without a leader of catena 0.6 or later, and for a silent node without a penalty.
+    pub health: Option<String>,
+    /// Whether the node may stop now; `None` without a leader of catena 0.6 or later.
+    pub stop: Option<StopSummary>,
 }
 
 /// The health of one shard's chain.
@@ -136,6 +186,14 @@ pub struct ChainSummary {
     pub learners: Vec<LearnerSummary>,
     /// The most severe reason for the state. Usually empty for a healthy chain.
     pub reason: String,
+    /// The number of members that are in sync and running.
+    pub copies: u32,
+    /// The desired number of members; `None` without a leader.
+    pub replicas_wanted: Option<u32>,
+    /// The chain's floor: the number of members that must have a write on disk.
+    pub min_copies: u32,
+    /// True if the chain is below its floor, and so refuses writes.
+    pub is_below_floor: bool,
 }
 
 impl ChainSummary {
@@ -306,5 +364,17 @@ named_enum! {
         Incomplete = "incomplete",
         /// No node reports on some shard, because its tail is down or runs catena 0.3.
         Unknown = "unknown",
+    }
+}
+
+named_enum! {
+    /// Whether a process may stop now.
+    StopVerdict {
+        /// The process may stop.
+        Yes = "yes",
+        /// The process must not stop now.
+        No = "no",
+        /// The cluster is too small for a yes, so waiting is useless.
+        Never = "never",
     }
 }

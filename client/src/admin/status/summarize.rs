@@ -11,6 +11,7 @@ use catena_proto::wire;
 
 use super::{
     Alarm, ClusterStatus, ControlPlaneState, DiskState, MasterSummary, NodeSummary, backup, chain,
+    floor,
 };
 use crate::admin::{ClusterView, MasterResponse, NodeResponse};
 
@@ -37,6 +38,7 @@ impl ClusterView {
                 .map(|(id, response)| node(*id, response, leader))
                 .collect(),
             backup: backup::summarize(self, &chains),
+            floor: floor::summarize(&self.config, &chains),
             chains,
             alarms: alarms(self),
             paused_controllers: leader.map_or_else(Vec::new, |l| l.paused_controllers.clone()),
@@ -104,6 +106,8 @@ fn master_fault(view: &ClusterView, id: u64, master: &MasterResponse) -> Option<
 
 fn master(view: &ClusterView, id: u64, master: &MasterResponse) -> MasterSummary {
     let status = master.status.as_ref().ok();
+    let mut stops = view.leader().into_iter().flat_map(|it| &it.master_stops);
+    let stop = stops.find(|it| it.master_id == id);
     MasterSummary {
         id,
         addr: master.addr.clone(),
@@ -111,6 +115,7 @@ fn master(view: &ClusterView, id: u64, master: &MasterResponse) -> MasterSummary
         term: status.map(|status| status.term),
         applied: status.map(|status| status.applied),
         reason: master_fault(view, id, master).unwrap_or_default(),
+        stop: stop.and_then(|it| it.stop.as_ref()).map(Into::into),
     }
 }
 
@@ -139,6 +144,8 @@ fn node(id: u64, node: &NodeResponse, leader: Option<&wire::MasterStatusResponse
     summary.report_age =
         (view.report_age_ms != NEVER_REPORTED).then(|| Duration::from_millis(view.report_age_ms));
     summary.refusal.clone_from(&view.refusal);
+    summary.health = Some(view.health.clone()).filter(|health| !health.is_empty());
+    summary.stop = view.stop.as_ref().map(Into::into);
     if summary.reason.is_empty() {
         summary.reason.clone_from(&view.why);
     }

@@ -213,6 +213,10 @@ mod tests {
             members: members.iter().map(member).collect(),
             learners: Vec::new(),
             reason: String::new(),
+            copies: 0,
+            replicas_wanted: None,
+            min_copies: 1,
+            is_below_floor: false,
         }
     }
 

@@ -193,6 +193,7 @@ fn reorder(round: &mut Round<'_>) {
             && !round.full.contains_key(&node)
             && all_in_sync_except(chain, record, None)
             && (is_detour || round.config.learners.len() < moves_max(round.config.nodes.len()))
+            && !round.desired.has_stop_permit(chain)
         {
             let picture = &round.reachability;
             if picture.needs(chain, node) || picture.blocks(order.iter().copied()) {

@@ -6,3 +6,4 @@ pub(super) mod bootstrap;
 pub(super) mod changes;
 pub(super) mod duplicates;
 pub(super) mod operator;
+mod standings;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use catena_proto::ids::MasterId;
+use catena_proto::ids::{Incarnation, MasterId};
 use catena_proto::level::Level;
 use parking_lot::RwLock;
 
@@ -19,7 +19,8 @@ const ENTRIES_MAX: usize = 64;
 #[derive(Clone, Debug, Default)]
 pub struct AddressBook {
     addresses: Arc<RwLock<BTreeMap<MasterId, MasterNode>>>,
-    levels: Arc<RwLock<BTreeMap<MasterId, Level>>>,
+    /// The level and incarnation in each member's last response, until a request to it fails.
+    responses: Arc<RwLock<BTreeMap<MasterId, (Level, Incarnation)>>>,
     /// The connection pool for the other masters.
     pub(crate) peers: Peers,
 }
@@ -30,7 +31,7 @@ impl AddressBook {
         let addresses = BTreeMap::from([(master, node.clone())]);
         Self {
             addresses: Arc::new(RwLock::new(addresses)),
-            levels: Arc::default(),
+            responses: Arc::default(),
             peers,
         }
     }
@@ -43,25 +44,32 @@ impl AddressBook {
         }
     }
 
-    /// Records the protocol level in a member's response. Every response counts, since the member
-    /// may have restarted with another release.
-    pub(crate) fn record_level(&self, master: MasterId, newest: Level) {
-        if self.levels.read().get(&master) != Some(&newest) {
-            self.levels.write().insert(master, newest);
+    /// Records the protocol level and the incarnation in a member's response. Every response counts,
+    /// since the member may have restarted with another release.
+    pub(crate) fn record_response(&self, master: MasterId, newest: Level, run: Incarnation) {
+        if self.responses.read().get(&master) != Some(&(newest, run)) {
+            self.responses.write().insert(master, (newest, run));
         }
     }
 
-    /// Forgets the level of a master that does not respond.
-    pub(crate) fn forget_level(&self, master: MasterId) {
-        if self.levels.read().contains_key(&master) {
-            self.levels.write().remove(&master);
+    /// Forgets the level and the incarnation of a master that does not respond.
+    pub(crate) fn forget_response(&self, master: MasterId) {
+        if self.responses.read().contains_key(&master) {
+            self.responses.write().remove(&master);
         }
     }
 
     /// Returns the newest level that a master has announced, or the oldest level if it is unknown.
     pub(crate) fn level(&self, master: MasterId) -> Level {
-        let levels = self.levels.read();
-        levels.get(&master).copied().unwrap_or_default()
+        let responses = self.responses.read();
+        responses
+            .get(&master)
+            .map_or_else(Level::default, |(level, _)| *level)
+    }
+
+    /// Returns the incarnation of a master that responds. It is zero before catena 0.6.
+    pub(crate) fn incarnation(&self, master: MasterId) -> Option<Incarnation> {
+        self.responses.read().get(&master).map(|(_, run)| *run)
     }
 
     /// Returns `member` with the addresses that it announced last. Announcements from another data

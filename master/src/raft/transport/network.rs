@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::conversion::config::protocol_range;
-use catena_proto::ids::{ClusterId, MasterId};
+use catena_proto::ids::{ClusterId, Incarnation, MasterId};
 use catena_proto::level::ProtocolRange;
 use catena_proto::wire;
 use catena_proto::wire::raft_client::RaftClient;
@@ -230,11 +230,12 @@ impl Peer {
             Ok(response) => response.map(Response::into_inner).map_err(Failure::Refused),
         };
         // An unreachable master may return with another release.
-        let response = response.inspect_err(|_| self.book.forget_level(self.target))?;
+        let response = response.inspect_err(|_| self.book.forget_response(self.target))?;
         self.book.peers.record_response(self.target);
         let theirs = protocol_range(response.speaks)
             .map_err(|error| Failure::Malformed(error.to_string()))?;
-        self.book.record_level(self.target, theirs.newest);
+        let run = Incarnation::new(response.incarnation);
+        self.book.record_response(self.target, theirs.newest, run);
         serde_json::from_slice(&response.payload)
             .map_err(|error| Failure::Malformed(error.to_string()))
     }

@@ -8,6 +8,7 @@ mod rollouts;
 pub(super) mod scaling;
 mod settings;
 mod shards;
+pub(super) mod stops;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -89,7 +90,7 @@ impl wire::admin_server::Admin for AdminService {
                 .collect(),
             chains: view.chains,
             scaling: view.scaling,
-            master_stops: Vec::new(),
+            master_stops: view.master_stops,
             uptime_ms: u64::try_from(clock::now().since(self.started).as_millis())
                 .unwrap_or(u64::MAX),
         }))

@@ -2,6 +2,7 @@
 
 pub(super) mod rollout;
 pub(super) mod scaling;
+pub(super) mod stops;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +24,7 @@ use crate::state::{Controller, DesiredNodeState, Event, MasterState};
 pub(crate) struct LeaderView {
     pub(crate) nodes: Vec<wire::NodeView>,
     pub(crate) chains: Vec<wire::ChainView>,
+    pub(crate) master_stops: Vec<wire::MasterStop>,
     /// The current or most recent rollout.
     pub(crate) rollout: Option<wire::Rollout>,
     /// The alarm for a stalled rollout.
@@ -129,6 +131,7 @@ impl LeaderView {
         Self {
             nodes: nodes.collect(),
             chains: chains.collect(),
+            master_stops: Vec::new(),
             rollout: rollout::view(state, Some(progress)),
             rollout_hold: rollout::hold(state, progress, now),
             scaling: Some(scaling::view(state, observed, now)),

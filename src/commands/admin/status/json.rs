@@ -3,7 +3,7 @@
 //! The SDK types that these are built from document the fields.
 
 use catena_client::admin::{
-    ChainSummary, ClusterStatus, DiskState, MasterSummary, MemberSummary, NodeSummary,
+    ChainSummary, ClusterStatus, DiskState, MasterSummary, MemberSummary, NodeSummary, StopSummary,
 };
 use catena_proto::wire;
 use serde::Serialize;
@@ -31,6 +31,34 @@ pub(crate) struct StatusLine<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     scaling: Option<ScalingLine<'a>>,
     backup: BackupLine<'a>,
+    floor: FloorLine<'a>,
+}
+
+/// The number of copies that a write needs.
+#[derive(Debug, Serialize)]
+struct FloorLine<'a> {
+    min_copies: u32,
+    is_set: bool,
+    warnings: &'a [String],
+}
+
+/// Whether a process may stop now, also printed by `catena may-stop`.
+#[derive(Debug, Serialize)]
+pub(crate) struct StopLine<'a> {
+    verdict: &'static str,
+    why: &'a str,
+    /// The time until the process's permit expires; null if it has none.
+    permit_left_ms: Option<u128>,
+}
+
+impl<'a> From<&'a StopSummary> for StopLine<'a> {
+    fn from(stop: &'a StopSummary) -> Self {
+        Self {
+            verdict: stop.verdict.as_str(),
+            why: &stop.reason,
+            permit_left_ms: stop.permit_left.map(|left| left.as_millis()),
+        }
+    }
 }
 
 /// The state of the continuous backup.
@@ -52,6 +80,8 @@ pub(crate) struct MasterLine<'a> {
     role: &'a str,
     term: Option<u64>,
     applied: Option<u64>,
+    /// Null without a leader.
+    may_stop: Option<StopLine<'a>>,
     why: &'a str,
 }
 
@@ -72,6 +102,10 @@ pub(crate) struct NodeLine<'a> {
     config_source: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     disk: Option<&'static str>,
+    /// The masters' trust in the node; null if it is unknown.
+    health: Option<&'a str>,
+    /// Null without a leader.
+    may_stop: Option<StopLine<'a>>,
     why: &'a str,
 }
 
@@ -87,6 +121,12 @@ pub(crate) struct ChainLine<'a> {
     reads_per_s: Option<u64>,
     epoch: u64,
     state: &'static str,
+    /// The members that are in sync and running.
+    copies: u32,
+    /// The desired number of members; null without a leader.
+    replicas: Option<u32>,
+    min_copies: u32,
+    below_floor: bool,
     members: Vec<MemberLine>,
     learners: Vec<LearnerLine>,
     why: &'a str,
@@ -155,6 +195,11 @@ impl<'a> From<&'a ClusterStatus> for StatusLine<'a> {
                 age_ms: status.backup.age.map(|age| age.as_millis()),
                 why: &status.backup.reason,
             },
+            floor: FloorLine {
+                min_copies: status.floor.min_copies,
+                is_set: status.floor.is_set,
+                warnings: &status.floor.warnings,
+            },
         }
     }
 }
@@ -167,6 +212,7 @@ impl<'a> From<&'a MasterSummary> for MasterLine<'a> {
             role: master.role.as_deref().unwrap_or("down"),
             term: master.term,
             applied: master.applied,
+            may_stop: master.stop.as_ref().map(Into::into),
             why: &master.reason,
         }
     }
@@ -186,6 +232,8 @@ impl<'a> From<&'a NodeSummary> for NodeLine<'a> {
             effective_version: node.effective_version,
             config_source: node.config_source.as_deref(),
             disk: node.disk.map(DiskState::as_str),
+            health: node.health.as_deref(),
+            may_stop: node.stop.as_ref().map(Into::into),
             why: &node.reason,
         }
     }
@@ -208,6 +256,10 @@ impl<'a> From<&'a ChainSummary> for ChainLine<'a> {
             reads_per_s: usage.map(|usage| usage.reads_per_s),
             epoch: chain.epoch,
             state: chain.state.as_str(),
+            copies: chain.copies,
+            replicas: chain.replicas_wanted,
+            min_copies: chain.min_copies,
+            below_floor: chain.is_below_floor,
             members: chain.members.iter().map(Into::into).collect(),
             learners: learners.collect(),
             why: &chain.reason,

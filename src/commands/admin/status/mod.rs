@@ -25,6 +25,8 @@ Control plane states (reads and writes continue in all three):
 Until a new cluster has chains it serves nothing, and the output says what it waits for.
 
 Chain members are shown as NODE@COMMIT_SEQ, head first; `!` marks a member that is not in sync.
+COPIES counts the members that are in sync and running, and FLOOR those that a write needs.
+MAY STOP takes no permit; `catena may-stop --dry-run node/ID` gives the reason for a no.
 
 Examples:
   catena status
@@ -44,6 +46,9 @@ pub(crate) async fn run(_args: Args, global: &Global, output: &mut Output) -> Re
             output.line(warning.as_bytes())?;
         }
         output.line(table::backup_line(&status.backup).as_bytes())?;
+        for warning in &status.floor.warnings {
+            output.line(warning.as_bytes())?;
+        }
     } else {
         output.line(bootstrap::headline(&status, &waiting_for).as_bytes())?;
     }

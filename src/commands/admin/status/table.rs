@@ -2,7 +2,7 @@
 
 use catena_client::admin::{
     BackupSummary, ChainState, ChainSummary, ClusterStatus, ControlPlaneState, LearnerSummary,
-    MasterSummary, NodeSummary,
+    MasterSummary, NodeSummary, StopSummary,
 };
 use catena_proto::wire;
 
@@ -74,6 +74,14 @@ pub(super) fn backup_line(backup: &BackupSummary) -> String {
     line
 }
 
+fn stop_cell(stop: Option<&StopSummary>) -> String {
+    match stop {
+        None => "-".into(),
+        Some(stop) if stop.permit_left.is_some() => format!("{} (permit)", stop.verdict),
+        Some(stop) => stop.verdict.to_string(),
+    }
+}
+
 /// Prints a table with one row per master.
 pub(crate) fn print_masters(masters: &[MasterSummary], output: &mut Output) -> Result<(), Failure> {
     let rows = masters.iter().map(|master| {
@@ -83,10 +91,13 @@ pub(crate) fn print_masters(masters: &[MasterSummary], output: &mut Output) -> R
             master.role.as_deref().unwrap_or("down").into(),
             number_or_dash(master.term),
             number_or_dash(master.applied),
+            stop_cell(master.stop.as_ref()),
             master.reason.clone(),
         ]
     });
-    let headers = ["master", "address", "role", "term", "applied", "why"];
+    let headers = [
+        "master", "address", "role", "term", "applied", "may stop", "why",
+    ];
     output.table(&headers, rows.collect())
 }
 
@@ -97,6 +108,8 @@ pub(crate) fn print_nodes(nodes: &[NodeSummary], output: &mut Output) -> Result<
             node.id.to_string(),
             node.addr.clone(),
             node.state.clone(),
+            node.health.as_deref().unwrap_or("-").into(),
+            stop_cell(node.stop.as_ref()),
             number_or_dash(node.sent_version),
             number_or_dash(node.acked_version),
             number_or_dash(node.effective_version),
@@ -108,6 +121,8 @@ pub(crate) fn print_nodes(nodes: &[NodeSummary], output: &mut Output) -> Result<
         "node",
         "address",
         "state",
+        "health",
+        "may stop",
         "sent",
         "acked",
         "effective",
@@ -127,6 +142,8 @@ pub(crate) fn print_chains(chains: &[ChainSummary], output: &mut Output) -> Resu
         "reads/s",
         "epoch",
         "state",
+        "copies",
+        "floor",
         "members, head first",
         "learners",
         "why",
@@ -160,6 +177,11 @@ pub(super) fn chain_row(chain: &ChainSummary) -> Vec<String> {
         number_or_dash(usage.map(|usage| usage.reads_per_s)),
         chain.epoch.to_string(),
         chain.state.to_string(),
+        match chain.replicas_wanted {
+            Some(wanted) => format!("{}/{wanted}", chain.copies),
+            None => chain.copies.to_string(),
+        },
+        chain.min_copies.to_string(),
         members.collect::<Vec<_>>().join(" > "),
         learners.collect::<Vec<_>>().join(" "),
         chain.reason.clone(),

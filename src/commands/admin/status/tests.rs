@@ -86,7 +86,7 @@ fn json_fields_are_stable() {
         json!({
             "id": 1, "addr": "h:1", "incarnation": 9, "state": "up", "zone": "",
             "sent_version": 0, "acked_version": 2, "effective_version": 2,
-            "config_source": "disk", "why": "", "program": "",
+            "config_source": "disk", "why": "", "program": "", "health": null, "may_stop": null,
         })
     );
     assert_eq!(
@@ -94,6 +94,7 @@ fn json_fields_are_stable() {
         json!({
             "shard": 1, "start": "", "end": null, "epoch": 2, "state": "healthy",
             "bytes": 3 << 20, "writes_per_s": 40, "reads_per_s": 600,
+            "copies": 3, "replicas": null, "min_copies": 1, "below_floor": false,
             "members": [
                 {"node": 1, "role": "head", "in_sync": true, "last_seq": 5, "commit_seq": 5},
                 {"node": 2, "role": "middle", "in_sync": true, "last_seq": 5, "commit_seq": 5},
@@ -103,6 +104,10 @@ fn json_fields_are_stable() {
         })
     );
     assert_eq!(json["alarms"], json!([]));
+    assert_eq!(
+        json["floor"],
+        json!({"min_copies": 1, "is_set": false, "warnings": []})
+    );
 }
 
 #[test]

@@ -1,0 +1,290 @@
+//! The decision whether a process may stop now. The command, the HTTP endpoint, `catena status` and
+//! the simulation all use [`may_stop`].
+//!
+//! It is advice for whoever plans a stop. A process that is stopping never waits for it, and leaves
+//! its chains by the rule in `membership::leave`.
+
+mod permits;
+mod verdict;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, Member};
+use catena_proto::ids::{Incarnation, MasterId, NodeId};
+use catena_proto::internal::stop::Process;
+use catena_proto::report::ReplicaReport;
+use catena_proto::time::Mono;
+
+pub(crate) use self::permits::PermitTracker;
+pub use self::permits::STOP_PERMIT_LIFETIME;
+pub use self::verdict::{Shortfall, SizeLimit, StopObstacle, StopVerdict};
+use super::membership::MEMBERSHIP;
+use super::observe::Observed;
+use super::observe::node_state::NodeState;
+use crate::state::MasterState;
+
+/// The copies that a planned stop leaves, so that one lost disk meanwhile loses no data.
+const COPIES_KEPT: usize = 2;
+/// The fewest masters that keep a majority without one of them.
+const MASTERS_MIN: usize = 3;
+
+/// The leader's knowledge of one master, which may be itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MasterStanding {
+    /// The master.
+    pub master: MasterId,
+    /// False for a Raft learner.
+    pub is_voter: bool,
+    /// The run of its process that responds; `None` if none does.
+    pub running: Option<Incarnation>,
+    /// True if its Raft log is nearly current.
+    pub is_caught_up: bool,
+}
+
+/// The inputs of [`may_stop`].
+#[derive(Clone, Debug)]
+pub struct StopFacts<'a> {
+    /// The replicated state.
+    pub state: &'a MasterState,
+    /// The nodes' reports.
+    pub observed: &'a Observed,
+    /// All members of the Raft group.
+    pub masters: &'a [MasterStanding],
+    /// The processes that have a permit, each with the time until it expires.
+    pub permits: BTreeMap<Process, Duration>,
+    /// True if an earlier leader may have issued permits that `permits` lacks.
+    pub may_lack_permits: bool,
+    /// The leader's monotonic time.
+    pub now: Mono,
+}
+
+/// Decides whether `process` may stop now. Every other process with a permit counts as stopped.
+///
+/// A node may stop if the leader can hand off its chains, and each keeps its floor and two running
+/// copies in sync, or one if only two are configured. A master may stop if a majority remains.
+#[must_use]
+pub fn may_stop(facts: &StopFacts<'_>, process: Process) -> StopVerdict {
+    match process {
+        Process::Master(master) => master_verdict(facts, master),
+        Process::Node(node) => {
+            let chains = chains(facts.state).filter(|chain| chain.position(node).is_some());
+            node_verdict(facts, node, &Vec::from_iter(chains))
+        }
+    }
+}
+
+/// Returns [`may_stop`] of every registered node, in one pass over the chains.
+pub(crate) fn node_verdicts(facts: &StopFacts<'_>) -> BTreeMap<NodeId, StopVerdict> {
+    let mut chains_of: BTreeMap<NodeId, Vec<&ChainConfig>> = BTreeMap::new();
+    for chain in chains(facts.state) {
+        for member in &chain.members {
+            chains_of.entry(member.node).or_default().push(chain);
+        }
+    }
+    let nodes = facts.state.config().into_iter();
+    let verdicts = nodes.flat_map(|config| config.nodes.keys()).map(|node| {
+        let chains = chains_of.get(node).map_or(&[][..], Vec::as_slice);
+        (*node, node_verdict(facts, *node, chains))
+    });
+    verdicts.collect()
+}
+
+/// Returns the limit that keeps every master from a yes. It needs no leader.
+pub(crate) fn masters_limit(masters: &[MasterStanding]) -> Option<SizeLimit> {
+    // A learner counts, or the replacement of one of three masters would let another one stop.
+    (masters.len() < MASTERS_MIN).then_some(SizeLimit::TooFewMasters)
+}
+
+/// Returns the number of members that are in sync and running.
+pub(crate) fn running_copies(facts: &StopFacts<'_>, chain: &ChainConfig) -> usize {
+    let members = chain.members.iter();
+    members
+        .filter(|member| running_copy(facts, chain, member).is_ok())
+        .count()
+}
+
+fn chains(state: &MasterState) -> impl Iterator<Item = &ChainConfig> {
+    state
+        .config()
+        .into_iter()
+        .flat_map(|config| config.chains.values())
+}
+
+fn node_verdict(facts: &StopFacts<'_>, node: NodeId, chains: &[&ChainConfig]) -> StopVerdict {
+    let state = facts.state;
+    let Some(config) = state.config() else {
+        return StopVerdict::No(StopObstacle::NoCluster);
+    };
+    if let Some(limit) = chains
+        .iter()
+        .find_map(|chain| size_limit(state, config, chain))
+    {
+        return StopVerdict::Never(limit);
+    }
+    let obstacle = if state.frozen().is_some() {
+        Some(StopObstacle::Frozen)
+    } else if chains.is_empty() {
+        None
+    } else if state.is_paused(MEMBERSHIP) {
+        Some(StopObstacle::Paused)
+    } else {
+        let mut obstacles = chains
+            .iter()
+            .map(|chain| check_chain(facts, config, chain, node));
+        // A permit must name the run of a node that is still looking for this leader.
+        let is_new = facts.may_lack_permits || facts.observed.is_unknown(node, facts.now);
+        obstacles
+            .find_map(Result::err)
+            .or(is_new.then_some(StopObstacle::NewLeader))
+    };
+    obstacle.map_or(StopVerdict::Yes, StopVerdict::No)
+}
+
+/// Returns the number of copies that `chain` must keep.
+fn copies_needed(state: &MasterState, config: &ClusterConfig, chain: &ChainConfig) -> usize {
+    let others = state.replicas_wanted().saturating_sub(1);
+    others
+        .min(COPIES_KEPT)
+        .max(config.floors.min_copies_of(chain.shard))
+}
+
+fn size_limit(
+    state: &MasterState,
+    config: &ClusterConfig,
+    chain: &ChainConfig,
+) -> Option<SizeLimit> {
+    let (shard, nodes) = (chain.shard, config.nodes.len());
+    let needed = copies_needed(state, config, chain);
+    if state.replicas_wanted() == 1 && chain.members.len() == 1 {
+        Some(SizeLimit::OneReplica(shard))
+    } else {
+        // Restored masters may not know all nodes yet.
+        let is_limit = needed >= nodes && state.frozen().is_none();
+        is_limit.then_some(SizeLimit::TooFewNodes {
+            shard,
+            needed,
+            nodes,
+        })
+    }
+}
+
+/// Checks that `chain` can do without `node`.
+fn check_chain(
+    facts: &StopFacts<'_>,
+    config: &ClusterConfig,
+    chain: &ChainConfig,
+    node: NodeId,
+) -> Result<(), StopObstacle> {
+    let (state, shard) = (facts.state, chain.shard);
+    let (mut kept, mut missing) = (Vec::new(), None);
+    for member in chain.members.iter().filter(|member| member.node != node) {
+        match check_stays(facts, chain, member) {
+            Ok(()) => kept.push(member.node),
+            Err(why) => missing = missing.or(Some((member.node, why))),
+        }
+    }
+    let needed = copies_needed(state, config, chain);
+    if kept.len() < needed {
+        let learners = config.learners_of(shard).iter().map(|learner| learner.node);
+        let mut awaited = learners.chain(config.lost_members_of(shard).iter().copied());
+        return Err(StopObstacle::TooFewCopies {
+            shard,
+            kept: kept.len(),
+            needed,
+            missing: missing.or_else(|| Some((awaited.next()?, Shortfall::NotJoined))),
+        });
+    }
+    let is_reshaping = chain.phase == ChainPhase::Creating
+        || state.pending_split(shard).is_some()
+        || state.check_merge_allows(shard, None).is_err();
+    if is_reshaping {
+        return Err(StopObstacle::Reshaping(shard));
+    }
+    let is_broken = |(from, to): &(NodeId, NodeId)| {
+        let link = facts.observed.node(*to).and_then(|seen| seen.link(*from));
+        link.is_some_and(|link| !link.alive)
+    };
+    let neighbors = kept.windows(2);
+    let mut links = neighbors.flat_map(|pair| [(pair[0], pair[1]), (pair[1], pair[0])]);
+    match links.find(is_broken) {
+        Some((from, to)) => Err(StopObstacle::BrokenLink { shard, from, to }),
+        None => Ok(()),
+    }
+}
+
+/// Returns the report of a member that is running, and has every committed write.
+fn running_copy<'a>(
+    facts: &StopFacts<'a>,
+    chain: &ChainConfig,
+    member: &Member,
+) -> Result<&'a ReplicaReport, Shortfall> {
+    let is_stalled = facts.observed.states().get(member.node).state == NodeState::Stalled;
+    let seen = facts.observed.node(member.node);
+    let seen = seen.filter(|seen| seen.is_reporting(facts.now) && !is_stalled);
+    let seen = seen.ok_or(Shortfall::NotRunning)?;
+    let record = facts.state.shard(chain.shard);
+    let is_confirmed =
+        seen.disk == member.disk && record.is_some_and(|r| r.in_sync().contains(&member.node));
+    let replica = seen.replica(chain.shard);
+    let replica = replica.filter(|replica| is_confirmed && replica.synced && !replica.fenced);
+    replica.ok_or(Shortfall::NotInSync)
+}
+
+/// Checks that a member is a copy that can take the chain over, and that will stay.
+fn check_stays(
+    facts: &StopFacts<'_>,
+    chain: &ChainConfig,
+    member: &Member,
+) -> Result<(), Shortfall> {
+    let replica = running_copy(facts, chain, member)?;
+    let seen = facts.observed.node(member.node);
+    if seen.is_some_and(|seen| seen.is_leaving()) {
+        Err(Shortfall::Stopping)
+    } else if facts.permits.contains_key(&Process::Node(member.node)) {
+        Err(Shortfall::HasPermit)
+    } else if replica.epoch != chain.epoch || !replica.in_sync {
+        Err(Shortfall::NotInSync)
+    } else {
+        Ok(())
+    }
+}
+
+fn master_verdict(facts: &StopFacts<'_>, master: MasterId) -> StopVerdict {
+    let voters = || facts.masters.iter().filter(|standing| standing.is_voter);
+    if facts.state.config().is_none() {
+        return StopVerdict::No(StopObstacle::NoCluster);
+    }
+    let is_voter = voters().any(|standing| standing.master == master);
+    if let Some(limit) = masters_limit(facts.masters).filter(|_| is_voter) {
+        return StopVerdict::Never(limit);
+    }
+    if facts.state.frozen().is_some() {
+        return StopVerdict::No(StopObstacle::Frozen);
+    }
+    let shortfall = |other: &MasterStanding| {
+        if other.running.is_none() {
+            Some(Shortfall::NotRunning)
+        } else if facts.permits.contains_key(&Process::Master(other.master)) {
+            Some(Shortfall::HasPermit)
+        } else if !other.is_voter {
+            Some(Shortfall::NotJoined)
+        } else {
+            (!other.is_caught_up).then_some(Shortfall::NotInSync)
+        }
+    };
+    let others = || facts.masters.iter().filter(|other| other.master != master);
+    let kept = others().filter(|other| shortfall(other).is_none()).count();
+    let missing = others().find_map(|other| Some((other.master, shortfall(other)?)));
+    let voters = voters().count();
+    match missing {
+        Some((master, why)) if kept * 2 <= voters => StopVerdict::No(StopObstacle::NoMajority {
+            kept,
+            voters,
+            master,
+            why,
+        }),
+        _ if facts.may_lack_permits => StopVerdict::No(StopObstacle::NewLeader),
+        _ => StopVerdict::Yes,
+    }
+}
