@@ -119,15 +119,36 @@ impl Replica {
         })
     }
 
-    /// Adopts `floor` unless the replica has a newer one, as after the loss of the node's config.
+    /// Adopts `floor` unless the replica has a newer one, as after the loss of the node's config. Of
+    /// two that are equally new, it keeps the higher.
     pub(super) fn on_floor(&mut self, floor: Floor, out: &mut Outputs) {
-        if floor.changed_at <= self.floor().changed_at {
+        let rank = |floor: Floor| (floor.changed_at, floor.min_copies);
+        if rank(floor) <= rank(self.floor()) {
             return;
         }
         self.floor.floor = floor;
         if let Some(mut meta) = self.meta.newest().cloned() {
             self.apply_floor(&mut meta);
             self.meta.persist(meta, out);
+        }
+    }
+
+    /// Returns the floor with which the child of a split follows its `parent`. It keeps the child's
+    /// own config position, so it holds only until a cluster config lists the child.
+    pub(super) fn inherited_floor(&self, parent: Floor) -> Floor {
+        if std::env::var_os("NOINH").is_some() {
+            return self.floor();
+        }
+        let own = self.floor();
+        let is_listed = own.changed_at >= parent.changed_at && own != Floor::default();
+        let changed_at = own.changed_at;
+        if is_listed {
+            own
+        } else {
+            Floor {
+                changed_at,
+                ..parent
+            }
         }
     }
 

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::random_run::Setup;
+use super::setup::Setup;
 use super::trace::Trace;
 
 /// The longest script that a report prints; `--trace` prints longer ones.

@@ -124,7 +124,26 @@ fn heal(cluster: &mut Cluster) -> Checked {
     if cluster.has_splits() || cluster.has_merges() {
         heal_by_script(cluster, true)?;
     }
-    heal_by_script(cluster, false)
+    heal_by_script(cluster, false)?;
+    refill_by_script(cluster)
+}
+
+/// Appends members to the chains that are below their floors, one to each at a time (M1).
+fn refill_by_script(cluster: &mut Cluster) -> Checked {
+    for _ in 0..cluster.nodes.len() {
+        let config_count = cluster.config_count();
+        for shard in shards(cluster) {
+            let refill = |world: &Cluster| faults::floors::refills(world).into_iter().next();
+            if let Some(command) = cluster.at(shard, refill) {
+                play(cluster, &command)?;
+            }
+        }
+        if cluster.config_count() == config_count {
+            break;
+        }
+        play(cluster, &format!("run {IN_SYNC_WITHIN_MS}"))?;
+    }
+    Ok(())
 }
 
 fn heal_by_script(cluster: &mut Cluster, spares_splits: bool) -> Checked {
@@ -247,6 +266,10 @@ fn thaw(cluster: &mut Cluster) -> Checked {
 /// the node is being removed; M3 then makes the chain wait for an operator.
 fn recovery(cluster: &Cluster) -> Option<String> {
     let chain = cluster.chain()?;
+    // The lost disk may have had the only copy of withheld records.
+    if cluster.has_destroyed_disk() {
+        return Some(cluster.for_current_shard("op recover suggested"));
+    }
     if chain.phase == ChainPhase::Creating
         || chain.members.iter().any(|m| cluster.has_all_committed(m))
     {

@@ -78,5 +78,7 @@ fn is_stuck(world: &Cluster, left: ShardId) -> bool {
     // After a removal, nodes may hold a merged config that only the masters can replace.
     let planned = (world.pending_merge()).map(|(_, plan)| plan.merged.members.len());
     let members = complete_members(world);
-    world.is_sealed() && planned == Some(members.len()) && !members.iter().all(serves)
+    // F1: a chain below its floor may complete the merge, and yet serve no reads.
+    let may_serve = world.is_sealed() && !world.is_below_floor();
+    may_serve && planned == Some(members.len()) && !members.iter().all(serves)
 }

@@ -15,7 +15,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `random_run`, `summary` | one seeded run; statistics of many |
+//! | `setup`, `random_run`, `summary` | the parameters of a run; one seeded run; statistics of many |
 //! | `cluster` | the script interpreter: nodes, clients and masters |
 //! | `trace`, `failure` | a run as a script, replay and shrinking; failure reports |
 //! | `clients`, `workload` | writers, readers, watchers and their history; their requests |
@@ -25,6 +25,7 @@
 //! | `faults` | fault injection |
 //! | `mutants`, `schedules` | deliberate bugs, and the directed schedule that exposes each |
 //! | `patterns` | runs with a pattern of failed connections, and their checks |
+//! | `lost_disk` | runs that destroy a disk during a pattern of faults and its repair |
 //! | `goal` | liveness checks while a fault lasts |
 //! | `final_checks`, `merges` | healing and the checks at the end of a run; the end of pending merges |
 
@@ -37,12 +38,14 @@ mod final_checks;
 mod goal;
 mod healing;
 mod loader;
+mod lost_disk;
 mod masters;
 mod merges;
 mod mutants;
 mod patterns;
 mod random_run;
 mod schedules;
+mod setup;
 mod summary;
 mod trace;
 mod transactor;
@@ -51,8 +54,9 @@ mod workload;
 pub use self::failure::Failure;
 pub use self::faults::kinds::{Fault, Faults};
 pub use self::mutants::{AnyMutant, ControlMutant};
-pub use self::random_run::{ConfigSource, Outcome, Setup, simulate, trace};
+pub use self::random_run::{simulate, trace};
 pub use self::schedules::{SCHEDULES, Schedule};
+pub use self::setup::{ConfigSource, Outcome, Setup};
 pub use self::summary::{Summary, run};
 pub use self::trace::Trace;
 

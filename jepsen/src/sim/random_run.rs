@@ -13,6 +13,7 @@ use super::config_source::ScriptedConfigs;
 use super::failure::Failure;
 use super::faults::disaster::{Disaster, Stage};
 use super::faults::disks::DiskFaultTargets;
+use super::faults::floors::FloorSetter;
 use super::faults::intruder::Intruder;
 use super::faults::kinds::{Fault, Faults};
 use super::faults::masters as master_faults;
@@ -21,11 +22,11 @@ use super::faults::slowdowns::Slowdown;
 use super::faults::splitter::Splitter;
 use super::faults::{self, Rates};
 use super::loader::Loader;
-use super::mutants::AnyMutant;
+use super::setup::{ConfigSource, Outcome, Setup};
 use super::trace::Trace;
 use super::transactor::Transactor;
 use super::workload::Workload;
-use super::{healing, patterns};
+use super::{healing, lost_disk, patterns};
 
 /// The maximum number of steps for which a reconfiguration counts as in progress.
 const CHANGE_STEPS_MAX: u64 = 120;
@@ -36,82 +37,6 @@ const WATCHER_MOVES_ONE_IN: u64 = 25;
 const WATCHERS: u64 = 2;
 /// The maximum delay that [`Fault::Delay`] adds to a message.
 const DELAY_MS_MAX: u64 = 3_000;
-
-/// The source of chain configs in a run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ConfigSource {
-    /// There are no masters; a scripted source changes the configs at adversarial moments.
-    Alone,
-    /// Three masters that run the production state machine and control loop.
-    Masters,
-}
-
-/// The parameters of a run, apart from its seed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Setup {
-    /// The number of steps before all faults are healed.
-    pub steps: u64,
-    /// The source of chain configs; with `None` the seed decides.
-    pub company: Option<ConfigSource>,
-    /// The fault kinds that the seed may choose from.
-    pub faults: Faults,
-    /// The mutant to enable, if any.
-    pub mutant: Option<AnyMutant>,
-}
-
-impl Setup {
-    /// Creates a setup with all fault kinds, no mutant, and a config source chosen by the seed.
-    #[must_use]
-    pub fn new(steps: u64) -> Self {
-        Self {
-            steps,
-            company: None,
-            faults: Faults::default(),
-            mutant: None,
-        }
-    }
-
-    /// Returns the command line that reproduces the run of `seed`.
-    #[must_use]
-    pub fn command(&self, seed: u64) -> String {
-        let masters = match self.company {
-            None => "",
-            Some(ConfigSource::Alone) => " --no-masters",
-            Some(ConfigSource::Masters) => " --masters",
-        };
-        let mutant = self.mutant.map(|mutant| format!(" --mutant {mutant}"));
-        format!(
-            "catena jepsen sim --seeds {seed}..{} --steps {}{masters}{}{}",
-            seed + 1,
-            self.steps,
-            self.faults.argument(),
-            mutant.unwrap_or_default()
-        )
-    }
-}
-
-/// The statistics of a run that passed. Equal seeds and setups produce equal outcomes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outcome {
-    /// Simulated time, in milliseconds.
-    pub simulated_ms: u64,
-    /// The number of nodes.
-    pub nodes: u64,
-    /// The number of shards, each with its own chain over the nodes.
-    pub shards: u64,
-    /// The number of committed records.
-    pub committed: u64,
-    /// The number of operations in the clients' history.
-    pub operations: u64,
-    /// The number of epochs created.
-    pub epochs: u64,
-    /// The number of injected faults, by kind.
-    pub faults: BTreeMap<Fault, u64>,
-    /// A checksum of all commands and their transcript.
-    pub digest: u32,
-    /// The script of the run.
-    pub trace: Trace,
-}
 
 struct Sim {
     world: Cluster,
@@ -127,6 +52,7 @@ struct Sim {
     merger: Option<Merger>,
     transactor: Option<Transactor>,
     slowdowns: Vec<Slowdown>,
+    floor_setter: Option<FloorSetter>,
     disaster: Option<Disaster>,
     rates: Rates,
     /// The fault kinds drawn for this run.
@@ -154,17 +80,42 @@ struct RuleViolation {
 /// Returns a [`Failure`] if an invariant is violated, a chain does not recover, replicas differ, or
 /// the history is not linearizable.
 pub fn simulate(seed: u64, setup: &Setup) -> Result<Outcome, Box<Failure>> {
-    let mut sim = Sim::new(seed, setup);
-    // A replica panics when its own assertions fail; that counts as a violation.
-    let run = catch_unwind(AssertUnwindSafe(|| {
-        if setup.faults == Faults::only([Fault::Patterns]) {
+    let is_only = |kind| setup.faults == Faults::only([kind]);
+    if is_only(Fault::LostDisk) {
+        return simulate_each_moment(seed, setup);
+    }
+    let played = play_once(seed, setup, |sim| {
+        if is_only(Fault::Patterns) {
             sim.inject_fault(Fault::Patterns, patterns::script(seed))
         } else {
             sim.run(seed, setup.steps)
         }
-    }));
-    let broken = match run {
-        Ok(Ok(())) => return Ok(sim.outcome()),
+    });
+    played.map(|(outcome, ())| outcome)
+}
+
+/// Runs a case of [`lost_disk`] once for each of its moments. The outcome has the sums of these runs,
+/// and the script of the last.
+fn simulate_each_moment(seed: u64, setup: &Setup) -> Result<Outcome, Box<Failure>> {
+    let play = |moment| play_once(seed, setup, |sim| lost_disk::play(sim, seed, moment));
+    let ((mut sum, mut is_last), mut moment) = (play(0)?, 0);
+    while !is_last {
+        moment += 1;
+        let (outcome, was_last) = play(moment)?;
+        (sum, is_last) = (outcome.after(sum), was_last);
+    }
+    Ok(sum)
+}
+
+fn play_once<T>(
+    seed: u64,
+    setup: &Setup,
+    script: impl FnOnce(&mut Sim) -> Result<T, RuleViolation>,
+) -> Result<(Outcome, T), Box<Failure>> {
+    let mut sim = Sim::new(seed, setup);
+    // A replica panics when its own assertions fail; that counts as a violation.
+    let broken = match catch_unwind(AssertUnwindSafe(|| script(&mut sim))) {
+        Ok(Ok(result)) => return Ok((sim.outcome(), result)),
         Ok(Err(broken)) => broken,
         Err(panic) => RuleViolation {
             rule: super::trace::PANIC.to_owned(),
@@ -241,6 +192,7 @@ impl Sim {
             splitter,
             transactor: Transactor::draw(seed, &faults),
             slowdowns: Slowdown::draw(seed, &faults),
+            floor_setter: FloorSetter::draw(seed, &faults),
             disaster: Disaster::draw(seed, &faults)
                 .filter(|_| config_source == ConfigSource::Alone),
             rates,
@@ -265,6 +217,10 @@ impl Sim {
         for command in setup_commands {
             self.play(command)?;
         }
+        let setter = self.floor_setter.as_mut();
+        if let Some(commands) = setter.and_then(|setter| setter.setup_commands(&self.world)) {
+            self.inject_fault(Fault::MinCopies, commands)?;
+        }
         let clients = Workload::setup_commands(&mut self.rng);
         self.play(clients)?;
         if self.intruder.is_some() {
@@ -288,6 +244,10 @@ impl Sim {
             self.merge()?;
             self.transact()?;
             self.slow_down()?;
+            let setter = self.floor_setter.as_mut();
+            if let Some(command) = setter.and_then(|s| s.command(&mut self.world, &self.faults)) {
+                self.play(command)?;
+            }
         }
         self.play("end".to_owned())?;
         let faults = self.faults.clone();

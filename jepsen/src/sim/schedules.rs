@@ -249,6 +249,21 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(StampBeforeCommit, "stamp-before-commit", "Q9"),
     schedule!(StampOutlastsEpoch, "stamp-outlasts-epoch", "Q9"),
     schedule!(
+        ShortChainDiscloses,
+        "short-chain-discloses",
+        "F1: an acknowledged"
+    ),
+    schedule!(ReadShowsWithheld, "read-shows-withheld", "F1: a read"),
+    schedule!(WatchShowsWithheld, "watch-shows-withheld", "F1: a watch"),
+    schedule!(JoinerDiscloses, "joiner-discloses", "F1"),
+    schedule!(ChildDiscloses, "child-discloses", "F1"),
+    schedule!(ShortChainLogs, "short-chain-logs", "F2"),
+    schedule!(
+        DisclosesBeforeJoinerSyncs,
+        "discloses-before-joiner-syncs",
+        "F1"
+    ),
+    schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",
         "a peer must confirm"
@@ -378,6 +393,11 @@ pub const SCHEDULES: &[Schedule] = &[
         Master(MasterMutant::FloorIgnored),
         "floor-ignored",
         "floor: no voluntary step"
+    ),
+    schedule!(
+        Master(MasterMutant::HalvesDiscloseAlone),
+        "halves-disclose-alone",
+        "F1"
     ),
     schedule!(
         Control(ControlMutant::OlderIncarnationCounts),

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use super::failure::Failure;
 use super::faults::kinds::Fault;
-use super::random_run::{Outcome, Setup, simulate};
+use super::random_run::simulate;
+use super::setup::{Outcome, Setup};
 
 /// The totals of many runs. All fields except `seeds` and `failed` count only the runs that passed.
 #[derive(Clone, Debug, Default)]

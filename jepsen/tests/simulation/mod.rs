@@ -5,6 +5,7 @@
     reason = "a test reads its scripts and starts threads"
 )]
 
+mod floor;
 mod merges;
 
 use std::collections::BTreeMap;

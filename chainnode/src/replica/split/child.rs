@@ -172,7 +172,7 @@ impl Replica {
     /// P4: starts from the parent's state at the split record.
     pub(in crate::replica) fn on_inherit(&mut self, now: Mono, fork: Fork, out: &mut Outputs) {
         self.ancestry.set_covered(true);
-        self.on_floor(fork.floor, out);
+        self.on_floor(self.inherited_floor(fork.floor), out);
         if self
             .newest_config()
             .is_none_or(|held| held.epoch < fork.child.epoch)

@@ -176,6 +176,21 @@ pub(crate) trait Host {
         {
             self.start_empty(chain);
             self.configure_replica(chain.shard);
+            let parents = if std::env::var_os("NOANN").is_some() {
+                Vec::new()
+            } else {
+                parents
+            };
+            // F1: the child may get its rows by a state transfer, and never see a fork.
+            for floor in
+                self.query(|shard, parent| parents.contains(&shard).then(|| parent.floor()))
+            {
+                if let Some(floor) =
+                    self.query_one(chain.shard, |child| child.inherited_floor(floor))
+                {
+                    self.step_replica(chain.shard, Input::Floor(floor));
+                }
+            }
             self.step_replica(chain.shard, Input::Config(chain.clone()));
         }
     }

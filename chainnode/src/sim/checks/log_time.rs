@@ -1,4 +1,5 @@
-//! The oracle's check of rule X1: log time stands still while a head waits for a commit in vain.
+//! The oracle's check of rule X1: log time stands still while a head waits for a commit in vain, or
+//! is below its floor (F2).
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ pub(in crate::sim) struct HeadHistory {
     term: (Epoch, Incarnation),
     log_time: LogTime,
     stepped_at: Mono,
-    /// The commit point behind which records wait, and the time since which they do.
+    /// The disclosed position behind which records wait, and the time since which they do.
     waiting: Option<(Seq, Mono)>,
     /// The log time that may have passed. It is unknown until the head has advanced it once.
     allowed: Option<Duration>,
@@ -35,19 +36,26 @@ impl World {
         let Some(head) = replica.filter(|replica| replica.is_head() && !is_set(replica)) else {
             return;
         };
-        let (view, is_waiting) = (head.read_view(), head.commit() < head.last());
+        let (view, disclosed) = (head.read_view(), head.disclosed());
+        let is_waiting = disclosed < head.last() || self.is_short_head(n);
+        // A chain falls below its floor in one epoch, and logs again in a later one.
+        let epoch = if self.has_floor() {
+            Epoch::ZERO
+        } else {
+            view.epoch
+        };
         let mut history = HeadHistory {
-            term: (view.epoch, view.incarnation),
+            term: (epoch, view.incarnation),
             log_time: view.log_time,
             stepped_at: now,
-            waiting: is_waiting.then_some((view.commit, now)),
+            waiting: is_waiting.then_some((disclosed, now)),
             allowed: None,
         };
         if let Some(before) = before.filter(|before| before.term == history.term && view.whole) {
             let stop = before.waiting.map(|(_, since)| since.plus(STOPS_AFTER));
             let ran = stop.map_or(now, |stop| stop.min(now));
             history.allowed = (before.allowed).map(|sum| sum + ran.since(before.stepped_at));
-            let same = before.waiting.filter(|(commit, _)| *commit == view.commit);
+            let same = before.waiting.filter(|(at, _)| *at == disclosed);
             history.waiting = history.waiting.and(same.or(history.waiting));
             let passed = view.log_time.since(before.log_time);
             if let Some(allowed) = history.allowed.filter(|sum| passed > *sum + ROUNDING) {

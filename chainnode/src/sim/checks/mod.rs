@@ -3,6 +3,7 @@
 pub(super) mod batch_ttl;
 #[cfg(test)]
 mod containment;
+pub(super) mod floor;
 pub(super) mod full_disks;
 pub(super) mod learners;
 pub(super) mod log_time;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use catena_proto::access::SessionOwner;
 use catena_proto::config::{ChainConfig, KeyRange};
-use catena_proto::ids::{Epoch, NodeId, Seq, SessionId};
+use catena_proto::ids::{Epoch, NodeId, Origin, Seq, SessionId};
 use catena_proto::internal::transaction::TransactionRecord;
 use catena_proto::op::{Outcome, RequestId};
 use catena_proto::record::{Effect, Group, NewValue, Record};
@@ -42,6 +42,7 @@ pub enum Durable {
 #[derive(Clone, Debug)]
 pub(in crate::sim) struct Committed {
     pub(in crate::sim) record: Record,
+    pub(in crate::sim) origin: Origin,
     /// For a merge record: the rows that it takes over, and those whose deadlines it may move.
     taken: Vec<Effect>,
     /// The first node that applied the record; `epoch` is its epoch at that time.
@@ -159,7 +160,11 @@ impl Oracle {
             }
             self.check_unsealed(group.last, group.origin.epoch);
         }
-        for (seq, record) in groups.iter().filter_map(|g| g.decode().ok()).flatten() {
+        let records = groups.iter().flat_map(|group| {
+            let records = group.decode().unwrap_or_default().into_iter();
+            records.map(move |(seq, record)| (seq, record, group.origin))
+        });
+        for (seq, record, origin) in records {
             match self.committed.get(&seq) {
                 Some(known) if known.record == record => continue,
                 Some(Committed {
@@ -190,6 +195,7 @@ impl Oracle {
                 seq,
                 Committed {
                     record,
+                    origin,
                     taken,
                     by,
                     epoch,

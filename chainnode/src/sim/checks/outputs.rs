@@ -50,9 +50,14 @@ impl World {
             }
         }
         // A transaction's message follows a commit at once, so the oracle must not learn of it later.
-        if self.has_splits() || self.has_merges() || self.has_transactions() {
+        // F1: a withheld record is not applied.
+        if self.has_splits() || self.has_merges() || self.has_transactions() || self.has_floor() {
             self.check_splits(n, epoch, &out.handovers);
             self.check_merged_configs(n, &out.handovers);
+        }
+        if self.has_floor() {
+            self.count_copies(n);
+            self.check_disclosures(n, out);
         }
         self.check_new_records();
         self.check_transaction_replies(&out.replies);

@@ -52,7 +52,12 @@ impl World {
             recovered: old.as_ref().map_or(Epoch::ZERO, |c| c.recovered),
             members,
         };
+        let joiners = chain.members.iter().filter(|m| m.joined_epoch == epoch);
+        let joiners = Vec::from_iter(joiners.map(|member| member.node.get()));
         self.record_config(chain);
+        for n in joiners {
+            self.store_scripted_floors(n);
+        }
         self.offer(to);
     }
 
@@ -162,7 +167,7 @@ impl World {
             others.filter(|m| self.has_all_committed(m)).count()
         });
         let member = chain.is_some_and(|c| c.position(NodeId::new(n)).is_some());
-        if member && others == 0 && !self.can_fork_without(n) {
+        if member && others == 0 && !self.can_fork_without(n) && !self.has_destroyed_disk {
             self.invalid_step = self.invalid_step.or(Some("M3: the last copy is lost"));
         }
     }

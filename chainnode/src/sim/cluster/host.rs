@@ -54,6 +54,7 @@ impl Host for NodeHost<'_> {
     }
 
     fn configure_replica(&mut self, shard: ShardId) {
+        self.0.pass_floor(shard, self.1);
         let node = self.0.node(self.1);
         let (space, is_log_full) = (node.space, node.device.reported_full);
         self.step_replica(shard, Input::ReserveSpent(space == Space::Spent));

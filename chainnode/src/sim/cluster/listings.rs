@@ -45,6 +45,7 @@ impl World {
             };
             self.listings.insert(n, listing);
         }
+        self.store_floors(n, config);
         offer(self);
         self.pass_plans(n);
     }
@@ -58,6 +59,7 @@ impl World {
 
     /// The first part of [`Self::offer_ranges`]. The driver passes the plans after all chains.
     pub(super) fn list_ranges(&mut self, n: u64) {
+        self.offer_floors(n);
         let splits = self
             .splits
             .iter()

@@ -2,6 +2,7 @@
 
 pub(super) mod configs;
 pub(super) mod deletion;
+pub(super) mod floors;
 pub(super) mod host;
 pub(super) mod listings;
 pub(super) mod merges;

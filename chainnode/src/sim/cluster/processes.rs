@@ -28,6 +28,7 @@ impl World {
                 recovered.extend(read.map(|read| (world.shard(), read)));
             });
             NodeHost(self, n).start_recovered(recovered);
+            self.pass_floors(n);
             self.pass_listing(n);
         }
     }
@@ -101,6 +102,7 @@ impl World {
             world.oracle.on_new_disk(NodeId::new(n));
         });
         self.listings.remove(&n);
+        self.floors.forget(n);
         let node = self.node(n);
         node.device = LogDevice::default();
         node.disk_id = DiskId::new(node.disk_id.get() + 1);

@@ -79,7 +79,8 @@ impl World {
     /// The reason for a refusal, or the position that the read waits for.
     pub fn admit(&mut self, n: u64, key: &[u8]) -> Result<(), String> {
         let mut read = self.new_read(key);
-        self.try_read(n, &mut read)
+        let tried = self.try_read(n, &mut read);
+        tried.inspect_err(|_| self.check_unserved_read(n, &read.key))
     }
 
     fn new_read(&self, key: &[u8]) -> WaitingRead {
@@ -141,7 +142,7 @@ impl World {
             return Err(if replica.is_locked(&key, seq) {
                 "waits for a lock".to_owned()
             } else {
-                format!("waits until {seq} is committed")
+                wait_for(replica, seq)
             });
         }
         let row = self.row(n, &key, state)?;
@@ -206,7 +207,7 @@ impl World {
         let wait = replica.range_wait(&range);
         let range = page.covered(range, reverse);
         if let Some(seq) = wait.filter(|_| pending.is_some_and(|key| range.contains(&key))) {
-            return Err(format!("waits until {seq} is committed"));
+            return Err(wait_for(replica, seq));
         }
         if let Some(key) = replica.page_obstacle(&range, reverse) {
             return Err(format!("waits for the lock on {}", key.escape_ascii()));
@@ -285,6 +286,7 @@ impl World {
                 self.oracle.on_page(id, range, rows, read.min_version)
             }
         }
+        self.check_read_copies(n, &read.response, read.min_version);
         self.check_decisions_shown(read.began, &read.response);
         self.answers.push(read.response.clone());
         Ok(read.response)
@@ -307,6 +309,15 @@ impl World {
         let response = StaleReadResponse { row, seq, lag };
         self.oracle.on_stale(NodeId::new(n), &key, &response);
         Ok(response)
+    }
+}
+
+/// Describes a read's wait for the record at `seq`.
+fn wait_for(replica: &Replica, seq: Seq) -> String {
+    if seq <= replica.commit() {
+        format!("waits until {seq} is disclosed")
+    } else {
+        format!("waits until {seq} is committed")
     }
 }
 

@@ -1,5 +1,5 @@
-//! Operator actions that lose data in the simulation: a recovery on a node that lacks writes (M3),
-//! and a forced thaw that loses a split (P9).
+//! Events that lose data in the simulation: the destruction of any disk, a recovery on a node that
+//! lacks writes (M3), and a forced thaw that loses a split (P9).
 
 use std::collections::BTreeMap;
 
@@ -8,6 +8,8 @@ use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, Seq};
 
 use super::world::World;
+use crate::replica::Replica;
+use crate::sim::checks::oracle::Durable;
 
 /// The epochs that a chain skips when restored masters thaw.
 const EPOCHS_SKIPPED: u64 = 1_000;
@@ -27,13 +29,57 @@ impl World {
             let rule = "M3: a recovery with loss chooses a running node";
             self.invalid_step = self.invalid_step.or(Some(rule));
         }
+        self.continue_from(n)?;
+        self.has_lost_writes = true;
+        self.recover(n)
+    }
+
+    /// Cuts the power of node `n` and replaces its disk, even if that has a chain's last copy.
+    pub(in crate::sim) fn destroy_disk(&mut self, n: u64) {
+        self.has_destroyed_disk = true;
+        self.crash(n, 0);
+        self.empty_disk(n);
+    }
+
+    /// Returns true once a disk was destroyed, so that a chain may have lost withheld records.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn has_destroyed_disk(&self) -> bool {
+        self.has_destroyed_disk
+    }
+
+    /// Checks that node `n`, on which the masters are about to recover the selected shard, has every
+    /// write that a client has seen. The oracle then continues from its rows.
+    #[doc(hidden)]
+    pub fn check_recovery(&mut self, n: u64) {
+        let (shard, range) = (self.shard(), self.range());
+        let is_usable = (self.replica_in(shard, n)).is_some_and(Replica::has_consistent_state);
+        let disk = self.disk_in(shard, n).filter(|_| is_usable);
+        let lacks = |seq: &&Seq| match disk.map(|disk| disk.durable_at(**seq)) {
+            Some(Durable::Trimmed) => false,
+            Some(Durable::Record(found)) => {
+                (self.oracle.committed.get(seq)).is_some_and(|known| known.record != found)
+            }
+            Some(Durable::Nothing) | None => **seq > Seq::ZERO,
+        };
+        let read = self.oracle.acknowledged.iter();
+        let read = read.filter_map(|(key, seq)| range.contains(key).then_some(seq));
+        if let Some(seq) = self.oracle.acknowledged_at.keys().chain(read).find(lacks) {
+            let what = format!("shard {shard} is recovered on node {n}, which lacks seq {seq}");
+            (self.oracle).report_violation("a lost disk loses no acknowledged write", what);
+        }
+        self.continue_from(n);
+    }
+
+    /// Restarts the oracle of the selected shard from the rows of node `n`, in the next epoch.
+    fn continue_from(&mut self, n: u64) -> Option<()> {
         let (next, range) = (self.chain.as_ref()?.epoch.next(), self.range());
         let epoch = (self.pending_merge()).map_or(next, |(_, plan)| plan.epoch_after());
         let rows = self.rows_held(n, &range);
         self.oracle.restart(epoch, &range, rows);
-        self.has_lost_writes = true;
+        self.copies.restart(self.shard(), &range);
         self.ledger.is_void = true;
-        self.recover(n)
+        Some(())
     }
 
     /// Returns the rows of `range` that node `n` has in its engine and its durable logs.

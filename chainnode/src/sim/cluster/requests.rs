@@ -60,9 +60,9 @@ impl World {
         });
         let is_retry = |replica: &Replica| id.is_some_and(|id| replica.has_executed(id));
         let head = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
-        let shortages = self
-            .settled_shortages(n)
-            .filter(|_| !head.is_some_and(is_retry));
+        let is_new = !head.is_some_and(is_retry);
+        let shortages = self.settled_shortages(n).filter(|_| is_new);
+        let must_refuse = is_new && self.is_short_head(n);
         if let Command::Transaction(transaction) = &command {
             self.ledger.on_request(number, id, transaction);
         }
@@ -87,6 +87,9 @@ impl World {
             deadline,
         };
         self.step(n, Input::Submissions(vec![Submission { request, caller }]));
+        if must_refuse {
+            self.check_floor_refusal(n, number);
+        }
         if let Some(shortages) = shortages {
             self.check_admission(n, number, &shortages);
         }

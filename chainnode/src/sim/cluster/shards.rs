@@ -255,6 +255,7 @@ impl World {
     pub fn collect_violations(&mut self) {
         self.update_merges();
         self.update_splits();
+        self.update_floors();
         let violations: Vec<_> = self
             .inactive
             .iter()

@@ -86,9 +86,23 @@ impl World {
         })
     }
 
-    /// Returns true if rule P1 allows a split of the selected shard.
+    /// Returns the parent and the child of each pending split.
+    pub(super) fn pending_splits(&self) -> Vec<(ShardId, ShardId)> {
+        let pending = self.splits.iter().filter(|split| split.is_pending);
+        Vec::from_iter(pending.map(|split| (split.parent.shard, split.child.shard)))
+    }
+
+    /// Returns true if rule P1 and the floor allow a split of the selected shard.
     #[must_use]
     pub fn may_split(&self) -> bool {
+        self.is_settled() && !self.is_below_floor()
+    }
+
+    /// Returns true if all members of the selected shard are complete and in its newest epoch, and
+    /// no split or merge of it is unfinished.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
         self.chain.as_ref().is_some_and(|chain| {
             let is_ready = |member: &Member| {
                 let epoch = self.oracle.active_epoch(member.node);
@@ -125,6 +139,7 @@ impl World {
         for chain in [&parent, &child] {
             self.within(chain.shard, |world| world.record_config(chain.clone()));
         }
+        self.inherit_floor(parent.shard, child.shard);
         self.record_split(parent, child);
         to.iter().for_each(|n| self.offer_ranges(*n));
         Some(())

@@ -14,6 +14,12 @@ impl World {
     /// The reason why the watch cannot continue there. Batches produced before that are lost, as on
     /// a broken connection, except at a split or a seal, which the next poll reports.
     pub fn poll_watch(&mut self, n: u64, watch: &mut Watch) -> Result<Vec<WatchBatch>, WatchEnd> {
+        let batches = self.read_batches(n, watch)?;
+        self.check_watch_copies(n, &batches);
+        Ok(batches)
+    }
+
+    fn read_batches(&mut self, n: u64, watch: &mut Watch) -> Result<Vec<WatchBatch>, WatchEnd> {
         let (now, shard) = (self.clock(n), self.shard());
         let node = self.node(n);
         let mut batches = Vec::new();

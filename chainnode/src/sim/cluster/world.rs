@@ -9,6 +9,7 @@ use catena_proto::message::{Body, Message};
 use catena_proto::op::{Command, Outcome};
 use catena_proto::time::Mono;
 
+use super::floors::FloorConfigs;
 use super::host::NodeHost;
 use super::listings::Listing;
 use super::merges::Merge;
@@ -22,6 +23,7 @@ use crate::replica::{
     Apply, Event, Host, Input, MergeInput, Mutant, Outputs, Refusal, Replica, ReplicaSettings,
     SessionLimits, Timer,
 };
+use crate::sim::checks::floor::Copies;
 use crate::sim::checks::learners::LearnerHistory;
 use crate::sim::checks::log_time::HeadHistory;
 use crate::sim::checks::oracle::Oracle;
@@ -138,6 +140,11 @@ pub struct World {
     pub(in crate::sim) lost_shards: BTreeSet<ShardId>,
     /// True once a recovery may have discarded acknowledged writes.
     pub(in crate::sim) has_lost_writes: bool,
+    /// True once a disk was destroyed without regard to the other copies.
+    pub(in crate::sim) has_destroyed_disk: bool,
+    pub(in crate::sim) floors: FloorConfigs,
+    /// The safety checker of the floor.
+    pub(in crate::sim) copies: Copies,
     /// The safety checker across shards.
     pub(in crate::sim) ledger: Ledger,
     pub(in crate::sim) exchange: Exchange,
@@ -213,7 +220,7 @@ impl World {
     fn is_ignored(&self, n: u64, input: &Input) -> bool {
         let ignores_configs = self.ignores_configs.contains(&n);
         match input {
-            Input::Config(_) => ignores_configs,
+            Input::Config(_) | Input::Floor(_) => ignores_configs,
             Input::Merge(input) if input.needs_unfenced_node() => {
                 ignores_configs || self.is_fenced(n)
             }

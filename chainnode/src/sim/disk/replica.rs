@@ -180,13 +180,7 @@ impl Disk {
             self.is_idle = true;
             self.wiped = false;
         }
-        // An incomplete state transfer does not count as flushed (S2).
-        let is_complete = self.flushed.progress.scan.is_none() && !self.wiped;
-        let flushed = if is_complete {
-            self.flushed.progress.applied
-        } else {
-            Seq::ZERO
-        };
+        let flushed = self.flushed_completely();
         if std::mem::take(&mut self.has_applied) || flushed != self.reported_flushed {
             self.reported_flushed = flushed;
             inputs.push(Input::Applied {
@@ -200,6 +194,15 @@ impl Disk {
     /// Returns the position up to which the engine's state survives a crash.
     pub(in crate::sim) const fn flushed_seq(&self) -> Seq {
         self.flushed.progress.applied
+    }
+
+    /// Like [`Self::flushed_seq`], but an incomplete state transfer does not count (S2).
+    pub(in crate::sim) const fn flushed_completely(&self) -> Seq {
+        if self.flushed.progress.scan.is_none() && !self.wiped {
+            self.flushed.progress.applied
+        } else {
+            Seq::ZERO
+        }
     }
 
     /// Returns true if the engine has no work.

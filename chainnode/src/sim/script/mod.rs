@@ -11,6 +11,7 @@
 //! | `recover 2` | recovers the chain from one member's data (M3) |
 //! | `recover 2 lossy` | the same on a node that may lack writes; the oracle continues from its rows |
 //! | `unsplit [to 1,3\|nobody]` | undoes a shard's latest split, as a forced thaw does (P9) |
+//! | `min-copies 2 [here] [to …]` | sets the floor of all chains, or of this one (F1); the script follows F4 |
 //! | `learn 3 [off]` | starts or stops following as a learner |
 //! | `delete 3 EPOCH` | allows a node to delete its replica (M5) |
 //! | `clock 1 PPM` | sets a clock's drift; use before `nodes` |
@@ -42,6 +43,7 @@
 //! | `crash 1 torn SEED` | cuts the power during a write; SEED selects the surviving sectors |
 //! | `kill 1`, `restart 1 [damaged]` | kills the process; starts it, optionally with a corrupt log |
 //! | `empty 1`, `rollback 1 SEQ`, `trim 1 SEQ` | replaces the disk; rolls it back; trims the log |
+//! | `destroy 1` | cuts the power and replaces the disk, even if it has the last copy |
 //! | `stateless 1` | deletes a stopped node's engine, and keeps its log |
 //! | `backup 1`, `restore 1`, `swap 1-2` | copies the disk; restores that copy; swaps two disks |
 //! | `fail 1 sync\|write\|read` | fails the next such call; the process exits, except on a read |
@@ -176,6 +178,7 @@ pub fn execute(world: &mut World, command: &str) -> Result<(), ScriptError> {
                 .or_else(|| world.play_turns(&words))
                 .or_else(|| world.play_stamps(&words))
                 .or_else(|| world.play_merges(&words))
+                .or_else(|| world.play_floors(&words))
         })
     });
     world.collect_violations();
@@ -367,7 +370,7 @@ fn disks(world: &mut World, words: &[&str]) -> Option<()> {
 }
 
 /// Parses the end of a command that creates a config: the nodes to which it is offered.
-fn recipients(world: &World, words: &[&str]) -> Option<Vec<u64>> {
+pub(super) fn recipients(world: &World, words: &[&str]) -> Option<Vec<u64>> {
     match words {
         [] => Some(world.nodes.keys().copied().collect()),
         ["to", "nobody"] => Some(Vec::new()),
@@ -548,9 +551,14 @@ fn status(world: &mut World) {
         } else {
             format!("  ({})", s.why)
         };
+        let withheld = if replica.withholds_records() {
+            format!("  withholds after {}", replica.disclosed())
+        } else {
+            String::new()
+        };
         let yes = |b: bool| if b { "yes" } else { "no" };
         lines.push(format!(
-            "  {n:<4}  {:<6}  {:<4}  {:<4}  {:<7}  {:<6}  {:<7}  {}{why}",
+            "  {n:<4}  {:<6}  {:<4}  {:<4}  {:<7}  {:<6}  {:<7}  {}{withheld}{why}",
             s.standing.as_str(),
             yes(s.in_sync),
             s.last,

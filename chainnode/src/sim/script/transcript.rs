@@ -14,13 +14,14 @@ fn round(round: Option<Round>) -> String {
 pub(in crate::sim) fn message(message: &Message) -> String {
     let body = match &message.body {
         Body::Hello(h) => format!(
-            "Hello link={}.{}{} holds={}..{} commit={}",
+            "Hello link={}.{}{} holds={}..{} commit={}{}",
             h.link.incarnation,
             h.link.no,
             if h.learner { " learner" } else { "" },
             h.retained_after,
             h.last,
-            h.commit
+            h.commit,
+            (h.withheld_after).map_or(String::new(), |seq| format!(" withholds-after={seq}"))
         ),
         Body::Welcome(w) => format!(
             "Welcome link={}.{} after={}{}",
@@ -49,8 +50,9 @@ pub(in crate::sim) fn message(message: &Message) -> String {
                 let spent = if s.accepts_markers { "" } else { " spent" };
                 format!(" {log}full={}{spent}", s.node)
             });
+            let withholds = if c.is_withholding { " withholds" } else { "" };
             format!(
-                "Commit commit={} received={}{}{shortage}",
+                "Commit commit={} received={}{}{shortage}{withholds}",
                 c.commit,
                 c.received,
                 round(c.round)

@@ -247,7 +247,7 @@ fn without(stage: &mut impl Stage, shard: ShardId, n: u64) -> Vec<u64> {
 
 /// Appends node `n` to the chain of `shard`, unless it is a member or the chain cannot grow.
 fn rejoin<S: Stage>(stage: &mut S, shard: ShardId, n: u64) -> Played<S> {
-    let can_grow = |world: &Cluster| world.may_split() && !members(world).contains(&n);
+    let can_grow = |world: &Cluster| world.is_settled() && !members(world).contains(&n);
     if !stage.cluster().at(shard, can_grow) {
         return Ok(());
     }

@@ -129,18 +129,29 @@ catena_proto::named! {
         Patterns = "patterns",
         /// In runs with splits, neighboring shards are also merged, while the other faults go on.
         ShardMerge = "shard-merge",
+        /// The chains have a floor of two or three copies, which an operator may change.
+        MinCopies = "min-copies",
+        /// As the only kind: one disk is destroyed, after each pattern of faults and at each step of the repair.
+        LostDisk = "lost-disk",
     }
 }
 
 /// The set of fault kinds that a run may use. The default is all kinds but
-/// [`Fault::Transactions`] and [`Fault::Patterns`].
+/// [`Fault::Transactions`] and the enumerations, such as [`Fault::Patterns`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Faults(BTreeSet<Fault>);
 
 impl Default for Faults {
     fn default() -> Self {
         let kinds = Fault::ALL.iter().copied();
-        Self::only(kinds.filter(|kind| !matches!(kind, Fault::Transactions | Fault::Patterns)))
+        Self::only(kinds.filter(|kind| *kind != Fault::Transactions && !kind.is_enumeration()))
+    }
+}
+
+impl Fault {
+    /// Returns true if the seeds of this kind enumerate its cases, and it combines with no other.
+    const fn is_enumeration(self) -> bool {
+        matches!(self, Self::Patterns | Self::LostDisk)
     }
 }
 
@@ -207,7 +218,7 @@ mod tests {
         assert_eq!(Faults::default().argument(), "");
         assert_eq!("none".parse(), Ok(Faults::only([])));
         let mut most = Faults::only(Fault::ALL.iter().copied());
-        most.retain(|kind| *kind != Fault::Patterns);
+        most.retain(|kind| !kind.is_enumeration());
         assert_eq!(most.argument(), " --faults all,transactions");
         assert_eq!("all,transactions".parse(), Ok(most));
         assert!("los".parse::<Faults>().is_err());

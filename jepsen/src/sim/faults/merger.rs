@@ -81,7 +81,7 @@ impl Merger {
             .iter()
             .take_while(|n| rest.any(|node| node == *n))
             .count();
-        if held == wanted || !world.may_split() {
+        if held == wanted || !world.is_settled() {
             return self.rng.one_in(4).then(|| "run 300".to_owned());
         }
         let next = if kept == 0 || kept == held.len() {

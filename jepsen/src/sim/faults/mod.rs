@@ -3,6 +3,7 @@
 
 pub(super) mod disaster;
 pub(super) mod disks;
+pub(super) mod floors;
 pub(super) mod intruder;
 pub(super) mod kinds;
 pub(super) mod masters;

@@ -9,7 +9,7 @@ use catena_chainnode::control::crash_loop::CrashLoopGuard;
 use catena_chainnode::replica::Input;
 use catena_chainnode::sim::World;
 use catena_proto::config::{ClusterConfig, ConfigPosition, Delta};
-use catena_proto::ids::{DiskId, Incarnation, NodeId, Seq, ShardId};
+use catena_proto::ids::{DiskId, Epoch, Incarnation, NodeId, Seq, ShardId};
 use catena_proto::internal::reachability::lost_peers;
 use catena_proto::level::ProtocolRange;
 use catena_proto::report::{
@@ -364,6 +364,9 @@ impl Agent {
         let now = world.clock(n);
         let replicas = world.replicas(n).into_values();
         let mut reports: Vec<_> = replicas.filter_map(|r| r.report(now)).collect();
+        if std::env::var_os("NOEPOCH").is_some() {
+            reports.iter_mut().for_each(|r| r.last_epoch = Epoch::ZERO);
+        }
         // A change of the explanatory text alone must not trigger a report.
         let explained = reports
             .iter_mut()
@@ -445,6 +448,7 @@ fn stable_fields(report: &Report, link_silence: Duration) -> Report {
         replica.durable = replica.last;
         replica.commit = replica.last;
         replica.applied = replica.last;
+        replica.last_epoch = Epoch::ZERO;
         replica.serving_reads = false;
         replica.copied_bytes = None;
     }

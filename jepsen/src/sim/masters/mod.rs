@@ -17,6 +17,7 @@
 //! | `invariants` | the invariants of the control plane |
 //! | `rollouts` | settings rollouts and their invariants |
 //! | `restore` | restore from a backup |
+//! | `recovery` | the recovery that `catena why` suggests |
 //! | `script` | script commands |
 //! | `queries` | the masters' state, for random runs and final checks |
 
@@ -28,6 +29,7 @@ mod leader;
 mod link;
 mod network;
 mod queries;
+mod recovery;
 mod restore;
 mod rollouts;
 mod script;
@@ -39,7 +41,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_chainnode::sim::World;
 use catena_master::control::Discrepancy;
-use catena_master::state::{Applied, Command, MasterState, WallMs};
+use catena_master::state::{Applied, Change, Command, MasterState, WallMs};
 use catena_proto::ids::ClusterId;
 use catena_proto::time::Mono;
 
@@ -181,6 +183,11 @@ impl Masters {
             &command,
             &applied,
         );
+        if let Change::SetMinCopies { min_copies, .. } = command.change
+            && matches!(applied, Applied::Changed(_))
+        {
+            world.lower_promise(min_copies);
+        }
         let done = match &applied {
             Applied::Changed(_) => "done".to_owned(),
             Applied::Kept => "kept".to_owned(),

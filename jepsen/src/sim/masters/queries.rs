@@ -120,6 +120,11 @@ impl Masters {
         self.leader
     }
 
+    /// Returns the replication factor.
+    pub(in crate::sim) const fn replicas(&self) -> usize {
+        self.replicas
+    }
+
     /// Returns true if `nodes` nodes are enough for the replication factor.
     pub(in crate::sim) const fn has_enough_nodes(&self, nodes: usize) -> bool {
         nodes >= self.replicas

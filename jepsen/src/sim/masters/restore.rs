@@ -70,6 +70,7 @@ impl Masters {
                 world.within(*shard, |world| world.resume_from(chain));
             }
         }
+        world.record_floors(&config.floors);
         world.record_merges(config);
         world.forget_splits(|shard| config.chains.contains_key(&shard));
         for (shard, chain) in &config.chains {

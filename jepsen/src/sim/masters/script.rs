@@ -23,6 +23,7 @@
 //! | `op thaw` | restored masters stop waiting for reports |
 //! | `op add N`, `op remove N` | an operator adds or removes a member |
 //! | `op recover N` | an operator recovers the chain from N, accepting the loss of what N lacks |
+//! | `op recover suggested` | the same from the node that `catena why` names, which must lack no acknowledged write |
 //! | `op min-copies N [here]` | an operator sets the floor of all chains, or of the shard's |
 //! | `op drain N`, `op undrain N`, `op rest` | drains or undrains a node; pauses placement |
 //! | `op move F T`, `op order A,B,C` | replaces member F with node T; reorders the members |
@@ -128,6 +129,7 @@ impl Masters {
                 let (shard, min_copies) = (scope.first().map(|_| shard), copies.parse().ok()?);
                 self.submit(world, Change::SetMinCopies { shard, min_copies });
             }
+            ["op", "recover", "suggested"] => self.recover_as_suggested(world, shard),
             ["op", "recover", n] => {
                 let node = NodeId::new(n.parse().ok()?);
                 let change = Change::ReconfigureChain {
@@ -308,7 +310,7 @@ impl Masters {
         }
     }
 
-    fn submit(&mut self, world: &mut World, change: Change) {
+    pub(super) fn submit(&mut self, world: &mut World, change: Change) {
         if let Some(leader) = self.leader {
             self.invariants
                 .record_known_complete(world, leader, &change);
