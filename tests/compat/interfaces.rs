@@ -142,6 +142,7 @@ fn every_released_interface_still_exists() {
     let lists = [
         include_str!("api/release_0_3/interfaces.txt"),
         include_str!("api/release_0_4/interfaces.txt"),
+        include_str!("api/release_0_5/interfaces.txt"),
     ];
     let released = lists.into_iter().flat_map(str::lines);
     let missing: Vec<_> = released.filter(|line| !current.contains(*line)).collect();

@@ -1,5 +1,5 @@
-//! The fields of the commands' JSON output. `generate/list_json_fields.py` wrote the list, which
-//! has one line for each command.
+//! The fields of the commands' JSON output. `generate/list_json_fields.py` wrote the lists, which
+//! have one line for each command.
 
 use catena_testkit::{poll_until, wait_until};
 use serde_json::Value;
@@ -19,7 +19,17 @@ fn has(value: &Value, path: &[&str]) -> bool {
 }
 
 #[test]
-fn every_released_json_field_is_still_printed() {
+fn every_json_field_of_0_4_is_still_printed() {
+    assert_printed(include_str!("api/release_0_4/json_fields.txt"));
+}
+
+#[test]
+fn every_json_field_of_0_5_is_still_printed() {
+    assert_printed(include_str!("api/release_0_5/json_fields.txt"));
+}
+
+/// Runs the commands of a release's list in a new cluster.
+fn assert_printed(list: &str) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let resolve = |arg: &str| {
         if FILES.contains(&arg) {
@@ -31,11 +41,11 @@ fn every_released_json_field_is_still_printed() {
     let flags = "--secure --masters 1 --nodes 2 --backup-interval 200ms --backup-store store";
     let flags = Vec::from_iter(flags.split(' ').map(resolve));
     let cluster = Cluster::start(&Vec::from_iter(flags.iter().map(String::as_str)));
-    wait_until("the cluster can split shards", || {
+    wait_until("the cluster can merge shards", || {
         let status = cluster.run_as_printed(false, &["status", "--output", "json"]);
-        status.status == 0 && status.json()["level"].as_u64() >= Some(4)
+        status.status == 0 && status.json()["level"].as_u64() >= Some(5)
     });
-    for line in include_str!("api/release_0_4/json_fields.txt").lines() {
+    for line in list.lines() {
         let (command, paths) = line.split_once(": ").expect("a command and its fields");
         let args = Vec::from_iter(command.split(' ').map(resolve));
         let args = args.iter().map(String::as_str).chain(["--output", "json"]);

@@ -7,7 +7,7 @@ use catena_master::backup::Backup;
 use catena_master::raft::{Entry, RaftConfig, RaftHandle};
 use catena_master::state::rollout::{RolloutStep, WaveSize};
 use catena_master::state::{
-    ChainStep, Change, Controller, DesiredNodeState, Evidence, MasterState,
+    ChainStep, Change, Controller, DesiredNodeState, Evidence, MasterState, ScalingStep,
 };
 use catena_proto::access::AccessChange;
 use catena_proto::config::ConfigPosition;
@@ -18,37 +18,38 @@ use catena_testkit::WAIT_TIMEOUT;
 use catena_wal::{Log, LogOptions, RealDisk};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::compat::fixture;
 use crate::harness::run;
 
 /// The prefix of each release's fixtures, and the ID of their cluster.
-const RELEASES: [(&str, ClusterId); 3] = [
+const RELEASES: [(&str, ClusterId); 5] = [
     ("", ClusterId::new(0xca7e)),
     ("0.3/", ClusterId::new(0x3_ca7e)),
     ("0.4/", ClusterId::new(0x4_ca7e)),
+    ("0.5/", ClusterId::new(0x5_ca7e)),
+    ("0.5/merges-", ClusterId::new(0x5_3ca7)),
 ];
 /// The master directories, each with the index of its release.
-const DIRECTORIES: [(&str, usize); 6] = [
+const DIRECTORIES: [(&str, usize); 10] = [
     ("master", 0),
     ("master-restored", 0),
     ("0.3/master", 1),
     ("0.3/master-rolled-back", 1),
     ("0.4/master", 2),
     ("0.4/master-rolled-back", 2),
+    ("0.5/master", 3),
+    ("0.5/master-rolled-back", 3),
+    ("0.5/merges-master", 4),
+    ("0.5/merges-master-rolled-back", 4),
 ];
-/// Variants that no fixture has, as `Enum::Variant`. A master of 0.4 cannot read a new one, so it is
+/// Variants that no fixture has, as `Enum::Variant`. A master of 0.5 cannot read a new one, so it is
 /// proposed only at a later level and has a line in `catena_proto::level::LEVELS`.
 const ADDED_LATER: &[&str] = &[
-    "Change::PenalizeNode",
-    "Change::MergeShards",
-    "Change::WithdrawMerge",
-    "Change::PlanMerge",
-    "Change::CancelMerge",
-    "Change::CompleteMerge",
-    "Change::AdoptMerges",
-    "Change::Scale",
+    "Change::CreateWithFloor",
+    "Change::SetMinCopies",
+    "Change::AdoptFloors",
 ];
 
 /// Returns the state that the release had when it closed the directory.
@@ -183,6 +184,11 @@ fn the_raft_logs_hold_every_kind_of_command_and_each_is_written_as_before() {
     assert_every_variant::<ChainStep>(&steps);
     assert_every_variant::<Evidence>(&select(&steps, &["Remove", "evidence"]));
     assert_every_variant::<DesiredNodeState>(&select(&changes, &["WishNode", "wish"]));
+    // Only a measured regression causes this step, so it is given as catena 0.5 serializes it.
+    let reject = json!({"Reject": {"range": {"start": [97], "end": null}}});
+    let parsed: ScalingStep = serde_json::from_value(reject.clone()).expect("a step");
+    assert_covers(&parsed, &reject);
+    assert_every_variant::<ScalingStep>(&[select(&changes, &["Scale"]), vec![&reject]].concat());
     assert_every_variant::<RolloutStep>(&select(&changes, &["Rollout"]));
     assert_every_variant::<WaveSize>(&select(&changes, &["Rollout", "Begin", "plan", "waves"]));
 }

@@ -1,4 +1,4 @@
-//! Compatibility with catena 0.2, 0.3 and 0.4: their files open with the same contents, and programs
+//! Compatibility with catena 0.2 to 0.5: their files open with the same contents, and programs
 //! written against them work. `fixtures/README.md` describes the files.
 //!
 //! `decoders` checks that corrupt files and messages never cause a panic.
@@ -18,6 +18,7 @@ mod interrupted;
 mod json_fields;
 mod lost_files;
 mod masters;
+mod merges;
 mod nodes;
 mod one_node;
 mod sdk_program;

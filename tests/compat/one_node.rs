@@ -20,7 +20,11 @@ use crate::compat::{describe, fixture};
 use crate::harness::{Cluster, Finished, catena, run, write};
 
 /// The directory of each release's fixtures, and its level.
-const RELEASES: [(&str, Level); 2] = [("0.3", Level::RELEASE_0_3), ("0.4", Level::RELEASE_0_4)];
+const RELEASES: [(&str, Level); 3] = [
+    ("0.3", Level::RELEASE_0_3),
+    ("0.4", Level::RELEASE_0_4),
+    ("0.5", Level::RELEASE_0_5),
+];
 pub(crate) const ENGINES: [EngineKind; 2] = [EngineKind::Fjall, EngineKind::Sled];
 /// The master's address in the nodes' stored config.
 const MASTER: &str = "127.0.0.33:17533";
@@ -43,7 +47,7 @@ fn nodes() -> impl Iterator<Item = (String, EngineKind)> {
     RELEASES.into_iter().flat_map(of)
 }
 
-fn printed(done: Finished) -> Vec<Value> {
+pub(crate) fn printed(done: Finished) -> Vec<Value> {
     done.ended(0).lines()
 }
 

@@ -1,5 +1,5 @@
-//! Open transactions and an etcd namespace of catena 0.4, in node directories and in a backup store.
-//! `generate/two_nodes.py` wrote them.
+//! Open transactions and an etcd namespace of the releases since catena 0.4, in node directories
+//! and in a backup store. `generate/two_nodes.py` wrote them.
 //!
 //! Node 1 has decided two transactions, whose keys node 2 still locks. Both nodes have prepared a
 //! third, which its home on node 2 never decided.
@@ -19,6 +19,8 @@ use crate::compat::one_node::{ENGINES, assert_nothing_set_aside, comparable};
 use crate::harness::daemon::Daemon;
 use crate::harness::{Cluster, Finished, catena, run};
 
+/// The directory of each release's fixtures.
+const RELEASES: [&str; 2] = ["0.4", "0.5"];
 /// The addresses in the nodes' stored config. Nodes that move at the same time do not find each
 /// other without masters.
 const MASTER: &str = "127.0.0.34:17533";
@@ -26,6 +28,12 @@ const NODES: [&str; 2] = ["127.0.0.34:17433", "127.0.0.34:17434"];
 const HTTP: [&str; 2] = ["127.0.0.34:17733", "127.0.0.34:17734"];
 const ETCD: &str = "127.0.0.34:17833";
 const DAY_S: i64 = 86_400;
+
+/// Returns the name of each fixture of both nodes, with its engine.
+fn pairs() -> impl Iterator<Item = (String, EngineKind)> {
+    let of = |release| ENGINES.map(|kind| (format!("{release}/two-nodes-{kind}"), kind));
+    RELEASES.into_iter().flat_map(of)
+}
 
 /// Starts the node with this index in [`NODES`].
 fn start_node(root: &Path, kind: EngineKind, index: usize) -> Daemon {
@@ -147,11 +155,11 @@ fn the_engines_find_the_open_records_that_were_flushed() {
         "decision a/balance",
         "prepare z/undecided",
     ];
-    for kind in ENGINES {
-        let dir = fixture::unpack(&format!("0.4/two-nodes-{kind}"));
-        assert_eq!(flushed_records(dir.path(), kind, 1), expected, "{kind}");
+    for (name, kind) in pairs() {
+        let dir = fixture::unpack(&name);
+        assert_eq!(flushed_records(dir.path(), kind, 1), expected, "{name}");
         let unexpected = flushed_records(dir.path(), kind, 2);
-        assert!(unexpected.is_empty(), "{kind}: {unexpected:?}");
+        assert!(unexpected.is_empty(), "{name}: {unexpected:?}");
     }
 }
 
@@ -164,8 +172,7 @@ fn killed_nodes_resolve_their_transactions_and_keep_the_etcd_history_and_leases(
         master = TcpListener::bind(MASTER).ok();
         master.is_some()
     });
-    for kind in ENGINES {
-        let name = format!("0.4/two-nodes-{kind}");
+    for (name, kind) in pairs() {
         let dir = fixture::unpack(&name);
         // Alone, node 2 can abort only the transaction whose home it is.
         let _second = start_node(dir.path(), kind, 1);
@@ -202,21 +209,27 @@ fn killed_nodes_resolve_their_transactions_and_keep_the_etcd_history_and_leases(
 
 #[test]
 fn a_backup_store_restores_the_decided_transactions_and_the_etcd_keys_and_leases() {
-    let dir = fixture::unpack("0.4/two-nodes-backup-store");
+    for release in RELEASES {
+        assert_restores(&format!("{release}/two-nodes"));
+    }
+}
+
+fn assert_restores(name: &str) {
+    let dir = fixture::unpack(&format!("{name}-backup-store"));
     let store = dir.path().to_str().expect("UTF-8");
     run(&["backup", "verify", store]).ended(0);
     let cluster = Cluster::start(&["--nodes", "1"]);
     cluster
         .run(&["backup", "restore", store, "--keys-only"])
         .ended(0);
-    let expected = comparable(fixture::lines("0.4/two-nodes-backup-store.rows.jsonl"));
+    let expected = comparable(fixture::lines(&format!("{name}-backup-store.rows.jsonl")));
     assert_eq!(
         own_rows(cluster.run(&["scan", "--output", "json"])),
         expected
     );
 
     // A restore compacts the history.
-    let mut reads = fixture::lines("0.4/two-nodes-fjall.etcd.jsonl");
+    let mut reads = fixture::lines(&format!("{name}-fjall.etcd.jsonl"));
     let last = reads.iter().rposition(|read| read["path"] == "kv/range");
     reads.drain(..last.expect("a range"));
     reads[0]["request"]["revision"] = json!(0);

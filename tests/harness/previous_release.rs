@@ -8,16 +8,16 @@ use catena_testkit::require::skip;
 /// The environment variable that names an existing binary of the previous release.
 const VARIABLE: &str = "CATENA_RELEASE_BEFORE";
 
-/// Returns the binary of catena 0.4, or `None` after [`skip`].
+/// Returns the binary of catena 0.5, or `None` after [`skip`].
 #[track_caller]
 pub(crate) fn binary() -> Option<PathBuf> {
     if let Some(named) = std::env::var_os(VARIABLE).map(PathBuf::from) {
         assert!(named.is_file(), "{VARIABLE}: there is no {named:?}");
         return Some(named);
     }
-    let found = built("0.4");
+    let found = built("0.5");
     if found.is_none() {
-        skip("release-before", "run .ci/build-release 0.4");
+        skip("release-before", "run .ci/build-release 0.5");
     }
     found
 }

@@ -89,7 +89,8 @@ fn cluster(words: &[&str]) -> Result<World, String> {
     };
     let replicas = usize::try_from(setting("replicas=", 3)?).map_err(|e| e.to_string())?;
     let shards = usize::try_from(setting("shards=", 1)?).map_err(|e| e.to_string())?;
-    let level = u32::try_from(setting("level=", 5)?).map_err(|e| e.to_string())?;
+    let level = u32::try_from(setting("level=", Level::NEWEST.get().into())?);
+    let level = level.map_err(|e| e.to_string())?;
     Ok(World::zoned(&nodes?, replicas, shards, Level::new(level)))
 }
 

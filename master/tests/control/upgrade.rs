@@ -45,7 +45,7 @@ fn the_level_rises_once_every_process_supports_it() {
 
 #[test]
 fn a_node_of_an_older_release_holds_the_level() {
-    for older in [Level::RELEASE_0_2, Level::RELEASE_0_3, Level::RELEASE_0_4] {
+    for older in (Level::RELEASE_0_2.get()..Level::NEWEST.get()).map(Level::new) {
         let last = NodeId::new(3);
         let mut world = World::new(&[1, 2, 3], 3, 1);
         world.restart_with_level(last, older);

@@ -195,6 +195,13 @@ fn roll_back_masters(cluster: &mut Cluster, older: &Path) {
     }
 }
 
+/// Splits off a part of shard 1, and merges it again. The config then has a retired shard.
+fn split_and_merge(cluster: &Cluster) {
+    let split = ["chain", "split", "1", "--at", "before/000010"];
+    cluster.run(&split).ended(0);
+    cluster.run(&["chain", "merge", "1", "--yes"]).ended(0);
+}
+
 /// Splits and upgrades clusters of the release `older`, whose level is `from`.
 fn assert_upgraded_under_load(older: &Path, from: Level) {
     for engine in ["fjall", "sled"] {
@@ -203,6 +210,9 @@ fn assert_upgraded_under_load(older: &Path, from: Level) {
         wait_level(&cluster, from);
         let split = ["chain", "split", "1", "--at", "before/000025"];
         cluster.run(&split).ended(0);
+        if from >= Level::RELEASE_0_5 {
+            split_and_merge(&cluster);
+        }
         upgrade(&mut cluster, from);
         assert_commands_work(&cluster, older);
         // Until this build has a level of its own, the previous release may rejoin.
@@ -256,6 +266,9 @@ fn assert_restorable(older: &Path, held: Level) {
             increment_across_shards(&cluster);
             put_etcd_key(&cluster);
         }
+        if held >= Level::RELEASE_0_5 {
+            split_and_merge(&cluster);
+        }
         for id in 1..=3 {
             cluster.stop_node(id);
             cluster.restart_as(older, id);
@@ -278,7 +291,7 @@ fn assert_restorable(older: &Path, held: Level) {
 #[ignore = "slow"]
 fn the_previous_release_is_upgraded_under_load() {
     if let Some(older) = previous_release::binary() {
-        assert_upgraded_under_load(&older, Level::RELEASE_0_4);
+        assert_upgraded_under_load(&older, Level::RELEASE_0_5);
     }
 }
 
@@ -289,8 +302,20 @@ fn the_previous_release_can_be_restored_until_the_level_rises() {
         return;
     }
     if let Some(older) = previous_release::binary() {
-        assert_restorable(&older, Level::RELEASE_0_4);
+        assert_restorable(&older, Level::RELEASE_0_5);
     }
+}
+
+#[test]
+#[ignore = "needs a build of catena 0.4: run `.ci/run upgrade`"]
+fn release_0_4_is_upgraded_under_load() {
+    assert_upgraded_under_load(&previous_release::binary_of("0.4"), Level::RELEASE_0_4);
+}
+
+#[test]
+#[ignore = "needs a build of catena 0.4: run `.ci/run upgrade`"]
+fn release_0_4_can_be_restored_until_the_level_rises() {
+    assert_restorable(&previous_release::binary_of("0.4"), Level::RELEASE_0_4);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Every path that the crates of catena 0.2 to 0.4 export, with variants, public fields, methods,
+//! Every path that the crates of catena 0.2 to 0.5 export, with variants, public fields, methods,
 //! associated constants and common traits. The lists of 0.2 are in this directory. A rename or
 //! removal stops this module from compiling: keep the old name as an alias, and do not edit the
 //! lists. Additions pass, unlike in [`crate::compat::sdk_program`].
@@ -54,6 +54,7 @@ mod master;
 mod proto;
 mod release_0_3;
 mod release_0_4;
+mod release_0_5;
 mod snapshots;
 mod wal;
 mod wire;

@@ -1,10 +1,13 @@
 """Runs the processes and commands of a release, and archives what they have written."""
 
 import base64
+import datetime
 import json
+import shutil
 import subprocess
 import tempfile
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -48,6 +51,14 @@ def wait(condition: Callable[[], object], interval_s: float = 0.1) -> None:
     while not condition():
         assert time.monotonic() < deadline, "timed out"
         time.sleep(interval_s)
+
+
+def now() -> str:
+    """Returns a time after every acknowledged write and before every later one."""
+    time.sleep(0.3)
+    moment = datetime.datetime.now(datetime.UTC).isoformat(timespec="milliseconds")
+    time.sleep(0.3)
+    return moment.replace("+00:00", "Z")
 
 
 def contents(rows: Iterable[Json]) -> dict[bytes, bytes]:
@@ -117,6 +128,13 @@ class Cluster:
             process.kill()
         process.wait()
 
+    def tables(self, node: str) -> list[Path]:
+        """Returns the files of a node's tables, which were directories before level 5."""
+        pattern = "[0-9a-f]" * 16 if self.release.level >= 5 else "tables/*"
+        found = sorted((self.dir / node / "state").rglob(pattern))
+        assert found, "the node has no tables"
+        return found
+
     def status(self) -> Json:
         status: Json = json.loads(self.call("status").stdout or "{}")
         return status
@@ -145,3 +163,28 @@ class Cluster:
         self.release.record(f"{name}.json", [backup["state"]])
         self.stop("master-1")
         self.release.pack(name, self.dir / "master-1")
+
+
+class RollbackCluster(Cluster, ABC):
+    """A cluster that keeps an early copy of its master's directory."""
+
+    @abstractmethod
+    def start(self, name: str) -> None:
+        """Starts a process, with the directory `snapshots` as its snapshot store."""
+
+    def bootstrap(self) -> None:
+        self.start("master-1")
+        self.start("node-1")
+        self.wait_healthy()
+        self.stop("master-1", gracefully=True)
+        shutil.copytree(self.dir / "master-1", self.dir / "master.early")
+        self.start("master-1")
+        self.wait_healthy()
+
+    def roll_back_master(self) -> None:
+        """Starts the master from the early copy, so that it adopts what the nodes know."""
+        shutil.rmtree(self.dir / "master-1")
+        shutil.rmtree(self.dir / "snapshots")
+        shutil.copytree(self.dir / "master.early", self.dir / "master-1")
+        self.start("master-1")
+        self.wait_event("adopt", "membership")

@@ -33,6 +33,9 @@ COMMANDS = """
     chain list
     chain show 1
     chain split 1 --at m
+    chain merge 1 --dry-run
+    chain merge 1 --yes
+    chain split 1 --at n
     chain keep-together add tenant/
     chain keep-together list
     node list
@@ -41,6 +44,7 @@ COMMANDS = """
     config versions
     events
     why cluster
+    scaling set --merges on
     scaling status
     settings set lease_ms=600 --at-once
     settings get

@@ -1,27 +1,18 @@
 """The fixtures of every release since 0.3, from a cluster with TLS whose keys are on one node."""
 
-import datetime
 import shutil
 import socket
 import ssl
 import subprocess
 import time
 
-from cluster import Cluster, Json, Release, contents, json_lines, wait
+from cluster import Json, Release, RollbackCluster, contents, json_lines, now, wait
 
 RESP_PORT = 17633
 DAY_MS = 86_400_000
 
 
-def now() -> str:
-    """Returns a time after every acknowledged write and before every later one."""
-    time.sleep(0.3)
-    moment = datetime.datetime.now(datetime.UTC).isoformat(timespec="milliseconds")
-    time.sleep(0.3)
-    return moment.replace("+00:00", "Z")
-
-
-class OneNode(Cluster):
+class OneNode(RollbackCluster):
     """The cluster, and a model of the keys that it has acknowledged."""
 
     def __init__(self, release: Release, engine: str) -> None:
@@ -140,13 +131,7 @@ def add_users(cluster: OneNode) -> dict[str, str]:
 
 def create(cluster: OneNode) -> dict[str, str]:
     """Starts and configures the cluster, and returns its users' tokens."""
-    cluster.start("master-1")
-    cluster.start("node-1")
-    cluster.wait_healthy()
-    cluster.stop("master-1", gracefully=True)
-    shutil.copytree(cluster.dir / "master-1", cluster.dir / "master.early")
-    cluster.start("master-1")
-    cluster.wait_healthy()
+    cluster.bootstrap()
     tokens = add_users(cluster)
     cluster.each("""
         chain keep-together add tenant/*/
@@ -186,8 +171,7 @@ def record_node(cluster: OneNode, redis_token: str) -> list[Json]:
     time.sleep(3)
     release.record(f"{name}.flushed.jsonl", cluster.rows())
     cluster.stop("node-1", gracefully=True)
-    state = cluster.dir / "node-1/state"
-    flushed = sorted(state.rglob("tables/*"))
+    flushed = cluster.tables("node-1")
     cluster.start("node-1")
     cluster.wait_healthy()
     cluster.put("x/2/before-the-split", "9")
@@ -198,7 +182,7 @@ def record_node(cluster: OneNode, redis_token: str) -> list[Json]:
     points.append({"to": None, "rows": cluster.rows()})
     release.record(f"{name}.replayed.jsonl", points[-1]["rows"])
     cluster.stop("node-1")
-    is_unchanged = sorted(state.rglob("tables/*")) == flushed
+    is_unchanged = cluster.tables("node-1") == flushed
     assert is_unchanged, "the machine was too slow to finish before the next flush"
     release.pack(name, cluster.dir / "node-1")
     return points
@@ -264,15 +248,6 @@ def cause_incidents(cluster: OneNode) -> None:
     cluster.wait_event("alarm", "membership")
 
 
-def roll_back_master(cluster: OneNode) -> None:
-    """Starts the master from an old copy, so that it adopts the splits and users from the nodes."""
-    shutil.rmtree(cluster.dir / "master-1")
-    shutil.rmtree(cluster.dir / "snapshots")
-    shutil.copytree(cluster.dir / "master.early", cluster.dir / "master-1")
-    cluster.start("master-1")
-    cluster.wait_event("adopt", "membership")
-
-
 def write(cluster: OneNode) -> None:
     release = cluster.release
     tokens = create(cluster)
@@ -293,12 +268,12 @@ def write(cluster: OneNode) -> None:
 
     if release.level >= 4:
         # Node 2 is still down. The next rollback then also adopts the epoch of this forced thaw.
-        roll_back_master(cluster)
+        cluster.roll_back_master()
         cluster.run("master", "thaw", "--yes")
         cluster.start("node-2")
         cluster.wait_healthy()
         cluster.stop("master-1")
-    roll_back_master(cluster)
+    cluster.roll_back_master()
     wait(lambda: b"alice" in cluster.call("user", "list").stdout)
     cluster.wait_healthy()
     cluster.record_master("master-rolled-back")

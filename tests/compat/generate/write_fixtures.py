@@ -8,6 +8,7 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
+import merges
 import one_node
 import two_nodes
 from cluster import Release
@@ -24,6 +25,9 @@ def main() -> None:
         if release.level >= 4:
             with closing(two_nodes.TwoNodes(release, engine)) as pair:
                 two_nodes.write(pair)
+        if release.level >= 5:
+            with closing(merges.Merges(release, engine)) as merging:
+                merges.write(merging)
 
 
 if __name__ == "__main__":

@@ -34,11 +34,9 @@ async fn wait_peer_urls(port: &Port, expected: [usize; 2]) {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
-async fn listeners_of_two_releases_share_a_namespace_until_the_upgrade_ends() {
-    let Some(older) = previous_release::binary() else {
-        return;
-    };
+#[ignore = "needs a build of catena 0.4: run `.ci/run upgrade`"]
+async fn release_0_4_shares_a_namespace_with_new_listeners_until_the_upgrade_ends() {
+    let older = previous_release::binary_of("0.4");
     let flags = ["--masters", "1", "--nodes", "2", "--replicas", "2"];
     let mut cluster = Cluster::start_with_program(Command::new(older), &flags);
     cluster.wait_healthy();

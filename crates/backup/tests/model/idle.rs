@@ -65,7 +65,7 @@ async fn its_next_copy_is_finished() {
 }
 
 #[tokio::test]
-async fn below_level_4_its_records_are_uploaded_for_nodes_of_the_previous_release() {
+async fn below_level_4_its_records_are_uploaded_for_nodes_of_catena_0_3() {
     let (rig, node) = Rig::with_default_schedule(1).await;
     rig.world.lock().config.level = Level::RELEASE_0_3;
     let times = [tick(&rig, &node).await, tick(&rig, &node).await];
