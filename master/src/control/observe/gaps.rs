@@ -37,7 +37,11 @@ impl Gap {
         let commit = members.map(|member| member.commit).max();
         let records = commit.map_or(0, |commit| commit.since(own.durable));
         let is_empty = own.durable == Seq::ZERO && records > 0;
-        if is_empty || records > config.settings.log_retained_bytes / RECORD_BYTES_MIN {
+        // J6: the log cannot give a replica the rows of a merge that it has missed.
+        let lacks_keys = (own.data_range.as_ref())
+            .is_some_and(|rows| rows.overlap(&chain.range).as_ref() != Some(&chain.range));
+        if is_empty || lacks_keys || records > config.settings.log_retained_bytes / RECORD_BYTES_MIN
+        {
             Self::Everything
         } else {
             Self::Records(records)

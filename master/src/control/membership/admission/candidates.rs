@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig};
-use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::limits::CHAIN_MEMBERS_MAX;
 
 use super::budget::{Lane, TransferBudget};
@@ -229,10 +229,27 @@ pub(crate) fn choose(
     choose_among(round, chain, record, budget, nodes)
 }
 
+/// Returns the node that has the only second copy of a chain's acknowledged writes, if a full copy
+/// would discard it. That is the member that left last, while a single member remains.
+fn reserve(round: &Round<'_>, chain: &ChainConfig) -> Option<NodeId> {
+    if chain.members.len() > 1 || !round.config.floors.is_below(chain) {
+        return None;
+    }
+    let departed = round.ledger.departures(chain.shard).iter().rev();
+    let last = (departed.map(|d| d.node)).find(|node| chain.position(*node).is_none())?;
+    let replicas = &round.observed.node(last)?.last.as_ref()?.report.replicas;
+    let has_rows = replicas.iter().any(|replica| match &replica.data_range {
+        Some(rows) => rows.overlap(&chain.range).is_some(),
+        None => replica.shard == chain.shard && replica.durable > Seq::ZERO,
+    });
+    (has_rows && round.gap(chain, last) == Gap::Everything).then_some(last)
+}
+
 /// Selects the best of `nodes` to join the chain: the one that lacks the least, and then a recent
 /// member. Spares are ranked by their link to the tail, by whether they add a new zone, by their
 /// load and data, and by their number of chains. Nodes that are not healthy, have a closed port or
-/// are short of disk space come last, except in their own reordering.
+/// are short of disk space come last, except in their own reordering. Only the [`reserve`] comes
+/// after them.
 pub(crate) fn choose_among(
     round: &Round<'_>,
     chain: &ChainConfig,
@@ -252,6 +269,7 @@ pub(crate) fn choose_among(
         round.ledger.departures(shard),
         &round.observed.history().links,
     );
+    let reserve = reserve(round, chain);
     let eligible = nodes.filter(|n| ineligibility(round, chain, record, budget, *n).is_none());
     let candidates = eligible.filter_map(|node| {
         let zone = round.config.nodes.get(&node)?.zone.as_str();
@@ -265,6 +283,7 @@ pub(crate) fn choose_among(
         };
         let is_closed = round.observed.probes.port(node) == Port::Closed;
         let doubts = (
+            reserve == Some(node),
             reason != SelectionReason::Reordering || is_closed,
             !round.is_sound(node),
             matches!(round.state(node), NodeState::Evicted { .. }),
