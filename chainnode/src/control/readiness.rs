@@ -38,7 +38,7 @@ pub struct ReplicaFacts {
     pub is_member: bool,
     /// True if it is in sync, and would serve a linearizable read unless the floor forbids that.
     pub is_serving: bool,
-    /// True if it has lost its data, and needs a state transfer.
+    /// True if it has lost its data, and is receiving a state transfer.
     pub is_rebuilding: bool,
     /// The reason why it does not serve.
     pub why: String,
@@ -53,7 +53,10 @@ impl ReplicaFacts {
         Some(Self {
             is_member: matches!(status.standing, ReplicaRole::Member(_)),
             is_serving: status.in_sync && (status.serving_reads || !replica.knows_withheld_keys()),
-            is_rebuilding: !status.synced && !replica.has_consistent_state(),
+            // The child of a split has no state either until it forks, but copies nothing.
+            is_rebuilding: !status.synced
+                && !replica.has_consistent_state()
+                && status.catching_up.is_some(),
             why: status.why,
         })
     }

@@ -186,4 +186,9 @@ fn a_member_stays_ready_while_it_refills_the_chain_of_a_dead_node() {
         replicas.iter().any(|replica| replica.role == "learner")
     });
     assert_eq!(cluster.http_get(learners[0], "/readyz").status, 200);
+    cluster.kill(learners[0]);
+    cluster.restart(learners[0]);
+    wait_ready(&cluster, &learners[..1]);
+    let members = nodes_of(&cluster, 2, "members");
+    assert_eq!(members.len(), 2, "a restart does not wait for the refill");
 }

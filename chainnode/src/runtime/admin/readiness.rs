@@ -28,15 +28,6 @@ pub(crate) struct ReadinessContext {
     pub(crate) phase: Mutex<StartPhase>,
 }
 
-/// Returns the phase of a node that has read its data directory, and has contacted no master yet.
-pub(crate) fn first_phase(topology: &Topology) -> StartPhase {
-    if topology.shards.read().is_empty() {
-        StartPhase::Empty
-    } else {
-        StartPhase::Restarted
-    }
-}
-
 /// Checks the node until it has settled, so that its phase does not depend on who probes it.
 pub(crate) async fn settle(ctx: Arc<ReadinessContext>) {
     while *ctx.phase.lock() != StartPhase::Settled && !ctx.lifecycle.is_stopping() {

@@ -27,6 +27,7 @@ use self::startup::{
     advertised_info, check_level, check_no_duplicate, engine_options, first_config, identity,
     listen, local, lock_data_dir, open_engine, open_log,
 };
+use crate::control::readiness::StartPhase;
 use crate::engine::{EngineError, EngineKind};
 use crate::runtime::access::AccessStore;
 use crate::runtime::base::clock;
@@ -260,7 +261,10 @@ impl Node {
             limits.disk_warn_bytes,
         )?;
 
-        let phase = super::admin::readiness::first_phase(&parts.topology);
+        let phase = match found.shards().next() {
+            Some(_) => StartPhase::Restarted,
+            None => StartPhase::Empty,
+        };
         let configs = parts.config_store();
         tasks::start_background(&parts, &configs, store.clone());
         let control = tasks::new_control(&parts, &configs, store, config.masters.clone());
