@@ -15,8 +15,8 @@ use crate::commands::admin::progress::Spinner;
 pub(super) const HELP: &str = "\
 A chain with fewer members refuses writes, and still serves reads. New clusters with three or more
 replicas start with 2, so that one lost disk loses no acknowledged write. The change takes effect
-without a rollout. Lowering the number shows the risk, and asks for confirmation. `catena chain list`
-shows the number of each chain.
+without a rollout. Lowering the number shows the risk, and asks for confirmation. `catena chain
+list` shows the number of each chain.
 
 Examples:
   catena chain min-copies 2                 # all chains, such as after an upgrade from 0.5
