@@ -136,9 +136,6 @@ impl Replica {
     /// Returns the floor with which the child of a split follows its `parent`. It keeps the child's
     /// own config position, so it holds only until a cluster config lists the child.
     pub(super) fn inherited_floor(&self, parent: Floor) -> Floor {
-        if std::env::var_os("NOINH").is_some() {
-            return self.floor();
-        }
         let own = self.floor();
         let is_listed = own.changed_at >= parent.changed_at && own != Floor::default();
         let changed_at = own.changed_at;

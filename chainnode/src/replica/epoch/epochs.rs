@@ -105,7 +105,7 @@ impl Replica {
             // recovery.
             self.drop_void_records(self.first_undone(meta), out);
             self.state.accept();
-            if !self.is_synced() && !std::env::var_os("NOMIN").is_some() {
+            if !self.is_synced() {
                 // F1: a mark that the replica has taken from a peer is a position in that peer's log.
                 meta.withheld_after = meta.withheld_after.map(|after| after.min(self.commit()));
             }

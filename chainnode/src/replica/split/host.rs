@@ -176,11 +176,6 @@ pub(crate) trait Host {
         {
             self.start_empty(chain);
             self.configure_replica(chain.shard);
-            let parents = if std::env::var_os("NOANN").is_some() {
-                Vec::new()
-            } else {
-                parents
-            };
             // F1: the child may get its rows by a state transfer, and never see a fork.
             for floor in
                 self.query(|shard, parent| parents.contains(&shard).then(|| parent.floor()))

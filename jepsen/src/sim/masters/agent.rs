@@ -364,9 +364,6 @@ impl Agent {
         let now = world.clock(n);
         let replicas = world.replicas(n).into_values();
         let mut reports: Vec<_> = replicas.filter_map(|r| r.report(now)).collect();
-        if std::env::var_os("NOEPOCH").is_some() {
-            reports.iter_mut().for_each(|r| r.last_epoch = Epoch::ZERO);
-        }
         // A change of the explanatory text alone must not trigger a report.
         let explained = reports
             .iter_mut()
