@@ -47,6 +47,8 @@ const DIRECTORIES: [(&str, usize); 10] = [
 /// Variants that no fixture has, as `Enum::Variant`. A master of 0.5 cannot read a new one, so it is
 /// proposed only at a later level and has a line in `catena_proto::level::LEVELS`.
 const ADDED_LATER: &[&str] = &[
+    "Change::PermitStop",
+    "Change::EndStopPermit",
     "Change::CreateWithFloor",
     "Change::SetMinCopies",
     "Change::AdoptFloors",

@@ -157,7 +157,7 @@ fn a_backup_store_restores_the_rows_before_between_and_after_merges() {
         rows.retain(|line| line["key"].is_string());
         assert_rows(rows, &point, &format!("the file for {to}"));
 
-        let cluster = Cluster::start(&["--nodes", "1"]);
+        let cluster = Cluster::start(&["--masters", "1", "--nodes", "1"]);
         cluster.run(&restore).ended(0);
         let rows = printed(cluster.run(&["scan", "--output", "json"]));
         assert_contents(rows, &point, &format!("the cluster at {to}"));
