@@ -90,7 +90,7 @@ groups:
             Run `catena status`. Unless a learner is catching up, start the missing node or a
             spare.
 
-      # A failover ends within the delay, and so does the refill from a node that has only restarted.
+      # A failover ends within the delay, and so does the return of a node that has restarted.
       - alert: CatenaChainsSingleCopy
         expr: max by (cluster) (catena_master_chains_single_copy) > 0
         for: 1m
