@@ -86,6 +86,7 @@ impl Cluster {
                 super::healing::wait(self, n, ms);
             }
             ["serves", ms] if let Ok(ms) = ms.parse() => checks::serves(self, ms)?,
+            ["stop", n] if let Ok(n) = n.parse() => super::rolling::stop(self, n),
             ["settles"] => checks::settles(self)?,
             ["watcher", watcher, n] => {
                 if let (Ok(watcher), Ok(n)) = (watcher.parse(), n.parse()) {

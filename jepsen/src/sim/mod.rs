@@ -26,6 +26,7 @@
 //! | `mutants`, `schedules` | deliberate bugs, and the directed schedule that exposes each |
 //! | `patterns` | runs with a pattern of failed connections, and their checks |
 //! | `lost_disk` | runs that destroy a disk during a pattern of faults and its repair |
+//! | `rolling` | runs that restart or replace every node as a gate allows |
 //! | `goal` | liveness checks while a fault lasts |
 //! | `final_checks`, `merges` | healing and the checks at the end of a run; the end of pending merges |
 
@@ -44,6 +45,7 @@ mod merges;
 mod mutants;
 mod patterns;
 mod random_run;
+mod rolling;
 mod schedules;
 mod setup;
 mod summary;

@@ -26,7 +26,7 @@ use super::setup::{ConfigSource, Outcome, Setup};
 use super::trace::Trace;
 use super::transactor::Transactor;
 use super::workload::Workload;
-use super::{healing, lost_disk, patterns};
+use super::{healing, lost_disk, patterns, rolling};
 
 /// The maximum number of steps for which a reconfiguration counts as in progress.
 const CHANGE_STEPS_MAX: u64 = 120;
@@ -87,6 +87,8 @@ pub fn simulate(seed: u64, setup: &Setup) -> Result<Outcome, Box<Failure>> {
     let played = play_once(seed, setup, |sim| {
         if is_only(Fault::Patterns) {
             sim.inject_fault(Fault::Patterns, patterns::script(seed))
+        } else if is_only(Fault::Rolling) {
+            rolling::play(sim, seed)
         } else {
             sim.run(seed, setup.steps)
         }

@@ -6,6 +6,8 @@ use super::assert_passes;
 
 /// The number of seeds of `--faults lost-disk`.
 const LOST_DISK_SEEDS: u64 = 1_942;
+/// The number of seeds of `--faults rolling`.
+const ROLLING_SEEDS: u64 = 1_728;
 
 fn only(kind: Fault) -> Setup {
     Setup {
@@ -18,11 +20,11 @@ fn script(commands: &str) -> Trace {
     Trace::from_script(&format!("> {}", commands.replace("; ", "\n> ")))
 }
 
-/// Two of three members pause, and the third then loses its disk.
+/// Two of three members pause, and the third, which the spare cannot reach, loses its disk.
 fn lose_the_last_member(min_copies: usize) -> Trace {
     script(&format!(
-        "nodes 1,2,3; masters 3 3; run 3500; op min-copies {min_copies}; at 1 put a 1; run 200; \
-         pause 2; pause 3; at 1 put a 2; run 6000; destroy 1; end"
+        "nodes 1,2,3,4; masters 3 3; run 3500; op rest; op min-copies {min_copies}; at 1 put a 1; \
+         run 200; pause 2; pause 3; partition 1-4; at 1 put a 2; run 6000; destroy 1; end"
     ))
 }
 
@@ -58,7 +60,7 @@ fn shards_with_different_floors_do_not_merge() {
     assert!(!transcript.contains("is sealed"), "{transcript}");
 }
 
-/// All seeds take an hour of CPU time: `catena jepsen sim --faults lost-disk`.
+/// All seeds take hours of CPU time: `catena jepsen sim --faults lost-disk`.
 #[test]
 #[ignore = "slow"]
 fn no_acknowledged_write_is_lost_with_a_disk_after_some_patterns() {
@@ -70,4 +72,18 @@ fn no_acknowledged_write_is_lost_with_a_disk_after_some_patterns() {
     let summary = assert_passes((1..LOST_DISK_SEEDS).step_by(stride), &only(Fault::LostDisk));
     let moments = summary.faults[&Fault::LostDisk];
     assert!(moments > 4 * summary.seeds, "{}", summary.to_text());
+}
+
+/// The strides are odd, so that both gates and both downtimes have their turns.
+#[test]
+#[ignore = "slow"]
+fn some_rolling_operations_that_obey_a_gate_keep_two_copies() {
+    let stride = if catena_testkit::require::is_long_run() {
+        37
+    } else {
+        173
+    };
+    let summary = assert_passes((0..ROLLING_SEEDS).step_by(stride), &only(Fault::Rolling));
+    let stops = summary.faults[&Fault::Rolling];
+    assert!(stops >= 3 * summary.seeds, "{}", summary.to_text());
 }

@@ -55,6 +55,11 @@ impl State {
     }
 }
 
+/// Returns true if neither branch of `batch` changes anything.
+pub(super) fn only_reads(batch: &Batch) -> bool {
+    batch.changes.is_empty() && batch.otherwise.is_empty()
+}
+
 impl Oracle {
     /// Checks an acknowledged batch: all its changes are in one record, its TTLs count from that
     /// record's time, and its reads return the rows from before it.
@@ -67,8 +72,14 @@ impl Oracle {
         let Some(record) = self.committed.get(&version).map(|c| c.record.clone()) else {
             return;
         };
+        // F2: below the floor, a batch that only reads has no record of its own.
+        let seen_at = if only_reads(batch) {
+            version
+        } else {
+            version.prev()
+        };
         for Condition { key, expect } in &batch.conditions {
-            let was = self.value(key, version.prev()).map(|(value, _)| value);
+            let was = self.value(key, seen_at).map(|(value, _)| value);
             if let (Expect::Value(expected), Outcome::Written { .. }) = (expect, outcome)
                 && was.as_ref() != Some(expected)
                 && self.has_history_of(key, version)
@@ -79,7 +90,7 @@ impl Oracle {
         }
         for (key, row) in batch.reads.iter().zip(found.iter().flatten()) {
             let returned = row.clone().map(|row| (row.value, row.version));
-            let was = self.value(key, version.prev());
+            let was = self.value(key, seen_at);
             if returned != was && self.has_history_of(key, version) {
                 let what = format!(
                     "at seq {version} {key:?} was {was:?}, but the batch returned {returned:?}"

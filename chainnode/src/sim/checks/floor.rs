@@ -9,10 +9,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{DiskId, Epoch, NodeId, Origin, Seq, ShardId};
-use catena_proto::internal::transaction::{LogPosition, TransactionBody, Verdict, Vote};
+use catena_proto::internal::transaction::{LogPosition, TransactionBody, Verdict, Vote, batch_of};
 use catena_proto::op::{Command, Outcome};
 use catena_proto::watch::WatchBatch;
 
+use super::batch_ttl::only_reads;
 use crate::replica::{Outputs, Replica, TransactionOutput};
 use crate::sim::cluster::reads::ReadResponse;
 use crate::sim::cluster::world::World;
@@ -240,9 +241,11 @@ impl World {
     }
 
     /// Checks the immediate response of a head below its floor to a request that is not a retry.
+    /// It may serve a batch that only reads.
     pub(in crate::sim) fn check_floor_refusal(&mut self, n: u64, request: u64) {
         let reply = self.replies.iter().rev().find(|(to, _)| *to == request);
-        if !matches!(reply, Some((_, Err(_)))) {
+        let batch = self.requests.get(&request).and_then(batch_of);
+        if !reply.is_some_and(|(_, result)| result.is_err() || batch.is_some_and(only_reads)) {
             let what = format!("node {n} responds to request #{request} with {reply:?}");
             self.oracle.report_violation(REFUSES, what);
         }

@@ -133,6 +133,8 @@ catena_proto::named! {
         MinCopies = "min-copies",
         /// As the only kind: one disk is destroyed, after each pattern of faults and at each step of the repair.
         LostDisk = "lost-disk",
+        /// As the only kind: every node is restarted or gets a new disk, in each order, as soon as a gate allows it.
+        Rolling = "rolling",
     }
 }
 
@@ -151,7 +153,7 @@ impl Default for Faults {
 impl Fault {
     /// Returns true if the seeds of this kind enumerate its cases, and it combines with no other.
     const fn is_enumeration(self) -> bool {
-        matches!(self, Self::Patterns | Self::LostDisk)
+        matches!(self, Self::Patterns | Self::LostDisk | Self::Rolling)
     }
 }
 

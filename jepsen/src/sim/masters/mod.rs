@@ -18,12 +18,14 @@
 //! | `rollouts` | settings rollouts and their invariants |
 //! | `restore` | restore from a backup |
 //! | `recovery` | the recovery that `catena why` suggests |
+//! | `gates` | the verdict on a stop, and readiness |
 //! | `script` | script commands |
 //! | `queries` | the masters' state, for random runs and final checks |
 
 mod agent;
 mod agent_loop;
 mod duplicates;
+mod gates;
 mod invariants;
 mod leader;
 mod link;

@@ -25,6 +25,7 @@
 //! | `op recover N` | an operator recovers the chain from N, accepting the loss of what N lacks |
 //! | `op recover suggested` | the same from the node that `catena why` names, which must lack no acknowledged write |
 //! | `op min-copies N [here]` | an operator sets the floor of all chains, or of the shard's |
+//! | `op permit N` | an operator takes the permit to stop N, if it may stop |
 //! | `op drain N`, `op undrain N`, `op rest` | drains or undrains a node; pauses placement |
 //! | `op move F T`, `op order A,B,C` | replaces member F with node T; reorders the members |
 //! | `op split KEY` | an operator splits the shard |
@@ -32,10 +33,12 @@
 //! | `op settings good\|bad\|pause\|resume` | starts, pauses or resumes a settings rollout |
 //! | `expect outside N`, `expect inside N` | checks that no chain has N, or that the shard's chain has |
 //! | `expect epoch N EPOCH` | checks that the config of node N has the chain in this or a later epoch |
+//! | `expect may-stop N`, `expect ready N` | checks that N may stop; that it is ready after a restart |
 //! | `expect converged`, `expect no-duplicates` | checks the desired state; that all duplicates exited |
 
 use std::time::Duration;
 
+use catena_chainnode::internal::StartPhase;
 use catena_chainnode::sim::World;
 use catena_master::control::{PLACEMENT, check_split, removal_evidence};
 use catena_master::state::rollout::RolloutStep;
@@ -43,7 +46,7 @@ use catena_master::state::{ChainStep, Change, Command, Controller, DesiredNodeSt
 use catena_proto::ids::{NodeId, ShardId};
 
 use super::agent::Mode;
-use super::{Masters, duplicates, rollouts};
+use super::{Masters, duplicates, gates, rollouts};
 
 impl Masters {
     /// Executes a control plane command. Returns `None` if `words` is not one.
@@ -129,6 +132,7 @@ impl Masters {
                 let (shard, min_copies) = (scope.first().map(|_| shard), copies.parse().ok()?);
                 self.submit(world, Change::SetMinCopies { shard, min_copies });
             }
+            ["op", "permit", n] => self.take_stop_permit(world, n.parse().ok()?),
             ["op", "recover", "suggested"] => self.recover_as_suggested(world, shard),
             ["op", "recover", n] => {
                 let node = NodeId::new(n.parse().ok()?);
@@ -213,6 +217,11 @@ impl Masters {
                 let violation = is_behind.then(|| format!("node {n} has epoch {held}"));
                 ("a throttled node gets its push in its turn", violation)
             }
+            ["may-stop", n] => (gates::RULE, self.stop_obstacle(world, n.parse().ok()?)),
+            ["ready", n] => (
+                gates::RULE,
+                self.unready(world, n.parse().ok()?, StartPhase::Restarted),
+            ),
             ["converged"] => ("the masters converge", self.divergence(world)),
             ["no-copies"] => {
                 let running = self.duplicates.first();
@@ -315,14 +324,18 @@ impl Masters {
             self.invariants
                 .record_known_complete(world, leader, &change);
         }
-        let command = Command {
+        let command = Self::operator_command(world, change);
+        self.operator_commands
+            .push_back((world.now.plus(self.commit_delay), command));
+    }
+
+    pub(super) fn operator_command(world: &World, change: Change) -> Command {
+        Command {
             at: Self::wall(world.now),
             by: Controller::Operator,
             cause: "requested by an operator".to_owned(),
             change,
-        };
-        self.operator_commands
-            .push_back((world.now.plus(self.commit_delay), command));
+        }
     }
 
     fn index(&self, word: &str) -> Option<usize> {
