@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use catena_master::state::{Applied, ChainStep, Change, Command, Controller, MasterState, WallMs};
 use catena_proto::access::Identity;
-use catena_proto::config::{Acceptance, ChainConfig, ChainPhase, ClusterConfig, Member};
+use catena_proto::config::{Acceptance, ChainConfig, ChainPhase, ClusterConfig, DeltaItem, Member};
 use catena_proto::ids::{NodeId, ShardId};
 
 /// A state that panics when a command violates a property.
@@ -91,11 +91,12 @@ impl CheckedState {
         );
         assert_eq!(node, **config, "the delta leads to what the master sees");
         let version = |c: &ClusterConfig| c.position.version;
-        assert_eq!(
-            version(&node),
-            self.seen.last().map(version).unwrap_or_default().next(),
-            "the version rises by one"
-        );
+        let mut expected = self.seen.last().map(version).unwrap_or_default().next();
+        // The floors that a change entails get a version of their own, in the same delta.
+        if matches!(delta.items[..], [_, .., DeltaItem::Floors(_)]) {
+            expected = expected.next();
+        }
+        assert_eq!(version(&node), expected, "the version rises by one");
         self.seen.push(node);
     }
 
