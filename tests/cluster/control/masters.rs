@@ -525,10 +525,13 @@ fn an_operator_recovers_a_chain_from_the_one_member_that_is_left() {
         unconfirmed.status, 2,
         "the data loss was not confirmed: {unconfirmed:?}"
     );
-    cluster
-        .run(&["chain", "recover", "1", &node, "--yes"])
-        .ended(0);
+    let done = cluster.run(&["chain", "recover", "1", &node, "--yes"]);
+    assert!(done.ended(0).text().contains("catena chain min-copies 1"));
     assert_eq!(members(&cluster, 1), [chosen]);
+    cluster
+        .run(&["put", "after", "2", "--timeout", "1s"])
+        .ended(5);
+    cluster.run(&["chain", "min-copies", "1", "--yes"]).ended(0);
     cluster.run(&["put", "after", "2"]).ended(0);
     assert_eq!(cluster.json(&["get", "before"])["value"], "1");
     assert!(has_event(&events(&cluster), "recover", chosen));
