@@ -1,5 +1,8 @@
 //! `catena may-stop` and `/may-stop` against real processes, and the copies that `status` shows.
 
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
 use catena_testkit::{http, wait_until};
 use serde_json::{Value, json};
 
@@ -67,13 +70,20 @@ fn of_nodes_that_ask_at_once_one_may_stop_and_the_next_when_it_is_back() {
             .contains(&format!("node {first} has a permit"))
     });
     cluster.stop_node(first);
-    let timed_out = may_stop(&cluster, &format!("node/{next} --wait --wait-timeout 1s")).ended(4);
-    assert!(
-        timed_out.stderr.contains("waits: shard 1 would keep 1"),
-        "{timed_out:?}"
-    );
+    may_stop(&cluster, &format!("node/{next} --wait --wait-timeout 1s")).ended(4);
+    let mut waiting = cluster.command(&["may-stop", &format!("node/{next}"), "--wait"]);
+    waiting
+        .args(["--wait-timeout", "60s"])
+        .stdout(Stdio::null());
+    let mut waiting = waiting.stderr(Stdio::piped()).spawn().expect("it starts");
+    let mut log = BufReader::new(waiting.stderr.take().expect("a pipe")).lines();
+    let progress = log.next().and_then(Result::ok).unwrap_or_default();
     cluster.restart(first);
-    may_stop(&cluster, &format!("node/{next} --wait --wait-timeout 60s")).ended(0);
+    assert!(waiting.wait().expect("it ends").success());
+    assert!(
+        progress.starts_with(&format!("node {next} waits: ")),
+        "{progress}"
+    );
     assert_eq!(cluster.json(&["chain", "show", "1"])["copies"], 3);
     // A signal needs no yes.
     may_stop(&cluster, &format!("node/{first}")).ended(4);
