@@ -385,6 +385,11 @@ pub const SCHEDULES: &[Schedule] = &[
     ),
     schedule!(Master(MasterMutant::LeftNotFrozen), "left-not-frozen", "J1"),
     schedule!(
+        Master(MasterMutant::HalvesDiscloseAlone),
+        "halves-disclose-alone",
+        "F1"
+    ),
+    schedule!(
         Master(MasterMutant::ReturnerWaits),
         "returner-waits",
         "the masters restore"
@@ -393,11 +398,6 @@ pub const SCHEDULES: &[Schedule] = &[
         Master(MasterMutant::FloorIgnored),
         "floor-ignored",
         "floor: no voluntary step"
-    ),
-    schedule!(
-        Master(MasterMutant::HalvesDiscloseAlone),
-        "halves-disclose-alone",
-        "F1"
     ),
     schedule!(
         Control(ControlMutant::OlderIncarnationCounts),

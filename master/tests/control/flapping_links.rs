@@ -50,30 +50,34 @@ fn settles(case: Case) {
         world.flap(NodeId::new(b), NodeId::new(a), FLAP_MS);
     }
     let uses_link = |members: &Vec<u64>| members.windows(2).any(|p| p == [a, b] || p == [b, a]);
-    let mut settled_no = 0;
-    for elapsed in (0..SETTLED_AFTER_MS + WATCHED_MS).step_by(STEP_MS as usize) {
-        if case.new_leader_ms == Some(elapsed) {
+    // The minute begins when the link first costs a member. No chain may use it at the start.
+    let (began, mut struck_at, mut settled_no) = (world.now, None, None);
+    while world.now < struck_at.unwrap_or(began) + SETTLED_AFTER_MS + WATCHED_MS {
+        if case.new_leader_ms == Some(world.now - began) {
             world.new_leader();
         }
         world.run(STEP_MS);
         let chains = world.chains();
-        let is_ok = match elapsed {
-            ..SETTLED_AFTER_MS => true,
-            SETTLED_AFTER_MS => {
-                settled_no = world.state.events().last().expect("events").no;
-                chains.iter().all(|members| members.len() >= 3)
-            }
-            // A new move cannot know of a link that no chain has used.
-            _ => !chains.iter().any(uses_link) || !world.transcript.contains("cannot reach"),
-        };
-        let has_copies = chains.iter().all(|members| members.len() >= 2);
+        if struck_at.is_none() && world.transcript.contains("cannot reach") {
+            struck_at = Some(world.now);
+        }
+        let is_settled = struck_at.is_some_and(|at| world.now >= at + SETTLED_AFTER_MS);
+        if is_settled && settled_no.is_none() {
+            settled_no = world.state.events().last().map(|event| event.no);
+        }
+        let mut records = world.state.shards();
+        let is_reordering = records.any(|(_, record)| !record.order().is_empty());
+        let length_min = if is_settled && !is_reordering { 3 } else { 2 };
+        let is_ok =
+            |members: &Vec<u64>| members.len() >= length_min && !(is_settled && uses_link(members));
         assert!(
-            is_ok && has_copies,
+            chains.iter().all(is_ok),
             "{case:?}: {chains:?}\n{}",
             world.transcript
         );
     }
-    let mut late = world.state.events().filter(|event| event.no > settled_no);
+    let is_late = |no| settled_no.is_some_and(|settled_no| no > settled_no);
+    let mut late = world.state.events().filter(|event| is_late(event.no));
     let fails = late.any(|e| e.action == "remove-member" && e.by == Controller::Membership);
     assert!(
         !fails,

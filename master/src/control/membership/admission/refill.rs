@@ -25,7 +25,7 @@ struct ShortChain<'a> {
     short: &'a Discrepancy,
     chain: &'a ChainConfig,
     record: &'a ShardRecord,
-    /// The nodes outside the chain that were members, or report a replica of it.
+    /// The nodes outside the chain that were members, or report a usable replica of it.
     known: BTreeSet<NodeId>,
 }
 
@@ -69,7 +69,10 @@ fn short_chains<'a>(round: &Round<'a>) -> Vec<ShortChain<'a>> {
     for (node, seen) in round.observed.nodes() {
         let replicas = seen.last.iter().flat_map(|last| &last.report.replicas);
         for replica in replicas.filter(|replica| replica.standing == ReplicaRole::Outside) {
-            if let Some(short) = chains.get_mut(&replica.shard) {
+            // A node with an empty or incomplete replica is a spare, and waits like one.
+            if let Some(short) = chains.get_mut(&replica.shard)
+                && round.gap(short.chain, node) != Gap::Everything
+            {
                 short.known.insert(node);
             }
         }
