@@ -6,6 +6,7 @@
 //! makes no protocol decisions.
 
 mod batcher;
+mod configs;
 mod drain;
 mod events;
 pub(crate) mod expiry;
@@ -21,7 +22,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use catena_daemon::essential;
-use catena_proto::config::{ChainConfig, ClusterConfig};
+use catena_proto::config::ChainConfig;
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::message::{Body, Message};
 use catena_proto::op::Outcome;
@@ -284,54 +285,6 @@ impl Driver {
         self.shards.insert(shard, handle);
         self.collect(shard);
         std::mem::take(&mut self.round.out.handovers)
-    }
-
-    /// Passes each chain config to its replica, which applies its own acceptance rule (C1).
-    fn on_config(&mut self, config: &ClusterConfig) {
-        self.links.route(config);
-        let me = self.ctx.identity.node;
-        for chain in config.chains.values() {
-            let named = chain.position(me).is_some();
-            let learns = config.learners.iter().any(|l| {
-                l.shard == chain.shard && l.node == me && l.disk == self.ctx.identity.disk
-            });
-            if !self.shards.contains_key(&chain.shard) {
-                if !named && !learns {
-                    continue;
-                }
-                self.start_empty(chain);
-            }
-            self.pass_floor(chain.shard, config);
-            self.step(chain.shard, Input::Learn(learns));
-            self.step(chain.shard, Input::Config(chain.clone()));
-        }
-        self.pass_merge_plans(config);
-        if self
-            .shards
-            .keys()
-            .any(|shard| !config.chains.contains_key(shard))
-        {
-            self.stop_orphans();
-        }
-        let settings = self.ctx.settings.for_replica();
-        self.step_all(|| Input::Settings(settings));
-        let room = self.memory_per_replica();
-        self.step_all(|| Input::Room(room));
-        self.step_all(|| Input::Level(config.level));
-        self.ctx.reads.storage.engine.set_level(config.level);
-        self.on_disk_space();
-        self.chains_changed = true;
-    }
-
-    /// Passes the floor of `shard` to its replica, unless that has it. The child of a split that
-    /// `config` lacks gets its parent's floor instead, with its rows.
-    fn pass_floor(&mut self, shard: ShardId, config: &ClusterConfig) {
-        let held = self.shards.get(&shard).map(|of| of.replica.read().floor());
-        if held.is_some_and(|held| held.changed_at < config.floors.changed_at)
-            && config.chains.contains_key(&shard)
-        {
-            self.step(shard, Input::Floor(config.floors.of(shard)));
-        }
     }
 
     fn on_disk_space(&mut self) {
