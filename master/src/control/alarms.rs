@@ -8,7 +8,6 @@ use std::fmt;
 use catena_proto::ids::{NodeId, ShardId};
 
 use super::limits::{ALARM_CHANGES_MAX, ALARM_DURATION_MIN, FULL_WINDOW};
-use super::membership::shortage::Shortage;
 use crate::state::ledger::wall_distance;
 use crate::state::{Change, Controller, Event, MasterState, WallMs};
 
@@ -64,6 +63,28 @@ impl AlarmEvent {
                 (event.action == kind.end_action()).then_some(Self::Ended(kind))
             }
         })
+    }
+}
+
+/// A degree to which a chain lacks copies. Each has its own alarm, so a worse one is always logged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Shortage {
+    /// The chain refuses writes.
+    BelowFloor,
+    /// Only one member is in sync, although more are desired.
+    SingleCopy,
+    /// The chain has fewer members than desired.
+    Short,
+}
+
+impl Shortage {
+    /// Returns the first word of the alarm's subject.
+    pub(super) const fn topic(self) -> &'static str {
+        match self {
+            Self::BelowFloor => "floor",
+            Self::SingleCopy => "copies",
+            Self::Short => "length",
+        }
     }
 }
 

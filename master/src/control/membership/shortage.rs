@@ -12,23 +12,12 @@ use super::admission::accepts_learners;
 use super::admission::budget::TransferBudget;
 use super::admission::candidates::{Ineligible, choose, describe_no_candidate, ineligibility};
 use super::exclusion::budget::join_ids;
-use crate::control::alarms::Subject;
+use crate::control::alarms::{Shortage, Subject};
 use crate::control::discrepancy::Discrepancy;
 use crate::control::limits::{LINK_BROKEN_AFTER, SHORT_ALARM_AFTER, SHORTAGE_ALARMS_MAX};
 use crate::control::round::Round;
 use crate::state::ShardRecord;
 use crate::state::ledger::is_within;
-
-/// A degree to which a chain lacks copies. Each has its own alarm, so a worse one is always logged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Shortage {
-    /// The chain refuses writes.
-    BelowFloor,
-    /// Only one member is in sync, although more are desired.
-    SingleCopy,
-    /// The chain has fewer members than desired.
-    Short,
-}
 
 impl Shortage {
     /// Returns the shortages of a chain, the worst first.
@@ -58,15 +47,6 @@ impl Shortage {
         ];
         let shortages = shortages.into_iter();
         shortages.filter_map(move |(shortage, holds)| (is_serving && holds).then_some(shortage))
-    }
-
-    /// Returns the first word of the alarm's subject.
-    pub(in crate::control) const fn topic(self) -> &'static str {
-        match self {
-            Self::BelowFloor => "floor",
-            Self::SingleCopy => "copies",
-            Self::Short => "length",
-        }
     }
 
     /// Describes the shortage of one chain, and its consequence.

@@ -4,7 +4,7 @@ use catena_proto::config::{ChainConfig, ChainPhase};
 use catena_proto::ids::ShardId;
 
 use super::{Explanation, add_open_alarms, add_paused_controllers, full_disk, with_age};
-use crate::control::alarms::Subject;
+use crate::control::alarms::{Shortage, Subject};
 use crate::control::discrepancy::{Discrepancy, MergeStage};
 use crate::control::limits::SPARE_AFTER;
 use crate::control::membership::MEMBERSHIP;
@@ -14,7 +14,7 @@ use crate::control::membership::admission::candidates::{
 };
 use crate::control::membership::blocked::diagnose;
 use crate::control::membership::recovery::{Recovery, RemainingData};
-use crate::control::membership::shortage::{self, Shortage};
+use crate::control::membership::shortage;
 use crate::control::placement::detour;
 use crate::control::round::Round;
 use crate::control::split;

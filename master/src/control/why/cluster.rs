@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use super::{Explanation, add_open_alarms, add_paused_controllers, locks, with_age};
+use crate::control::alarms::Shortage;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::membership::blocked;
-use crate::control::membership::shortage::Shortage;
 use crate::control::round::Round;
 
 /// The maximum number of blocked chains in the explanation, and of short ones.
