@@ -142,7 +142,7 @@ pub const LEVELS: &[(Level, &[&str])] = &[
         &[
             "floors: in the cluster config, a replica's metadata, `Hello` and `Commit`, and their \
              commands in the masters' log",
-            "several learners of one chain that a controller adds, and failed links in the ledger",
+            "several learners of one chain that a controller adds, and stand-ins for a reordering",
             "permits to stop a process, in the masters' log and state",
             "the members that short chains have lost, in the cluster config",
         ],
