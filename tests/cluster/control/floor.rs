@@ -73,8 +73,12 @@ fn read_in_batch(cluster: &Cluster, node: u64, key: &str, timeout: &str) -> i32 
 
 #[track_caller]
 fn assert_refuses_writes(cluster: &Cluster, node: u64) {
-    let refused = briefly(cluster, node, &["put", "new", "1"]).ended(5);
-    assert!(refused.stderr.contains("too few copies"), "{refused:?}");
+    // On a busy machine, a command can time out before it reaches the node.
+    wait_until("a write is refused for lack of copies", || {
+        let refused = briefly(cluster, node, &["put", "new", "1"]);
+        assert_ne!(refused.status, 0, "{refused:?}");
+        refused.status == 5 && refused.stderr.contains("too few copies")
+    });
 }
 
 fn min_copies(cluster: &Cluster) -> u32 {
