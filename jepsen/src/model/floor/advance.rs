@@ -1,4 +1,4 @@
-//! What a replica does by itself after every input, as in `chainnode/src/replica/advance.rs`: it
+//! The steps that a replica takes after every input, as in `chainnode/src/replica/advance.rs`: it
 //! commits, sets, moves or clears its mark, and takes the next step of a split or a merge.
 
 use super::Mutation;

@@ -1,4 +1,4 @@
-//! What the masters and an operator do, and the loss of a disk.
+//! The actions of the masters and an operator, and the loss of a disk.
 
 use super::rules::Rules;
 use super::state::{

@@ -1,4 +1,4 @@
-//! What a node does with a config, a request or a message of a peer.
+//! The response of a node to a config, a request or a message of a peer.
 
 use super::Mutation;
 use super::rules::Rules;

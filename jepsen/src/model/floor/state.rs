@@ -241,7 +241,7 @@ pub(super) enum Pending {
     Merge,
 }
 
-/// What the properties need to know about a write.
+/// The facts about a write that the properties need.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Write {
     pub(super) key: u8,

@@ -1,7 +1,7 @@
 //! The decision whether a process may stop now. The command, the HTTP endpoint, `catena status` and
 //! the simulation all use [`may_stop`].
 //!
-//! It is advice for whoever plans a stop. A process that is stopping never waits for it, and leaves
+//! It is advice for a planned stop. A process that is stopping never waits for it, and leaves
 //! its chains by the rule in `membership::leave`.
 
 mod permits;
