@@ -201,7 +201,7 @@ impl MasterState {
         (floors.min_copies_of(left) != floors.min_copies_of(right)).then(|| {
             format!(
                 "has another min_copies than shard {right}: make them equal with \
-                 `catena chain min-copies`"
+                 `catena chain min-copies COPIES`"
             )
         })
     }

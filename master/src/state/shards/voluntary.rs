@@ -107,8 +107,8 @@ impl MasterState {
         let floor = self.copies_to_keep(shard);
         format!(
             "a reordering would take shard {shard} below its floor of {floor} copies, and no node \
-             can join it meanwhile: start a spare node, or lower the floor with `catena chain \
-             min-copies {} --shard {shard}`",
+             can join it meanwhile: start a spare node, or lower the floor with \
+             `catena chain min-copies {} --shard {shard}`",
             floor - 1
         )
     }
