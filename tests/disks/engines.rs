@@ -77,6 +77,11 @@ fn legacy_tables_are_rewritten_with_a_fifth_of_their_size_free() {
     engine.flush().expect("a flush");
     let compacted = engine.compact(&mut |_| std::ops::ControlFlow::Continue(()));
     compacted.expect("a compaction");
+    // The last thread that uses a replaced table deletes it, which may be after the compaction.
+    wait_until("the replaced tables are deleted", || {
+        let disk = rustix::fs::statvfs(dir.path()).expect("a file system");
+        (disk.f_blocks - disk.f_bfree) * disk.f_frsize < ROWS * 125_000
+    });
     fill_to_zero(dir.path());
     engine.set_level(Level::RELEASE_0_5);
     assert!(engine.stats().legacy_bytes > ROWS * 100_000);

@@ -29,7 +29,7 @@ use super::manifest::Manifest;
 use super::residency::Residency;
 use super::sample::ByteSample;
 use super::sstable::{TableDir, TableOptions, entry_bytes};
-use super::version::Version;
+use super::version::{Fragment, Version};
 use crate::engine::memtable::Memtable;
 
 /// A flush syncs its table after this many bytes, so that an fsync of the log never waits for much.
@@ -130,14 +130,18 @@ impl Storage {
     /// Checks the files of at most `count` tables, from the fragment at position `first` on. Returns
     /// the position for the next call. A table remembers its fault.
     pub(super) fn check_tables(&self, first: usize, count: usize) -> usize {
-        let (version, mut checked) = (self.version(), 0);
-        for part in version.fragments().skip(first).take(count) {
+        for at in first..first + count {
+            // This thread may wait long for a core. If it held the version meanwhile, a compaction
+            // on another thread could free none of the tables that it replaces.
+            let table = |part: &Fragment| Arc::clone(&part.table);
+            let Some(table) = self.state.read().version.fragments().nth(at).map(table) else {
+                return 0;
+            };
             // Any other error, such as a lack of descriptors, does not show that the table is
             // corrupt.
-            drop(part.table.check(None));
-            checked += 1;
+            drop(table.check(None));
         }
-        if checked < count { 0 } else { first + count }
+        first + count
     }
 
     /// See [`ByteSample::rows`]. Waits for a flush that is in progress.
