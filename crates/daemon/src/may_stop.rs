@@ -192,3 +192,45 @@ fn format_reply(method: Method, called: Result<wire::StopResponse, String>) -> R
         },
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures::future::join_all;
+
+    use super::*;
+
+    /// Sends the requests at once. Returns their statuses, and the times of the calls to the masters.
+    async fn send(methods: Vec<Method>) -> (Vec<StatusCode>, Vec<Instant>) {
+        let (called, calls) = std::sync::mpsc::channel();
+        let forwarder = Forwarder {
+            request: wire::StopRequest::default(),
+            security: Security::default(),
+            masters: Box::new(move || {
+                called.send(Instant::now()).expect("the test waits");
+                Vec::new()
+            }),
+            waiting: Semaphore::new(WAITING_MAX),
+            calls: Mutex::default(),
+        };
+        let replies = join_all(methods.into_iter().map(|method| forwarder.reply(method))).await;
+        let statuses = replies.into_iter().map(|(status, _)| status);
+        (statuses.collect(), calls.try_iter().collect())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn equal_requests_share_one_call() {
+        let (statuses, calls) = send(vec![Method::Check; 20]).await;
+        assert_eq!((statuses, calls.len()), (vec![StatusCode::OK; 20], 1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn different_requests_are_spaced_and_only_some_may_wait() {
+        let (statuses, calls) = send([Method::Take, Method::Release].repeat(10)).await;
+        assert_eq!(
+            statuses[1 + WAITING_MAX..],
+            [StatusCode::TOO_MANY_REQUESTS; 3]
+        );
+        assert_eq!(calls.len(), 1 + WAITING_MAX);
+        assert!(calls.is_sorted_by(|call, next| *next - *call >= PAUSE));
+    }
+}
