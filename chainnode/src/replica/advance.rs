@@ -17,6 +17,7 @@ impl Replica {
         // replica in sync, which can commit records, which can fork a child and release replies.
         self.update_pause();
         self.advance_deletion(out);
+        self.advance_staging(out);
         let epoch = self.epoch();
         self.lease_waits
             .advance(now, epoch, &mut self.meta, &mut self.timers, out);

@@ -31,6 +31,7 @@ use super::merge::MergeInput;
 use super::session::ownership::Submission;
 use super::split::child::Fork;
 use super::split::parent::Handover;
+use super::staging::{StagingOp, StagingResult};
 use super::transaction::io::{TransactionInput, TransactionOutput};
 use super::write::preread::PrereadRows;
 use super::write::refusal::Refusal;
@@ -233,6 +234,9 @@ pub enum Input {
         /// The number of the chunk that was written.
         page_no: u64,
     },
+    /// The result of an operation on the staged copy (rule F5).
+    #[doc(hidden)]
+    Staging(Box<StagingResult>),
     /// The response to a [`LogRead`].
     LogRead {
         /// The downstream link for which the log was read.
@@ -470,6 +474,9 @@ pub enum Apply {
     /// Deletes the state, because a state transfer begins (its first chunk brings the sessions) or
     /// the replica is deleted.
     Wipe,
+    /// Writes, reads or deletes the staged copy (rule F5).
+    #[doc(hidden)]
+    Staging(Box<StagingOp>),
     /// Writes a chunk of a state transfer. Completed by [`Input::PageApplied`].
     Page {
         /// The rows.

@@ -16,6 +16,7 @@
 //! | `log` | the log window, the durable metadata, and startup (L5) |
 //! | `advance` | getting in sync, committing and applying (S2) |
 //! | `floor` | withholding records that have too few copies (F) |
+//! | `staging` | state transfers that keep the old rows until the new ones are complete (F5) |
 //! | `read` | point reads, scans and watches |
 //! | `split` | shard splits (P) |
 //! | `merge` | shard merges (J) |
@@ -36,6 +37,7 @@ mod mutant;
 mod read;
 mod session;
 mod split;
+mod staging;
 mod status;
 mod timers;
 mod transaction;
@@ -74,6 +76,7 @@ pub(crate) use self::session::eviction::SessionLimits;
 use self::session::sessions::Sessions;
 use self::split::ancestry::Ancestry;
 use self::split::splits::Splits;
+use self::staging::Staging;
 use self::timers::Timers;
 use self::transaction::Transactions;
 use self::write::shortage::Shortages;
@@ -107,6 +110,7 @@ pub use self::split::parent::Handover;
 pub(crate) use self::split::parent::is_own_key;
 pub use self::split::past_forks::{ForkRun, PastFork};
 pub(crate) use self::split::rebuild::Startup;
+pub(crate) use self::staging::{StagedCopy, StagingOp, StagingResult};
 pub use self::status::Status;
 pub(crate) use self::transaction::give_up_at;
 pub(crate) use self::transaction::io::{RowRead, Rows, TransactionInput, TransactionOutput};
@@ -150,6 +154,7 @@ pub struct Replica {
     up: Option<UpLink>,
     learner: Learner,
     catch_up: CatchUp,
+    staging: Staging,
     down: DownLinks,
 
     rounds: Rounds,
@@ -202,6 +207,7 @@ impl Replica {
                 page_no: epoch::deletion_state::FLUSH_CHUNK_NO,
             } => self.on_wipe_flushed(out),
             Input::PageApplied { page_no } => self.on_page_applied(now, page_no, out),
+            Input::Staging(result) => self.on_staging(now, *result, out),
             Input::LogRead { link, groups } => self.on_log_read(link, groups, out),
             Input::Due(due) => self.on_due(now, due, out),
             Input::PageRead { to, page } => self.on_page_read(now, to, page, out),

@@ -221,6 +221,12 @@ catena_proto::named! {
         ShortChainLogs = "short-chain-logs",
         /// F3: a member stops withholding as soon as its config has enough members.
         DisclosesBeforeJoinerSyncs = "discloses-before-joiner-syncs",
+        /// F5: a state transfer wipes the old rows first, although the chain is below its floor.
+        TransferWipesFirst = "transfer-wipes-first",
+        /// F5: a recovery does not use a staged copy.
+        RecoveryIgnoresStagedCopy = "recovery-ignores-staged-copy",
+        /// F5: the transfer of a parent wipes the rows of a child that lacks copies.
+        ParentDropsChildRows = "parent-drops-child-rows",
     }
 }
 

@@ -113,20 +113,26 @@ impl Replica {
         // A replica that is about to take over the rest of its config's keys lacks none.
         let awaits_offered_rows =
             self.is_taking_over() && !self.has_unflushed_merge() && self.has_complete_state();
-        let rows = if self.has_consistent_state() && !awaits_offered_rows {
+        // F5: the masters choose the node for a recovery by the data that it would continue with.
+        let staged = self.staged_copy();
+        let rows = if self.has_consistent_state() && !awaits_offered_rows && staged.is_none() {
             self.data_range()
         } else {
             None
         };
         let (status, has_ceded) = (self.status(now), self.has_ceded_as_member());
-        let why = if !self.has_complete_state() {
+        let why = if !self.has_complete_state() && staged.is_none() {
             STATE_INCOMPLETE.to_owned()
         } else if has_ceded {
             RANGE_CEDED.to_owned()
         } else {
             status.why
         };
-        let newest_origin = self.log.origins.at(status.last);
+        let (last, newest_origin) = match staged {
+            Some(copy) => (copy.applied, Some(copy.origin)),
+            None => (status.last, self.log.origins.at(status.last)),
+        };
+        let received_bytes = status.copied.state_bytes + status.copied.log_bytes;
         Some(ReplicaReport {
             shard: self.id.shard,
             epoch: chain.epoch,
@@ -138,7 +144,7 @@ impl Replica {
             // fork.
             synced: status.synced && !has_ceded,
             in_sync: status.in_sync && !has_ceded,
-            last: status.last,
+            last,
             durable: status.durable,
             commit: status.commit,
             applied: status.applied,
@@ -151,7 +157,7 @@ impl Replica {
             why,
             // P8: the masters need this to find a node that can recover the other half of a split.
             data_range: rows.filter(|rows| *rows != chain.range || self.is_orphan()),
-            copied_bytes: Some(status.copied.state_bytes + status.copied.log_bytes),
+            copied_bytes: Some(received_bytes + self.staging.installed_bytes()),
             is_merging: self.is_merging(),
             // Once the engine has applied the split, the node asks the engine.
             is_handing_over: self.ancestry.is_forking(),
@@ -185,6 +191,9 @@ impl Replica {
                  (rule C4): add the node to the chain again",
                 other.disk, self.id.disk
             );
+        }
+        if let Some(why) = self.why_not_staging(now) {
+            return why;
         }
         let Some(role) = self.role() else {
             return if self.learner.is_wanted() {

@@ -115,6 +115,8 @@ pub(crate) struct Plan {
     pub(crate) log_may_grow: bool,
     /// True if a state transfer may write its next chunk. A transfer never uses the reserve.
     pub(crate) may_transfer: bool,
+    /// The bytes that transfers may write before that ends.
+    pub(crate) transfer_bytes: u64,
 }
 
 impl Plan {
@@ -128,6 +130,7 @@ impl Plan {
         log_retained_bytes: u64::MAX,
         log_may_grow: true,
         may_transfer: true,
+        transfer_bytes: u64::MAX,
     };
 }
 
@@ -247,6 +250,11 @@ impl SpacePolicy {
             },
             log_may_grow,
             may_transfer: usable >= MARGIN_BYTES_MIN && !sample.allocation_failed,
+            transfer_bytes: if sample.allocation_failed {
+                0
+            } else {
+                usable.saturating_sub(MARGIN_BYTES_MIN)
+            },
         }
     }
 

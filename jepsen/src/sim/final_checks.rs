@@ -236,7 +236,7 @@ fn are_deleted(cluster: &Cluster) -> ShardCheck {
                 .as_ref()
                 .is_some_and(|m| m.needs_replica(cluster.shard(), *n));
         let state = &node.disk.state;
-        let has_rows = !rows(cluster, node).is_empty();
+        let has_rows = !rows(cluster, node).is_empty() || node.disk.has_staged_copy();
         let has_data = has_rows || !state.sessions.is_empty() || node.disk.durable() > Seq::ZERO;
         if status.standing == ReplicaRole::Outside && has_data && !is_spared {
             let what = format!("node {n} keeps its data\n{}", statuses(cluster));
@@ -520,11 +520,21 @@ fn holds_committed(cluster: &Cluster) -> ShardCheck {
     })
 }
 
-/// Checks that an idle member holds no pending writes and no oversized overlay.
+/// Checks that an idle member holds no staged copy, no pending writes and no oversized overlay.
 fn is_bounded(cluster: &Cluster) -> ShardCheck {
     let keys = cluster.nodes.values().map(|n| n.disk.state.rows.len());
     let keys = keys.max().unwrap_or(0) + 1;
     for n in config_source::members(cluster) {
+        if cluster
+            .nodes
+            .get(&n)
+            .is_some_and(|node| node.disk.has_staged_copy())
+        {
+            return Err((
+                "F5: a staged copy is deleted",
+                format!("node {n} keeps one"),
+            ));
+        }
         let status = replica_status(cluster, n);
         let kept = status.filter(|s| s.pending_bytes > 0 || s.overlay_len > keys);
         if let Some(status) = kept {

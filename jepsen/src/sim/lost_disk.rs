@@ -4,13 +4,17 @@
 //! A *pattern* pauses or crashes any of three or four nodes, and fails any links between the others.
 //! Its faults begin together, or one after the other. The masters have their own hosts, because
 //! without a majority of them no chain would shrink. A seed is a pattern and the node that loses its
-//! disk, and is run once for each *moment*: the start, each new config of the masters, and the time
-//! just after the nodes have acted on that config.
+//! disk, and is run once for each *moment*: the start, each new config of the masters, each step of a
+//! state transfer, and the time just after those.
+//!
+//! Further seeds begin a split or a merge together with the last fault, so that a former member
+//! misses it. They include chains of two, whose second copy has nobody to be filled before it.
 
 use catena_proto::config::ConfigPosition;
+use catena_proto::ids::Seq;
 
 use super::cluster::Cluster;
-use super::config_source::{head, list};
+use super::config_source::{head, list, members};
 use super::faults::disaster::Stage;
 use super::faults::kinds::Fault;
 use super::masters::Masters;
@@ -33,6 +37,18 @@ const AFTER_LOSS_MS: u64 = 1_500;
 /// longer than those that have acknowledged later writes.
 const BURST: u64 = 64;
 
+/// The time in which an engine writes one chunk, so that a transfer lasts for several polls.
+const ENGINE_MS: u64 = 2 * POLL_MS;
+/// The first letters of the keys below and above the split key.
+const HALVES: [&str; 2] = ["b", "n"];
+
+/// A change of the shards that begins with the last fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Reshape {
+    Split,
+    Merge,
+}
+
 /// The command that begins a fault, and the one that ends it.
 type Outage = (String, String);
 
@@ -40,6 +56,8 @@ type Outage = (String, String);
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Case {
     hosts: u64,
+    replicas: u64,
+    reshape: Option<Reshape>,
     outages: Vec<Outage>,
     is_staggered: bool,
     victim: u64,
@@ -68,15 +86,23 @@ fn patterns(hosts: u64) -> Vec<Vec<Outage>> {
     patterns
 }
 
-/// Returns the cases of all seeds, those with three hosts first.
+/// Returns the cases of all seeds, those without a split or a merge first.
 fn cases() -> Vec<Case> {
     let mut cases = Vec::new();
-    for hosts in [REPLICAS, REPLICAS + 1] {
+    let plain = [REPLICAS, REPLICAS + 1].map(|hosts| (hosts, REPLICAS, None));
+    let reshaped = [(2, 2), (3, 2), (3, 3)]
+        .into_iter()
+        .flat_map(|(hosts, replicas)| {
+            [Reshape::Split, Reshape::Merge].map(|reshape| (hosts, replicas, Some(reshape)))
+        });
+    for (hosts, replicas, reshape) in plain.into_iter().chain(reshaped) {
         for outages in patterns(hosts) {
             let timings = [false, true].into_iter();
             for is_staggered in timings.take(outages.len().max(1)) {
                 cases.extend((1..=hosts).map(|victim| Case {
                     hosts,
+                    replicas,
+                    reshape,
                     outages: outages.clone(),
                     is_staggered,
                     victim,
@@ -92,17 +118,11 @@ fn cases() -> Vec<Case> {
 pub(super) fn play<S: Stage>(stage: &mut S, seed: u64, moment: u64) -> Result<bool, S::Error> {
     let cases = cases();
     let case = &cases[(seed % cases.len() as u64) as usize];
-    let setup = format!(
-        "nodes {}; masters 3 {REPLICAS}; run 3500; op rest; op min-copies 2; clients 2 2 300 5000",
-        list(&Vec::from_iter(1..=case.hosts))
-    );
-    for command in setup.split("; ") {
-        stage.execute(command.to_owned())?;
-    }
+    set_up(stage, case)?;
     let mut run = Run {
         stage,
         polls: 0,
-        config: Default::default(),
+        step: Default::default(),
         moments_left: None,
     };
     run.write_for(20 * POLL_MS, |_| false)?;
@@ -116,12 +136,58 @@ pub(super) fn play<S: Stage>(stage: &mut S, seed: u64, moment: u64) -> Result<bo
     Ok(!is_reached)
 }
 
+fn set_up<S: Stage>(stage: &mut S, case: &Case) -> Result<(), S::Error> {
+    let (nodes, replicas) = (list(&Vec::from_iter(1..=case.hosts)), case.replicas);
+    let setup = format!(
+        "nodes {nodes}; masters 3 {replicas}; run 3500; op rest; op min-copies 2; \
+         clients 2 2 300 5000"
+    );
+    (setup.split("; ")).try_for_each(|command| stage.execute(command.to_owned()))?;
+    let Some(reshape) = case.reshape else {
+        return Ok(());
+    };
+    let head = head(stage.cluster()).unwrap_or(1);
+    for key in ["a0", "a1", "x0", "x1"] {
+        stage.execute(format!("at {head} put {key} v"))?;
+    }
+    stage.execute("run 200".to_owned())?;
+    // A spare then copies the rows of one shard, and not the log of both.
+    for n in members(stage.cluster()) {
+        stage.execute(format!("trim {n} 1"))?;
+    }
+    if reshape == Reshape::Merge {
+        stage.execute("op split m".to_owned())?;
+        stage.execute("run 1500".to_owned())?;
+    }
+    (1..=case.hosts).try_for_each(|n| stage.execute(format!("engine {n} {ENGINE_MS}")))
+}
+
+/// A step of a repair: the masters' config, and for each replica whether it has a staged copy, and
+/// whether it has a complete state.
+type Step = (Option<ConfigPosition>, Vec<(bool, bool)>);
+
+fn step_of(cluster: &mut Cluster) -> Step {
+    let mut replicas = Vec::new();
+    for shard in cluster.shards() {
+        cluster.at(shard, |world| {
+            replicas.extend(world.nodes.values().map(|node| {
+                let state = &node.disk.state.progress;
+                (
+                    node.disk.has_staged_copy(),
+                    state.scan.is_none() && state.applied > Seq::ZERO,
+                )
+            }));
+        });
+    }
+    (cluster.masters.as_ref().map(Masters::position), replicas)
+}
+
 /// A case in progress.
 struct Run<'a, S> {
     stage: &'a mut S,
     polls: u64,
-    /// The masters' newest config, and the poll that found it.
-    config: (Option<ConfigPosition>, u64),
+    /// The newest step, and the poll that found it.
+    step: (Step, u64),
     /// The moments that pass before the disk is destroyed, while they are counted.
     moments_left: Option<u64>,
 }
@@ -132,11 +198,17 @@ impl<S: Stage> Run<'_, S> {
     fn until_moment(&mut self, case: &Case) -> Result<bool, S::Error> {
         let head = head(self.stage.cluster()).unwrap_or(1);
         for value in 0..BURST {
-            (self.stage).execute(format!("at {head} batch put burst {value}"))?;
+            let half = HALVES[value as usize % 2];
+            (self.stage).execute(format!("at {head} batch put {half}-burst {value}"))?;
         }
         for (no, (begin, _)) in case.outages.iter().enumerate() {
             if no > 0 && case.is_staggered && self.write_for(STAGGER_MS, |_| false)? {
                 return Ok(true);
+            }
+            match case.reshape.filter(|_| no + 1 == case.outages.len()) {
+                Some(Reshape::Split) => self.stage.execute("op split m".to_owned())?,
+                Some(Reshape::Merge) => self.stage.execute("s2 op merge".to_owned())?,
+                None => {}
             }
             self.stage.execute(begin.clone())?;
         }
@@ -162,16 +234,17 @@ impl<S: Stage> Run<'_, S> {
         for _ in 0..ms / POLL_MS {
             if self.polls.is_multiple_of(WRITE_POLLS) {
                 for worker in self.stage.cluster().clients.idle() {
-                    (self.stage).execute(format!("client {worker} incr n{worker} 1"))?;
+                    let half = HALVES[worker % 2];
+                    (self.stage).execute(format!("client {worker} incr {half}{worker} 1"))?;
                 }
             }
             self.stage.execute(format!("run {POLL_MS}"))?;
             self.polls += 1;
-            let position = self.stage.cluster().masters.as_ref().map(Masters::position);
-            if position != self.config.0 {
-                self.config = (position, self.polls);
+            let step = step_of(self.stage.cluster());
+            if step != self.step.0 {
+                self.step = (step, self.polls);
             }
-            let age = self.polls - self.config.1;
+            let age = self.polls - self.step.1;
             if (age == 0 || age == ACTED_POLLS) && self.pass_moment() {
                 return Ok(true);
             }
@@ -194,7 +267,8 @@ mod tests {
     fn the_seeds_are_all_different_cases() {
         assert_eq!((patterns(3).len(), patterns(4).len()), (40, 224));
         let cases = BTreeSet::from_iter(cases());
-        let small = cases.iter().filter(|case| case.hosts == 3).count();
-        assert_eq!((small, cases.len()), (210, 1_942));
+        let plain = cases.iter().filter(|case| case.reshape.is_none());
+        let small = plain.clone().filter(|case| case.hosts == 3).count();
+        assert_eq!((small, plain.count(), cases.len()), (210, 1_942, 2_838));
     }
 }

@@ -82,13 +82,14 @@ struct RuleViolation {
 pub fn simulate(seed: u64, setup: &Setup) -> Result<Outcome, Box<Failure>> {
     let is_only = |kind| setup.faults == Faults::only([kind]);
     if is_only(Fault::LostDisk) {
-        return simulate_each_moment(seed, setup);
+        return simulate_each_moment(seed, setup, lost_disk::play);
+    }
+    if is_only(Fault::Rolling) {
+        return simulate_each_moment(seed, setup, rolling::play);
     }
     let played = play_once(seed, setup, |sim| {
         if is_only(Fault::Patterns) {
             sim.inject_fault(Fault::Patterns, patterns::script(seed))
-        } else if is_only(Fault::Rolling) {
-            rolling::play(sim, seed)
         } else {
             sim.run(seed, setup.steps)
         }
@@ -96,10 +97,14 @@ pub fn simulate(seed: u64, setup: &Setup) -> Result<Outcome, Box<Failure>> {
     played.map(|(outcome, ())| outcome)
 }
 
-/// Runs a case of [`lost_disk`] once for each of its moments. The outcome has the sums of these runs,
+/// Runs a case of an enumeration once for each of its moments. The outcome has the sums of these runs,
 /// and the script of the last.
-fn simulate_each_moment(seed: u64, setup: &Setup) -> Result<Outcome, Box<Failure>> {
-    let play = |moment| play_once(seed, setup, |sim| lost_disk::play(sim, seed, moment));
+fn simulate_each_moment(
+    seed: u64,
+    setup: &Setup,
+    case: fn(&mut Sim, u64, u64) -> Result<bool, RuleViolation>,
+) -> Result<Outcome, Box<Failure>> {
+    let play = |moment| play_once(seed, setup, |sim| case(sim, seed, moment));
     let ((mut sum, mut is_last), mut moment) = (play(0)?, 0);
     while !is_last {
         moment += 1;

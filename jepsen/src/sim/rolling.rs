@@ -1,8 +1,9 @@
 //! Runs that restart every node or replace its disk, each as soon as a gate allows it. Every stop
-//! must leave two copies of each shard, so that one lost disk meanwhile would lose no write.
+//! must leave two copies of each shard, and a further disk that is lost then must lose no write.
 //!
 //! The seeds enumerate the orders of three and of four nodes, the nodes that get a new disk, a short
-//! and a long downtime, and both gates. One of the two shards takes many times as long to copy.
+//! and a long downtime, and both gates. One of the two shards takes many times as long to copy. A
+//! seed is run once for each *moment*, which is a stop and the node that then loses its disk.
 
 use catena_chainnode::internal::StartPhase;
 use catena_proto::ids::ShardId;
@@ -74,11 +75,14 @@ fn cases() -> Vec<Case> {
     cases
 }
 
-/// Plays the case of `seed`. Seeds beyond the last case start over.
-pub(super) fn play<S: Stage>(stage: &mut S, seed: u64) -> Result<(), S::Error> {
+/// Plays the case of `seed`, and destroys a disk at its moment of this number. Returns true if the
+/// operation had ended before that moment. Seeds beyond the last case start over.
+pub(super) fn play<S: Stage>(stage: &mut S, seed: u64, moment: u64) -> Result<bool, S::Error> {
     let cases = cases();
     let case = &cases[(seed % cases.len() as u64) as usize];
-    set_up(stage, case.order.len() as u64)?;
+    let hosts = case.order.len() as u64;
+    let (stops, victim) = (moment / hosts + 1, moment % hosts + 1);
+    set_up(stage, hosts)?;
     let mut run = Run {
         stage,
         case,
@@ -86,14 +90,19 @@ pub(super) fn play<S: Stage>(stage: &mut S, seed: u64) -> Result<(), S::Error> {
         down: Vec::new(),
         previous: None,
     };
-    for n in &case.order {
+    for n in case.order.iter().take(stops as usize) {
         run.wait_for_gate(*n)?;
         run.stop(*n)?;
+    }
+    if stops <= hosts {
+        run.stage.count(Fault::LostDisk);
+        run.stage.execute(format!("destroy {victim}"))?;
     }
     while !run.down.is_empty() {
         run.poll()?;
     }
-    run.stage.execute("end".to_owned())
+    run.stage.execute("end".to_owned())?;
+    Ok(stops > hosts)
 }
 
 /// Creates a large and a small shard, whose logs are trimmed so that an empty node copies the rows.

@@ -263,6 +263,17 @@ pub const SCHEDULES: &[Schedule] = &[
         "discloses-before-joiner-syncs",
         "F1"
     ),
+    schedule!(TransferWipesFirst, "transfer-wipes-first", "a lost disk"),
+    schedule!(
+        RecoveryIgnoresStagedCopy,
+        "recovery-ignores-staged-copy",
+        "a lost disk"
+    ),
+    schedule!(
+        ParentDropsChildRows,
+        "parent-drops-child-rows",
+        "a lost disk"
+    ),
     schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",
@@ -388,6 +399,11 @@ pub const SCHEDULES: &[Schedule] = &[
         Master(MasterMutant::HalvesDiscloseAlone),
         "halves-disclose-alone",
         "F1"
+    ),
+    schedule!(
+        Master(MasterMutant::RecoveryOnLongestLog),
+        "recovery-on-longest-log",
+        "a lost disk"
     ),
     schedule!(
         Master(MasterMutant::ReturnerWaits),

@@ -5,7 +5,7 @@ use catena_jepsen::sim::{Fault, Faults, Setup, Trace};
 use super::assert_passes;
 
 /// The number of seeds of `--faults lost-disk`.
-const LOST_DISK_SEEDS: u64 = 1_942;
+const LOST_DISK_SEEDS: u64 = 2_838;
 /// The number of seeds of `--faults rolling`.
 const ROLLING_SEEDS: u64 = 1_728;
 
@@ -79,11 +79,11 @@ fn no_acknowledged_write_is_lost_with_a_disk_after_some_patterns() {
 #[ignore = "slow"]
 fn some_rolling_operations_that_obey_a_gate_keep_two_copies() {
     let stride = if catena_testkit::require::is_long_run() {
-        37
+        73
     } else {
-        173
+        433
     };
     let summary = assert_passes((0..ROLLING_SEEDS).step_by(stride), &only(Fault::Rolling));
-    let stops = summary.faults[&Fault::Rolling];
-    assert!(stops >= 3 * summary.seeds, "{}", summary.to_text());
+    let lost_disks = summary.faults[&Fault::LostDisk];
+    assert!(lost_disks >= 9 * summary.seeds, "{}", summary.to_text());
 }

@@ -58,6 +58,8 @@ catena_proto::named! {
         LeftNotFrozen = "left-not-frozen",
         /// F4: each half of a split that fell below its floor discloses once it has its own copies.
         HalvesDiscloseAlone = "halves-disclose-alone",
+        /// M3: a recovery chooses the longest log, whatever the epoch of its last record.
+        RecoveryOnLongestLog = "recovery-on-longest-log",
         /// A member that returns with its log waits until the chain's learner has joined.
         ReturnerWaits = "returner-waits",
         /// A voluntary step, such as a reordering, may take a chain below its floor.

@@ -46,10 +46,23 @@ fn resume(cluster: &Cluster, node: u64) {
 }
 
 /// Waits until the chain has enough members to accept a write.
-fn wait_for_writes(cluster: &Cluster) {
+pub(super) fn wait_for_writes(cluster: &Cluster) {
     wait_until("a write succeeds", || {
         cluster.run(&["put", "new", "1"]).status == 0
     });
+}
+
+/// Waits until `why` suggests a recovery of shard 1 with the data of `node`, and runs it.
+pub(super) fn recover_as_suggested(cluster: &Cluster, node: u64) -> Finished {
+    let mut recover = String::new();
+    wait_until("`why` prints a recovery that keeps data", || {
+        let why = cluster.run(&["why", "chain/1"]).text();
+        let mut quoted = why.split('`');
+        let found = quoted.find_map(|text| text.strip_prefix("catena chain recover "));
+        recover = format!("chain recover {} --yes", found.unwrap_or_default());
+        found.is_some() && why.contains(&format!("what node {node} has"))
+    });
+    cluster.run(&Vec::from_iter(recover.split(' '))).ended(0)
 }
 
 /// Runs a data command on one node, because the others may be paused.
@@ -136,15 +149,7 @@ fn the_disk_of_a_lone_head_takes_no_acknowledged_write_with_it() {
     std::fs::remove_dir_all(&cluster.node(head).dir).expect("the directory is removed");
     cluster.restart(head);
     resume(&cluster, chain[1]);
-    let mut recover = String::new();
-    wait_until("`why` prints a recovery that keeps data", || {
-        let why = cluster.run(&["why", "chain/1"]).text();
-        let mut quoted = why.split('`');
-        let found = quoted.find_map(|text| text.strip_prefix("catena chain recover "));
-        recover = format!("chain recover {} --yes", found.unwrap_or_default());
-        found.is_some() && why.contains(&format!("what node {} has", chain[1]))
-    });
-    let done = cluster.run(&Vec::from_iter(recover.split(' '))).ended(0);
+    let done = recover_as_suggested(&cluster, chain[1]);
     assert!(done.text().contains("catena chain min-copies"), "{done:?}");
     assert_eq!(cluster.json(&["get", "recent"])["value"], "1");
     wait_for_writes(&cluster);

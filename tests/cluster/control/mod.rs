@@ -14,4 +14,5 @@ mod restore;
 mod rollouts;
 mod scale;
 mod snapshot_store;
+mod staging;
 mod upgrades;

@@ -32,11 +32,14 @@ impl Replica {
             || self.has_mutant(Mutant::DeletionOfAnyEpoch);
         let is_outside = chain.position(self.id.node).is_none() && !self.learner.is_wanted();
         // A fenced replica is evidence, and a member or learner would catch up from its own log.
-        if !is_current || !is_outside || self.is_fenced() || self.deletion.has_begun() {
+        if !is_current || !is_outside || self.is_fenced() {
             return;
         }
         // If the wipe must wait, nothing is recorded: the master repeats its permission.
-        if self.prepare_wipe(out) {
+        if self.staging.discard_complete(out)
+            && !self.deletion.has_begun()
+            && self.prepare_wipe(out)
+        {
             self.record_deletion(out);
             out.events.push(Event::Deleting);
         }
@@ -84,12 +87,7 @@ impl Replica {
 
     /// Returns true if a recovery chose this replica, but its state is too incomplete to use.
     fn must_start_empty(&self) -> bool {
-        self.meta.newest().is_some_and(|meta| {
-            !meta.has_chain_history()
-                && meta.chain.epoch == self.epoch()
-                && self.id.chosen_in(&meta.chain).is_some()
-                && !self.has_complete_state()
-        })
+        self.awaits_recovered_state() && !self.has_complete_state() && self.staged_copy().is_none()
     }
 
     /// Handles the flush of a wipe (M3). No crash can bring the old state back any more, so a
@@ -123,8 +121,8 @@ impl Replica {
     /// and metrics omit such a replica.
     #[must_use]
     pub fn is_deleted(&self) -> bool {
-        (self.deletion.is_done() && !self.learner.is_wanted() && self.role().is_none())
-            || self.is_void()
+        let is_empty = self.deletion.is_done() && !self.staging.has_complete();
+        (is_empty && !self.learner.is_wanted() && self.role().is_none()) || self.is_void()
     }
 }
 

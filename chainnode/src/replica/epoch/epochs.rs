@@ -95,11 +95,13 @@ impl Replica {
     /// config, so no later start can mistake a new data loss for the accepted one. A replica that
     /// missed the recovery or was not chosen holds an abandoned history and needs a state transfer.
     /// A chosen member without a complete state starts empty instead: see `advance_deletion`.
+    /// One with a staged copy installs that first (F5).
     pub(in crate::replica) fn apply_recovery(&mut self, meta: &mut Meta, out: &mut Outputs) {
         if let Some(member) = self.id.chosen_in(&meta.chain)
             && meta.descent() != Descent::AwaitsFork
             && !self.lacks_rows(meta)
             && self.has_consistent_state()
+            && self.copy_to_recover(meta).is_none()
         {
             // P9: a split or merge record that the config contradicts must not commit after the
             // recovery.

@@ -22,6 +22,15 @@ impl Identity {
 }
 
 impl Replica {
+    /// Returns true if the recovery in force has chosen this replica, but not accepted its state.
+    pub(in crate::replica) fn awaits_recovered_state(&self) -> bool {
+        self.meta.newest().is_some_and(|meta| {
+            !meta.has_chain_history()
+                && meta.chain.epoch == self.epoch()
+                && self.id.chosen_in(&meta.chain).is_some()
+        })
+    }
+
     /// Returns true if the replica has a consistent state of all keys in its config.
     pub(in crate::replica) fn has_complete_state(&self) -> bool {
         self.has_consistent_state() && self.meta.newest().is_none_or(|meta| !self.lacks_rows(meta))

@@ -16,6 +16,6 @@ pub(super) mod learner;
 pub(super) mod receiver;
 mod retry;
 pub(super) mod sender;
-mod state_transfer;
+pub(super) mod state_transfer;
 mod suffix;
 mod uplink;

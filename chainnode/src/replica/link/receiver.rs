@@ -79,7 +79,7 @@ impl UpLink {
         self.wants_suffix
     }
 
-    pub(super) const fn transfer_mut(&mut self) -> Option<&mut Transfer> {
+    pub(in crate::replica) const fn transfer_mut(&mut self) -> Option<&mut Transfer> {
         self.transfer.as_mut()
     }
 
@@ -200,5 +200,9 @@ impl UpLink {
 
     pub(in crate::replica) const fn is_transferring(&self) -> bool {
         self.transfer.is_some()
+    }
+
+    pub(in crate::replica) fn is_staging(&self) -> bool {
+        self.transfer.as_ref().is_some_and(Transfer::is_staged)
     }
 }

@@ -22,6 +22,7 @@ impl Replica {
         }
         self.broadcast_config(out);
         self.poll_uplink(now, out);
+        self.poll_install(out);
         self.follow(now, out);
         self.log_pins.expire(now);
     }
@@ -71,6 +72,7 @@ impl Replica {
             || transferring
             || following
             || seeking
+            || self.must_install()
             || self.is_broadcasting_config()
             || !self.lease_waits.is_empty()
             || !self.log_pins.is_empty()

@@ -20,7 +20,7 @@ const REPEAT_AFTER_TICKS: u32 = 5;
 
 /// The follower's state of a transfer.
 #[derive(Clone, Debug)]
-pub(super) struct Transfer {
+pub(in crate::replica) struct Transfer {
     /// The number of the next chunk.
     chunk_no: u64,
     /// The last key received.
@@ -30,6 +30,8 @@ pub(super) struct Transfer {
     /// The chunk that the engine is writing, if any.
     writing: Option<Written>,
     requested_at: Mono,
+    /// True if the chunks go to a staged copy instead of the engine (F5).
+    is_staged: bool,
 }
 
 /// The result of checking a chunk.
@@ -47,7 +49,7 @@ pub(super) enum Chunk {
 
 /// The position of a chunk in its transfer.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Written {
+pub(in crate::replica) enum Written {
     NotLast,
     Last,
 }
@@ -55,21 +57,34 @@ pub(super) enum Written {
 impl Transfer {
     /// Resumes an interrupted transfer, or starts a new one. The source's log has the records after
     /// `retained_after`.
-    pub(super) fn new(now: Mono, state: &EngineState, retained_after: Seq) -> Self {
+    pub(in crate::replica) fn new(now: Mono, state: &EngineState, retained_after: Seq) -> Self {
         // M4: the earlier chunks become current only by a replay of the log from the first one's
         // position. They are useless if the source has trimmed those records.
         let is_resumable = !state.is_invalid() && retained_after <= state.applied();
-        let (chunk_no, after, awaits_first) = match &state.progress().scan {
-            Some(cursor) if is_resumable => (cursor.page_no, cursor.after.clone(), false),
-            _ => (0, None, true),
-        };
+        Self::at(now, state.progress().scan.as_ref().filter(|_| is_resumable))
+    }
+
+    /// Resumes a staged transfer at `cursor`, or starts a new one.
+    pub(in crate::replica) fn staged(now: Mono, cursor: Option<&TransferCursor>) -> Self {
         Self {
-            chunk_no,
-            after,
-            awaits_first,
+            is_staged: true,
+            ..Self::at(now, cursor)
+        }
+    }
+
+    fn at(now: Mono, cursor: Option<&TransferCursor>) -> Self {
+        Self {
+            chunk_no: cursor.map_or(0, |cursor| cursor.page_no),
+            after: cursor.and_then(|cursor| cursor.after.clone()),
+            awaits_first: cursor.is_none(),
             writing: None,
             requested_at: now,
+            is_staged: false,
         }
+    }
+
+    pub(super) const fn is_staged(&self) -> bool {
+        self.is_staged
     }
 
     /// Returns the request for the next chunk, and counts it as sent.
@@ -92,7 +107,7 @@ impl Transfer {
     pub(super) fn on_chunk(&mut self, chunk: &StatePage, applied: Seq) -> Chunk {
         // A restarted source may be behind the position that this transfer resumes from. Its chunk
         // would restore overwritten rows, so the request is repeated until it has caught up.
-        let is_behind = !self.awaits_first && chunk.applied < applied;
+        let is_behind = !self.awaits_first && !self.is_staged && chunk.applied < applied;
         if self.writing.is_some() || chunk.page_no != self.chunk_no || is_behind {
             return Chunk::Ignored;
         }
@@ -124,11 +139,17 @@ impl Transfer {
 
     /// Records that the engine has written a chunk. Returns `None` if this transfer did not wait
     /// for it.
-    pub(super) fn on_written(&mut self, chunk_no: u64) -> Option<Written> {
+    pub(in crate::replica) fn on_written(&mut self, chunk_no: u64) -> Option<Written> {
         if self.chunk_no == chunk_no + 1 {
             self.writing.take()
         } else {
             None
         }
     }
+}
+
+/// Returns the size of a chunk's keys and values, in bytes.
+pub(in crate::replica) fn row_bytes(chunk: &StatePage) -> usize {
+    let rows = chunk.rows.iter();
+    rows.map(|row| row.key.len() + row.value.len()).sum()
 }

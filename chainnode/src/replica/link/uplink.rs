@@ -7,13 +7,15 @@ use catena_proto::time::Mono;
 
 use super::handshake::LogMatch;
 use super::receiver::UpLink;
-use super::state_transfer::{Chunk, Transfer, Written};
+use super::state_transfer::{Chunk, Transfer, Written, row_bytes};
 use crate::replica::log::clock::LogClock;
 use crate::replica::log::engine_state::EngineState;
 use crate::replica::log::positions::Positions;
 use crate::replica::session::sessions::Sessions;
 use crate::replica::transaction::table::Table;
-use crate::replica::{Apply, Event, Mutant, Outputs, Persist, Replica, StateProgress};
+use crate::replica::{
+    Apply, Event, Mutant, Outputs, Persist, Replica, StateProgress, TransferCursor,
+};
 
 impl Replica {
     /// M4: starts or stops following the chain as a learner.
@@ -33,7 +35,8 @@ impl Replica {
         hello: Hello,
         out: &mut Outputs,
     ) {
-        if !self.may_follow(from, &hello, out) {
+        // F5: the log is being replaced. The sender repeats its `Hello`.
+        if !self.may_follow(from, &hello, out) || self.staging.is_installing() {
             return;
         }
         // L3: a delayed `Hello` describes an older log, and could truncate records of the newer
@@ -63,10 +66,10 @@ impl Replica {
                 self.link_up(now, from, &hello, None, out);
                 self.welcome(from, &hello, at, false, out);
             }
-            // The sender repeats its `Hello`.
-            LogMatch::Transfer if !self.prepare_wipe(out) => {}
             LogMatch::Transfer => {
-                let transfer = Transfer::new(now, &self.state, hello.retained_after);
+                let Some(transfer) = self.next_transfer(now, &hello, out) else {
+                    return;
+                };
                 self.link_up(now, from, &hello, Some(transfer), out);
                 self.welcome(from, &hello, Seq::ZERO, true, out);
                 self.request_chunk(now, out);
@@ -102,6 +105,13 @@ impl Replica {
         if self.role().is_some() && !self.sync.is_in_sync() {
             // S2: the end of the predecessor's log at this handshake.
             self.sync.set_barrier(Some(hello.last));
+        }
+    }
+
+    /// Closes the link to the upstream peer, which then opens a new one.
+    pub(in crate::replica) fn unlink_up(&mut self, out: &mut Outputs) {
+        if let Some(up) = self.up.take() {
+            self.send(up.peer(), Body::Unlink { link: up.link() }, out);
         }
     }
 
@@ -151,8 +161,7 @@ impl Replica {
             };
             if let Some(why) = refused {
                 out.events.push(Event::PeerRefused { from, why });
-                self.up = None;
-                return self.send(from, Body::Unlink { link: forward.link }, out);
+                return self.unlink_up(out);
             }
             if !self.can_follow(&group) {
                 self.leave_history(out);
@@ -203,7 +212,7 @@ impl Replica {
     }
 
     /// Requests the next chunk from the source.
-    pub(super) fn request_chunk(&mut self, now: Mono, out: &mut Outputs) {
+    pub(in crate::replica) fn request_chunk(&mut self, now: Mono, out: &mut Outputs) {
         let Some(up) = &mut self.up else { return };
         let (peer, link) = (up.peer(), up.link());
         if let Some(transfer) = up.transfer_mut() {
@@ -212,12 +221,12 @@ impl Replica {
         }
     }
 
-    /// Passes a chunk of a state transfer to the engine.
+    /// Handles a chunk of a state transfer.
     pub(in crate::replica) fn on_state_page(
         &mut self,
         now: Mono,
         from: NodeId,
-        mut page: StatePage,
+        page: StatePage,
         out: &mut Outputs,
     ) {
         let up = self.up.as_mut().filter(|up| up.is(from, page.link));
@@ -230,12 +239,26 @@ impl Replica {
             Chunk::OutOfOrder => {
                 let why = "state transfer chunk is out of order".into();
                 out.events.push(Event::PeerRefused { from, why });
-                self.up = None;
-                return self.send(from, Body::Unlink { link: page.link }, out);
+                return self.unlink_up(out);
             }
         };
-        let bytes = page.rows.iter().map(|row| row.key.len() + row.value.len());
-        self.catch_up.on_chunk(bytes.sum(), page.state_bytes);
+        self.catch_up.on_chunk(row_bytes(&page), page.state_bytes);
+        if transfer.is_staged() {
+            self.stage_chunk(page, cursor, out);
+        } else {
+            self.write_chunk(now, page, cursor, is_first, out);
+        }
+    }
+
+    /// Passes a chunk to the engine. The first one replaces log and state.
+    pub(in crate::replica) fn write_chunk(
+        &mut self,
+        now: Mono,
+        mut page: StatePage,
+        cursor: TransferCursor,
+        is_first: bool,
+        out: &mut Outputs,
+    ) {
         // T10: the log is replayed from the first chunk's position, so only that chunk's open
         // records and sessions fit it.
         if !is_first || self.has_mutant(Mutant::TransferLosesLocks) {
@@ -296,12 +319,10 @@ impl Replica {
         page_no: u64,
         out: &mut Outputs,
     ) {
-        let Some(up) = &mut self.up else { return };
-        let (peer, link) = (up.peer(), up.link());
-        match up
-            .transfer_mut()
-            .and_then(|transfer| transfer.on_written(page_no))
-        {
+        self.on_chunk_installed(page_no, out);
+        let transfer = self.up.as_mut().and_then(UpLink::transfer_mut);
+        let transfer = transfer.filter(|transfer| !transfer.is_staged());
+        match transfer.and_then(|transfer| transfer.on_written(page_no)) {
             None => {}
             // Backpressure: one chunk at a time is in memory, however slow the engine is.
             Some(Written::NotLast) => self.request_chunk(now, out),
@@ -309,8 +330,7 @@ impl Replica {
                 // The rest comes from the log, which needs a new handshake with the source.
                 self.state
                     .finish_transfer(self.config.chain(), &mut self.meta, out);
-                self.up = None;
-                self.send(peer, Body::Unlink { link }, out);
+                self.unlink_up(out);
                 out.events.push(Event::Scan { done: true });
             }
         }

@@ -95,15 +95,20 @@ impl EngineState {
         self.progress.scan = Some(cursor);
     }
 
-    /// Records that the engine has written the last chunk. Log and state now belong to the history
-    /// of the latest recovery of `chain` (M3).
+    /// Records that the engine has written the last chunk.
+    pub(in crate::replica) fn end_transfer(&mut self) {
+        self.progress.scan = None;
+    }
+
+    /// Ends a transfer from a peer. Log and state now belong to the history of the latest recovery
+    /// of `chain` (M3).
     pub(in crate::replica) fn finish_transfer(
         &mut self,
         chain: Option<&ChainConfig>,
         meta: &mut MetaWrites,
         out: &mut Outputs,
     ) {
-        self.progress.scan = None;
+        self.end_transfer();
         let Some(chain) = chain else { return };
         meta.change(out, |meta| {
             meta.set_descent(Descent::Recovery(chain.recovered));

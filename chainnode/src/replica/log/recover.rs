@@ -34,6 +34,7 @@ use crate::replica::mutant::ActiveMutant;
 use crate::replica::session::sessions::Sessions;
 use crate::replica::split::ancestry::Ancestry;
 use crate::replica::split::splits::Splits;
+use crate::replica::staging::Staging;
 use crate::replica::timers::Timers;
 use crate::replica::transaction::Transactions;
 use crate::replica::write::shortage::Shortages;
@@ -151,6 +152,7 @@ impl Replica {
             up: None,
             learner: Learner::default(),
             catch_up: CatchUp::default(),
+            staging: Staging::new(startup.staged),
             down: DownLinks::default(),
             rounds: Rounds::new(promises, mutant),
             lease_waits: LeaseWaits::default(),

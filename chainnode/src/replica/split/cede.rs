@@ -70,7 +70,8 @@ impl Replica {
     /// keys, because it will reach the split record, which saves the child a state transfer.
     pub(super) fn must_cede(&self, meta: &Meta, start: &Bytes, is_forced: bool) -> bool {
         let is_member = meta.chain.member(self.id.node, self.id.disk).is_some();
-        let will_fork = is_member || self.learner.is_wanted();
+        // F5: a staged copy shows that the log does not lead to the split record.
+        let will_fork = (is_member || self.learner.is_wanted()) && !self.staging.has_complete();
         // Intact metadata with the wider range proves that there was no fork.
         let may_have_forked = is_forced && meta.synced_for.is_none();
         may_have_forked || self.is_orphan() || !(will_fork || meta.chain.range.contains(start))

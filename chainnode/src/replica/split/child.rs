@@ -212,6 +212,7 @@ impl Replica {
         // L6: if the split record is older than this process, the child may have had a log before.
         let is_repeated = fork.origin.incarnation != self.id.incarnation;
         self.sync.set_may_lack_suffix(is_repeated);
+        self.end_staged_link(out);
         self.up = None;
         // The log must be at the split record when a recovery checks it, and the metadata must be
         // durable first.

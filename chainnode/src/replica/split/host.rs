@@ -206,7 +206,14 @@ pub(crate) trait Host {
                 self.step_replica(fork.child.shard, Input::Inherit(fork));
             }
             Handover::Claim(start) => {
-                let shards = covering(self, &start);
+                let mut shards = covering(self, &start);
+                // An empty replica that evicts this orphan would claim its keys in return, without
+                // end.
+                if self.query_one(shard, Replica::is_orphan) == Some(true) {
+                    shards.retain(|other| {
+                        self.query_one(*other, Replica::is_empty_placeholder) == Some(false)
+                    });
+                }
                 ask_to_cede(self, &shards, &start, false);
                 self.hand_over(shard, Handover::Probe(start));
             }

@@ -331,9 +331,10 @@ impl Replica {
         if !self.has_mutant(Mutant::SalvageKeepsHistory) {
             meta.set_descent(Descent::Diverged);
         }
-        // F1: the rest of this log commits on this disk alone.
+        // F1: the rest of this log commits on this disk alone. A mark from a peer is a position in
+        // that peer's log.
         if self.floor().min_copies > 1 {
-            meta.withheld_after.get_or_insert(self.commit());
+            meta.withheld_after = Some(self.disclosed());
         }
         self.state.invalidate_if_superseded(&mut meta);
         self.meta.change(out, |held| *held = meta);
@@ -398,7 +399,9 @@ impl Replica {
             && let Some(chain) = self.newest_config()
         {
             // P8: the parent may have the last copy of the rows.
-            let is_recovery = self.awaits_fork() && self.id.chosen_in(chain).is_some();
+            let is_recovery = self.awaits_fork()
+                && self.id.chosen_in(chain).is_some()
+                && self.staged_copy().is_none();
             out.handovers.push(if is_recovery {
                 Handover::Salvage(Box::new(chain.clone()))
             } else {

@@ -13,8 +13,8 @@ use catena_proto::level::Level;
 use super::child::Fork;
 use super::parent::is_wider;
 use super::past_forks;
-use crate::replica::Recovered;
 use crate::replica::merge::host::MergesAtStart;
+use crate::replica::{Recovered, StagedCopy};
 
 /// The facts about its node that a replica needs at its start.
 #[derive(Clone, Debug)]
@@ -28,6 +28,8 @@ pub(crate) struct Startup {
     pub(in crate::replica) merges: MergesAtStart,
     /// The stamp for the records that the start itself logs, as in `Replica::step_stamped`.
     pub(crate) wall_ms: Option<u64>,
+    /// The complete staged copy on the disk (F5).
+    pub(crate) staged: Option<StagedCopy>,
 }
 
 impl Default for Startup {
@@ -38,6 +40,7 @@ impl Default for Startup {
             orphaned_in: None,
             merges: MergesAtStart::default(),
             wall_ms: None,
+            staged: None,
         }
     }
 }

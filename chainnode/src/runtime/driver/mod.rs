@@ -39,7 +39,8 @@ use self::transactions::Exchange;
 use crate::control::restore_fence::RestoreFence;
 use crate::repair::TransferSlots;
 use crate::replica::{
-    Apply, Event, Handover, Host, Input, Outputs, Recovered, Replica, Reply, Startup, Timer,
+    Apply, Event, Handover, Host, Input, Outputs, Recovered, Replica, Reply, StagedCopy, Startup,
+    Timer,
 };
 use crate::runtime::base::clock::{self, ReusableTimer};
 use crate::runtime::base::identity::NodeIdentity;
@@ -89,6 +90,8 @@ pub(crate) struct Driver {
     timers: BTreeSet<(Mono, ShardId, Timer)>,
     armed: BTreeMap<(ShardId, Timer), Mono>,
     shards: HashMap<ShardId, Arc<Shard>, FixedState>,
+    /// The staged copies that the disk holds, until their replicas have started.
+    staged: BTreeMap<ShardId, StagedCopy>,
     batcher: WriteBatcher,
     succession: Succession,
     /// Limits how many replicas receive a state transfer at once.
@@ -134,6 +137,7 @@ impl Driver {
             timers: BTreeSet::new(),
             armed: BTreeMap::new(),
             shards: HashMap::default(),
+            staged: BTreeMap::new(),
             batcher: WriteBatcher::default(),
             succession: Succession::default(),
             transfer_slots: TransferSlots::default(),
@@ -145,7 +149,12 @@ impl Driver {
     }
 
     /// Starts the recovered replicas, then runs until [`Work::Stop`].
-    pub(crate) async fn run(mut self, recovered: BTreeMap<ShardId, Recovered>) {
+    pub(crate) async fn run(
+        mut self,
+        recovered: BTreeMap<ShardId, Recovered>,
+        staged: BTreeMap<ShardId, StagedCopy>,
+    ) {
+        self.staged = staged;
         self.start_recovered(recovered);
         let config = self.ctx.topology.config();
         self.on_config(&config);
@@ -271,6 +280,7 @@ impl Driver {
     /// Starts a replica, and returns its first requests to other replicas.
     fn start(&mut self, shard: ShardId, mut found: (Recovered, Startup)) -> Vec<Handover> {
         found.1.wall_ms = self.ctx.stamps_records.then(clock::wall_ms);
+        found.1.staged = self.staged.remove(&shard);
         let id = self.ctx.identity.replica_identity(shard);
         let settings = self.ctx.settings.for_replica();
         let replica = Replica::start(id, settings, found, None, clock::now(), &mut self.round.out);

@@ -31,6 +31,7 @@ use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyThread, PendingInpu
 use crate::runtime::storage::disk_space::{MonitorContext, SpaceMonitor};
 use crate::runtime::storage::epoch_file::{self, EpochFiles};
 use crate::runtime::storage::log_thread::{self, LogThread};
+use crate::runtime::storage::staged_files::StagedFiles;
 use crate::runtime::storage::{hot_keys, load_monitor, spare_segment};
 
 /// Recovers every shard from the log and the engine, then starts the storage threads and the
@@ -94,6 +95,9 @@ pub(super) fn start_data_path(
         replicas.insert(shard, replica);
     }
     let shards = replicas.len();
+    let staged_files = StagedFiles::new(data_dir.state_dir());
+    let staged = staged_files.load(|shard| replicas.contains_key(&shard));
+    let staged = staged.map_err(|why| data_dir.failed(why))?;
 
     let apply_queue = Arc::new(ApplyQueue::new(Arc::clone(&parts.storage.backlog)));
     let driver = new_driver(parts, Arc::clone(&apply_queue));
@@ -121,6 +125,7 @@ pub(super) fn start_data_path(
         prev_values: Arc::clone(&parts.prev_values),
         metrics: Arc::clone(&parts.metrics),
         queue: apply_queue,
+        staged_files,
         progress,
         flushed,
         unflushed_bytes: 0,
@@ -133,7 +138,7 @@ pub(super) fn start_data_path(
         spawn("catena-log", move || log_thread.run())?,
         spawn("catena-apply", move || apply_thread.run())?,
     ];
-    essential::spawn("driver", driver.run(replicas));
+    essential::spawn("driver", driver.run(replicas, staged));
     threads.push(spawn("catena-space", move || monitor.run())?);
     tracing::info!(shards, "recovered");
     Ok(threads)

@@ -286,7 +286,7 @@ impl DataDir {
         std::fs::remove_file(self.dir.join(STATE_CORRUPT_MARK)).map_err(|why| self.failed(why))
     }
 
-    fn failed(&self, why: std::io::Error) -> DataDirError {
+    pub(crate) fn failed(&self, why: std::io::Error) -> DataDirError {
         DataDirError::Failed {
             dir: self.dir.clone(),
             why,

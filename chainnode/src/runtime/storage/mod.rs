@@ -18,6 +18,7 @@ pub(crate) mod prev_values;
 pub(crate) mod read_pool;
 pub(crate) mod reserve;
 pub(crate) mod spare_segment;
+pub(crate) mod staged_files;
 pub(crate) mod throttle;
 
 use std::sync::Arc;

@@ -75,6 +75,11 @@ impl World {
             self.synced_members.extend(&new.members);
             return;
         }
+        if self.has_destroyed_disk && self.merges.iter().any(|merge| merge.configs.contains(new)) {
+            // J7: the left chain only follows the removals from the right one, which were checked
+            // before the disk was lost.
+            return;
+        }
         if old.phase == ChainPhase::Creating {
             // C4: the chain has not served yet, so there is nothing to lose.
             return;

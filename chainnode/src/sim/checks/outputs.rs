@@ -46,7 +46,7 @@ impl World {
                 Apply::Split { record, .. } | Apply::Merge { record, .. } => {
                     self.on_committed(id, epoch, std::slice::from_ref(record));
                 }
-                Apply::Wipe | Apply::Page { .. } | Apply::Hurry => {}
+                Apply::Wipe | Apply::Page { .. } | Apply::Hurry | Apply::Staging(_) => {}
             }
         }
         // A transaction's message follows a commit at once, so the oracle must not learn of it later.

@@ -37,6 +37,7 @@ impl Host for NodeHost<'_> {
         self.0.within(shard, |world| {
             let (mutant, now) = (world.mutant, world.clock(n));
             let node = world.node(n);
+            found.1.staged = node.disk.staged.load();
             let id = Identity {
                 node: NodeId::new(n),
                 disk: node.disk_id,

@@ -49,41 +49,116 @@ impl World {
     }
 
     /// Checks that node `n`, on which the masters are about to recover the selected shard, has every
-    /// write that a client has seen. The oracle then continues from its rows.
+    /// write that a client has seen. The oracle then continues from its rows. `adopted` is the config
+    /// that the shard gets first, if the recovery undoes a merge.
     #[doc(hidden)]
-    pub fn check_recovery(&mut self, n: u64) {
-        let (shard, range) = (self.shard(), self.range());
-        let is_usable = (self.replica_in(shard, n)).is_some_and(Replica::has_consistent_state);
-        let disk = self.disk_in(shard, n).filter(|_| is_usable);
-        let lacks = |seq: &&Seq| match disk.map(|disk| disk.durable_at(**seq)) {
+    pub fn check_recovery(&mut self, n: u64, adopted: Option<&ChainConfig>) {
+        let shard = self.shard();
+        let range = adopted.map_or_else(|| self.range(), |chain| chain.range.clone());
+        if let Some(seq) = self
+            .missing_row(n, &range)
+            .or_else(|| self.missing_record(n))
+        {
+            let what = format!("shard {shard} is recovered on node {n}, which lacks seq {seq}");
+            (self.oracle).report_violation("a lost disk loses no acknowledged write", what);
+        }
+        match adopted {
+            Some(chain) => self.restart_oracle(n, &range, chain.epoch.next()),
+            None => drop(self.continue_from(n)),
+        }
+    }
+
+    /// Returns the version of a row in `range` that a client has seen, and that node `n` lacks.
+    fn missing_row(&mut self, n: u64, range: &KeyRange) -> Option<Seq> {
+        let (rows, mut missing) = (self.rows_held(n, range), None);
+        // A client may have seen the row while it belonged to another shard.
+        self.each(|world| {
+            let is_missing = |(key, seen): &(&Bytes, &Seq)| match rows.get(*key) {
+                Some((_, version)) => version < *seen || world.has_other_record(n, key, **seen),
+                None => {
+                    range.contains(key) && world.oracle.value(key, Seq::new(u64::MAX)).is_some()
+                }
+            };
+            let found = world.oracle.acknowledged.iter().find(is_missing);
+            missing = missing.or(found.map(|(_, seen)| *seen));
+        });
+        missing
+    }
+
+    /// Returns true if node `n` has the rows of `key` in the selected shard, but another record at
+    /// `seq` than the committed one. A deposed head has higher versions, and still lacks that write.
+    fn has_other_record(&self, n: u64, key: &[u8], seq: Seq) -> bool {
+        let has_key = |rows: Option<KeyRange>| rows.is_some_and(|rows| rows.contains(key));
+        let is_staged = self
+            .replicas(n)
+            .values()
+            .any(|replica| has_key(replica.staged_copy().map(|copy| copy.chain.range.clone())));
+        let is_holder = self
+            .replica_in(self.shard(), n)
+            .is_some_and(|replica| has_key(replica.data_range()) && replica.has_consistent_state());
+        let found = self
+            .disk_in(self.shard(), n)
+            .and_then(|disk| disk.record(seq));
+        let both = found.zip(self.oracle.committed.get(&seq));
+        is_holder && !is_staged && both.is_some_and(|(found, known)| found != known.record)
+    }
+
+    /// Returns an acknowledged record that the log of node `n` lacks. After a split or a merge, or
+    /// with a staged copy, one log does not show what the node has.
+    fn missing_record(&self, n: u64) -> Option<Seq> {
+        let replica = self.replica_in(self.shard(), n);
+        if self.has_splits()
+            || self.has_merges()
+            || replica.and_then(Replica::staged_copy).is_some()
+        {
+            return None;
+        }
+        let is_usable = replica.is_some_and(Replica::has_consistent_state);
+        let disk = self.disk_in(self.shard(), n).filter(|_| is_usable);
+        let lacks = |seq: &Seq| match disk.map(|disk| disk.durable_at(*seq)) {
             Some(Durable::Trimmed) => false,
             Some(Durable::Record(found)) => {
                 (self.oracle.committed.get(seq)).is_some_and(|known| known.record != found)
             }
-            Some(Durable::Nothing) | None => **seq > Seq::ZERO,
+            Some(Durable::Nothing) | None => *seq > Seq::ZERO,
         };
-        let read = self.oracle.acknowledged.iter();
-        let read = read.filter_map(|(key, seq)| range.contains(key).then_some(seq));
-        if let Some(seq) = self.oracle.acknowledged_at.keys().chain(read).find(lacks) {
-            let what = format!("shard {shard} is recovered on node {n}, which lacks seq {seq}");
-            (self.oracle).report_violation("a lost disk loses no acknowledged write", what);
-        }
-        self.continue_from(n);
+        let read = self.oracle.acknowledged.values();
+        self.oracle
+            .acknowledged_at
+            .keys()
+            .chain(read)
+            .copied()
+            .find(lacks)
     }
 
     /// Restarts the oracle of the selected shard from the rows of node `n`, in the next epoch.
     fn continue_from(&mut self, n: u64) -> Option<()> {
         let (next, range) = (self.chain.as_ref()?.epoch.next(), self.range());
         let epoch = (self.pending_merge()).map_or(next, |(_, plan)| plan.epoch_after());
-        let rows = self.rows_held(n, &range);
-        self.oracle.restart(epoch, &range, rows);
-        self.copies.restart(self.shard(), &range);
-        self.ledger.is_void = true;
+        self.restart_oracle(n, &range, epoch);
         Some(())
     }
 
-    /// Returns the rows of `range` that node `n` has in its engine and its durable logs.
+    fn restart_oracle(&mut self, n: u64, range: &KeyRange, epoch: Epoch) {
+        let rows = self.rows_held(n, range);
+        self.oracle.restart(epoch, range, rows);
+        self.copies.restart(self.shard(), range);
+        self.ledger.is_void = true;
+    }
+
+    /// Returns the rows of `range` that node `n` has in a staged copy, or else in its engine and its
+    /// durable logs.
     fn rows_held(&mut self, n: u64, range: &KeyRange) -> BTreeMap<Bytes, (Bytes, Seq)> {
+        if self
+            .replica_in(self.shard(), n)
+            .and_then(Replica::staged_copy)
+            .is_some()
+        {
+            let rows = self.node(n).disk.staged.rows().cloned();
+            return rows
+                .map(|row| (row.key, (row.value, row.version)))
+                .collect();
+        }
         let mut replicas = self.replicas(n);
         replicas.retain(|_, replica| !replica.is_retired());
         let has_rows = replicas.values().any(|replica| {

@@ -9,7 +9,7 @@ use catena_proto::time::Mono;
 
 use super::replica::Disk;
 use crate::replica::{Apply, Replica, is_own_key};
-use crate::sim::cluster::world::World;
+use crate::sim::cluster::world::{Space, World};
 
 const RULE: &str = "P5: one replica of a node writes a key";
 
@@ -96,6 +96,10 @@ impl World {
                 self.within(merge.seal.shard, |world| world.node(n).disk.give_away());
             }
             Apply::Hurry => {}
+            Apply::Staging(op) => {
+                let node = self.node(n);
+                node.disk.run_staging(*op, node.space == Space::Free);
+            }
             Apply::Wipe => {
                 let range = self.range_to_wipe(n);
                 self.node(n).disk.wipe(&range);
@@ -145,7 +149,11 @@ impl World {
                 own.map(|(key, _)| key).max()
             }
             Apply::Page { rows, .. } => rows.last().map(|row| &row.key[..]),
-            Apply::Wipe | Apply::Split { .. } | Apply::Merge { .. } | Apply::Hurry => None,
+            Apply::Wipe
+            | Apply::Split { .. }
+            | Apply::Merge { .. }
+            | Apply::Hurry
+            | Apply::Staging(_) => None,
         };
         let replaces = matches!(batch, Apply::Wipe | Apply::Page { .. });
         // An empty child gets its log only by a fork or after a wipe, which both reset its range.

@@ -5,4 +5,5 @@ pub(super) mod expected_log;
 pub(super) mod log_device;
 pub(super) mod replica;
 pub(super) mod restore;
+mod staged;
 pub(super) mod state;

@@ -13,8 +13,9 @@ use catena_proto::message::{SessionState, StateRow};
 use catena_proto::record::{Group, Record};
 
 use super::expected_log::ExpectedLog;
+use super::staged::StagedFiles;
 use super::state::State;
-use crate::replica::{Input, Persist, Recovered, StateProgress};
+use crate::replica::{Input, Persist, Recovered, StagingOp, StateProgress};
 use crate::sim::checks::oracle::Durable;
 
 /// One replica's data on a simulated disk.
@@ -35,8 +36,9 @@ pub struct Disk {
     wiped: bool,
     /// True if the engine has applied batches since it last notified the replica.
     has_applied: bool,
-    /// The numbers of the chunks among those batches.
-    chunks: Vec<u64>,
+    /// The completions of the chunks and the staging operations among those batches.
+    completions: Vec<Input>,
+    pub(in crate::sim) staged: StagedFiles,
     /// True if all applied records are flushed and the replica has been notified.
     is_idle: bool,
     /// True if the disk was restored from a backup and has not been in sync since.
@@ -157,8 +159,23 @@ impl Disk {
         let open = transactions.into_iter().map(|open| (open.seq, open.bytes));
         self.state.transactions.extend(open);
         self.state.progress = progress;
-        self.chunks.push(chunk_no);
+        self.completions
+            .push(Input::PageApplied { page_no: chunk_no });
         (self.has_applied, self.is_idle) = (true, false);
+    }
+
+    /// Runs an operation on the staged copy.
+    pub(in crate::sim) fn run_staging(&mut self, op: StagingOp, has_room: bool) {
+        let result = self.staged.run(op, has_room);
+        self.completions.push(Input::Staging(Box::new(result)));
+        self.is_idle = false;
+    }
+
+    /// Returns true if the disk has a partial or a complete staged copy (F5).
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn has_staged_copy(&self) -> bool {
+        !self.staged.is_empty()
     }
 
     /// Returns true if the engine has any state of the replica.
@@ -171,10 +188,7 @@ impl Disk {
         if self.is_idle {
             return Vec::new();
         }
-        let chunks = self.chunks.drain(..);
-        let mut inputs: Vec<_> = chunks
-            .map(|page_no| Input::PageApplied { page_no })
-            .collect();
+        let mut inputs = std::mem::take(&mut self.completions);
         if flush {
             self.flushed = self.state.clone();
             self.is_idle = true;
@@ -226,7 +240,7 @@ impl Disk {
 
     /// Loses the engine's state, but not the log.
     pub(in crate::sim) fn lose_state(&mut self) {
-        self.flushed = State::default();
+        (self.flushed, self.staged) = Default::default();
         self.crash();
     }
 

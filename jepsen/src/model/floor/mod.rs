@@ -12,8 +12,8 @@
 //! - Each shard has one key, and both have the same floor. There is one learner at a time, and a
 //!   chain grows only to the highest floor of the scenario.
 //! - A replica that knows that it has been removed gets no config until it is a learner again.
-//! - Logs are never trimmed, and a state transfer is one step. The nodes wipe their rows when it
-//!   begins, which [`Mutation::TransferWipesFirst`] shows to cost a copy.
+//! - Logs are never trimmed, and a state transfer is one step. The nodes achieve that by staging
+//!   it (F5).
 //! - Only a single chain is recovered, once it has no synced member and all other nodes report.
 
 /// Ends a step that is not enabled.
@@ -76,7 +76,7 @@ mutations! {
     LoweringEndsShortSplit = "lowering-ends-short-split" in "floor-split-change";
     /// M3: a recovery chooses the longest log, whatever the epoch of its last record.
     RecoveryOnLongestLog = "recovery-on-longest-log" in "floor-recovery";
-    /// M4: a state transfer wipes the old rows before the new ones arrive, as the nodes do.
+    /// F5: a state transfer wipes the old rows before the new ones arrive.
     TransferWipesFirst = "transfer-wipes-first" in "floor-merge";
 }
 

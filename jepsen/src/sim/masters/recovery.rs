@@ -2,7 +2,7 @@
 
 use catena_chainnode::sim::World;
 use catena_master::control::{DiscrepancyAges, Target, explain, recovery_changes};
-use catena_master::state::Change;
+use catena_master::state::{ChainStep, Change};
 use catena_proto::ids::{NodeId, ShardId};
 
 use super::Masters;
@@ -11,15 +11,25 @@ impl Masters {
     /// Executes `op recover suggested`. It does nothing while `why` suggests no recovery, or while a
     /// node does not report, because that node may have more data.
     pub(super) fn recover_as_suggested(&mut self, world: &mut World, shard: ShardId) {
-        if let Some((node, changes)) = self.suggested_recovery(world, shard) {
-            world.within(shard, |world| world.check_recovery(node.get()));
-            for change in changes {
-                self.submit(world, change);
+        let mut adopted = Vec::new();
+        for change in self.suggested_recovery(world, shard).unwrap_or_default() {
+            match &change {
+                Change::AdoptSplits { chains, .. } => adopted.clone_from(chains),
+                Change::ReconfigureChain {
+                    shard,
+                    step: ChainStep::Recover { node },
+                    ..
+                } => {
+                    let adopted = adopted.iter().find(|chain| chain.shard == *shard);
+                    world.within(*shard, |world| world.check_recovery(node.get(), adopted));
+                }
+                _ => {}
             }
+            self.submit(world, change);
         }
     }
 
-    fn suggested_recovery(&self, world: &World, shard: ShardId) -> Option<(NodeId, Vec<Change>)> {
+    fn suggested_recovery(&self, world: &World, shard: ShardId) -> Option<Vec<Change>> {
         let master = &self.masters[self.leader?];
         let (state, observed) = (&master.state, master.term.as_ref()?.leader.observed());
         let reports = |n: &u64| {
@@ -47,6 +57,6 @@ impl Masters {
             .find_map(|line| line.split_once(&command))?;
         let node = NodeId::new(rest.split_once('`')?.0.parse().ok()?);
         let chain = state.config()?.chains.get(&shard)?;
-        Some((node, recovery_changes(state, observed, chain, node, now)))
+        Some(recovery_changes(state, observed, chain, node, now))
     }
 }

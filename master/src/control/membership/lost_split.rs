@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, KeyRange};
-use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
 use catena_proto::level::Level;
 use catena_proto::range::printable;
 use catena_proto::time::Mono;
@@ -22,7 +22,7 @@ use crate::state::{ChainStep, Change, MasterState};
 pub(crate) struct LostShard {
     pub(crate) shard: ShardId,
     pub(crate) start: Bytes,
-    /// The node with the longest log of it; `None` if no running node has its rows.
+    /// The node with the newest log of it; `None` if no running node has its rows.
     pub(crate) node: Option<NodeId>,
 }
 
@@ -93,7 +93,7 @@ impl Recovery<'_> {
 
     /// Returns the shards that a recovery on `node` must adopt, in the order of their keys.
     pub(crate) fn lost_shards(&self, node: NodeId) -> Vec<LostShard> {
-        let mut orphans: Vec<(&KeyRange, Seq, NodeId, ShardId)> = Vec::new();
+        let mut orphans: Vec<(&KeyRange, (Epoch, Seq), NodeId, ShardId)> = Vec::new();
         // The right shard of a merge may be older than the left one.
         let has_merges =
             (self.desired.config()).is_some_and(|config| config.level >= Level::RELEASE_0_5);
@@ -105,18 +105,18 @@ impl Recovery<'_> {
             orphans.extend(unknown.filter_map(|replica| {
                 Some((
                     replica.data_range.as_ref()?,
-                    replica.last,
+                    self.recency(replica),
                     node,
                     replica.shard,
                 ))
             }));
         }
-        orphans.sort_by_key(|(rows, last, node, _)| (&rows.start, Reverse(*last), *node));
+        orphans.sort_by_key(|(rows, recency, node, _)| (&rows.start, Reverse(*recency), *node));
         let mut unused = self.desired.next_shard_id();
         let (mut lost, mut next) = (Vec::new(), self.lost_split_key(node));
         // Even if the chain's first keys are lost, a shard that it took over may have rows left.
         if self.check(node) == Ok(RemainingData::Empty) {
-            let merged = orphans.iter().find(|(rows, last, ..)| {
+            let merged = orphans.iter().find(|(rows, (_, last), ..)| {
                 rows.start > self.chain.range.start
                     && *last > Seq::ZERO
                     && self.is_merged_at(&rows.start)

@@ -14,7 +14,7 @@ use catena_proto::time::Mono;
 use super::deletion::lacks_replica;
 use crate::control::observe::{Observed, ObservedNode};
 use crate::control::split;
-use crate::state::MasterState;
+use crate::state::{MasterState, Mutant};
 
 /// The data with which a recovered shard continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +32,15 @@ pub(crate) enum RemainingData {
     Empty,
     /// The node is a member that does not report, so the contents of its replica are unknown.
     Unknown,
+}
+
+impl RemainingData {
+    const fn in_holder(replica: &ReplicaReport) -> Self {
+        Self::Unsplit {
+            holder: replica.shard,
+            last: replica.last,
+        }
+    }
 }
 
 /// The reason why a chain is not recovered on a node.
@@ -81,8 +90,8 @@ impl Recovery<'_> {
         if let Some(last) = self.data(node) {
             return Ok(RemainingData::Data(last));
         }
-        if let Some((holder, last)) = self.unsplit_data(node) {
-            return Ok(RemainingData::Unsplit { holder, last });
+        if let Some(holder) = self.unsplit_data(node) {
+            return Ok(RemainingData::in_holder(holder));
         }
         let Some(seen) = self.reporting(node) else {
             return if self.is_member(node) {
@@ -169,17 +178,15 @@ impl Recovery<'_> {
         }
         let nodes = self.observed.nodes();
         let holders = nodes.filter_map(|(node, _)| Some((node, self.unsplit_data(node)?)));
-        let (node, (holder, last)) =
-            holders.max_by_key(|(node, (_, last))| (*last, Reverse(*node)))?;
-        Some((node, RemainingData::Unsplit { holder, last }))
+        let (node, holder) =
+            holders.max_by_key(|(node, holder)| (self.recency(holder), Reverse(*node)))?;
+        Some((node, RemainingData::in_holder(holder)))
     }
 
-    /// Returns the shard and the log end of a replica that will hand over this shard's rows.
-    fn unsplit_data(&self, node: NodeId) -> Option<(ShardId, Seq)> {
+    /// Returns a replica that will hand over this shard's rows.
+    fn unsplit_data(&self, node: NodeId) -> Option<&ReplicaReport> {
         let mut holders = self.holders(node);
-        let holder =
-            holders.find(|replica| !is_member_replica(replica) || replica.serving_reads)?;
-        Some((holder.shard, holder.last))
+        holders.find(|replica| !is_member_replica(replica) || replica.serving_reads)
     }
 
     /// Iterates over a node's replicas of other shards that still have this shard's rows.
@@ -206,18 +213,27 @@ impl Recovery<'_> {
         (end(node) < end(best)).then_some((best, last))
     }
 
-    /// Returns the epoch of the last record in a node's log, or zero unless all nodes report that.
-    /// As in Raft, it counts before the length: a deposed head may have a longer log than the members
-    /// that went on without it, and none of their writes.
+    /// Returns the key by which logs are compared: the epoch of the last record, or zero unless all
+    /// nodes report that, and its position. As in Raft, the epoch counts first: a deposed head may have
+    /// a longer log than the members that went on without it, and none of their writes.
+    pub(super) fn recency(&self, replica: &ReplicaReport) -> (Epoch, Seq) {
+        let level = self.desired.config().map(|config| config.level);
+        let is_reported = level >= Some(Level::RELEASE_0_6)
+            && !self.desired.has_mutant(Mutant::RecoveryOnLongestLog);
+        let epoch = if is_reported {
+            replica.last_epoch
+        } else {
+            Epoch::ZERO
+        };
+        (epoch, replica.last)
+    }
+
+    /// Returns the epoch in the [recency](Self::recency) of a node's replica.
     fn last_epoch(&self, node: NodeId) -> Epoch {
-        let is_reported =
-            self.desired.config().map(|config| config.level) >= Some(Level::RELEASE_0_6);
         let replica = self
             .reporting(node)
             .and_then(|seen| seen.replica(self.chain.shard));
-        replica
-            .filter(|_| is_reported)
-            .map_or(Epoch::ZERO, |replica| replica.last_epoch)
+        replica.map_or(Epoch::ZERO, |replica| self.recency(replica).0)
     }
 
     /// Returns the node with the best surviving replica, and the end of its log. Members are

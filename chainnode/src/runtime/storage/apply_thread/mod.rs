@@ -29,6 +29,7 @@ use super::backlog::{ApplyBacklog, BacklogShare};
 use super::corruption::CorruptRows;
 use super::disk_space::SpaceState;
 use super::prev_values::PrevValues;
+use super::staged_files::StagedFiles;
 use crate::engine::{
     Batch, EngineError, Progress, RowChange, SessionRowChange, StoredRow, TransferProgress,
     index_gc,
@@ -126,6 +127,7 @@ pub(crate) struct ApplyThread {
     pub(crate) prev_values: Arc<PrevValues>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) queue: Arc<ApplyQueue>,
+    pub(crate) staged_files: StagedFiles,
     /// The engine's applied progress, by shard. `flushed` holds each shard's durable position.
     pub(crate) progress: BTreeMap<ShardId, Progress>,
     pub(crate) flushed: BTreeMap<ShardId, Seq>,

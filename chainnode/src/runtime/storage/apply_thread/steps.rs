@@ -62,6 +62,12 @@ impl ApplyThread {
                     }
                 }
                 Apply::Hurry => {}
+                Apply::Staging(op) => {
+                    let room_bytes = self.space.plan().transfer_bytes;
+                    let result = self.staged_files.run(shard, (**op).clone(), room_bytes);
+                    let input = Input::Staging(Box::new(result));
+                    self.pending_inputs.inputs.push((shard, input));
+                }
                 Apply::Wipe => {
                     let range = range.as_deref().cloned().unwrap_or_else(KeyRange::all);
                     let range = self.range_to_wipe(range);

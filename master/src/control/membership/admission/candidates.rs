@@ -229,8 +229,9 @@ pub(crate) fn choose(
     choose_among(round, chain, record, budget, nodes)
 }
 
-/// Returns the node that has the only second copy of a chain's acknowledged writes, if a full copy
-/// would discard it. That is the member that left last, while a single member remains.
+/// Returns the node that has the only second copy of a chain's acknowledged writes, if it needs a full
+/// copy. That is the member that left last, while a single member remains. It must stage the copy
+/// (F5), which takes more time and space than filling another node.
 fn reserve(round: &Round<'_>, chain: &ChainConfig) -> Option<NodeId> {
     if chain.members.len() > 1 || !round.config.floors.is_below(chain) {
         return None;
