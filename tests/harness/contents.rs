@@ -25,9 +25,14 @@ fn connect(cluster: &Cluster) -> (Runtime, Client) {
         read_from: ReadFrom::Any,
         ..Options::default()
     };
-    let client = Client::connect(cluster.ready().endpoints.clone(), options);
-    let client = runtime.block_on(client).expect("a cluster");
-    (runtime, client)
+    // Restarted nodes accept connections before they have replayed their logs.
+    let mut client = None;
+    catena_testkit::wait_until("a node responds", || {
+        let connected = Client::connect(cluster.ready().endpoints.clone(), options.clone());
+        client = runtime.block_on(connected).ok();
+        client.is_some()
+    });
+    (runtime, client.expect("a cluster"))
 }
 
 impl Contents {

@@ -67,13 +67,27 @@ fn leases_writes_and_cached_reads_continue_while_engine_reads_are_blocked() {
     post_to_all(&cluster, "/debug/testing/hold-reads");
     let pending = |id| gauge(&cluster, id, "catena_engine_reads_pending");
     // Keys that were never written or read are in no cache.
-    let on = client.clone();
-    let writes = runtime.spawn(async move {
-        let (counted, put) =
-            tokio::join!(biased; on.increment("counter", 1), on.put("counter", "10"));
-        (counted.expect("an increment"), put.expect("a put"))
-    });
-    wait_until("the increment waits for the disk", || pending(head) > 0);
+    let begin_writes = |key: &'static str| {
+        let on = client.clone();
+        let writes = runtime.spawn(async move {
+            let (counted, put) = tokio::join!(biased; on.increment(key, 1), on.put(key, "10"));
+            (counted.expect("an increment"), put.expect("a put"))
+        });
+        wait_until("the increment waits for the disk", || pending(head) > 0);
+        writes
+    };
+    // This hold is short, because the client resends waiting writes after 2 s, in any order.
+    let writes = begin_writes("ordered");
+    post_to_all(&cluster, "/debug/testing/release-reads");
+    let (counted, put) = runtime.block_on(writes).expect("the task completes");
+    assert_eq!(
+        counted.value, 1,
+        "the later put must not overtake the increment"
+    );
+    assert!(counted.version < put.version);
+
+    post_to_all(&cluster, "/debug/testing/hold-reads");
+    let writes = begin_writes("counter");
     let on = client.clone();
     let gets = runtime.spawn(async move {
         let stale = Consistency::Seen;
@@ -97,12 +111,7 @@ fn leases_writes_and_cached_reads_continue_while_engine_reads_are_blocked() {
     assert!(!writes.is_finished() && !gets.is_finished() && !scan.is_finished());
 
     post_to_all(&cluster, "/debug/testing/release-reads");
-    let (counted, put) = runtime.block_on(writes).expect("the task completes");
-    assert_eq!(
-        counted.value, 1,
-        "the later put must not overtake the increment"
-    );
-    assert!(counted.version < put.version);
+    runtime.block_on(writes).expect("the task completes");
     let (gets, stale) = runtime.block_on(gets).expect("the task completes");
     assert!(gets.iter().all(|got| matches!(got, Ok(None))));
     assert!(stale.expect("a stale read").is_none());

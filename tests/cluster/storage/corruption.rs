@@ -22,8 +22,9 @@ const CORRUPT_MESSAGE: &str =
 /// Starts a cluster, writes data, and kills the node that has `role`.
 fn with_killed(role: &str) -> (Cluster, Contents, u64) {
     let mut cluster = Cluster::start(&[]);
-    let contents = Contents::write(&cluster, "d/", KEYS);
     let id = cluster.with_role(1, role);
+    // The kill follows at once. A log that lacks a flushed record is corrupt, and not torn.
+    let contents = Contents::write(&cluster, "d/", KEYS);
     cluster.kill(id);
     (cluster, contents, id)
 }
