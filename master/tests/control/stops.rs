@@ -323,3 +323,17 @@ fn the_config_lists_a_lost_member_until_the_chain_is_complete_again() {
     world.run(10_000);
     assert_eq!(lost(&world), []);
 }
+
+#[test]
+fn a_former_member_may_not_stop_while_its_chain_lacks_copies() {
+    let mut world = world(3, 3);
+    world.rate = 100;
+    world.remove(SHARD, id(3));
+    world.run(2_000);
+    assert_eq!(world.check_stop(node(3)), Yes);
+    world.kill(id(2));
+    assert_eq!(
+        world.check_stop(node(3)),
+        No(StopObstacle::HasNeededCopy(SHARD))
+    );
+}

@@ -148,6 +148,10 @@ fn the_disk_of_a_lone_head_takes_no_acknowledged_write_with_it() {
     cluster.kill(head);
     std::fs::remove_dir_all(&cluster.node(head).dir).expect("the directory is removed");
     cluster.restart(head);
+    wait_until("`why` asks for the member that left last", || {
+        let why = cluster.run(&["why", "chain/1"]).text();
+        why.contains(&format!("node {} was a member of shard 1", chain[1]))
+    });
     resume(&cluster, chain[1]);
     let done = recover_as_suggested(&cluster, chain[1]);
     assert!(done.text().contains("catena chain min-copies"), "{done:?}");
@@ -200,6 +204,15 @@ fn masters_restored_from_an_older_backup_adopt_the_floor_of_the_nodes() {
     wait_until("the masters have thawed", || cluster.run(&ask).status == 0);
     assert_eq!(cluster.run(&ask).json()["before"], 3);
     assert_eq!(min_copies(&cluster), 3);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_removal_needs_a_confirmation_while_another_member_may_stop() {
+    let (cluster, _) = start();
+    cluster.run(&["may-stop", "node/1", "--wait"]).ended(0);
+    let refused = cluster.run(&["chain", "remove-member", "1", "2"]).ended(2);
+    assert!(refused.stderr.contains("has a permit"), "{refused:?}");
 }
 
 #[test]

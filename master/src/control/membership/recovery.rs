@@ -213,6 +213,35 @@ impl Recovery<'_> {
         (end(node) < end(best)).then_some((best, last))
     }
 
+    /// Returns a warning for each former member that left after `node` and does not report. The
+    /// comparison of the logs cannot include those.
+    pub(crate) fn absent_warnings(&self, node: NodeId) -> Vec<String> {
+        let shard = self.chain.shard;
+        if self.is_member(node) && self.data(node).is_some() {
+            return Vec::new();
+        }
+        let ledger = self.desired.ledger();
+        let departures = ledger.departures(shard).iter().rev();
+        let later = departures
+            .map(|departure| departure.node)
+            .take_while(|other| *other != node);
+        let is_registered = |other| {
+            self.desired
+                .config()
+                .is_some_and(|config| config.nodes.contains_key(&other))
+        };
+        let absent = later.filter(|other| {
+            is_registered(*other) && !self.is_member(*other) && self.reporting(*other).is_none()
+        });
+        let warn = |other| {
+            format!(
+                "node {other} was a member of shard {shard} and does not report: start it before a \
+             recovery, because it may have acknowledged writes that node {node} lacks"
+            )
+        };
+        absent.map(warn).collect()
+    }
+
     /// Returns the key by which logs are compared: the epoch of the last record, or zero unless all
     /// nodes report that, and its position. As in Raft, the epoch counts first: a deposed head may have
     /// a longer log than the members that went on without it, and none of their writes.

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, Member};
-use catena_proto::ids::{Incarnation, MasterId, NodeId};
+use catena_proto::ids::{Incarnation, MasterId, NodeId, Seq, ShardId};
 use catena_proto::internal::stop::Process;
 use catena_proto::report::ReplicaReport;
 use catena_proto::time::Mono;
@@ -69,7 +69,7 @@ pub fn may_stop(facts: &StopFacts<'_>, process: Process) -> StopVerdict {
         Process::Master(master) => master_verdict(facts, master),
         Process::Node(node) => {
             let chains = chains(facts.state).filter(|chain| chain.position(node).is_some());
-            node_verdict(facts, node, &Vec::from_iter(chains))
+            node_verdict(facts, node, &Vec::from_iter(chains), &endangered(facts))
         }
     }
 }
@@ -82,10 +82,10 @@ pub(crate) fn node_verdicts(facts: &StopFacts<'_>) -> BTreeMap<NodeId, StopVerdi
             chains_of.entry(member.node).or_default().push(chain);
         }
     }
-    let nodes = facts.state.config().into_iter();
+    let (nodes, endangered) = (facts.state.config().into_iter(), endangered(facts));
     let verdicts = nodes.flat_map(|config| config.nodes.keys()).map(|node| {
         let chains = chains_of.get(node).map_or(&[][..], Vec::as_slice);
-        (*node, node_verdict(facts, *node, chains))
+        (*node, node_verdict(facts, *node, chains, &endangered))
     });
     verdicts.collect()
 }
@@ -111,7 +111,58 @@ fn chains(state: &MasterState) -> impl Iterator<Item = &ChainConfig> {
         .flat_map(|config| config.chains.values())
 }
 
-fn node_verdict(facts: &StopFacts<'_>, node: NodeId, chains: &[&ChainConfig]) -> StopVerdict {
+/// The chains that have fewer running copies than a stop must leave, by their first keys.
+type Endangered<'a> = BTreeMap<&'a [u8], &'a ChainConfig>;
+
+fn endangered<'a>(facts: &StopFacts<'a>) -> Endangered<'a> {
+    let Some(config) = facts.state.config() else {
+        return Endangered::new();
+    };
+    let chains = config.chains.values().filter(|chain| {
+        running_copies(facts, chain) < copies_needed(facts.state, config, chain).min(COPIES_KEPT)
+    });
+    chains
+        .map(|chain| (&chain.range.start[..], chain))
+        .collect()
+}
+
+/// Returns an endangered shard of which the running `node` has rows without being a member. They
+/// may be the second or the last copy, and a stop often precedes the replacement of the disk.
+fn needed_by(
+    facts: &StopFacts<'_>,
+    config: &ClusterConfig,
+    node: NodeId,
+    endangered: &Endangered<'_>,
+) -> Option<ShardId> {
+    let seen = facts
+        .observed
+        .node(node)
+        .filter(|seen| seen.is_reporting(facts.now))?;
+    let replicas = seen.last.as_ref()?.report.replicas.iter();
+    replicas
+        .filter(|replica| replica.last > Seq::ZERO)
+        .find_map(|replica| {
+            let listed = config.chains.get(&replica.shard).map(|chain| &chain.range);
+            let rows = replica.data_range.as_ref().or(listed)?;
+            let start = &rows.start[..];
+            let earlier = endangered.range::<&[u8], _>(..start).next_back();
+            let later = endangered
+                .range::<&[u8], _>(start..)
+                .take_while(|(key, _)| rows.contains(key));
+            let mut chains = earlier.into_iter().chain(later).map(|(_, chain)| chain);
+            let chain = chains.find(|chain| {
+                chain.position(node).is_none() && chain.range.overlap(rows).is_some()
+            })?;
+            Some(chain.shard)
+        })
+}
+
+fn node_verdict(
+    facts: &StopFacts<'_>,
+    node: NodeId,
+    chains: &[&ChainConfig],
+    endangered: &Endangered<'_>,
+) -> StopVerdict {
     let state = facts.state;
     let Some(config) = state.config() else {
         return StopVerdict::No(StopObstacle::NoCluster);
@@ -124,6 +175,8 @@ fn node_verdict(facts: &StopFacts<'_>, node: NodeId, chains: &[&ChainConfig]) ->
     }
     let obstacle = if state.frozen().is_some() {
         Some(StopObstacle::Frozen)
+    } else if let Some(shard) = needed_by(facts, config, node, endangered) {
+        Some(StopObstacle::HasNeededCopy(shard))
     } else if chains.is_empty() {
         None
     } else if state.is_paused(MEMBERSHIP) {
@@ -181,6 +234,8 @@ fn check_chain(
     for member in chain.members.iter().filter(|member| member.node != node) {
         match check_stays(facts, chain, member) {
             Ok(()) => kept.push(member.node),
+            // The others may be out of sync only because of this one.
+            Err(why @ Shortfall::NotRunning) => missing = Some((member.node, why)),
             Err(why) => missing = missing.or(Some((member.node, why))),
         }
     }

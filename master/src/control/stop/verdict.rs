@@ -47,6 +47,9 @@ pub enum StopObstacle {
         /// A node that should be a copy, and is none.
         missing: Option<(NodeId, Shortfall)>,
     },
+    /// The node is outside a chain that lacks copies, and still has rows of it.
+    #[error("shard {0} lacks copies, and may need this node's data: see `catena why chain/{0}`")]
+    HasNeededCopy(ShardId),
     /// The members that would become neighbors do not reach each other.
     #[error("shard {shard} would be blocked, because node {to} does not hear node {from}")]
     BrokenLink {

@@ -175,6 +175,7 @@ fn recovery(
              this command again";
         return explanation.to_do.push(line.to_owned());
     };
+    explanation.to_do.extend(recovery.absent_warnings(node));
     let mut loss = match remains {
         RemainingData::Data(last) => {
             format!("the shard keeps what node {node} has, up to seq {last}")

@@ -3,6 +3,7 @@
 
 use catena_proto::config::{ChainConfig, ConfigPosition, Member};
 use catena_proto::ids::{Epoch, NodeId, ShardId};
+use catena_proto::internal::stop::Process;
 use catena_proto::level::Level;
 use catena_proto::redirect::{change_refused, no_such};
 use catena_proto::time::Mono;
@@ -89,6 +90,7 @@ pub(crate) fn plan(
     }
     let risks = match wanted {
         Wanted::Reorder(_) if !state.needs_stand_in(before) => moves::risks(before, &after),
+        Wanted::RemoveNodeId(_) => permit_risks(state, &after),
         _ => Vec::new(),
     };
     Ok(Plan {
@@ -101,6 +103,16 @@ pub(crate) fn plan(
             risks,
         },
     })
+}
+
+/// Returns a risk for each remaining member whose permit to stop has counted on the removed one.
+fn permit_risks(state: &MasterState, after: &ChainConfig) -> Vec<String> {
+    let nodes = after.members.iter().map(|member| member.node);
+    let holders = nodes.filter(|node| state.stop_permits().of(Process::Node(*node)).is_some());
+    let shard = after.shard;
+    let risk =
+        |node| format!("node {node} has a permit to stop, so shard {shard} may lose that copy too");
+    holders.map(risk).collect()
 }
 
 fn removal(
@@ -218,6 +230,7 @@ fn recovery(
             "node {other} is running and has more of shard {shard}, up to seq {last}, which it will discard: see `catena why chain/{shard}`"
         ));
     }
+    effects.extend(recovery.absent_warnings(node));
     effects.extend(lost_shards.iter().map(|child| {
         let reason = if recovery.is_merged_at(&child.start) {
             "a node has missed a merge"

@@ -256,7 +256,7 @@ async fn run(
             found.complete(&what).await?;
         }
         in_doubt = Some(found.lines());
-    } else if flags.needs_confirmation() && matches!(kind, Kind::Reorder(_)) {
+    } else if flags.needs_confirmation() && matches!(kind, Kind::Reorder(_) | Kind::Remove(_)) {
         let plan = send(true).await?;
         if !plan.risks.is_empty() {
             confirm_data_loss(&what, &plan.risks)?;

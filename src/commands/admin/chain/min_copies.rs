@@ -76,7 +76,7 @@ impl Args {
             let (monitor, spinner) = (cluster::monitor(global)?, Spinner::new());
             let on_progress = |progress: &Progress| spinner.update(progress.message.clone());
             let done = monitor.wait_for_min_copies(self.shard, &response, on_progress);
-            wait_with_timeout(&what, flags.wait_timeout, "catena config", done).await?;
+            wait_with_timeout(&what, flags.wait_timeout, "catena status", done).await?;
         }
         let line = MinCopiesLine {
             shard: self.shard,
