@@ -327,7 +327,7 @@ fn the_config_lists_a_lost_member_until_the_chain_is_complete_again() {
 #[test]
 fn a_former_member_may_not_stop_while_its_chain_lacks_copies() {
     let mut world = world(3, 3);
-    world.rate = 100;
+    world.write_rate(100);
     world.remove(SHARD, id(3));
     world.run(2_000);
     assert_eq!(world.check_stop(node(3)), Yes);
