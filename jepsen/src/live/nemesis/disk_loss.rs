@@ -8,7 +8,7 @@ use std::time::Duration;
 use catena_proto::rng::Rng;
 use catena_proto::wire::change_chain_request::Change;
 use catena_proto::wire::{self, stop_request::Process};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::chain_health::ChainHealth;
 use super::executor::{
@@ -64,18 +64,28 @@ pub(super) async fn after_outage(
         let lowered = masters.set_min_copies(request, MASTERS_TIMEOUT).await;
         lowered.map_err(error_text)?;
     }
+    // A spare would copy the little data within the outage, and the lost disk would then never have
+    // the only copy.
+    if is_lost_first {
+        pause_membership(context, true).await?;
+    }
     if is_killed {
         testbed.kill_all(&away).await;
     } else {
         away.iter().for_each(|member| testbed.stop(*member));
     }
     // With more than half of the nodes away, the masters remove nobody. That is a case too.
-    sleep(OUTAGE).await;
+    let (ends, mut removed) = (Instant::now() + OUTAGE, Vec::new());
+    if is_lost_first {
+        removed = remove_members(context, &before, &away, ends).await;
+    }
+    sleep_until(ends).await;
     if is_lost_first {
         testbed.kill(victim).await;
     }
     away.iter().for_each(|member| testbed.resume(*member));
     start(testbed, &away).await?;
+    pause_membership(context, false).await?;
     if !is_lost_first {
         sleep(Duration::from_millis(repair_ms)).await;
     }
@@ -84,7 +94,13 @@ pub(super) async fn after_outage(
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     let recovered = retry(
         || is_stopping() || Instant::now() > deadline,
-        async || recover_as_suggested(context).await,
+        async || {
+            for (shard, node) in &removed {
+                // The masters refuse this once the node is a member again.
+                drop(change_chain(context, *shard, Change::AddNodeId(*node)).await);
+            }
+            recover_as_suggested(context).await
+        },
     );
     Ok(match recovered.await {
         Err(why) if !is_stopping() => Outcome::Finding(format!(
@@ -92,6 +108,34 @@ pub(super) async fn after_outage(
         )),
         _ => Outcome::Survived,
     })
+}
+
+async fn pause_membership(context: &FaultContext<'_>, is_paused: bool) -> Result<(), String> {
+    let masters = context.lab.masters(context.cluster);
+    let switched = masters.switch_controller("membership", is_paused, MASTERS_TIMEOUT);
+    switched.await.map_err(error_text)
+}
+
+/// Removes the nodes that are `away` from their chains, as an operator may once their peers have
+/// lost them. Returns the shard and the node of each removal that it has requested.
+async fn remove_members(
+    context: &FaultContext<'_>,
+    health: &ChainHealth,
+    away: &[Member],
+    deadline: Instant,
+) -> Vec<(u64, u64)> {
+    let mut removed = Vec::new();
+    for chain in &health.chains {
+        for node in chain.members.iter().copied() {
+            if away.contains(&Member::Node(node)) {
+                let remove =
+                    async || change_chain(context, chain.shard, Change::RemoveNodeId(node)).await;
+                drop(retry(|| Instant::now() > deadline, remove).await);
+                removed.push((chain.shard, node));
+            }
+        }
+    }
+    removed
 }
 
 /// Recovers the chains for which `catena why` suggests that. Succeeds once all chains are complete.
