@@ -194,8 +194,10 @@ impl Replica {
             return self.before_seal(self.commit());
         }
         // M4: transferred rows are already as new as `merge_until`.
-        let transferred = self.state.merge_until().min(self.commit());
-        self.settled().max(transferred)
+        // F5: a staged copy is read from the engine, and must include the withheld records.
+        let needed = self.down.needed_positions().map(|(_, needed)| needed);
+        let forced = needed.fold(self.state.merge_until(), Seq::max);
+        self.settled().max(forced.min(self.commit()))
     }
 
     /// Sends the engine the records up to `last`, for the keys before `data_end`.

@@ -83,7 +83,8 @@ impl Replica {
     }
 
     /// Returns false if the engine has withheld records, and the overlay no longer shows their keys.
-    /// That takes a merge, a restart after a split, or a member that has joined since.
+    /// That takes a merge, a restart after a split or a staged transfer, or a member that has joined
+    /// since.
     #[inline]
     pub(crate) fn knows_withheld_keys(&self) -> bool {
         !self.withholds_records() || self.overlay.floor() <= self.disclosed()

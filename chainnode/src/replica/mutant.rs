@@ -227,6 +227,8 @@ catena_proto::named! {
         RecoveryIgnoresStagedCopy = "recovery-ignores-staged-copy",
         /// F5: the transfer of a parent wipes the rows of a child that lacks copies.
         ParentDropsChildRows = "parent-drops-child-rows",
+        /// F5: a staged copy lacks the records that its source withholds.
+        StagedCopyEndsAtMark = "staged-copy-ends-at-mark",
     }
 }
 

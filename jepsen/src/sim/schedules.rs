@@ -275,6 +275,11 @@ pub const SCHEDULES: &[Schedule] = &[
         "a lost disk"
     ),
     schedule!(
+        StagedCopyEndsAtMark,
+        "staged-copy-ends-at-mark",
+        "a lost disk"
+    ),
+    schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",
         "a peer must confirm"

@@ -149,7 +149,8 @@ pub struct Welcome {
     pub incarnation: Incarnation,
     /// The follower's disk.
     pub disk: DiskId,
-    /// The end of the follower's log, which matches the sender's log up to here.
+    /// The end of the follower's log, which matches the sender's log up to here. For a state
+    /// transfer, the position up to which the rows must include the sender's committed records.
     pub resume_after: Seq,
     /// True if the follower cannot catch up from the log and will pull a state transfer.
     pub scan_wanted: bool,

@@ -277,6 +277,11 @@ impl Replica {
         if self.is_paused_by_merge() && self.seal().is_none() {
             return;
         }
+        // F5: the engine is still applying the records that this follower needs in its copy.
+        let lacks = |needed: Seq| self.state.applied() < needed.min(self.applicable());
+        if (self.down.needed_positions()).any(|(peer, needed)| peer == from && lacks(needed)) {
+            return;
+        }
         let PullPage {
             link,
             page_no,

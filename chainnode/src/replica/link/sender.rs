@@ -63,6 +63,7 @@ pub(super) enum Acknowledged {
 /// The start that a follower has requested in its `Welcome`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Resume {
+    /// The end of the follower's log, or the position that the rows of a transfer must have reached.
     after: Seq,
     /// True for a state transfer. Such a link never carries records.
     is_transfer: bool,
@@ -148,6 +149,12 @@ impl DownLinks {
         self.links
             .iter()
             .any(|down| down.is(peer, link) && down.is_transferring())
+    }
+
+    /// F5: returns each follower in a state transfer, with the position that it needs the rows to have.
+    pub(in crate::replica) fn needed_positions(&self) -> impl Iterator<Item = (NodeId, Seq)> {
+        let transfers = self.links.iter().filter(|down| down.is_transferring());
+        transfers.filter_map(|down| Some((down.peer, down.resume?.after)))
     }
 
     pub(super) fn open_to_successor(&mut self, incarnation: Incarnation, successor: Member) {
@@ -281,7 +288,9 @@ impl DownLinks {
             return Welcomed::Invalid;
         }
         down.resume = Some(requested);
-        down.sent = requested.after;
+        if !requested.is_transfer {
+            down.sent = requested.after;
+        }
         Welcomed::Opened {
             is_learner: down.is_learner,
         }

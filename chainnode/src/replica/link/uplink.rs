@@ -70,8 +70,13 @@ impl Replica {
                 let Some(transfer) = self.next_transfer(now, &hello, out) else {
                     return;
                 };
+                // F5: a restarted source also withholds acknowledged writes, which the old rows may
+                // have. A copy that replaces those rows must have them too.
+                let needs_all =
+                    transfer.is_staged() && !self.has_mutant(Mutant::StagedCopyEndsAtMark);
+                let needed = if needs_all { hello.last } else { Seq::ZERO };
                 self.link_up(now, from, &hello, Some(transfer), out);
-                self.welcome(from, &hello, Seq::ZERO, true, out);
+                self.welcome(from, &hello, needed, true, out);
                 self.request_chunk(now, out);
                 out.events.push(Event::Scan { done: false });
             }

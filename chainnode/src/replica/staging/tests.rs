@@ -2,6 +2,8 @@
 
 use catena_proto::ids::ShardId;
 
+use super::{Install, Staging, StagingResult};
+use crate::replica::Outputs;
 use crate::sim::{World, execute};
 
 const ROWS: &str = "min-copies 2; run 100; at 1 put a 1; at 1 put b 1; at 1 put x 1; at 1 put y 1; \
@@ -135,4 +137,48 @@ fn without_room_a_replica_that_lacks_acknowledged_writes_is_wiped() {
     );
     play(&mut world, &script);
     assert_eq!(keys(&world), "bcxyz");
+}
+
+/// Takes steps until the staging of node 2 satisfies `is_reached`.
+fn step_until(world: &mut World, is_reached: impl Fn(&Staging) -> bool) {
+    for step in STEPS.iter().cycle().take(200) {
+        if is_reached(&world.replicas(2)[&ShardId::new(1)].staging) {
+            return;
+        }
+        play(world, step);
+    }
+    panic!("{}", world.take_transcript());
+}
+
+#[test]
+fn a_read_that_lacks_descriptors_keeps_the_copy() {
+    let mut world = missed_merge();
+    step_until(&mut world, |staging| staging.install == Install::Reading(0));
+    let (now, mut out) = (world.now, Outputs::default());
+    let node = world.nodes.get_mut(&2).expect("a node");
+    let replica = node.replica.as_mut().expect("it runs");
+    replica.on_staging(now, StagingResult::ReadInterrupted, &mut out);
+    assert!(replica.staging.has_complete() && replica.staging.is_idle());
+    assert!(out.apply.is_empty() && out.events.is_empty());
+}
+
+#[test]
+fn a_complete_copy_is_installed_in_a_later_epoch_without_a_second_transfer() {
+    let mut world = missed_merge();
+    step_until(&mut world, Staging::has_complete);
+    assert!(
+        world
+            .take_transcript()
+            .contains("2 starts a state transfer")
+    );
+    play(
+        &mut world,
+        "crash 2; config 1; run 2500; restart 2; offer 2; learn 2; run 2500",
+    );
+    let transcript = world.take_transcript();
+    assert!(
+        !transcript.contains("2 starts a state transfer"),
+        "{transcript}"
+    );
+    assert!(world.replicas(2)[&ShardId::new(1)].has_complete_state());
 }
