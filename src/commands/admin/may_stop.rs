@@ -1,7 +1,6 @@
 //! `catena may-stop`: asks the masters whether a node or master may stop now, and takes the permit.
 
 use std::fmt;
-use std::io::IsTerminal;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -14,10 +13,10 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::cluster;
-use super::progress::Spinner;
+use super::progress::WaitReasons;
 use super::status::json::StopLine;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::output::{Output, note};
+use crate::cli::output::Output;
 use crate::cli::{Global, arguments};
 
 /// The pause between two requests of a command that waits.
@@ -105,7 +104,7 @@ pub(crate) async fn run(args: &Args, global: &Global, output: &mut Output) -> Re
         })?;
     } else if !is_refused {
         let line = match (stop.verdict, stop.permit_left) {
-            _ if args.release => format!("{process} has no permit to stop"),
+            _ if args.release => format!("released: {process} now has no permit to stop"),
             (StopVerdict::Never, _) => format!(
                 "never: no stop of {process} is safe, so there is nothing to wait for: {}",
                 stop.reason
@@ -140,7 +139,7 @@ pub(crate) async fn run(args: &Args, global: &Global, output: &mut Output) -> Re
 /// Asks once, or with `--wait` until there is nothing to wait for. Returns the last result.
 async fn decide(args: &Args, global: &Global, is_json: bool) -> Result<StopSummary, Failure> {
     let began = Instant::now();
-    let (spinner, mut shown, mut masters) = (Spinner::new(), String::new(), None);
+    let (mut reasons, mut masters) = (WaitReasons::new(is_json), None);
     loop {
         let asked = ask(args, global, &mut masters).await;
         let why = match &asked {
@@ -155,13 +154,7 @@ async fn decide(args: &Args, global: &Global, is_json: bool) -> Result<StopSumma
         {
             return asked;
         }
-        let progress = format!("{} waits: {why}", args.target.0);
-        // A log has no spinner, and gets each reason once.
-        if progress != shown && !is_json && !std::io::stderr().is_terminal() {
-            note(&format!("{progress}\n"));
-        }
-        shown.clone_from(&progress);
-        spinner.update(progress);
+        reasons.show(format!("{} waits: {why}", args.target.0));
         tokio::time::sleep(ASK_EVERY).await;
     }
 }

@@ -1,11 +1,12 @@
 //! Progress output of commands that wait for a change.
 
+use std::io::IsTerminal;
 use std::time::Duration;
 
 use catena_client::admin::ShardSizes;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
-use crate::cli::output::format_bytes;
+use crate::cli::output::{format_bytes, note};
 
 /// A spinner with a message, shown only if stderr is a terminal. Dropping it clears the line.
 pub(super) struct Spinner(ProgressBar);
@@ -28,6 +29,31 @@ impl Spinner {
     /// Formats the estimated remaining time, given the completed fraction.
     pub(super) fn time_left(&self, fraction: Option<f64>) -> String {
         format_time_left(self.0.elapsed(), fraction.unwrap_or(0.0))
+    }
+}
+
+/// Shows why a command waits: on a terminal in a spinner, and in a log as a line for each new reason.
+pub(super) struct WaitReasons {
+    spinner: Spinner,
+    is_log: bool,
+    shown: String,
+}
+
+impl WaitReasons {
+    pub(super) fn new(is_json: bool) -> Self {
+        Self {
+            spinner: Spinner::new(),
+            is_log: !is_json && !std::io::stderr().is_terminal(),
+            shown: String::new(),
+        }
+    }
+
+    pub(super) fn show(&mut self, reason: String) {
+        if self.is_log && reason != self.shown {
+            note(&format!("{reason}\n"));
+        }
+        self.shown.clone_from(&reason);
+        self.spinner.update(reason);
     }
 }
 

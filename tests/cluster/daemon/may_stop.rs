@@ -101,7 +101,11 @@ fn of_masters_that_ask_at_once_one_may_stop_and_the_next_when_it_is_back() {
     may_stop(&cluster, &next).ended(4);
     cluster.restart_master(first);
     may_stop(&cluster, &format!("{next} --wait --wait-timeout 60s")).ended(0);
+    let removal = ["master", "remove", &first.to_string(), "--dry-run"];
+    let plan = || cluster.run(&removal).ended(0).text();
+    assert!(plan().contains("has a permit to stop"));
     may_stop(&cluster, &format!("{next} --release")).ended(0);
+    assert!(!plan().contains("has a permit to stop"));
 
     let leader = cluster.leader();
     cluster.kill_master(leader % 3 + 1);
@@ -210,6 +214,16 @@ fn status_and_metrics_show_copies_floors_and_node_states() {
             "{sample}: {metrics}"
         );
     }
+    let lower = ["chain", "min-copies", "2", "--shard", "1", "--yes"];
+    cluster.run(&lower).ended(0);
+    let reset = cluster
+        .run(&["chain", "min-copies", "3", "--yes"])
+        .ended(0)
+        .text();
+    assert!(
+        reset.contains("stays 3") && reset.contains("floor changes: 1"),
+        "{reset}"
+    );
     cluster.kill_master(1);
     assert!(
         shown(&cluster).contains("writes are refused in shard 1"),

@@ -80,7 +80,7 @@ impl Shortage {
 /// Returns the advice for a chain that must accept writes before it is refilled.
 pub(in crate::control) fn emergency_advice(shard: ShardId) -> String {
     format!(
-        "in an emergency, `catena chain min-copies 1 --shard {shard}` allows writes at once, but \
+        "in an emergency, `catena chain min-copies 1 --shard {shard}` lets a live member write, but \
          the loss of one disk can then lose acknowledged writes"
     )
 }

@@ -73,7 +73,14 @@ fn effects(
                 .to_owned(),
         );
     }
-    for (is_below, effect) in [(false, "accept writes again"), (true, "refuse writes now")] {
+    let differs =
+        |shard: &&ShardId| old.floors.min_copies_of(**shard) != new.floors.min_copies_of(**shard);
+    let changed = new.chains.keys().filter(differs).count();
+    effects.push(format!("chains whose floor changes: {changed}"));
+    for (is_below, effect) in [
+        (false, "are no longer below it"),
+        (true, "refuse writes now"),
+    ] {
         let chains = new.chains.values().filter(|chain| {
             new.floors.is_below(chain) == is_below && old.floors.is_below(chain) != is_below
         });

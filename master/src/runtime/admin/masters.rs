@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use catena_proto::ids::MasterId;
+use catena_proto::internal::stop::Process;
 use catena_proto::redirect::{change_refused, no_such};
 use catena_proto::report::{BOOTSTRAP_INCOMPLETE, MASTER_UNREACHABLE, master_unreachable_detail};
 use catena_proto::wire;
@@ -12,7 +13,7 @@ use crate::raft::{MembershipChange, MembershipError};
 use crate::runtime::audit::{OPERATOR_CAUSE, Operator};
 use crate::runtime::clock;
 use crate::runtime::context::MasterContext;
-use crate::state::{Change, Command, Controller};
+use crate::state::{Change, Command, Controller, MasterState};
 
 /// The size of one chunk of a backup stream.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -91,6 +92,12 @@ pub(crate) async fn change(
         MembershipError::Propose(error) => context.propose_error_status(&error),
     };
     let mut preview = context.raft.change_membership(&change, true).await;
+    if let (MembershipChange::Remove(_), Ok(planned)) = (&change, &mut preview)
+        && let Some(risk) = permit_risk(&context.state(), planned.voters.iter().copied())
+    {
+        let separator = if planned.risk.is_empty() { "" } else { "; " };
+        planned.risk = format!("{}{separator}{risk}", planned.risk);
+    }
     if !request.dry_run {
         let planned = preview.map_err(failed)?;
         if !planned.risk.is_empty() && !request.accept_risk {
@@ -114,6 +121,18 @@ pub(crate) async fn change(
         effects: preview.effects,
         risk: preview.risk,
     })
+}
+
+/// Returns the risk of a removal if one of the `remaining` masters has a permit to stop, which has
+/// counted on the removed one.
+fn permit_risk(
+    state: &MasterState,
+    mut remaining: impl Iterator<Item = MasterId>,
+) -> Option<String> {
+    let holder = remaining.find(|id| state.stop_permits().of(Process::Master(*id)).is_some())?;
+    Some(format!(
+        "master {holder} has a permit to stop, so the others may lose their majority"
+    ))
 }
 
 /// Makes restored masters stop waiting for missing nodes. A dry run only checks that they are

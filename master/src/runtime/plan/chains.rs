@@ -141,7 +141,7 @@ fn removal(
     let effects = vec![
         format!("node {node} leaves shard {shard}, and is not added again automatically"),
         format!(
-            "{left} members stay: the shard then tolerates the loss of {} more",
+            "the shard keeps {left} of its members, and then tolerates the loss of {} more",
             left.saturating_sub(1)
         ),
     ];

@@ -79,7 +79,7 @@ pub(crate) fn plan_order(
         ),
         _ => format!(
             "{steps} times, a member of shard {shard} leaves and rejoins as the tail, \
-             catching up from its own log (M1); {} members stay meanwhile",
+             catching up from its own log (M1); the chain keeps {} meanwhile",
             chain.members.len() - 1
         ),
     }];

@@ -9,7 +9,7 @@ use crate::cli::change_flags::{ChangeFlags, confirm_data_loss, wait_with_timeout
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 use crate::commands::admin::cluster;
-use crate::commands::admin::progress::Spinner;
+use crate::commands::admin::progress::WaitReasons;
 
 /// The text after the options in `--help`.
 pub(super) const HELP: &str = "\
@@ -73,8 +73,11 @@ impl Args {
         }
         let response = send(flags.dry_run).await?;
         if flags.waits() {
-            let (monitor, spinner) = (cluster::monitor(global)?, Spinner::new());
-            let on_progress = |progress: &Progress| spinner.update(progress.message.clone());
+            let (monitor, mut reasons) = (
+                cluster::monitor(global)?,
+                WaitReasons::new(output.is_json()),
+            );
+            let on_progress = |progress: &Progress| reasons.show(progress.message.clone());
             let done = monitor.wait_for_min_copies(self.shard, &response, on_progress);
             wait_with_timeout(&what, flags.wait_timeout, "catena status", done).await?;
         }
@@ -107,7 +110,12 @@ impl MinCopiesLine {
             (false, false) => "is changing",
         };
         let (before, after) = (self.before, self.min_copies);
-        output.line(format!("min_copies of {subject} {verb}: {before} -> {after}").as_bytes())?;
+        let line = if before == after {
+            format!("min_copies of {subject} stays {after}")
+        } else {
+            format!("min_copies of {subject} {verb}: {before} -> {after}")
+        };
+        output.line(line.as_bytes())?;
         for effect in &self.effects {
             output.line(format!("  {effect}").as_bytes())?;
         }
