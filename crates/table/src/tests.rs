@@ -17,9 +17,9 @@ use crate::internal::*;
 const ID: u64 = 0x1234_5678_9abc_def0;
 
 type Entry = (Vec<u8>, Option<Vec<u8>>);
-type Entries = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
+pub(crate) type Entries = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
-fn write_with(compression: &Compression, fill: impl FnOnce(&mut Writer<'_>)) -> Table {
+pub(crate) fn write_with(compression: &Compression, fill: impl FnOnce(&mut Writer<'_>)) -> Table {
     let file = tempfile::tempfile().unwrap();
     let mut writer = Writer::new(&file, ID, compression, u64::MAX);
     fill(&mut writer);
@@ -27,7 +27,7 @@ fn write_with(compression: &Compression, fill: impl FnOnce(&mut Writer<'_>)) -> 
     Table::open(file, ID, compression).unwrap()
 }
 
-fn write(compression: &Compression, entries: &Entries) -> Table {
+pub(crate) fn write(compression: &Compression, entries: &Entries) -> Table {
     write_with(compression, |writer| {
         for (key, value) in entries {
             writer.add(key, value.as_deref().map(Value::from)).unwrap();
@@ -36,7 +36,7 @@ fn write(compression: &Compression, entries: &Entries) -> Table {
 }
 
 /// Copies tables with ascending keys into one, as a compaction does.
-fn copy(compression: &Compression, tables: &[Table]) -> Table {
+pub(crate) fn copy(compression: &Compression, tables: &[Table]) -> Table {
     write_with(compression, |writer| {
         for table in tables {
             let mut cursor = Cursor::new(table, Bytes::new(), None, false);
@@ -49,7 +49,7 @@ fn copy(compression: &Compression, tables: &[Table]) -> Table {
 
 fn contents(table: &Table) -> Vec<u8> {
     let mut bytes = vec![0; table.file.bytes];
-    table.file.file.read_exact_at(&mut bytes, 0).unwrap();
+    table.file.read_raw(&(0..bytes.len()), &mut bytes).unwrap();
     bytes
 }
 
@@ -76,16 +76,16 @@ fn scan(mut cursor: Cursor<'_>) -> io::Result<Vec<Entry>> {
     Ok(found)
 }
 
-fn scan_all(table: &Table) -> io::Result<Entries> {
+pub(crate) fn scan_all(table: &Table) -> io::Result<Entries> {
     scan(Cursor::new(table, Bytes::new(), None, false)).map(Entries::from_iter)
 }
 
-fn random_bytes(rng: &mut Rng, count: usize) -> Vec<u8> {
+pub(crate) fn random_bytes(rng: &mut Rng, count: usize) -> Vec<u8> {
     (0..count).map(|_| rng.next_u64() as u8).collect()
 }
 
 /// Returns documents of about 1 KiB that share their field names. Other `kind`s share nothing.
-fn documents(kind: u64, count: usize) -> Entries {
+pub(crate) fn documents(kind: u64, count: usize) -> Entries {
     let mut rng = Rng::new(kind);
     let names = Vec::from_iter((0..36).map(|_| format!("{:016x}", rng.next_u64())));
     let mut document = || {
@@ -194,7 +194,9 @@ fn the_filter_passes_few_absent_keys_and_the_same_from_the_file() {
     let table = write(&Compression::default(), &entries.collect());
     // A get that passes the filter now fails.
     let zeros = vec![0; table.footer.filter.start];
-    table.file.file.write_all_at(&zeros, 0).unwrap();
+    let file = file_with(&contents(&table));
+    file.write_all_at(&zeros, 0).unwrap();
+    let table = Table::open(file, ID, &Compression::default()).unwrap();
     let passed = |is_resident| {
         table.set_resident(Part::Filter, is_resident).unwrap();
         Vec::from_iter((0..40_000_u32).filter(|no| get(&table, &no.to_be_bytes()).is_err()))
@@ -298,10 +300,11 @@ fn arbitrary_contents_with_right_checksums_cause_no_panic() {
 fn documents_shrink_with_a_dictionary_that_later_tables_share() {
     let (compression, entries) = (Compression::default(), documents(1, 1_000));
     let first = write(&compression, &entries);
-    let memory_bytes = compression.memory_bytes();
     let second = write(&compression, &entries);
     assert!(percent_stored(&first, &entries) <= 45 && percent_stored(&second, &entries) <= 35);
-    assert_eq!(compression.memory_bytes(), memory_bytes);
+    let [learned, reused] =
+        [first.value(3, &[]), second.value(2, &[])].map(|value| value.unwrap().dictionary.unwrap());
+    assert!(std::sync::Arc::ptr_eq(learned, reused));
     // A compaction after a restart copies the values with their dictionary.
     let copied = copy(&Compression::default(), std::slice::from_ref(&second));
     assert!(contents(&copied) == contents(&second));
@@ -309,7 +312,15 @@ fn documents_shrink_with_a_dictionary_that_later_tables_share() {
 }
 
 #[test]
-fn a_new_kind_of_values_gets_a_new_dictionary() {
+fn a_new_kind_of_values_without_field_names_gets_a_new_dictionary() {
+    let documents = |kind, count| {
+        let mut entries = documents(kind, count);
+        let bytes = entries.values_mut().flatten().flatten();
+        bytes
+            .filter(|byte| **byte == b':')
+            .for_each(|byte| *byte = b'=');
+        entries
+    };
     let compression = Compression::default();
     write(&compression, &documents(1, 260));
     let entries = documents(2, 2_200);
@@ -364,12 +375,12 @@ fn incompressible_neighbors_inflate_neither_a_larger_value_nor_one_that_was_comp
 
 #[test]
 fn a_table_takes_over_a_bounded_number_of_dictionaries() {
-    let kinds = Vec::from_iter((0..12).map(|kind| documents(kind, 260)));
-    let tables = Vec::from_iter(
-        kinds
-            .iter()
-            .map(|entries| write(&Compression::default(), entries)),
-    );
+    let kinds = Vec::from_iter((0..12).map(|kind| documents(kind, 5)));
+    let tables = Vec::from_iter(kinds.iter().zip(0..).map(|(entries, kind)| {
+        let compression = Compression::default();
+        write(&compression, &documents(kind, 260));
+        write(&compression, entries)
+    }));
     let copied = copy(&Compression::default(), &tables);
     assert!(copied.check_kind(2 + 8).is_ok() && copied.check_kind(2 + 10).is_err());
     assert!(scan_all(&copied).unwrap() == Entries::from_iter(kinds.into_iter().flatten()));
@@ -379,7 +390,11 @@ fn a_table_takes_over_a_bounded_number_of_dictionaries() {
 fn a_retired_dictionary_leaves_no_piece_of_a_deleted_value_in_a_new_table() {
     let (compression, deleted) = (Compression::default(), documents(1, 300));
     write(&compression, &deleted);
-    let kept = documents(2, 10);
+    // These have enough of the same names to get that dictionary, but lack the first.
+    let mut kept = documents(1, 10);
+    kept.values_mut()
+        .flatten()
+        .for_each(|value| value[1..17].fill(b'x'));
     let table = [write(&compression, &kept)];
     let piece = &deleted.values().flatten().next().unwrap()[1..17];
     let has_piece = |table: &Table| contents(table).windows(16).any(|part| part == piece);

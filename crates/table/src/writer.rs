@@ -19,9 +19,12 @@ const BLOCK_KEYS: usize = 16;
 /// The data blocks of one index leaf, which then has about ten CPU cache lines.
 const LEAF_BLOCKS: usize = 64;
 /// The dictionaries that a table takes over with values of other tables. Values with further ones
-/// are compressed again, so that old dictionaries do not accumulate.
-const ADOPTED_DICTIONARIES_MAX: usize = 8;
-const DICTIONARIES_MAX: usize = 16;
+/// are compressed again, so that old dictionaries do not accumulate. The limit grows with the
+/// store's current dictionaries, because each kind of documents has its own old ones.
+const ADOPTED_DICTIONARIES_MIN: usize = 8;
+const ADOPTED_PER_CURRENT_DICTIONARY: usize = 3;
+/// All dictionaries of a table. This leaves room for the current ones and their successors.
+const DICTIONARIES_MAX: usize = 80;
 /// The unit of writes. Aligned ones let the kernel cache the file in large folios, which it finds
 /// faster.
 const WRITE_BYTES: usize = 256 << 10;
@@ -83,7 +86,10 @@ impl<'a> Writer<'a> {
         };
         let decoded;
         let plain = if let Some(dictionary) = value.dictionary {
-            let count_max = ADOPTED_DICTIONARIES_MAX;
+            let count_max = || {
+                let current = self.compressor.shared.current_dictionaries();
+                ADOPTED_DICTIONARIES_MIN.max(ADOPTED_PER_CURRENT_DICTIONARY * current)
+            };
             if let Some(kind) = kind_of(&mut self.dictionaries, dictionary, count_max) {
                 return add(kind, value.stored);
             }
@@ -94,7 +100,7 @@ impl<'a> Writer<'a> {
         };
         let was_compressed = value.dictionary.is_some();
         if let Some((stored, dictionary)) = self.compressor.compress(plain, was_compressed)?
-            && let Some(kind) = kind_of(&mut self.dictionaries, &dictionary, DICTIONARIES_MAX)
+            && let Some(kind) = kind_of(&mut self.dictionaries, &dictionary, || DICTIONARIES_MAX)
         {
             return add(kind, stored);
         }
@@ -141,12 +147,12 @@ impl<'a> Writer<'a> {
 fn kind_of(
     dictionaries: &mut Vec<Arc<Dictionary>>,
     dictionary: &Arc<Dictionary>,
-    count_max: usize,
+    count_max: impl FnOnce() -> usize,
 ) -> Option<u8> {
     let is_same = |known: &Arc<Dictionary>| Arc::ptr_eq(known, dictionary);
     let no = match dictionaries.iter().position(is_same) {
         Some(no) => no,
-        None if dictionary.is_retired() || dictionaries.len() >= count_max => return None,
+        None if dictionary.is_retired() || dictionaries.len() >= count_max() => return None,
         None => {
             dictionaries.push(Arc::clone(dictionary));
             dictionaries.len() - 1
