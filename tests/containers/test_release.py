@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from engine import BASE
 
 from commands import REPOSITORY, attempt, run, wait_until
@@ -26,6 +27,7 @@ def test_a_mistake_is_reported_before_anything_is_built(sandbox: Path, tmp_path:
     assert [file.name for file in tmp_path.iterdir()] == ["old"]
 
 
+@pytest.mark.long
 def test_all_artifacts_have_checksums_and_work(sandbox: Path, tmp_path: Path) -> None:
     """The other tests run the image and the chart. CATENA_WHEEL saves the wheel's build."""
     out = tmp_path / "out"

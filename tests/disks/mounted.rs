@@ -23,6 +23,9 @@ fn sync(dir: &std::path::Path) {
 #[test]
 #[ignore = "slow"]
 fn the_disk_behaves_like_an_ordinary_file_system() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     if !can_mount() {
         return;
     }

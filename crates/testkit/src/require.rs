@@ -33,6 +33,11 @@ pub fn skips_long_check() -> bool {
     !is_long_run()
 }
 
+/// Returns all `cases` of an enumeration in a long run, and otherwise every seventh.
+pub fn some_of<T>(cases: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
+    cases.step_by(if is_long_run() { 1 } else { 7 })
+}
+
 /// Returns the size of a random sample: `long` in a long run, and otherwise a third of that.
 #[must_use]
 pub fn sample(long: u32) -> u32 {

@@ -28,7 +28,7 @@ fn scripts() -> impl Iterator<Item = String> {
 #[test]
 #[ignore = "slow"]
 fn no_order_of_evictions_lost_responses_and_failover_breaks_exactly_once() {
-    for script in scripts() {
+    for script in catena_testkit::require::some_of(scripts()) {
         let violation = Trace::from_script(&script).first_violation(None);
         assert_eq!(violation, None, "{script}");
     }

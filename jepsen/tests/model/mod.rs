@@ -24,10 +24,23 @@ const LIMITS: Limits = Limits {
 #[ignore = "slow"]
 fn the_rules_hold_in_every_scenario() {
     for scenario in Scenario::ALL {
-        let report = check(scenario.bounds, None, LIMITS);
-        assert!(report.broken.is_none(), "{}: {report}", scenario.name);
         // These four exceed the limit; `docs/internals/model-checking.md` has their full sizes.
         let long = ["three", "spare", "deletion", "adoption-rollback"].contains(&scenario.name);
+        let is_brief = long && !catena_testkit::require::is_long_run();
+        let states_max = Some(if is_brief {
+            STATES_MAX / 10
+        } else {
+            STATES_MAX
+        });
+        let report = check(
+            scenario.bounds,
+            None,
+            Limits {
+                states_max,
+                ..LIMITS
+            },
+        );
+        assert!(report.broken.is_none(), "{}: {report}", scenario.name);
         assert!(
             report.complete || long,
             "{}: {} states",
@@ -47,6 +60,9 @@ fn the_tiny_bounds_are_searched_completely() {
 #[test]
 #[ignore = "slow"]
 fn every_mutation_is_caught_in_its_scenario() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     for mutation in Mutation::ALL {
         let report = check(scenario(*mutation), Some(*mutation), Limits::default());
         assert!(
@@ -197,6 +213,9 @@ fn the_rules_of_transactions_hold_in_every_scenario() {
 #[test]
 #[ignore = "slow"]
 fn every_mutation_of_a_transaction_is_caught_and_every_property_catches_one() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut violated = BTreeSet::new();
     for &mutation in transaction::Mutation::ALL {
         let name = mutation.name();

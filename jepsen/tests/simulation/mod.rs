@@ -147,6 +147,9 @@ fn seeds_with_transactions_pass() {
 #[test]
 #[ignore = "slow"]
 fn batches_with_stamps_succeed_and_fail_within_and_across_shards() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let setup = Setup {
         faults: Faults::only(Fault::ALL.iter().copied()),
         ..Setup::new(2_000)

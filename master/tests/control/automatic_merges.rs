@@ -150,6 +150,9 @@ fn expire(world: &mut World, needed: u64, ttl_s: u64, seconds: u64) -> (f64, usi
 #[test]
 #[ignore = "slow"]
 fn emptied_shards_go_as_fast_as_they_appear() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     // In the first, 100 times the live data passes, at a rate beyond the budget of splits. In the
     // second, a shard appears every 11 s, which is less than it takes to move one.
     for (needed, ttl_s, seconds, mean_max) in
@@ -177,6 +180,9 @@ fn emptied_shards_go_as_fast_as_they_appear() {
 #[test]
 #[ignore = "slow"]
 fn a_steady_load_is_never_merged_and_gets_no_less_throughput() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     type Start = fn(&mut World);
     let loads: [(&str, Start); 5] = [
         ("uniform", |_| {}),
@@ -185,7 +191,7 @@ fn a_steady_load_is_never_merged_and_gets_no_less_throughput() {
         ("moving", |world| world.traffic.requested = 0..KEYS / 10),
         ("hidden cost", |world| world.traffic.split_cost = 4.0),
     ];
-    let seeds = 0..if is_long_run() { 4 } else { 2 };
+    let seeds = 0..4;
     for (seed, (name, start)) in seeds.flat_map(|seed| loads.map(|load| (seed, load))) {
         // Odd seeds have idle nodes, and an operator's low threshold.
         let is_idle = seed % 2 == 1;
@@ -195,7 +201,7 @@ fn a_steady_load_is_never_merged_and_gets_no_less_throughput() {
         world.traffic.bytes = SHARD_BYTES / 4;
         start(&mut world);
         let unscaled = world.throughput();
-        for turn in 0..if is_long_run() { 100 } else { 12 } {
+        for turn in 0..100 {
             if name == "moving" {
                 let first = turn % 10 * (KEYS / 10);
                 world.traffic.requested = first..first + KEYS / 10;
@@ -204,7 +210,7 @@ fn a_steady_load_is_never_merged_and_gets_no_less_throughput() {
         }
         let (merged, throughput) = (world.count(&["merge"]), world.throughput());
         // The long run is long enough for a second attempt.
-        let merged_max = usize::from(name == "hidden cost") << u8::from(is_long_run());
+        let merged_max = 2 * usize::from(name == "hidden cost");
         assert!(
             merged <= merged_max && throughput >= 0.9 * unscaled,
             "{name}, seed {seed}: {merged} merges, {throughput:.0} of {unscaled:.0} requests/s\n{}",

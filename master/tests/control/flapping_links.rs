@@ -110,7 +110,7 @@ fn a_chain_whose_floor_needs_all_members_takes_a_spare() {
 #[ignore = "slow"]
 fn every_flapping_link_among_three_and_four_hosts_is_left() {
     for (hosts, shards, min_copies) in [(3, 1, 1), (3, 6, 2), (4, 1, 2), (4, 4, 2)] {
-        cases(hosts, shards, min_copies).for_each(settles);
+        catena_testkit::require::some_of(cases(hosts, shards, min_copies)).for_each(settles);
     }
 }
 

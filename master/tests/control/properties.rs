@@ -207,7 +207,7 @@ fn survives(nodes: u64, replicas: usize, shards: usize, faults: &[Fault]) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: catena_testkit::require::sample(48), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: if catena_testkit::require::is_long_run() { 48 } else { 6 }, ..ProptestConfig::default() })]
 
     #[test]
     #[ignore = "slow"]

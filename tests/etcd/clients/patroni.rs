@@ -126,6 +126,9 @@ fn prepare(tools: &Path, cluster: &Cluster) -> tempfile::TempDir {
 #[test]
 #[ignore = "slow"]
 fn patroni_fails_over_only_when_its_primary_dies() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let Some(tools) = tools::patroni() else {
         return;
     };

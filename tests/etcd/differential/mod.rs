@@ -75,6 +75,9 @@ impl Etcd {
 #[tokio::test]
 #[ignore = "slow"]
 async fn random_requests_get_the_same_responses_as_from_etcd_3_4() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     Box::pin(compare_with("etcd", &[])).await;
 }
 
@@ -87,6 +90,9 @@ async fn random_requests_get_the_same_responses_as_from_etcd_3_5() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn tombstones_change_no_response() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let defer = ("CATENA_TESTING_ETCD_DEFER".to_owned(), "1".to_owned());
     Box::pin(compare_with("etcd-3.5", &[defer])).await;
 }

@@ -69,6 +69,9 @@ fn wait_moved(cluster: &Cluster) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_transaction_and_a_lease_each_delete_10_000_values_in_one_revision() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let cluster = Cluster::start(&["--nodes", "2", "--replicas", "1"]);
     let (port, other) = (Port::of(&cluster, 1).await, Port::of(&cluster, 2).await);
     port.ok(grant(1, 3600)).await;
@@ -95,6 +98,9 @@ async fn a_transaction_and_a_lease_each_delete_10_000_values_in_one_revision() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn single_keys_with_more_values_than_a_response_holds_are_deleted_watched_and_put_again() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     const KEYS: usize = 70;
     let mut cluster = Cluster::start(&["--nodes", "1"]);
     restart_with(&mut cluster, 1, &[DEFER]);

@@ -282,6 +282,9 @@ async fn markers_are_bounded_by_the_disk_also_after_a_restart() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_deletion_and_a_compaction_at_its_revision_free_a_full_disk() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     const KEYS: usize = 2500;
     let Some((cluster, _disk)) = on_a_small_disk() else {
         return;

@@ -44,6 +44,9 @@ fn assert_values<'a>(kvs: impl Iterator<Item = &'a Value>, count: usize, bytes: 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_large_range_and_a_large_watch_response_outlast_a_purge_by_another_listener() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     // Far more than the buffers of a socket hold.
     const KEYS: usize = 20_000;
     const BYTES: usize = 600;
@@ -81,6 +84,9 @@ async fn a_large_range_and_a_large_watch_response_outlast_a_purge_by_another_lis
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_large_range_is_sent_as_json_in_every_order_and_in_a_transaction() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     const KEYS: usize = 20_000;
     const BYTES: usize = 600;
     let cluster = Cluster::start(&["--nodes", "1"]);

@@ -108,6 +108,9 @@ fn a_node_that_has_missed_a_merge_has_all_rows_at_each_step() {
 #[test]
 #[ignore = "slow"]
 fn a_node_that_has_missed_a_split_has_all_rows_at_each_step() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     check_each_step(missed_split, 2);
 }
 
