@@ -185,6 +185,10 @@ pub struct Settings {
     /// means the default.
     #[prost(uint64, optional, tag = "7")]
     pub append_whole_bytes: ::core::option::Option<u64>,
+    /// From level 6, the default of `repair_bytes_per_s` stands for an automatic rate. True if an
+    /// operator has set that very number as a limit.
+    #[prost(bool, tag = "8")]
+    pub is_default_repair_limited: bool,
     /// Test builds only: delays every request by this many milliseconds.
     #[prost(uint64, tag = "100")]
     pub testing_slow_ms: u64,
@@ -6812,6 +6816,9 @@ pub struct PullPage {
     /// True for the first chunk; `after_key` is then ignored.
     #[prost(bool, tag = "4")]
     pub first: bool,
+    /// From level 6: true if the response may have `packed` instead of `rows`.
+    #[prost(bool, tag = "5")]
+    pub accepts_packed: bool,
 }
 impl ::prost::Name for PullPage {
     const NAME: &'static str = "PullPage";
@@ -6821,6 +6828,30 @@ impl ::prost::Name for PullPage {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.PullPage".into()
+    }
+}
+/// The rows of a chunk in the form in which tables store them.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PackedRows {
+    /// The rows and their dictionaries. crates/table/src/packed.rs has the format.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub block: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub first_key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub last_key: ::prost::bytes::Bytes,
+    /// The size of the rows in a table without compression.
+    #[prost(uint64, tag = "4")]
+    pub plain_bytes: u64,
+}
+impl ::prost::Name for PackedRows {
+    const NAME: &'static str = "PackedRows";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.PackedRows".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.PackedRows".into()
     }
 }
 /// A row in a state transfer or a repair.
@@ -6931,6 +6962,9 @@ pub struct StatePage {
     /// First chunk only: the latest position in each shard that a resolve or forget has named.
     #[prost(message, repeated, tag = "12")]
     pub dependencies: ::prost::alloc::vec::Vec<LogPosition>,
+    /// The rows, if `rows` is empty. Never in the first chunk.
+    #[prost(message, optional, boxed, tag = "13")]
+    pub packed: ::core::option::Option<::prost::alloc::boxed::Box<PackedRows>>,
 }
 impl ::prost::Name for StatePage {
     const NAME: &'static str = "StatePage";

@@ -224,7 +224,8 @@ pub const LOG_RETAINED_BYTES_DEFAULT: u64 = 1 << 30;
 /// Default of the setting `append_whole_bytes`. Logging a value of this size in full adds nothing
 /// to the cost of an fsync, and most values are shorter.
 pub const APPEND_WHOLE_BYTES_DEFAULT: u64 = 4 << 10;
-/// Default of the setting `repair_bytes_per_s`: 1 GiB in about half a minute.
+/// The stored `repair_bytes_per_s` unless an operator has set one: 1 GiB in about half a minute. From
+/// level 6 on it limits only the scrub.
 pub const REPAIR_BYTES_PER_S_DEFAULT: u64 = 32 << 20;
 /// Number of earlier configs that a node keeps on disk in addition to the newest.
 pub const CONFIGS_KEPT: usize = 5;

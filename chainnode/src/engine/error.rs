@@ -8,15 +8,19 @@ use super::Engine;
 /// The operation name shown in errors from migrating a state of format level 2 (catena 0.2).
 pub(super) const MIGRATION: &str = "migrate the state";
 
-/// Returns the advice for an operator whose disk was too full for the operation `what`. Deleting
+/// The operation name of an [`EngineError::Full`] that lacks a file descriptor instead of space.
+pub(super) const OPEN_FILE: &str = "open a file";
+
+/// Returns the cause and the remedy of an [`EngineError::Full`] in the operation `what`. Deleting
 /// keys is not an option before the engine is open.
-fn remedy_for_full(what: &str) -> &'static str {
+fn describe_full(what: &str) -> &'static str {
     match what {
+        OPEN_FILE => "no file descriptor is free; raise the limit on open files",
         MIGRATION => {
-            "free space for a second copy of the live data and start the node again; the old state is intact"
+            "the disk is full; free space for a second copy of the live data and start the node again; the old state is intact"
         }
-        "open" => "free some space and start the node again",
-        _ => "free some space or delete keys",
+        "open" => "the disk is full; free some space and start the node again",
+        _ => "the disk is full; free some space or delete keys",
     }
 }
 
@@ -33,12 +37,9 @@ pub enum EngineError {
         /// The underlying error.
         why: String,
     },
-    /// The disk has no space for the operation. Nothing is lost, reads work, and the call can be
-    /// repeated.
-    #[error(
-        "the {engine} engine cannot {what}: the disk is full; {}",
-        remedy_for_full(what)
-    )]
+    /// The disk has no space for the operation, or the process has no file descriptor. Nothing is
+    /// lost, and the call can be repeated.
+    #[error("the {engine} engine cannot {what}: {}", describe_full(what))]
     Full {
         /// The engine's name.
         engine: &'static str,
@@ -91,4 +92,16 @@ pub enum EngineError {
         /// The format version that this build supports.
         known: u32,
     },
+}
+
+impl EngineError {
+    pub(crate) fn lacks_descriptors(&self) -> bool {
+        matches!(
+            self,
+            Self::Full {
+                what: OPEN_FILE,
+                ..
+            }
+        )
+    }
 }

@@ -17,6 +17,7 @@ mod memory;
 mod memtable;
 mod meta;
 pub mod open;
+pub(crate) mod packed;
 mod prefetch;
 mod row_cache;
 mod row_sample;
@@ -36,6 +37,7 @@ use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, SessionId, ShardId};
 use catena_proto::internal::merge::MergeRecord;
+use catena_proto::internal::packed_rows::PackedRows;
 use catena_proto::internal::transaction::{LogPosition, OpenRecord};
 use catena_proto::level::Level;
 use catena_proto::load::SizeProfile;
@@ -86,6 +88,35 @@ pub trait View: Send {
         _tombstones_max: usize,
     ) -> Result<PageStep, EngineError> {
         self.page(range, limit, reverse).map(PageStep::from)
+    }
+
+    /// Like [`View::page_step`], but may leave the values empty.
+    ///
+    /// # Errors
+    /// [`EngineError`].
+    #[doc(hidden)]
+    fn key_step(
+        &self,
+        range: &KeyRange,
+        limit: PageLimit,
+        reverse: bool,
+        tombstones_max: usize,
+    ) -> Result<PageStep, EngineError> {
+        self.page_step(range, limit, reverse, tombstones_max)
+    }
+
+    /// Returns the first rows of `range` in their stored form, and whether more follow. Returns `None`
+    /// if there is no row, or no such form.
+    ///
+    /// # Errors
+    /// [`EngineError`].
+    #[doc(hidden)]
+    fn pack(
+        &self,
+        _range: &KeyRange,
+        _plain_bytes_max: u64,
+    ) -> Result<Option<(PackedRows, bool)>, EngineError> {
+        Ok(None)
     }
 
     /// Returns the digests of one page of `range` in key order, including rows that fail their
@@ -142,7 +173,7 @@ pub trait View: Send {
 ///
 /// Calls may wait for the disk, so async tasks must not make them. The exceptions are `name`,
 /// `get_cached`, `get_cached_with`, `prefetch`, `wipes`, `is_untouched`, `is_handing_over`,
-/// `set_level`, `estimate_size`, `disk_usage`, `stats` and `corruption`.
+/// `can_ingest`, `set_level`, `estimate_size`, `disk_usage`, `stats` and `corruption`.
 pub trait Engine: Send + Sync {
     /// Returns the name used in settings and errors.
     fn name(&self) -> &'static str;
@@ -195,6 +226,26 @@ pub trait Engine: Send + Sync {
     /// # Errors
     /// [`EngineError`].
     fn apply(&self, shard: ShardId, batch: Batch) -> Result<(), EngineError>;
+
+    /// Returns true if [`Engine::ingest`] stores rows as they are, and so is faster than a batch.
+    #[doc(hidden)]
+    fn can_ingest(&self) -> bool {
+        false
+    }
+
+    /// Like [`Engine::apply`], for verified packed rows in key order.
+    ///
+    /// # Errors
+    /// [`EngineError`]. After [`EngineError::Full`], nothing has changed.
+    #[doc(hidden)]
+    fn ingest(
+        &self,
+        shard: ShardId,
+        chunks: &[PackedRows],
+        progress: &Progress,
+    ) -> Result<(), EngineError> {
+        self.apply(shard, packed::unpack(chunks, progress)?)
+    }
 
     /// Applies the `parent`'s batch that ends with a split record, and in the same atomic write
     /// starts `child` with the resulting progress and a copy of the parent's sessions, in place of

@@ -51,7 +51,9 @@ impl RowSample {
         for change in changes.iter().filter(|change| change.space == Space::Rows) {
             let hash = sample.hash(change.key);
             sample.remove(change.key, hash);
-            let bytes = change.value.map_or(0, |row| row_bytes(change.key, row));
+            let bytes = change
+                .value
+                .map_or(0, |row| row_bytes(change.key, row.len()));
             if hash % SAMPLE_UNIT_BYTES < bytes {
                 sample.insert(&Bytes::copy_from_slice(change.key), hash, bytes);
             }

@@ -6,6 +6,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::repair::RowDigest;
+use catena_table::internal::Value;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::{EngineError, StoredRow};
@@ -14,6 +15,10 @@ use super::{EngineError, StoredRow};
 const EXPIRES: u8 = 1;
 /// Size of checksum, flags and version.
 const HEAD_BYTES: usize = 4 + 1 + 8;
+/// The same with a deadline.
+pub(super) const HEAD_BYTES_MAX: usize = HEAD_BYTES + 8;
+/// The largest row that is decompressed and checked whole when only its head is needed.
+const CHECKED_BYTES_MAX: usize = 4 << 10;
 /// Longest part of a key that an error shows.
 const KEY_SHOWN_BYTES_MAX: usize = 64;
 
@@ -97,12 +102,60 @@ pub(super) fn read_row(key: &[u8], raw: Bytes) -> Result<StoredRow, EngineError>
     parse(key, raw).ok_or_else(|| corrupt(key))
 }
 
-fn parse(key: &[u8], mut raw: Bytes) -> Option<StoredRow> {
-    let (crc, rest) = raw.split_first_chunk::<4>()?;
-    if u32::from_le_bytes(*crc) != checksum(key, rest) {
-        return None;
+/// Like [`read_row`], for a row that may be compressed.
+pub(super) fn read_stored(key: &[u8], stored: Value<'_>) -> Result<StoredRow, EngineError> {
+    read_row(key, stored.decode().map_err(|_| corrupt(key))?.into())
+}
+
+/// Checks a row, which it may decompress into `buffer`, and returns it without its value.
+pub(super) fn check(
+    key: &[u8],
+    stored: Value<'_>,
+    buffer: &mut Vec<u8>,
+) -> Result<StoredRow, EngineError> {
+    let raw = if let Some(plain) = stored.plain() {
+        plain
+    } else {
+        buffer.resize(stored.plain_bytes(), 0);
+        stored.decode_into(buffer).map_err(|_| corrupt(key))?;
+        buffer
+    };
+    parse_head(raw)
+        .filter(|_| is_intact(key, raw))
+        .ok_or_else(|| corrupt(key))
+}
+
+/// Returns a row without its value. Of a large one, it decompresses only the head, and relies on the
+/// checksum of its block.
+pub(super) fn read_head(
+    key: &[u8],
+    stored: Value<'_>,
+    buffer: &mut Vec<u8>,
+) -> Result<StoredRow, EngineError> {
+    if stored.plain_bytes() <= CHECKED_BYTES_MAX {
+        return check(key, stored, buffer);
     }
-    let (flags, rest) = rest.split_first()?;
+    let mut head = [0; HEAD_BYTES_MAX];
+    stored.decode_head(&mut head).map_err(|_| corrupt(key))?;
+    parse_head(&head).ok_or_else(|| corrupt(key))
+}
+
+fn parse(key: &[u8], mut raw: Bytes) -> Option<StoredRow> {
+    let mut row = parse_head(&raw).filter(|_| is_intact(key, &raw))?;
+    // A slice would allocate a reference count.
+    raw.advance(row_len(&row));
+    row.value = raw;
+    Some(row)
+}
+
+fn is_intact(key: &[u8], raw: &[u8]) -> bool {
+    let parts = raw.split_first_chunk::<4>();
+    parts.is_some_and(|(crc, rest)| u32::from_le_bytes(*crc) == checksum(key, rest))
+}
+
+#[inline]
+fn parse_head(raw: &[u8]) -> Option<StoredRow> {
+    let (flags, rest) = raw.get(4..)?.split_first()?;
     let (version, rest) = rest.split_first_chunk::<8>()?;
     let expires = match *flags {
         0 => None,
@@ -113,10 +166,8 @@ fn parse(key: &[u8], mut raw: Bytes) -> Option<StoredRow> {
         _ => return None,
     };
     let version = Seq::new(u64::from_le_bytes(*version));
-    // A slice would allocate a reference count.
-    raw.advance(HEAD_BYTES + expires.map_or(0, |_| 8));
     Some(StoredRow {
-        value: raw,
+        value: Bytes::new(),
         version,
         expires,
     })

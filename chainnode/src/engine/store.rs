@@ -7,7 +7,9 @@ use std::ops::{ControlFlow, Range};
 
 use bytes::{Bytes, BytesMut};
 use catena_proto::ids::Seq;
+use catena_proto::internal::packed_rows::PackedRows;
 use catena_proto::level::Level;
+use catena_table::internal::Value;
 
 use super::{CompactionProgress, DiskUsage, EngineError, EngineStats, StoredRow, meta, rows};
 
@@ -93,6 +95,10 @@ impl Extent {
 /// A callback that receives each key and value of a range iteration, until it breaks or fails.
 pub(super) type Visit<'a> = &'a mut dyn FnMut(Bytes, Bytes) -> Result<ControlFlow<()>, EngineError>;
 
+/// Like [`Visit`], for borrowed values that may be compressed.
+pub(super) type VisitStored<'a> =
+    &'a mut dyn FnMut(&[u8], Value<'_>) -> Result<ControlFlow<()>, EngineError>;
+
 /// Reads from a snapshot of a store.
 pub(super) trait Reads {
     /// Returns the value of `key`.
@@ -121,6 +127,18 @@ pub(super) trait Reads {
         self.walk(space, span, reverse, visit).map(|()| None)
     }
 
+    /// Like [`Reads::walk_step`] over rows, but need not copy or decompress them.
+    fn walk_stored(
+        &self,
+        span: Span<'_>,
+        reverse: bool,
+        tombstones_max: usize,
+        visit: VisitStored<'_>,
+    ) -> Result<Option<Bytes>, EngineError> {
+        let visit = &mut |key: Bytes, value: Bytes| visit(&key, value[..].into());
+        self.walk_step(Space::Rows, span, reverse, tombstones_max, visit)
+    }
+
     /// Returns false only if `span` has neither entries nor tombstones. Reads at most one of them.
     fn may_have(&self, space: Space, span: Span<'_>) -> bool {
         let mut is_empty = true;
@@ -130,6 +148,18 @@ pub(super) trait Reads {
         });
         !(is_empty && matches!(stopped, Ok(None)))
     }
+}
+
+/// A store that takes packed rows as they are.
+pub(super) trait Ingest {
+    /// Writes the rows of `chunks` and the metadata `meta` atomically and durably, after all earlier
+    /// commits. The rows lie in `span`, which has none yet. No commit may run at the same time.
+    fn ingest(
+        &self,
+        span: Span<'_>,
+        chunks: &[PackedRows],
+        meta: ChangeList,
+    ) -> Result<(), EngineError>;
 }
 
 /// An ordered key-value store with two key spaces.
@@ -187,6 +217,11 @@ pub(super) trait Store: Send + Sync {
             }
         }
         Ok(())
+    }
+
+    /// Returns the store if it can ingest now.
+    fn as_ingest(&self) -> Option<&dyn Ingest> {
+        None
     }
 
     /// Makes all earlier commits durable. No commit may run at the same time.

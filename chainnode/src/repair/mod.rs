@@ -5,6 +5,7 @@
 //! only if the local row stayed unchanged while the local position passed those of the peers, so
 //! that all digests describe the same state. Each replica repairs only itself.
 
+mod pacer;
 mod rate_limit;
 mod slots;
 mod throttle;

@@ -1,13 +1,6 @@
-//! Throttles state transfers while clients write, so that writes lose at most a third of their
-//! throughput.
-//!
-//! A put costs every member of its chain a round trip, a log entry, an fsync and a row write. A
-//! transferred row costs two nodes a message and one of them a row write. Limiting transfers to a
-//! multiple of the write rate therefore limits them to a fraction of the writes' own cost, on any
-//! hardware.
-//!
-//! The limit must exceed the write rate, or a follower would never catch up. See
-//! `docs/internals/storage.md`.
+//! Throttles the state transfers from one node. `pacer` protects the clients. This module tells it
+//! what the transfers need: they must outrun their shards' writes, or a follower would never catch
+//! up. See `docs/internals/data-path.md`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,24 +8,10 @@ use std::time::Duration;
 use catena_proto::ids::{Seq, ShardId};
 use catena_proto::time::Mono;
 
-use super::RateLimiter;
+use super::pacer::{Need, Pacer};
 
-/// The fixed cost of a row or record, in bytes. The throttle counts it in addition to the size of
-/// key and value.
-const ROW_COST_BYTES: u64 = 512;
-/// The allowed transfer rate, as a multiple of the rate of writes to the shards being transferred.
+/// The lowest transfer rate, as a multiple of the rate of writes to the shards being transferred.
 const WRITE_RATE_FACTOR: u64 = 2;
-/// Divisor of the node's total write rate that gives a transfer rate that is always allowed, so
-/// that shards without writes are transferred too.
-const TOTAL_RATE_DIVISOR: u64 = 2;
-/// The transfer cost per second, in bytes, that is always allowed, because a few clients do not
-/// need the whole node.
-const COST_PER_S_MIN: u64 = 8 << 20;
-/// The longest gap between two writes at which the node counts as busy. Transfers are throttled
-/// only while it is busy.
-const BUSY_GAP: Duration = Duration::from_millis(10);
-/// Time for which the node counts as busy after two writes within [`BUSY_GAP`].
-const BUSY_FOR: Duration = Duration::from_millis(200);
 /// The window over which write rates are measured.
 const RATE_WINDOW: Duration = Duration::from_secs(1);
 /// A shard's transfer counts as finished after this long without a read.
@@ -56,136 +35,88 @@ impl Volume {
         let rows = if positions > bytes { 1 } else { positions };
         Self { rows, bytes }
     }
-
-    const fn plus(self, other: Self) -> Self {
-        Self {
-            rows: self.rows.saturating_add(other.rows),
-            bytes: self.bytes.saturating_add(other.bytes),
-        }
-    }
-
-    const fn cost(self) -> u64 {
-        self.rows
-            .saturating_mul(ROW_COST_BYTES)
-            .saturating_add(self.bytes)
-    }
 }
 
-/// An estimate of the write rate.
+/// A shard that is being transferred, and the rate of its writes.
 #[derive(Clone, Copy, Debug, Default)]
-struct Rate {
-    since: Mono,
-    counted: Volume,
-    per_second: Volume,
+struct ShardTransfer {
+    read_at: Mono,
+    is_urgent: bool,
+    window_start: Mono,
+    window_bytes: u64,
+    bytes_per_s: u64,
 }
 
-impl Rate {
-    fn add(&mut self, now: Mono, volume: Volume) {
-        self.counted = self.counted.plus(volume);
-        let span = now.since(self.since);
+impl ShardTransfer {
+    fn on_written(&mut self, now: Mono, bytes: u64) {
+        self.window_bytes = self.window_bytes.saturating_add(bytes);
+        let span = now.since(self.window_start);
         if span >= RATE_WINDOW {
             let ms = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
-            let per_second = |count: u64| count.saturating_mul(1000) / ms;
-            self.per_second = Volume {
-                rows: per_second(self.counted.rows),
-                bytes: per_second(self.counted.bytes),
-            };
-            (self.since, self.counted) = (now, Volume::default());
-        }
-    }
-
-    /// Returns the latest rate, or zero if it is stale.
-    fn per_second(&self, now: Mono) -> Volume {
-        if now.since(self.since) < 2 * RATE_WINDOW {
-            self.per_second
-        } else {
-            Volume::default()
+            self.bytes_per_s = self.window_bytes.saturating_mul(1000) / ms;
+            (self.window_start, self.window_bytes) = (now, 0);
         }
     }
 }
 
-/// A shard that is being transferred.
-#[derive(Clone, Copy, Debug)]
-struct ShardTransfer {
-    last: Mono,
-    written: Rate,
-}
-
-/// Limits a node's state transfers relative to its write rate.
+/// Limits a node's state transfers by what they cost its clients.
 #[derive(Clone, Debug, Default)]
 pub struct TransferThrottle {
-    last: Mono,
-    busy_until: Mono,
-    written: Rate,
+    writes: u64,
     transfers: BTreeMap<ShardId, ShardTransfer>,
-    limiter: RateLimiter,
+    pacer: Pacer,
 }
 
 impl TransferThrottle {
     /// Records groups that were appended to the log.
     pub fn record_writes(&mut self, now: Mono, groups: impl Iterator<Item = (ShardId, Volume)>) {
-        let mut all = Volume::default();
         for (shard, volume) in groups {
-            all = all.plus(volume);
-            if let Some(copied) = self.transfers.get_mut(&shard) {
-                copied.written.add(now, volume);
+            self.writes = self.writes.saturating_add(volume.rows);
+            if let Some(transfer) = self.transfers.get_mut(&shard) {
+                transfer.on_written(now, volume.bytes);
             }
         }
-        if all == Volume::default() {
-            return;
-        }
-        if now.since(self.last) <= BUSY_GAP {
-            self.busy_until = now.plus(BUSY_FOR);
-        }
-        self.last = now;
-        self.written.add(now, all);
     }
 
-    /// Records a read for a transfer of `shard`, which delays the next read.
+    /// Records a read for a transfer of `shard`, which may delay the next read.
     pub fn record_transfer(&mut self, now: Mono, shard: ShardId, volume: Volume) {
-        self.transfers
-            .retain(|_, copied| now.since(copied.last) < TRANSFER_IDLE_AFTER);
-        let copied = self.transfers.entry(shard).or_insert(ShardTransfer {
-            last: now,
-            written: Rate {
-                since: now,
-                ..Rate::default()
-            },
+        self.after_read(now, shard, volume.bytes, false);
+        self.before_read(now, 0);
+    }
+
+    /// Begins or ends a pause if that is due. The node has served `client_reads` so far.
+    pub(crate) fn before_read(&mut self, now: Mono, client_reads: u64) {
+        let need = Need {
+            is_urgent: self.transfers.values().any(|transfer| transfer.is_urgent),
+            bytes_per_s: self.min_bytes_per_s(now),
+        };
+        self.pacer.advance(now, [self.writes, client_reads], need);
+    }
+
+    /// Records a read for a transfer, which `is_urgent` if its chain is short.
+    pub(crate) fn after_read(&mut self, now: Mono, shard: ShardId, bytes: u64, is_urgent: bool) {
+        (self.transfers).retain(|_, transfer| now.since(transfer.read_at) < TRANSFER_IDLE_AFTER);
+        let transfer = self.transfers.entry(shard).or_insert(ShardTransfer {
+            window_start: now,
+            ..ShardTransfer::default()
         });
-        copied.last = now;
-        if now < self.busy_until {
-            self.limiter.take(now, volume.cost(), self.rate(now));
-        }
+        (transfer.read_at, transfer.is_urgent) = (now, is_urgent);
+        self.pacer.on_sent(bytes);
     }
 
     /// Returns the delay before a transfer may read again.
     #[must_use]
     pub fn wait(&self, now: Mono) -> Duration {
-        self.limiter.wait(now)
+        self.pacer.wait(now)
     }
 
     /// Returns the lowest rate, in bytes per second, at which the transfers still catch up.
     #[must_use]
     pub fn min_bytes_per_s(&self, now: Mono) -> u64 {
-        self.written_to_transferred_shards(now)
-            .bytes
-            .saturating_mul(WRITE_RATE_FACTOR)
-    }
-
-    fn written_to_transferred_shards(&self, now: Mono) -> Volume {
-        let copied = self.transfers.values();
-        let written = copied.map(|copied| copied.written.per_second(now));
-        written.fold(Volume::default(), Volume::plus)
-    }
-
-    /// Returns the cost per second that transfers may use while clients write.
-    fn rate(&self, now: Mono) -> u64 {
-        let enough = self
-            .written_to_transferred_shards(now)
-            .cost()
-            .saturating_mul(WRITE_RATE_FACTOR);
-        let share_of_total = self.written.per_second(now).cost() / TOTAL_RATE_DIVISOR;
-        enough.max(share_of_total).max(COST_PER_S_MIN)
+        let transfers = self.transfers.values();
+        let written = transfers.filter(|it| now.since(it.window_start) < 2 * RATE_WINDOW);
+        let sum = written.fold(0_u64, |sum, it| sum.saturating_add(it.bytes_per_s));
+        sum.saturating_mul(WRITE_RATE_FACTOR)
     }
 }
 
@@ -194,58 +125,7 @@ mod tests {
     use super::*;
 
     const ONE: ShardId = ShardId::new(1);
-    const TWO: ShardId = ShardId::new(2);
     const TICK: Duration = Duration::from_millis(5);
-
-    const fn rows(rows: u64) -> Volume {
-        Volume { rows, bytes: 0 }
-    }
-
-    /// Returns the rows per second transferred in chunks of `page` rows, given each shard's writes
-    /// per second.
-    fn copied(page: u64, written: &[(ShardId, u64)]) -> u64 {
-        const SECONDS: u64 = 20;
-        let (mut throttle, mut now, mut copied) =
-            (TransferThrottle::default(), Mono::from_millis(1), 0);
-        for _ in 0..SECONDS * 200 {
-            now = now.plus(TICK);
-            let groups = written.iter().filter(|(_, rate)| *rate > 0);
-            throttle.record_writes(now, groups.map(|(shard, rate)| (*shard, rows(rate / 200))));
-            if throttle.wait(now).is_zero() {
-                throttle.record_transfer(now, ONE, rows(page));
-                copied += page;
-            }
-        }
-        copied / SECONDS
-    }
-
-    #[test]
-    fn a_transfer_is_limited_to_twice_the_write_rate() {
-        for written in [20_000, 50_000, 100_000] {
-            let copied = copied(5_000, &[(ONE, written)]);
-            assert!(
-                (written * 18 / 10..=written * 22 / 10).contains(&copied),
-                "{copied} rows/s transferred at {written} writes/s"
-            );
-        }
-    }
-
-    #[test]
-    fn an_idle_shard_is_transferred_at_half_the_total_write_rate() {
-        let copied = copied(5_000, &[(TWO, 100_000)]);
-        assert!((45_000..=60_000).contains(&copied), "{copied}");
-    }
-
-    #[test]
-    fn few_writes_leave_a_minimum_rate_and_no_writes_set_no_limit() {
-        let minimum = COST_PER_S_MIN / ROW_COST_BYTES;
-        let few = copied(1_000, &[(ONE, 200)]);
-        assert!(
-            (minimum * 9 / 10..=minimum * 12 / 10).contains(&few),
-            "{few}"
-        );
-        assert_eq!(copied(1_000, &[]), 200_000, "one chunk per tick");
-    }
 
     #[test]
     fn the_minimum_rate_counts_bytes_and_ends_with_the_writes() {
@@ -261,20 +141,6 @@ mod tests {
         }
         assert_eq!(throttle.min_bytes_per_s(now), 2 * 200 * 1000);
         assert_eq!(throttle.min_bytes_per_s(now.plus(2 * RATE_WINDOW)), 0);
-    }
-
-    #[test]
-    fn large_rows_cost_their_size_and_small_rows_a_fixed_overhead() {
-        let large = Volume {
-            rows: 1,
-            bytes: 1 << 20,
-        };
-        assert_eq!(large.cost() / (1 << 20), 1);
-        let small = Volume {
-            rows: 1000,
-            bytes: 100,
-        };
-        assert!(small.cost() > 1000 * ROW_COST_BYTES);
     }
 
     #[test]

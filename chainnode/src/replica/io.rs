@@ -15,6 +15,7 @@ use catena_proto::ids::{
 };
 use catena_proto::internal::floor::Floor;
 use catena_proto::internal::merge::MergeRecord;
+use catena_proto::internal::packed_rows::PackedRows;
 use catena_proto::internal::transaction::{LogPosition, OpenRecord};
 use catena_proto::level::Level;
 use catena_proto::limits;
@@ -481,6 +482,9 @@ pub enum Apply {
     Page {
         /// The rows.
         rows: Vec<StateRow>,
+        /// The rows in their stored form, in place of `rows`.
+        #[doc(hidden)]
+        packed: Option<Box<PackedRows>>,
         /// All sessions; set in the first chunk only.
         sessions: Option<Vec<SessionState>>,
         /// The open records of transactions; empty except in the first chunk.
@@ -550,6 +554,9 @@ pub struct ChunkRead {
     /// The chunk starts after this key. `None` requests the first chunk, which includes the
     /// sessions.
     pub after: Option<Bytes>,
+    /// True if the chunk may have packed rows.
+    #[doc(hidden)]
+    pub accepts_packed: bool,
 }
 
 #[cfg(test)]

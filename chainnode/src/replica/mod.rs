@@ -63,6 +63,7 @@ use self::link::catch_up::CatchUp;
 use self::link::learner::Learner;
 use self::link::receiver::UpLink;
 use self::link::sender::DownLinks;
+pub(crate) use self::link::state_transfer::row_bytes;
 use self::log::clock::LogClock;
 use self::log::engine_state::EngineState;
 use self::log::meta_writes::MetaWrites;

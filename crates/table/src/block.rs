@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -25,9 +26,16 @@ pub(crate) fn checksum(table_id: u64, offset: usize, contents: &[u8]) -> [u8; CH
     (xxh3_64(contents) ^ table_id ^ offset as u64).to_le_bytes()
 }
 
+/// The way to a table's bytes.
+pub(crate) enum Source {
+    Open(File),
+    /// Each read opens the file.
+    Closed(PathBuf),
+}
+
 /// The file of an open table.
 pub(crate) struct BlockFile {
-    pub(crate) file: File,
+    pub(crate) source: Source,
     pub(crate) table_id: u64,
     pub(crate) bytes: usize,
 }
@@ -47,7 +55,11 @@ impl BlockFile {
             buffer.resize(extent.len(), 0);
         }
         let raw = &mut buffer[..extent.len()];
-        self.file.read_exact_at(raw, extent.start as u64)?;
+        match &self.source {
+            Source::Open(file) => file.read_exact_at(raw, extent.start as u64)?,
+            #[allow(clippy::disallowed_methods, reason = "runtime: opens the table's file")]
+            Source::Closed(path) => File::open(path)?.read_exact_at(raw, extent.start as u64)?,
+        }
         Ok(raw)
     }
 

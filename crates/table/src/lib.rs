@@ -35,6 +35,7 @@ mod cursor;
 mod data;
 mod filter;
 mod index;
+mod packed;
 mod reader;
 #[cfg(test)]
 mod tests;
@@ -45,6 +46,7 @@ pub mod internal {
     pub use crate::compression::{Compression, Value};
     pub use crate::cursor::Cursor;
     pub use crate::filter::HashedKey;
+    pub use crate::packed::{Packed, Packer};
     pub use crate::reader::{Lookup, Part, ResidentFilter, Table};
     pub use crate::writer::Writer;
 }

@@ -3,13 +3,14 @@
 use std::cell::RefCell;
 use std::fs::File;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use parking_lot::{RwLock, RwLockReadGuard};
 use sbbf_rs_safe::Filter;
 
-use crate::block::{BlockFile, CHECKSUM_BYTES, Extent, Footer, corrupt};
+use crate::block::{BlockFile, CHECKSUM_BYTES, Extent, Footer, Source, corrupt};
 use crate::compression::{Compression, Dictionary, Value};
 use crate::cursor::Cursor;
 use crate::data::{self, FIRST_DICTIONARY, PLAIN, TOMBSTONE};
@@ -83,7 +84,7 @@ impl Table {
     pub fn open(file: File, table_id: u64, compression: &Compression) -> io::Result<Self> {
         let bytes = usize::try_from(file.metadata()?.len()).unwrap_or(usize::MAX);
         let file = BlockFile {
-            file,
+            source: Source::Open(file),
             table_id,
             bytes,
         };
@@ -105,6 +106,11 @@ impl Table {
             filter: RwLock::default(),
             leaves: RwLock::default(),
         })
+    }
+
+    /// Frees the table's descriptor. Each later read opens the file at `path`.
+    pub fn close_file(&mut self, path: PathBuf) {
+        self.file.source = Source::Closed(path);
     }
 
     /// Returns the memory that the table needs with no resident part.

@@ -45,7 +45,12 @@ impl BootstrapOptions {
             .with("`nodes`", nodes.max(replicas));
         SETTINGS.iter().fold(options, |options, setting| {
             let name = format!("the setting `{}`", setting.name);
-            options.with(&name, setting.of(settings))
+            let value = setting.of(&settings.without_automatic_rate());
+            // Masters before 0.6 would create the cluster without that mark, so they must disagree.
+            let is_marked =
+                settings.is_default_repair_limited && setting.name == "repair_bytes_per_s";
+            let mark = if is_marked { " (a fixed limit)" } else { "" };
+            options.with(&name, format!("{value}{mark}"))
         })
     }
 

@@ -138,15 +138,57 @@ pub(super) fn changed(
     }
     let named = values.iter().map(|(name, value)| (name.as_str(), *value));
     let next = held.with(named);
-    let next = next.map_err(|error| Refused::Invalid(error.to_string()))?;
+    let mut next = next.map_err(|error| Refused::Invalid(error.to_string()))?;
+    if level < Level::RELEASE_0_6 && values.contains_key("repair_bytes_per_s") {
+        if next.transfer_limit().is_none() {
+            let error = "repair_bytes_per_s can be 0 once every node and master runs catena 0.6";
+            return Err(Refused::Invalid(error.to_owned()));
+        }
+        next.is_default_repair_limited &= held.is_default_repair_limited;
+    }
     Ok((next != *held).then_some(next))
 }
 
 /// Describes the differences between two settings. The text is replicated state; do not reword it.
 pub(super) fn changes(held: &Settings, next: &Settings) -> String {
-    let words: Vec<String> = held
-        .changes_to(next)
+    let is_new = held.is_default_repair_limited || next.is_default_repair_limited;
+    let shown = |settings: &Settings| {
+        if is_new {
+            settings.clone()
+        } else {
+            settings.without_automatic_rate()
+        }
+    };
+    let words: Vec<String> = shown(held)
+        .changes_to(&shown(next))
         .map(|(setting, from, to)| format!("{} {from} to {to}", setting.name))
         .collect();
     words.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_old_default_rate_is_a_limit_only_if_it_is_set_at_level_6() {
+        let (old, new, default) = (Level::RELEASE_0_5, Level::RELEASE_0_6, 32 << 20);
+        let set = |held: &Settings, level, rate| {
+            let values = BTreeMap::from([("repair_bytes_per_s".to_owned(), rate)]);
+            changed(held, level, &values).ok().flatten()
+        };
+        let automatic = Settings::default();
+        assert_eq!(automatic.transfer_limit(), None);
+        let slow = set(&automatic, old, 1 << 20).expect("a change");
+        assert_eq!(slow.transfer_limit(), Some(1 << 20));
+        assert_eq!(
+            changes(&automatic, &slow),
+            "repair_bytes_per_s 33554432 to 1048576"
+        );
+        assert_eq!(set(&slow, old, default).as_ref(), Some(&automatic));
+        assert_eq!((set(&slow, old, 0), set(&automatic, new, 5)), (None, None));
+        let limited = set(&automatic, new, default).expect("a change");
+        assert_eq!(limited.transfer_limit(), Some(default));
+        assert_eq!(set(&limited, new, 0), Some(automatic));
+    }
 }

@@ -145,6 +145,7 @@ pub const LEVELS: &[(Level, &[&str])] = &[
             "several learners of one chain that a controller adds, and stand-ins for a reordering",
             "permits to stop a process, in the masters' log and state",
             "the members that short chains have lost, in the cluster config",
+            "packed rows in state transfers, and an automatic `repair_bytes_per_s`",
         ],
     ),
 ];

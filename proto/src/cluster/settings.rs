@@ -39,8 +39,13 @@ pub struct Settings {
     #[serde(default = "append_whole_bytes_default")]
     pub append_whole_bytes: u64,
     /// A node's rate limit for state transfer, log catch-up and scrubbing, in bytes per second.
+    /// From level 6 on, its default limits only the scrub, and the setting's value is then 0.
     #[serde(default = "repair_bytes_per_s_default")]
     pub repair_bytes_per_s: u64,
+    /// True if an operator has set the very number that is the default as a limit.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_default_repair_limited: bool,
     /// Injected faults, for rollout tests.
     #[cfg(feature = "testing")]
     #[serde(default)]
@@ -62,6 +67,7 @@ impl Default for Settings {
             log_retained_bytes: limits::LOG_RETAINED_BYTES_DEFAULT,
             append_whole_bytes: append_whole_bytes_default(),
             repair_bytes_per_s: limits::REPAIR_BYTES_PER_S_DEFAULT,
+            is_default_repair_limited: false,
             #[cfg(feature = "testing")]
             harm: InjectedFaults::default(),
         }
@@ -106,7 +112,7 @@ pub struct Setting {
     pub bounded_by: &'static str,
     /// The protocol level that introduced the setting. Older masters and nodes do not know it.
     pub since: Level,
-    slot: fn(&mut Settings) -> &mut u64,
+    set: fn(&mut Settings, u64),
     value: fn(&Settings) -> u64,
     /// Returns the minimum and maximum, which may depend on other settings.
     bounds: fn(&Settings) -> (u64, u64),
@@ -134,7 +140,7 @@ pub const SETTINGS: &[Setting] = &[
         about: "duration of a read lease, during which a member serves linearizable reads locally; a \
          longer lease delays failover, and a shorter one is more sensitive to pauses",
         bounded_by: "the protocol limits a lease to L_max, 2000 ms (rule R4)",
-        slot: |settings| &mut settings.lease_ms,
+        set: |settings, value| settings.lease_ms = value,
         value: |settings| settings.lease_ms,
         bounds: |_| {
             let lease_max = limits::LEASE_MAX.as_millis();
@@ -148,7 +154,7 @@ pub const SETTINGS: &[Setting] = &[
         about: "interval between lease renewal rounds; a shorter one tolerates more lost frames, and \
          each round costs one frame per link",
         bounded_by: "lease_ms must cover two rounds, or a single lost frame would interrupt reads",
-        slot: |settings| &mut settings.lease_round_ms,
+        set: |settings, value| settings.lease_round_ms = value,
         value: |settings| settings.lease_round_ms,
         bounds: |settings| (1, settings.lease_ms / 2),
     },
@@ -159,7 +165,7 @@ pub const SETTINGS: &[Setting] = &[
         about: "silence after which a link between two nodes counts as broken; a shorter one detects \
          failures sooner, but can mistake a busy node for a dead one",
         bounded_by: "it must cover two lease rounds, because an idle link carries nothing else",
-        slot: |settings| &mut settings.link_silence_ms,
+        set: |settings, value| settings.link_silence_ms = value,
         value: |settings| settings.link_silence_ms,
         bounds: |settings| {
             let rounds = settings.lease_round_ms.saturating_mul(2);
@@ -173,7 +179,7 @@ pub const SETTINGS: &[Setting] = &[
         about: "amount of log that a node retains for replicas that catch up and watches that \
          resume; a replica that is further behind needs a full state transfer",
         bounded_by: "with less, every short outage would need a full state transfer",
-        slot: |settings| &mut settings.log_retained_bytes,
+        set: |settings, value| settings.log_retained_bytes = value,
         value: |settings| settings.log_retained_bytes,
         bounds: |_| (LOG_RETAINED_BYTES_MIN, LOG_RETAINED_BYTES_MAX),
     },
@@ -185,7 +191,7 @@ pub const SETTINGS: &[Setting] = &[
          change; for a larger value, only the appended bytes are logged, replicated and sent \
          to watches",
         bounded_by: "values cannot be larger than 4 MiB",
-        slot: |settings| &mut settings.append_whole_bytes,
+        set: |settings, value| settings.append_whole_bytes = value,
         value: |settings| settings.append_whole_bytes,
         bounds: |_| (0, limits::VALUE_BYTES_MAX as u64),
     },
@@ -193,13 +199,23 @@ pub const SETTINGS: &[Setting] = &[
         name: "repair_bytes_per_s",
         unit: Unit::Bytes,
         since: Level::RELEASE_0_2,
-        about: "rate limit per node for state transfer, log catch-up and scrubbing; a higher one \
-         restores chains sooner. While clients write, transfers use less, or as much as they \
-         need to catch up",
-        bounded_by: "with less, transferring 1 GiB would leave a chain short of a member for over 15 minutes",
-        slot: |settings| &mut settings.repair_bytes_per_s,
-        value: |settings| settings.repair_bytes_per_s,
-        bounds: |_| (REPAIR_BYTES_PER_S_MIN, REPAIR_BYTES_PER_S_MAX),
+        about: "rate limit per node for state transfer, log catch-up and scrubbing, without \
+         compression; 0 is automatic: transfers go as fast as the clients allow. They exceed a \
+         limit if they could not catch up otherwise",
+        bounded_by: "a limit must be at least 1 MiB, or transferring 1 GiB would leave a chain short \
+         of a member for over 15 minutes",
+        set: |settings, value| {
+            let default = limits::REPAIR_BYTES_PER_S_DEFAULT;
+            settings.repair_bytes_per_s = if value == 0 { default } else { value };
+            settings.is_default_repair_limited = value == default;
+        },
+        value: |settings| settings.transfer_limit().unwrap_or(0),
+        bounds: |settings| {
+            let min = settings
+                .transfer_limit()
+                .map_or(0, |_| REPAIR_BYTES_PER_S_MIN);
+            (min, REPAIR_BYTES_PER_S_MAX)
+        },
     },
     #[cfg(feature = "testing")]
     faults::SLOW,
@@ -224,7 +240,7 @@ impl Setting {
 
     /// Sets the value without validation. Call [`Settings::check`] after all changes.
     pub fn set(&self, settings: &mut Settings, value: u64) {
-        *(self.slot)(settings) = value;
+        (self.set)(settings, value);
     }
 
     /// Returns the minimum and maximum, given the other values in `settings`.
@@ -235,6 +251,24 @@ impl Setting {
 }
 
 impl Settings {
+    /// Returns the rate limit of state transfers from level 6 on, or `None` if the rate is automatic.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn transfer_limit(&self) -> Option<u64> {
+        let is_default = self.repair_bytes_per_s == limits::REPAIR_BYTES_PER_S_DEFAULT;
+        (!is_default || self.is_default_repair_limited).then_some(self.repair_bytes_per_s)
+    }
+
+    /// Returns the settings as releases before 0.6 show them, for texts that masters must agree on.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_automatic_rate(&self) -> Self {
+        Self {
+            is_default_repair_limited: true,
+            ..self.clone()
+        }
+    }
+
     /// Checks that all values are within their bounds.
     ///
     /// # Errors

@@ -126,6 +126,7 @@ impl From<Message> for wire::ShardMessage {
             Body::PullPage(pull) => Wire::PullPage(wire::PullPage {
                 link: Some(link_ref(pull.link)),
                 page_no: pull.page_no,
+                accepts_packed: pull.accepts_packed,
                 first: pull.after.is_none(),
                 after_key: pull.after.unwrap_or_default(),
             }),
@@ -206,6 +207,7 @@ impl TryFrom<wire::ShardMessage> for Message {
             Wire::PullPage(pull) => Body::PullPage(PullPage {
                 link: link(pull.link)?,
                 page_no: pull.page_no,
+                accepts_packed: pull.accepts_packed,
                 after: if pull.first {
                     None
                 } else {
@@ -430,6 +432,7 @@ mod tests {
     #[test]
     fn state_chunk_round_trips_and_corrupt_row_is_rejected() {
         let page = StatePage {
+            packed: None,
             transactions: Vec::new(),
             dependencies: vec![LogPosition {
                 shard: ShardId::new(2),

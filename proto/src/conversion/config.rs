@@ -197,6 +197,7 @@ impl From<&Settings> for wire::Settings {
             log_retained_bytes: settings.log_retained_bytes,
             append_whole_bytes: Some(settings.append_whole_bytes),
             repair_bytes_per_s: settings.repair_bytes_per_s,
+            is_default_repair_limited: settings.is_default_repair_limited,
             testing_slow_ms,
             testing_slow_after_ms,
             testing_crash_ms,
@@ -234,6 +235,7 @@ impl TryFrom<wire::Settings> for Settings {
                 0 => limits::REPAIR_BYTES_PER_S_DEFAULT,
                 rate => rate,
             },
+            is_default_repair_limited: from.is_default_repair_limited,
             #[cfg(feature = "testing")]
             harm: crate::settings::InjectedFaults {
                 slow_ms: from.testing_slow_ms,

@@ -7,6 +7,7 @@ use super::transaction_record::{open_in, open_out};
 use super::{ParseError, bounded, counted};
 use crate::access::SessionOwner;
 use crate::ids::{LogTime, RequestNo, Seq, SessionId, SlotNo};
+use crate::internal::packed_rows::PackedRows;
 use crate::internal::transaction::OPEN_RECORDS_MAX;
 use crate::message::{SessionState, SlotState, StatePage, StateRow};
 use crate::record;
@@ -19,6 +20,14 @@ pub(super) fn page_out(page: StatePage) -> wire::StatePage {
         applied_seq: page.applied.get(),
         log_ms: page.log_time.get(),
         rows: page.rows.into_iter().map(row_out).collect(),
+        packed: page.packed.map(|rows| {
+            Box::new(wire::PackedRows {
+                block: rows.block,
+                first_key: rows.first_key,
+                last_key: rows.last_key,
+                plain_bytes: rows.plain_bytes,
+            })
+        }),
         last: page.last,
         sessions: page.sessions.into_iter().map(session_out).collect(),
         transactions: page.transactions.into_iter().map(open_out).collect(),
@@ -44,6 +53,12 @@ pub(super) fn page_in(from: wire::StatePage) -> Result<StatePage, ParseError> {
             ),
         });
     }
+    if from.packed.is_some() && (from.page_no == 0 || !from.rows.is_empty()) {
+        return Err(ParseError::Invalid {
+            field: "packed",
+            why: "the first chunk, and one with rows, cannot have packed rows".to_owned(),
+        });
+    }
     let applied_origin = from
         .applied_origin
         .ok_or(ParseError::Missing("applied_origin"))?;
@@ -57,6 +72,7 @@ pub(super) fn page_in(from: wire::StatePage) -> Result<StatePage, ParseError> {
             .into_iter()
             .map(row_in)
             .collect::<Result<_, _>>()?,
+        packed: from.packed.map(|rows| packed_in(*rows)).transpose()?,
         last: from.last,
         sessions: counted("sessions", from.sessions, limits::SESSIONS_PER_SHARD_MAX)?
             .into_iter()
@@ -69,6 +85,16 @@ pub(super) fn page_in(from: wire::StatePage) -> Result<StatePage, ParseError> {
         dependencies: from.dependencies.into_iter().map(Into::into).collect(),
         state_bytes: from.state_bytes,
     })
+}
+
+fn packed_in(from: wire::PackedRows) -> Result<Box<PackedRows>, ParseError> {
+    Ok(Box::new(PackedRows {
+        block: from.block,
+        first_key: bounded("first_key", from.first_key, limits::KEY_BYTES_MAX)?,
+        last_key: bounded("last_key", from.last_key, limits::KEY_BYTES_MAX)?,
+        plain_bytes: from.plain_bytes,
+        may_expire: true,
+    }))
 }
 
 /// Returns the checksum of a state transfer chunk, which covers its position and contents.
@@ -91,6 +117,11 @@ pub fn page_checksum(page: &wire::StatePage) -> u32 {
         crc.update(&row.value);
         crc.update(&row.version.to_le_bytes());
         crc.update(&row.expires_log_ms.to_le_bytes());
+    }
+    if let Some(rows) = &page.packed {
+        for part in [&rows.block, &rows.first_key, &rows.last_key] {
+            crc.update(part);
+        }
     }
     for session in &page.sessions {
         crc.update(&session.session_id.to_le_bytes());

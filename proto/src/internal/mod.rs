@@ -5,6 +5,7 @@ pub mod backoff;
 pub mod floor;
 pub mod keep_together;
 pub mod merge;
+pub mod packed_rows;
 pub mod reachability;
 pub mod seams;
 pub mod stop;

@@ -11,6 +11,7 @@ use crate::ids::{
     DiskId, Epoch, Incarnation, LinkId, LogTime, NodeId, Origin, RequestNo, RoundNo, Seq,
     SessionId, ShardId, SlotNo,
 };
+use crate::internal::packed_rows::PackedRows;
 use crate::internal::transaction::{LogPosition, OpenRecord, TransactionMessage};
 use crate::op::Outcome;
 use crate::record::Group;
@@ -226,6 +227,9 @@ pub struct PullPage {
     pub page_no: u64,
     /// The chunk starts after this key. `None` requests the first chunk.
     pub after: Option<Bytes>,
+    /// True if the response may have packed rows.
+    #[doc(hidden)]
+    pub accepts_packed: bool,
 }
 
 /// A row in a state transfer or a repair.
@@ -282,6 +286,9 @@ pub struct StatePage {
     pub log_time: LogTime,
     /// Rows in key order.
     pub rows: Vec<StateRow>,
+    /// The rows in their stored form, in place of `rows`.
+    #[doc(hidden)]
+    pub packed: Option<Box<PackedRows>>,
     /// True for the final chunk.
     pub last: bool,
     /// All sessions as of `applied`. Only the first chunk carries them.

@@ -27,13 +27,14 @@ const FILES: [&str; 10] = [
     "transaction",
 ];
 
-/// Rare and large variants. Unboxed, they would enlarge every request and response of a pipe.
-const BOXED: [&str; 5] = [
+/// Rare and large variants. Unboxed, they would enlarge every message of a pipe or a link.
+const BOXED: [&str; 6] = [
     "Request.op.batch",
     "Request.op.cas",
     "Request.op.turn",
     "Response.result.error",
     "Response.result.turn",
+    "StatePage.packed",
 ];
 
 fn generate(sources: &Path, out: &Path) -> Result<(), Box<dyn Error>> {

@@ -52,7 +52,9 @@ async fn a_node_without_a_free_file_descriptor_flushes_when_it_has_one_again() {
     };
     let usual = prlimit(pid, Resource::Nofile, none).expect("a lower limit");
     client.put("during", "2").await.expect("written");
-    cluster.wait_logged(1, "cannot flush: no file descriptor is free");
+    cluster.wait_logged(1, "no file descriptor is free: writes are refused");
+    cluster.wait_logged(1, "raise the limit on open files");
+    assert!(!cluster.log(1).contains("disk is full"));
     prlimit(pid, Resource::Nofile, usual).expect("the usual limit");
     wait_until("the node accepts writes", || {
         cluster.run(&["put", "after", "3"]).status == 0

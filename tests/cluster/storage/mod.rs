@@ -6,4 +6,6 @@ pub(crate) mod compaction;
 mod corruption;
 mod crashes;
 mod deletion;
+mod descriptors;
+mod refill;
 mod retention;

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use bytes::Bytes;
 use rustix::io::Errno;
 
+use super::super::error::OPEN_FILE;
 use super::super::store::Space;
 use super::super::{EngineError, open};
 
@@ -53,10 +54,10 @@ impl Error {
         match self {
             Self::Full => EngineError::Full { engine, what },
             Self::NoDescriptor if what == "open" => EngineError::Failed { engine, what, why },
-            Self::NoDescriptor => {
-                tracing::warn!("cannot {what}: {why}");
-                EngineError::Full { engine, what }
-            }
+            Self::NoDescriptor => EngineError::Full {
+                engine,
+                what: OPEN_FILE,
+            },
             Self::Format(found) => EngineError::Format {
                 engine,
                 found,

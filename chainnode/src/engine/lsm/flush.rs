@@ -2,8 +2,9 @@
 
 use catena_table::internal::Value;
 
+use super::super::memtable::Memtable;
 use super::super::prefetch::prefetch;
-use super::super::store::Change;
+use super::super::store::{Change, Space, Span};
 use super::error::Error;
 use super::keys;
 use super::sample::{SampleChanges, Sampler};
@@ -13,17 +14,53 @@ use super::version::SortedRun;
 /// Entries that are prefetched together, since adjacent keys are scattered across the memtable.
 const PREFETCHED_TOGETHER: usize = 32;
 
+/// An entry of a new run. A `value` of `None` is a tombstone.
+pub(super) struct Entry<'a> {
+    pub(super) space: Space,
+    pub(super) key: &'a [u8],
+    pub(super) value: Option<Value<'a>>,
+}
+
+impl<'a> From<Change<'a>> for Entry<'a> {
+    fn from(Change { space, key, value }: Change<'a>) -> Self {
+        let value = value.map(Value::from);
+        Self { space, key, value }
+    }
+}
+
+/// Iterates over a part of the memtable.
+pub(super) fn entries_of<'a>(
+    memtable: &'a Memtable,
+    space: Space,
+    span: Span<'a>,
+) -> impl Iterator<Item = Entry<'a>> {
+    let entries = memtable.space(space).within(span, false);
+    let changes = entries.map(move |entry| Change {
+        space,
+        key: entry.key(),
+        value: entry.value(),
+    });
+    prefetched(changes).map(Entry::from)
+}
+
 /// A run that is being written. Dropping it removes its tables.
 pub(super) struct RunWriter<'a> {
     dir: &'a TableDir,
     sampler: Sampler<'a>,
     run: SortedRun,
+    /// True if the run has keys that no commit has written.
+    pub(super) has_new_keys: bool,
 }
 
 impl<'a> RunWriter<'a> {
     pub(super) fn new(dir: &'a TableDir, sampler: Sampler<'a>) -> Self {
         let run = SortedRun::default();
-        Self { dir, sampler, run }
+        Self {
+            dir,
+            sampler,
+            run,
+            has_new_keys: false,
+        }
     }
 
     /// Appends tables with `changes`, which follow all earlier changes in table key order.
@@ -31,10 +68,10 @@ impl<'a> RunWriter<'a> {
     pub(super) fn write<'c>(
         &mut self,
         options: TableOptions,
-        changes: impl Iterator<Item = Change<'c>>,
+        changes: impl Iterator<Item = Entry<'c>>,
         is_last: bool,
     ) -> Result<(), Error> {
-        let mut changes = prefetched(changes).peekable();
+        let mut changes = changes.peekable();
         let (mut key, mut needs_sample) = (Vec::new(), is_last);
         while changes.peek().is_some() || (needs_sample && !self.sampler.changes.is_empty()) {
             let table = self.dir.write(options, |table| {
@@ -44,8 +81,9 @@ impl<'a> RunWriter<'a> {
                     key.clear();
                     key.push(keys::prefix(change.space));
                     key.extend_from_slice(change.key);
-                    self.sampler.observe(&key, change.value);
-                    table.add(&key, change.value.map(Value::from))?;
+                    self.sampler
+                        .observe(&key, change.value.map(Value::plain_bytes));
+                    table.add(&key, change.value)?;
                 }
                 if needs_sample && changes.peek().is_none() && table.has_room_for(keys::SAMPLE) {
                     needs_sample = false;

@@ -9,6 +9,7 @@ mod cursor;
 mod error;
 mod flush;
 mod gaps;
+mod ingest;
 mod keys;
 mod manifest;
 mod residency;
@@ -35,7 +36,7 @@ use self::snapshot::LsmSnapshot;
 use self::state::Storage;
 use self::version::Version;
 use super::row_sample::RowSample;
-use super::store::{ChangeList, Reads, Space, Span, Store};
+use super::store::{ChangeList, Ingest, Reads, Space, Span, Store};
 use super::{CompactionProgress, DiskUsage, EngineError, EngineOptions, EngineStats};
 
 /// The engine's name in configs, which every release accepts.
@@ -50,8 +51,8 @@ pub(super) const ROWS_PREFIX: u8 = keys::prefix(Space::Rows);
 pub(super) const SAMPLE_UNIT_BYTES: u64 = sample::UNIT_BYTES;
 
 /// Returns the approximate size of an encoded row without compression, with its table key.
-pub(super) fn row_bytes(key: &[u8], row: &[u8]) -> u64 {
-    sstable::entry_bytes(key, row.len()) + 1
+pub(super) const fn row_bytes(key: &[u8], encoded_bytes: usize) -> u64 {
+    sstable::entry_bytes(key, encoded_bytes) + 1
 }
 
 /// Receives the entries of [`LsmStore::import`].
@@ -82,7 +83,7 @@ impl LsmStore {
         let compaction = CompactionThread::start(Arc::clone(&storage));
         let compaction = compaction.map_err(|why| Error::Disk(why).during("open"))?;
         let sample = RowSample::default();
-        sample.extend(storage.sampled_rows());
+        sample.extend(storage.sampled_rows(keys::span(Space::Rows, Span::ALL)));
         Ok(Self {
             storage,
             compaction,
@@ -105,7 +106,8 @@ impl LsmStore {
                 let key_bytes: usize = chunk.iter().map(|change| change.key.len()).sum();
                 let key_bytes_mean = key_bytes / chunk.iter().count().max(1);
                 let options = self.storage.table_options(key_bytes_mean);
-                run.write(options, chunk.iter(), is_last).map_err(failed)
+                run.write(options, chunk.iter().map(Into::into), is_last)
+                    .map_err(failed)
             };
             let (mut chunk, mut chunk_bytes) = (ChangeList::default(), 0);
             read(&mut |space, key, value| {
@@ -121,7 +123,10 @@ impl LsmStore {
             write(chunk, true)
         };
         let imported = self.storage.add_run(write_run, failed);
-        self.sample.extend(self.storage.sampled_rows());
+        self.sample.extend(
+            self.storage
+                .sampled_rows(keys::span(Space::Rows, Span::ALL)),
+        );
         imported
     }
 }
@@ -193,6 +198,10 @@ impl Store for LsmStore {
         self.storage.remove_ranges(&ranges);
         self.compaction.wake();
         Ok(())
+    }
+
+    fn as_ingest(&self) -> Option<&dyn Ingest> {
+        (!self.storage.dir.writes_legacy()).then_some(self)
     }
 
     fn flush(&self) -> Result<(), EngineError> {

@@ -23,6 +23,7 @@ pub(super) struct Residency {
     own_bytes: u64,
     bytes_max: u64,
     used_bytes: AtomicU64,
+    sample_bytes: AtomicU64,
 }
 
 impl Residency {
@@ -31,6 +32,7 @@ impl Residency {
             own_bytes: options.cache_bytes,
             bytes_max: options.cache_bytes + options.row_cache_bytes / BORROWED_DIVISOR,
             used_bytes: AtomicU64::new(0),
+            sample_bytes: AtomicU64::new(0),
         }
     }
 
@@ -39,13 +41,19 @@ impl Residency {
         (self.used_bytes.load(Ordering::Relaxed)).saturating_sub(self.own_bytes)
     }
 
+    /// Sets the memory of the samples, which the next update takes from that of the parts.
+    pub(super) fn set_sample_bytes(&self, bytes: u64) {
+        self.sample_bytes.store(bytes, Ordering::Relaxed);
+    }
+
     /// Frees and loads parts for a change from `old` to `new`. Calls must not overlap.
     pub(super) fn update(&self, old: &Version, new: &Version, dir: &TableDir) {
         let mut ids = BTreeSet::new();
         let newest_first = new.runs.iter().rev().flat_map(|run| &run.0);
         let tables = newest_first.map(|fragment| &*fragment.table);
         let tables = Vec::from_iter(tables.filter(|table| ids.insert(table.info.id)));
-        let mut used_bytes = dir.compression.memory_bytes();
+        let mut used_bytes =
+            dir.compression.memory_bytes() + self.sample_bytes.load(Ordering::Relaxed);
         used_bytes += tables.iter().map(|table| table.fixed_bytes()).sum::<u64>();
         if tables.iter().any(|table| table.info.is_legacy()) {
             used_bytes += dir.legacy_cache.bytes;

@@ -20,12 +20,16 @@ use super::version::Version;
 /// The sampling interval: on average one key is kept in memory for this many bytes of data. The
 /// estimate's standard error is 10 % at 25 MiB, and 1 % at 2.5 GiB.
 pub(super) const UNIT_BYTES: u64 = 256 << 10;
+/// The memory of a sampled key beyond its bytes: its entries in two half-full trees and a hash set,
+/// and the headers of its allocations.
+const KEY_OVERHEAD_BYTES: u64 = 256;
 
 /// The sampled keys and the estimates derived from them.
 #[derive(Debug, Default)]
 pub(super) struct ByteSample {
     /// Table keys, and the bytes that each stands for.
     weights: BTreeMap<Bytes, u64>,
+    key_bytes: u64,
     live_bytes: u64,
     dead_bytes: u64,
 }
@@ -63,10 +67,25 @@ impl ByteSample {
         self.dead_bytes
     }
 
-    /// Returns the sampled rows under their own keys, each with the bytes that it stands for.
-    pub(super) fn rows(&self) -> Vec<(Bytes, u64)> {
-        let prefix = super::ROWS_PREFIX;
-        let rows = self.weights.range(keys::of_prefixes(prefix, prefix));
+    /// Returns the memory of this sample, and of the row sample that has the same keys.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        2 * self.key_bytes + KEY_OVERHEAD_BYTES * self.weights.len() as u64
+    }
+
+    /// Returns at most `count` table keys, each of which stands for an equal share of the live data.
+    pub(super) fn spread(&self, count: u64) -> Vec<Bytes> {
+        let (share, mut keys, mut passed) = (self.live_bytes.div_ceil(count), Vec::new(), 0);
+        for (key, weight) in &self.weights {
+            passed += weight;
+            keys.resize((passed / share.max(1)) as usize, key.clone());
+        }
+        keys
+    }
+
+    /// Returns the sampled rows among the table keys `keys`, under their own keys, each with the bytes
+    /// that it stands for.
+    pub(super) fn rows(&self, keys: KeySpan) -> Vec<(Bytes, u64)> {
+        let rows = self.weights.range(keys);
         rows.map(|(key, weight)| (key.slice(1..), *weight))
             .collect()
     }
@@ -89,19 +108,23 @@ impl ByteSample {
 
     /// Removes the keys of a non-empty range, and returns the range of their stored entries.
     pub(super) fn remove(&mut self, keys: &KeySpan) -> KeySpan {
-        let removed = self.weights.extract_if(keys.clone(), |_, _| true);
-        let bytes: u64 = removed.map(|(_, weight)| weight).sum();
-        self.live_bytes -= bytes;
-        self.dead_bytes += bytes;
+        for (key, weight) in self.weights.extract_if(keys.clone(), |_, _| true) {
+            self.key_bytes -= key.len() as u64;
+            self.live_bytes -= weight;
+            self.dead_bytes += weight;
+        }
         keys::join(SAMPLE, &keys.start)..keys::join(SAMPLE, &keys.end)
     }
 
     fn set(&mut self, key: Bytes, weight: Option<u64>) {
+        let key_bytes = key.len() as u64;
         let old = match weight {
             Some(weight) => self.weights.insert(key, weight),
             None => self.weights.remove(&key),
         };
         self.live_bytes = self.live_bytes + weight.unwrap_or(0) - old.unwrap_or(0);
+        self.key_bytes += weight.map_or(0, |_| key_bytes);
+        self.key_bytes -= old.map_or(0, |_| key_bytes);
         self.dead_bytes += old.unwrap_or(0);
     }
 }
@@ -113,13 +136,13 @@ pub(super) struct Sampler<'a> {
 }
 
 impl Sampler<'_> {
-    /// Notes that `key` is set to `value`, or removed.
-    pub(super) fn observe(&mut self, key: &[u8], value: Option<&[u8]>) {
+    /// Notes that `key` is set to a value of this size, or removed.
+    pub(super) fn observe(&mut self, key: &[u8], value: Option<usize>) {
         let mut was_sampled = false;
         while let Some(passed) = self.sampled.next_if(|other| &other[..] <= key) {
             was_sampled = passed == key;
         }
-        let bytes = entry_bytes(key, value.map_or(0, <[u8]>::len));
+        let bytes = entry_bytes(key, value.unwrap_or(0));
         let is_sampled = value.is_some() && xxh3_64(key) % UNIT_BYTES < bytes;
         if is_sampled || was_sampled {
             let weight = is_sampled.then_some(bytes.max(UNIT_BYTES));
@@ -150,7 +173,7 @@ mod tests {
 
     fn write(sample: &mut ByteSample, keys: std::ops::Range<u32>, value: Option<&[u8]>) {
         let mut sampler = sample.sampler();
-        keys.for_each(|no| sampler.observe(&no.to_be_bytes(), value));
+        keys.for_each(|no| sampler.observe(&no.to_be_bytes(), value.map(<[u8]>::len)));
         let changes = sampler.changes;
         sample.apply(changes);
     }
@@ -172,6 +195,6 @@ mod tests {
         write(&mut sample, 0..50_000, None);
         assert_near(sample.live_bytes(), 50_000_000);
         sample.remove(&(Bytes::new()..Bytes::from_static(&[1])));
-        assert_eq!(sample.live_bytes(), 0);
+        assert_eq!((sample.live_bytes(), sample.memory_bytes()), (0, 0));
     }
 }

@@ -9,7 +9,7 @@ use catena_proto::config::key_after;
 use catena_table::internal::Value;
 
 use super::super::EngineError;
-use super::super::store::{Reads, Space, Span, Visit};
+use super::super::store::{Reads, Space, Span, Visit, VisitStored};
 use super::cursor::{Merge, TableCursor};
 use super::error::Error;
 use super::gaps::GAP_TOMBSTONES_MIN;
@@ -53,15 +53,47 @@ impl Reads for LsmSnapshot<'_> {
         tombstones_max: usize,
         visit: Visit<'_>,
     ) -> Result<Option<Bytes>, EngineError> {
+        let mut copies = Copies::default();
+        self.walk_entries(space, span, reverse, tombstones_max, |entry| {
+            let pair = entry.into_pair(&mut copies);
+            let (key, value) = pair.map_err(|why| why.reading(space, span.start))?;
+            visit(key, value)
+        })
+    }
+
+    fn walk_stored(
+        &self,
+        span: Span<'_>,
+        reverse: bool,
+        tombstones_max: usize,
+        visit: VisitStored<'_>,
+    ) -> Result<Option<Bytes>, EngineError> {
+        self.walk_entries(Space::Rows, span, reverse, tombstones_max, |entry| {
+            visit(entry.key(), entry.value().unwrap_or(Value::from(&[][..])))
+        })
+    }
+}
+
+/// The result of visiting one entry.
+type Visited = Result<ControlFlow<()>, EngineError>;
+
+impl LsmSnapshot<'_> {
+    fn walk_entries(
+        &self,
+        space: Space,
+        span: Span<'_>,
+        reverse: bool,
+        tombstones_max: usize,
+        mut visit: impl FnMut(Newest<'_>) -> Visited,
+    ) -> Result<Option<Bytes>, EngineError> {
         let mut walk = Walk {
             snapshot: self,
             space,
             reverse,
             tombstones_left: tombstones_max,
             visited: 0,
-            copies: Copies::default(),
         };
-        let stopped = walk.run(keys::span(space, span), visit);
+        let stopped = walk.run(keys::span(space, span), &mut visit);
         let visited = &self.storage.entries_visited;
         visited.fetch_add(walk.visited, atomic::Ordering::Relaxed);
         if space == Space::Rows {
@@ -79,7 +111,6 @@ struct Walk<'a> {
     reverse: bool,
     tombstones_left: usize,
     visited: u64,
-    copies: Copies,
 }
 
 /// Copies of a walk's keys and values. Neighbors share an allocation.
@@ -109,7 +140,11 @@ impl Copies {
 
 impl Walk<'_> {
     /// Walks the parts of `rest` between its gaps.
-    fn run(&mut self, mut rest: KeySpan, visit: Visit<'_>) -> Result<Option<Bytes>, EngineError> {
+    fn run(
+        &mut self,
+        mut rest: KeySpan,
+        visit: &mut impl FnMut(Newest<'_>) -> Visited,
+    ) -> Result<Option<Bytes>, EngineError> {
         let mut previous_gap = None;
         while !rest.is_empty() {
             let gap = self.snapshot.state.gaps.first_in(&rest, self.reverse);
@@ -135,7 +170,7 @@ impl Walk<'_> {
         keys: &KeySpan,
         follows_gap: bool,
         precedes_gap: bool,
-        visit: Visit<'_>,
+        visit: &mut impl FnMut(Newest<'_>) -> Visited,
     ) -> Result<ControlFlow<Option<Bytes>>, EngineError> {
         let (state, span) = (&self.snapshot.state, keys::in_space(self.space, keys));
         let mut entries = Entries {
@@ -157,7 +192,7 @@ impl Walk<'_> {
                 return Ok(ControlFlow::Continue(()));
             };
             self.visited += 1;
-            if entry.is_tombstone() {
+            if entry.value().is_none() {
                 run.push(entry.key());
                 self.tombstones_left = self.tombstones_left.saturating_sub(1);
                 if self.tombstones_left == 0 {
@@ -168,8 +203,7 @@ impl Walk<'_> {
             }
             self.record(&run, keys, false);
             (run.count, run.follows_gap) = (0, false);
-            let (key, value) = entry.into_pair(&mut self.copies).map_err(failed)?;
-            if visit(key, value)?.is_break() {
+            if visit(entry)?.is_break() {
                 return Ok(ControlFlow::Break(None));
             }
         }
@@ -263,10 +297,11 @@ impl Newest<'_> {
         }
     }
 
-    fn is_tombstone(&self) -> bool {
+    /// Returns `None` for a tombstone.
+    fn value(&self) -> Option<Value<'_>> {
         match self {
-            Self::Buffered(entry) => entry.value().is_none(),
-            Self::Stored(entry) => entry.value().is_none(),
+            Self::Buffered(entry) => entry.value().map(Value::from),
+            Self::Stored(entry) => entry.value(),
         }
     }
 

@@ -15,14 +15,17 @@ use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
 use bytes::Bytes;
+use catena_proto::config::key_after;
+use catena_table::internal::Value;
 use parking_lot::{Mutex, RwLock};
 
 use super::super::EngineOptions;
-use super::super::store::{Change, ChangeList, Space, Span};
+use super::super::store::{ChangeList, Space, Span};
 use super::compaction::deferral::Deferral;
 use super::compaction::policy::{self, DiskSize};
+use super::cursor::Merge;
 use super::error::Error;
-use super::flush::RunWriter;
+use super::flush::{Entry, RunWriter, entries_of};
 use super::gaps::Gaps;
 use super::keys::{self, KeySpan};
 use super::manifest::Manifest;
@@ -34,6 +37,8 @@ use crate::engine::memtable::Memtable;
 
 /// A flush syncs its table after this many bytes, so that an fsync of the log never waits for much.
 const FLUSH_UNSYNCED_BYTES_MAX: u64 = 512 << 10;
+/// The live entries that are read to learn how well they compress.
+const MEASURED_ENTRIES: u64 = 64;
 /// Attempts to check a gap against the commits since its snapshot, before the gap is dropped.
 const GAP_ATTEMPTS_MAX: usize = 3;
 
@@ -101,8 +106,9 @@ impl Storage {
         let dir = TableDir::new(path, options);
         let manifest = Manifest::open(&dir)?;
         let residency = Residency::new(options);
-        residency.update(&Version::default(), manifest.version(), &dir);
         let sample = ByteSample::load(manifest.version())?;
+        residency.set_sample_bytes(sample.memory_bytes());
+        residency.update(&Version::default(), manifest.version(), &dir);
         let state = State {
             version: Arc::clone(manifest.version()),
             live_bytes: sample.live_bytes(),
@@ -145,8 +151,32 @@ impl Storage {
     }
 
     /// See [`ByteSample::rows`]. Waits for a flush that is in progress.
-    pub(super) fn sampled_rows(&self) -> Vec<(Bytes, u64)> {
-        self.sample.lock().rows()
+    pub(super) fn sampled_rows(&self, keys: KeySpan) -> Vec<(Bytes, u64)> {
+        self.sample.lock().rows(keys)
+    }
+
+    /// Estimates the size of the live entries as they are stored, by reading some of them. Waits for a
+    /// flush that is in progress.
+    pub(super) fn measure_stored_live_bytes(&self) -> u64 {
+        let (keys, live_bytes, version) = {
+            let sample = self.sample.lock();
+            (
+                sample.spread(MEASURED_ENTRIES),
+                sample.live_bytes(),
+                self.version(),
+            )
+        };
+        let ratio = |key: &Bytes| {
+            let only = key.clone()..key_after(key);
+            let mut entries = Merge::new(&version.runs, &only, false);
+            let value = entries.advance().ok()??.value()?;
+            Some(
+                entry_bytes(key, value.stored_bytes()) as f64
+                    / entry_bytes(key, value.plain_bytes()) as f64,
+            )
+        };
+        let sum: f64 = keys.iter().map(|key| ratio(key).unwrap_or(1.0)).sum();
+        (live_bytes as f64 * sum / keys.len().max(1) as f64) as u64
     }
 
     /// Keeps the present dictionaries out of new tables, if the disk has room for values that then
@@ -213,24 +243,21 @@ impl Storage {
         if memtable.bytes() == 0 {
             return self.sync_version();
         }
-        let changes = || {
-            [Space::Meta, Space::Rows].into_iter().flat_map(|space| {
-                let entries = memtable.space(space).within(Span::ALL, false);
-                entries.map(move |entry| Change {
-                    space,
-                    key: entry.key(),
-                    value: entry.value(),
-                })
-            })
-        };
+        let of_space = |space| entries_of(&memtable, space, Span::ALL);
+        let changes = || of_space(Space::Meta).chain(of_space(Space::Rows));
         // A flush that cannot succeed must not take the last free bytes from the log.
         let free_bytes = self.disk_size().free_bytes;
         if free_bytes < memtable.bytes() as u64 && free_bytes < stored_bytes(changes()) {
             return Err(Error::Full);
         }
-        (self.deferral).on_flush(Instant::now(), memtable.bytes() as u64);
+        self.measure_write_rate(&memtable);
         let options = self.table_options(memtable.key_bytes_mean());
         self.add_run(|run| run.write(options, changes(), true), |why| why)
+    }
+
+    /// Notes how fast a memtable that is about to be flushed was filled.
+    pub(super) fn measure_write_rate(&self, memtable: &Memtable) {
+        (self.deferral).on_flush(Instant::now(), memtable.bytes() as u64);
     }
 
     pub(super) fn table_options(&self, key_bytes_mean: usize) -> TableOptions {
@@ -244,9 +271,12 @@ impl Storage {
 
     /// Returns true while CPU time is worth more than disk space.
     pub(super) fn defers_compression(&self) -> bool {
-        let headroom_bytes = || policy::headroom_bytes(self.version().bytes(), self.table_bytes);
-        self.deferral.is_busy(Instant::now())
-            && !policy::is_short(self.disk_size(), headroom_bytes())
+        self.deferral.is_busy(Instant::now()) && !self.is_short_of_space()
+    }
+
+    pub(super) fn is_short_of_space(&self) -> bool {
+        let headroom_bytes = policy::headroom_bytes(self.version().bytes(), self.table_bytes);
+        policy::is_short(self.disk_size(), headroom_bytes)
     }
 
     /// Replaces the memtable with the run that `write` produces. `convert` turns a failure to
@@ -259,13 +289,19 @@ impl Storage {
         let mut sample = self.sample.lock();
         let mut writer = RunWriter::new(&self.dir, sample.sampler());
         write(&mut writer)?;
+        let has_new_keys = writer.has_new_keys;
         let (run, sample_changes) = writer.finish();
         let mut manifest = self.manifest.lock();
         let mut version = self.version();
         Arc::make_mut(&mut version).runs.push(run);
         manifest.write(&self.dir, &version).map_err(convert)?;
         sample.apply(sample_changes);
+        self.residency.set_sample_bytes(sample.memory_bytes());
         self.publish(version, |state| {
+            if has_new_keys {
+                // A gap would hide them, also one that a walk is about to record.
+                (state.gaps, state.commits) = (Arc::default(), state.commits + 1);
+            }
             state.flushes += 1;
             (state.live_bytes, state.dead_bytes) = (sample.live_bytes(), sample.dead_bytes());
             std::mem::take(&mut state.memtable)
@@ -286,6 +322,7 @@ impl Storage {
                 run.replace(&sampled, Vec::new());
             }
         }
+        self.residency.set_sample_bytes(sample.memory_bytes());
         self.publish(version, |state| {
             state.removals += 1;
             (state.live_bytes, state.dead_bytes) = (sample.live_bytes(), sample.dead_bytes());
@@ -334,12 +371,12 @@ impl Storage {
 
 /// Returns about the size of sorted changes in a table, if no value compresses. A table stores only
 /// the part of a key that differs from the previous one, which makes tombstones small.
-fn stored_bytes<'a>(changes: impl Iterator<Item = Change<'a>>) -> u64 {
+fn stored_bytes<'a>(changes: impl Iterator<Item = Entry<'a>>) -> u64 {
     let mut previous: &[u8] = &[];
-    let bytes = |Change { key, value, .. }: Change<'a>| {
+    let bytes = |Entry { key, value, .. }: Entry<'a>| {
         let pairs = key.iter().zip(std::mem::replace(&mut previous, key));
         let shared = pairs.take_while(|(own, other)| own == other).count();
-        entry_bytes(&key[shared..], value.map_or(0, <[u8]>::len))
+        entry_bytes(&key[shared..], value.map_or(0, Value::plain_bytes))
     };
     changes.map(bytes).sum()
 }

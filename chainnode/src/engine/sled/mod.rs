@@ -20,7 +20,7 @@ use catena_proto::level::Level;
 
 use self::maintenance::{MaintenanceThread, Mirrored};
 use super::lsm::LsmStore;
-use super::store::{ChangeList, Reads, Space, Span, Store, Visit};
+use super::store::{ChangeList, Reads, Space, Span, Store, Visit, VisitStored};
 use super::{CompactionProgress, DiskUsage, EngineError, EngineOptions, EngineStats};
 
 const NAME: &str = "sled";
@@ -113,6 +113,16 @@ impl<S: Reads> Reads for SledSnapshot<S> {
             .0
             .walk_step(space, span, reverse, tombstones_max, visit);
         stopped.map_err(named)
+    }
+
+    fn walk_stored(
+        &self,
+        span: Span<'_>,
+        reverse: bool,
+        tombstones_max: usize,
+        visit: VisitStored<'_>,
+    ) -> Result<Option<Bytes>, EngineError> {
+        (self.0.walk_stored(span, reverse, tombstones_max, visit)).map_err(named)
     }
 }
 

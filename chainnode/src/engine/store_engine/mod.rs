@@ -6,6 +6,7 @@ mod merge;
 mod shifts;
 mod size;
 mod split;
+mod transfer;
 mod view;
 
 use std::collections::BTreeMap;
@@ -15,8 +16,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
-use catena_proto::ids::ShardId;
+use catena_proto::ids::{LogTime, Seq, ShardId};
 use catena_proto::internal::merge::MergeRecord;
+use catena_proto::internal::packed_rows::PackedRows;
 use catena_proto::level::Level;
 use catena_proto::load::SizeProfile;
 use parking_lot::{Mutex, RwLock};
@@ -323,9 +325,14 @@ fn put_row(
     if let Some(row) = row
         && let Some(expires) = row.expires
     {
-        let index_key = meta::expiry_key(shard, shifts.as_read(key, expires), key);
-        changes.meta(&index_key, Some(&row.version.get().to_le_bytes()));
+        let expires = shifts.as_read(key, expires);
+        put_expiry_entry(changes, shard, key, row.version, expires);
     }
+}
+
+fn put_expiry_entry(list: &mut ChangeList, shard: ShardId, key: &[u8], version: Seq, at: LogTime) {
+    let index_key = meta::expiry_key(shard, at, key);
+    list.meta(&index_key, Some(&version.get().to_le_bytes()));
 }
 
 /// Stores a shard's progress. The default progress needs no entry.
@@ -397,6 +404,19 @@ impl<S: Store> Engine for StoreEngine<S> {
         let sessions = self.session_entries(shard, &batch.sessions)?;
         let changes = self.encode_batch(shard, &batch, &sessions)?;
         self.commit_batch(&batch, changes)
+    }
+
+    fn can_ingest(&self) -> bool {
+        self.store.as_ingest().is_some()
+    }
+
+    fn ingest(
+        &self,
+        shard: ShardId,
+        chunks: &[PackedRows],
+        progress: &Progress,
+    ) -> Result<(), EngineError> {
+        self.ingest_rows(shard, chunks, progress)
     }
 
     fn split(

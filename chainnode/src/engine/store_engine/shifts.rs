@@ -98,6 +98,14 @@ impl Shifts {
             .map_or(Shift::NONE, |(_, shift)| *shift)
     }
 
+    /// Returns true if any key of `range` has a shift.
+    pub(super) fn affects(&self, range: &KeyRange) -> bool {
+        let mut later =
+            (self.0).range::<[u8], _>((Bound::Excluded(&range.start[..]), Bound::Unbounded));
+        self.of(&range.start) != Shift::NONE
+            || later.next().is_some_and(|(start, _)| range.contains(start))
+    }
+
     /// Returns the row with its real deadline, given the stored one.
     #[inline]
     pub(super) fn read(&self, key: &[u8], mut row: StoredRow) -> StoredRow {

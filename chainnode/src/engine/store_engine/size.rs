@@ -34,7 +34,7 @@ pub(super) fn measure(
             unread = Some(key);
             return Ok(ControlFlow::Break(()));
         }
-        let size = row_bytes(&key, &row);
+        let size = row_bytes(&key, row.len());
         bytes += size;
         rows.push((key, size));
         Ok(ControlFlow::Continue(()))

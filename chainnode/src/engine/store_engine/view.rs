@@ -8,6 +8,7 @@ use bytes::Bytes;
 use catena_proto::access::SessionOwner;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, SessionId, ShardId};
+use catena_proto::internal::packed_rows::PackedRows;
 use catena_proto::internal::transaction::{LogPosition, OpenRecord};
 
 use super::shifts::Shifts;
@@ -15,7 +16,10 @@ use super::{span_of, walk_prefix};
 use crate::engine::meta::{self, MetaKey};
 use crate::engine::store::{Reads, Space};
 use crate::engine::{EngineError, Page, PageLimit, PageStep, Progress, RowDigests};
-use crate::engine::{StoredRow, StoredSession, View, blocking};
+use crate::engine::{StoredRow, StoredSession, View, blocking, rows};
+
+/// The stored size of the values at which a page of keys ends, since their blocks must be read.
+const SKIPPED_BYTES_MAX: usize = 8 << 20;
 
 /// A view over a store's snapshot.
 pub(super) struct StoreView<R> {
@@ -79,6 +83,47 @@ impl<R: Reads + Send> View for StoreView<R> {
         let mut step = PageStep::from(page);
         step.resume = stopped.or(step.resume);
         Ok(step)
+    }
+
+    fn key_step(
+        &self,
+        range: &KeyRange,
+        limit: PageLimit,
+        reverse: bool,
+        tombstones_max: usize,
+    ) -> Result<PageStep, EngineError> {
+        blocking::may_read_disk();
+        let (mut page, mut buffer) = (Page::default(), Vec::new());
+        let (mut key_bytes, mut skipped_bytes) = (0, 0);
+        let span = span_of(range);
+        let stopped =
+            self.reads
+                .walk_stored(span, reverse, tombstones_max, &mut |key, stored| {
+                    key_bytes += key.len();
+                    skipped_bytes += stored.stored_bytes();
+                    let is_large = key_bytes > limit.bytes || skipped_bytes > SKIPPED_BYTES_MAX;
+                    page.more =
+                        page.rows.len() >= limit.rows || (is_large && !page.rows.is_empty());
+                    if page.more {
+                        return Ok(ControlFlow::Break(()));
+                    }
+                    let row = self
+                        .shifts
+                        .read(key, rows::read_head(key, stored, &mut buffer)?);
+                    page.rows.push((Bytes::copy_from_slice(key), row));
+                    Ok(ControlFlow::Continue(()))
+                })?;
+        let mut step = PageStep::from(page);
+        step.resume = stopped.or(step.resume);
+        Ok(step)
+    }
+
+    fn pack(
+        &self,
+        range: &KeyRange,
+        plain_bytes_max: u64,
+    ) -> Result<Option<(PackedRows, bool)>, EngineError> {
+        self.pack_rows(range, plain_bytes_max)
     }
 
     fn prints(&self, range: &KeyRange, limit: PageLimit) -> Result<RowDigests, EngineError> {

@@ -98,6 +98,7 @@ impl Deletion {
         self.0 = Stage::Flushing;
         out.apply.push(Apply::Page {
             rows: Vec::new(),
+            packed: None,
             sessions: None,
             transactions: Vec::new(),
             dependencies: Vec::new(),

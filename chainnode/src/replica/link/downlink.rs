@@ -286,12 +286,14 @@ impl Replica {
             link,
             page_no,
             after,
+            accepts_packed,
         } = pull;
         out.page_reads.push(ChunkRead {
             to: from,
             link,
             page_no,
             after,
+            accepts_packed,
         });
     }
 

@@ -94,6 +94,8 @@ impl Transfer {
             link,
             page_no: self.chunk_no,
             after: self.after.clone(),
+            // The form of the rows is up to the driver, which knows the engine.
+            accepts_packed: false,
         }
     }
 
@@ -114,13 +116,15 @@ impl Transfer {
         let keys = self
             .after
             .iter()
-            .chain(chunk.rows.iter().map(|row| &row.key));
+            .chain(chunk.rows.iter().map(|row| &row.key))
+            .chain(chunk.packed.iter().map(|rows| &rows.first_key));
         // An empty chunk leaves the cursor where it is, so the transfer would never end.
-        if !keys.is_sorted_by(|key, next| key < next) || (chunk.rows.is_empty() && !chunk.last) {
+        if !keys.is_sorted_by(|key, next| key < next) || (last_key(chunk).is_none() && !chunk.last)
+        {
             return Chunk::OutOfOrder;
         }
-        if let Some(row) = chunk.rows.last() {
-            self.after = Some(row.key.clone());
+        if let Some(key) = last_key(chunk) {
+            self.after = Some(key.clone());
         }
         self.chunk_no += 1;
         self.writing = Some(if chunk.last {
@@ -148,8 +152,14 @@ impl Transfer {
     }
 }
 
-/// Returns the size of a chunk's keys and values, in bytes.
-pub(in crate::replica) fn row_bytes(chunk: &StatePage) -> usize {
-    let rows = chunk.rows.iter();
-    rows.map(|row| row.key.len() + row.value.len()).sum()
+pub(in crate::replica) fn last_key(chunk: &StatePage) -> Option<&Bytes> {
+    let packed = chunk.packed.as_ref().map(|rows| &rows.last_key);
+    packed.or(chunk.rows.last().map(|row| &row.key))
+}
+
+/// Returns the size of a chunk's rows without compression, in bytes.
+pub(crate) fn row_bytes(chunk: &StatePage) -> usize {
+    let rows = chunk.rows.iter().map(|row| row.key.len() + row.value.len());
+    rows.chain(chunk.packed.iter().map(|rows| rows.plain_bytes as usize))
+        .sum()
 }

@@ -281,6 +281,7 @@ impl Replica {
         }
         out.apply.push(Apply::Page {
             rows: page.rows,
+            packed: page.packed,
             sessions: is_first.then_some(page.sessions),
             transactions: page.transactions,
             dependencies: page.dependencies,

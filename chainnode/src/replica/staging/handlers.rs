@@ -8,7 +8,7 @@ use catena_proto::time::Mono;
 
 use super::{Install, StagedCopy, StagingOp, StagingResult};
 use crate::replica::link::receiver::UpLink;
-use crate::replica::link::state_transfer::{Transfer, row_bytes};
+use crate::replica::link::state_transfer::{Transfer, last_key, row_bytes};
 use crate::replica::log::descent::Descent;
 use crate::replica::split::parent::is_wider;
 use crate::replica::{Event, Meta, Mutant, Outputs, Replica, TransferCursor};
@@ -211,7 +211,7 @@ impl Replica {
         self.staging.install = Install::Writing { chunk_no, is_last };
         self.staging.installed_bytes += row_bytes(&chunk) as u64;
         let cursor = TransferCursor {
-            after: chunk.rows.last().map(|row| row.key.clone()),
+            after: last_key(&chunk).cloned(),
             page_no: chunk_no + 1,
         };
         self.write_chunk(now, chunk, cursor, chunk_no == 0, out);

@@ -87,6 +87,13 @@ fn disk(state: &SpaceState) -> Option<Alarm> {
                  before writes are refused"
             ),
         ),
+        // The name makes the masters treat the node like any that cannot store more.
+        SpaceLevel::Full if state.lacks_descriptors.load(Ordering::Relaxed) => (
+            DISK_FULL,
+            "no file descriptor is free, so writes are refused: raise the limit on open files \
+             (`ulimit -n`, or `LimitNOFILE` under systemd)"
+                .to_owned(),
+        ),
         SpaceLevel::Full => (
             DISK_FULL,
             format!(

@@ -47,6 +47,7 @@ use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::base::metrics::Metrics;
 use crate::runtime::peer::liveness::{self, Peers};
 use crate::runtime::peer::outbound::Links;
+use crate::runtime::peer::packed_chunks::PackedChunks;
 use crate::runtime::peer::state_transfer::{self, TransferSender};
 use crate::runtime::read::ReadPath;
 use crate::runtime::state::replies::ReplyRouter;
@@ -74,6 +75,7 @@ pub(crate) struct DriverContext {
     pub(crate) restore_fence: Arc<Mutex<RestoreFence>>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) transfer_sender: Arc<TransferSender>,
+    pub(crate) packed_chunks: Arc<PackedChunks>,
     pub(crate) expiry: Arc<ExpiryContext>,
     pub(crate) reads: Arc<ReadPath>,
     pub(crate) metrics: Arc<Metrics>,
@@ -225,6 +227,13 @@ impl Driver {
     fn on_message(&mut self, from: NodeId, message: Message) {
         match message.body {
             Body::Transaction(inner) => self.on_transaction_message(from, message.shard, *inner),
+            Body::StatePage(ref chunk) if chunk.packed.is_some() => {
+                let replica = self.shards.get(&message.shard).map(|it| it.replica.read());
+                if let Some(range) = replica.and_then(|it| Some(it.chain()?.range.clone())) {
+                    let chunks = Arc::clone(&self.ctx.packed_chunks);
+                    essential::spawn("chunk verification", chunks.verify(from, message, range));
+                }
+            }
             _ => self.step(message.shard, Input::Message { from, message }),
         }
     }
@@ -419,12 +428,14 @@ impl Driver {
             };
             round.apply.push(self.apply.work(id, range, apply));
         }
-        for send in out.send.drain(..) {
-            if matches!(send.message.body, Body::PullPage(_))
-                && !self.transfer_slots.try_acquire(id, clock::now())
-            {
-                // No transfer slot is free. The replica repeats its request.
-                continue;
+        for mut send in out.send.drain(..) {
+            if let Body::PullPage(pull) = &mut send.message.body {
+                if !self.transfer_slots.try_acquire(id, clock::now()) {
+                    // No transfer slot is free. The replica repeats its request.
+                    continue;
+                }
+                let level = self.ctx.topology.config().level;
+                pull.accepts_packed = self.ctx.packed_chunks.accepts(id, pull.page_no, level);
             }
             round
                 .messages

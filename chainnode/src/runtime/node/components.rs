@@ -102,7 +102,13 @@ impl Components {
         let replies = Arc::new(ReplyRouter::default());
         let lifecycle = Arc::new(Lifecycle::new(started, Arc::clone(&replies), alive));
         let settings = Arc::clone(settings_store.current());
-        let throttle = RepairThrottle::new(Arc::clone(&lifecycle), Arc::clone(&settings));
+        let (topology, metrics) = (Arc::new(topology), Arc::new(metrics));
+        let throttle = RepairThrottle::new(
+            Arc::clone(&lifecycle),
+            Arc::clone(&settings),
+            Arc::clone(&topology),
+            Arc::clone(&metrics),
+        );
         let (log, prev_values) = (Arc::new(LogQueue::new()), Arc::default());
         let watches = Watches::new(Arc::clone(&log), Arc::clone(&prev_values));
         let restore_fence =
@@ -113,12 +119,12 @@ impl Components {
             security: access.security.clone(),
             access: Arc::new(access),
             lifecycle,
-            topology: Arc::new(topology),
+            topology,
             inbox: Arc::new(DriverInbox::new(INBOX_BYTES_MAX)),
             replies,
             signals: Arc::default(),
             settings,
-            metrics: Arc::new(metrics),
+            metrics,
             storage: Arc::new(storage),
             log,
             disk: Arc::default(),

@@ -23,6 +23,7 @@ use crate::runtime::control::report::{ReportContext, Reporter};
 use crate::runtime::control::subscription::{Control, ControlContext};
 use crate::runtime::driver::{Driver, DriverContext, expiry};
 use crate::runtime::peer::outbound::Links;
+use crate::runtime::peer::packed_chunks::PackedChunks;
 use crate::runtime::peer::state_transfer::{TransferSender, Transfers};
 use crate::runtime::peer::{access_gossip, duplicates, isolation, liveness};
 use crate::runtime::read::probe;
@@ -130,6 +131,7 @@ pub(super) fn start_data_path(
         flushed,
         unflushed_bytes: 0,
         pending_inputs: PendingInputs::default(),
+        held: BTreeMap::new(),
         waiting: BTreeMap::new(),
         merging: BTreeSet::new(),
         flush_at: None,
@@ -152,6 +154,7 @@ fn new_driver(parts: &Components, apply_queue: Arc<ApplyQueue>) -> Driver {
         corruption: Arc::clone(&parts.corruption),
         transfers: Transfers::default(),
     };
+    let packed_chunks = PackedChunks::new(Arc::clone(&parts.inbox), Arc::clone(&parts.storage));
     let ctx = DriverContext {
         identity: parts.identity,
         topology: Arc::clone(&parts.topology),
@@ -164,6 +167,7 @@ fn new_driver(parts: &Components, apply_queue: Arc<ApplyQueue>) -> Driver {
         corruption: Arc::clone(&parts.corruption),
         restore_fence: Arc::clone(&parts.restore_fence),
         peers: Arc::clone(&parts.peers),
+        packed_chunks: Arc::new(packed_chunks),
         transfer_sender: Arc::new(transfer_sender),
         expiry: parts.expiry_context(),
         reads: parts.read_path(),

@@ -7,6 +7,7 @@ pub(crate) mod inbound;
 pub(crate) mod isolation;
 pub(crate) mod liveness;
 pub(crate) mod outbound;
+pub(crate) mod packed_chunks;
 mod queue;
 mod rtt;
 pub(crate) mod sentinels;

@@ -242,7 +242,11 @@ pub(crate) fn weight(message: &Message) -> usize {
                     .iter()
                     .map(|record| 16 + record.bytes.len());
                 let dependencies = DEPENDENCY_BYTES_MAX * page.dependencies.len();
-                rows.chain(slots).chain(open).sum::<usize>() + dependencies
+                let packed = page
+                    .packed
+                    .iter()
+                    .map(|p| p.block.len() + p.first_key.len() + p.last_key.len());
+                rows.chain(packed).chain(slots).chain(open).sum::<usize>() + dependencies
             }
             Body::Transaction(message) => message.body.weight(),
             Body::Hello(hello) => 32 * hello.origins.len(),

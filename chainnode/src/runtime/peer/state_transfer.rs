@@ -11,9 +11,8 @@ use catena_proto::message::{SessionState, SlotState, StatePage};
 use catena_proto::record::ORIGIN_NONE;
 use parking_lot::Mutex;
 
-use crate::engine::{EngineError, PageLimit, StoredSession, View};
-use crate::repair::Volume;
-use crate::replica::{ChunkRead, Input};
+use crate::engine::{EngineError, Page, PageLimit, StoredSession, View};
+use crate::replica::{ChunkRead, Input, row_bytes};
 use crate::runtime::state::work::DriverInbox;
 use crate::runtime::storage::corruption::CorruptRows;
 use crate::runtime::storage::read_pool::Lane;
@@ -24,6 +23,7 @@ use crate::runtime::storage::{Storage, measure};
 const CHUNKS_MEASURED_PER_CHUNK: usize = 8;
 /// Number of rows in a chunk from which the size of the transfer is estimated instead. Counting
 /// small rows costs about as much CPU time as sending them, which a busy source takes from writes.
+/// Counting packed rows would cost far more.
 const ESTIMATE_FROM_ROWS: usize = 1000;
 
 /// The sending side of state transfers.
@@ -85,7 +85,8 @@ impl Transfers {
     fn begin_chunk(&self, shard: ShardId, read: &ChunkRead) -> Option<InFlightChunk<'_>> {
         let id = (shard, read.to, read.link.no, read.page_no);
         let is_new = self.chunks.lock().insert(id);
-        is_new.then_some(InFlightChunk {
+        // A guard that is created and dropped would end the mark of the chunk in flight.
+        is_new.then(|| InFlightChunk {
             transfers: self,
             id,
         })
@@ -126,12 +127,7 @@ pub(crate) async fn serve(
         .await
     {
         Ok(Ok(page)) => {
-            let bytes = page.rows.iter().map(|r| r.key.len() + r.value.len());
-            let amount = Volume {
-                rows: page.rows.len() as u64,
-                bytes: bytes.sum::<usize>() as u64,
-            };
-            sender.throttle.charge_transfer(shard, amount);
+            sender.throttle.charge_transfer(shard, row_bytes(&page));
             let input = Input::PageRead {
                 to: read.to,
                 page: Box::new(page),
@@ -155,7 +151,7 @@ fn size(
     shard: ShardId,
     range: &KeyRange,
     is_first: bool,
-    chunk_rows: usize,
+    is_estimated: bool,
 ) -> u64 {
     // A size from an earlier transfer may be outdated.
     let counted = sender.transfers.size(shard).filter(|_| !is_first);
@@ -164,7 +160,7 @@ fn size(
         Some(StateSize::Partial { bytes, rest }) if rest.end == range.end => (bytes, rest),
         _ => (0, range.clone()),
     };
-    if chunk_rows >= ESTIMATE_FROM_ROWS {
+    if is_estimated {
         let bytes = before + sender.storage.engine.estimate_size(&rest).bytes;
         sender.transfers.set_size(shard, StateSize::Complete(bytes));
         return bytes;
@@ -205,7 +201,18 @@ fn read_chunk(
         rows: limits::SCAN_PAGE_ROWS_MAX,
         bytes: limits::SCAN_PAGE_BYTES_MAX,
     };
-    let page = view.page(&rest, limit, false)?;
+    let packed = (read.accepts_packed && read.page_no > 0)
+        .then(|| view.pack(&rest, sender.throttle.chunk_bytes_max()));
+    let (packed, page) = match packed.transpose()?.flatten() {
+        Some((packed, more)) => (
+            Some(Box::new(packed)),
+            Page {
+                rows: Vec::new(),
+                more,
+            },
+        ),
+        None => (None, view.page(&rest, limit, false)?),
+    };
     let (sessions, transactions, dependencies) = if read.page_no == 0 {
         let (open, named) = (view.transactions(shard)?, view.dependencies(shard)?);
         (read_sessions(&*view, shard)?, open, named)
@@ -213,7 +220,8 @@ fn read_chunk(
         Default::default()
     };
     drop(view);
-    let state_bytes = size(sender, shard, range, read.page_no == 0, page.rows.len());
+    let is_estimated = packed.is_some() || page.rows.len() >= ESTIMATE_FROM_ROWS;
+    let state_bytes = size(sender, shard, range, read.page_no == 0, is_estimated);
     Ok(StatePage {
         link: read.link,
         page_no: read.page_no,
@@ -225,6 +233,7 @@ fn read_chunk(
             .into_iter()
             .map(|(key, row)| row.with_key(key))
             .collect(),
+        packed,
         last: !page.more,
         sessions,
         transactions,

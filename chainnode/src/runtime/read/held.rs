@@ -12,8 +12,9 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use super::ReadPath;
 use super::locks::LockWaits;
+use super::range::PageShape;
 use super::range::current_at;
-use crate::replica::{PageLimit, ReadPage, ReadView};
+use crate::replica::{ReadPage, ReadView};
 use crate::runtime::state::topology::Shard;
 
 /// A range within a local shard.
@@ -50,13 +51,13 @@ impl ReadPath {
     pub(crate) async fn hold(
         self: &Arc<Self>,
         range: LocalRange,
-        limit: PageLimit,
+        shape: PageShape,
         permit: &Arc<OwnedSemaphorePermit>,
         deadline: Mono,
     ) -> Result<HeldSnapshot, Refusal> {
         let mut waits = LockWaits::default();
         loop {
-            let held = self.try_hold(vec![range.clone()], limit, permit, deadline);
+            let held = self.try_hold(vec![range.clone()], shape, permit, deadline);
             if let Some(held) = held.await? {
                 return Ok(held);
             }
@@ -70,7 +71,7 @@ impl ReadPath {
     pub(crate) async fn try_hold(
         self: &Arc<Self>,
         ranges: Vec<LocalRange>,
-        limit: PageLimit,
+        shape: PageShape,
         permit: &Arc<OwnedSemaphorePermit>,
         deadline: Mono,
     ) -> Result<Option<HeldSnapshot>, Refusal> {
@@ -102,7 +103,7 @@ impl ReadPath {
             for ((_, range), mut snapshot) in held.into_iter().zip(snapshots) {
                 let mut rest = Some(range);
                 while let Some(range) = rest {
-                    let page = reads.snapshot_page(&*engine, &mut snapshot, &range, limit);
+                    let page = reads.snapshot_page(&*engine, &mut snapshot, &range, shape);
                     let (page, next) = match page {
                         Ok(read) => read,
                         Err(refusal) => return drop(sender.blocking_send(Err(refusal))),

@@ -8,7 +8,7 @@ pub(crate) mod locks;
 pub(crate) mod point;
 pub(crate) mod preread;
 pub(crate) mod probe;
-mod range;
+pub(crate) mod range;
 mod rows;
 
 use std::sync::Arc;

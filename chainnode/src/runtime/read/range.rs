@@ -13,7 +13,7 @@ use catena_proto::time::Mono;
 use super::ReadPath;
 use super::locks::LockWaits;
 use super::point::{StaleLocks, at_least, holds, missing_base};
-use crate::engine::{PageStep, View};
+use crate::engine::{EngineError, PageStep, View};
 use crate::replica::{
     KeyState, PageLimit, ReadPage, ReadView, Replica, merge_through, rows_to_read,
 };
@@ -31,6 +31,53 @@ pub(super) const PAGE_TOMBSTONES_MAX: usize = 16 << 10;
 /// The largest page that is read without waiting for the pending writes in its range, which mostly
 /// lie beyond the page. If one does not, the page is read twice.
 const OPTIMISTIC_ROWS_MAX: usize = 256;
+
+/// The form of the pages that a scan wants.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PageShape {
+    pub(crate) limit: PageLimit,
+    pub(crate) reverse: bool,
+    /// True if the values may be left out.
+    pub(crate) keys_only: bool,
+}
+
+impl PageShape {
+    /// Returns the shape for a snapshot, which is read in ascending order only.
+    pub(crate) const fn ascending(limit: PageLimit, keys_only: bool) -> Self {
+        Self {
+            limit,
+            reverse: false,
+            keys_only,
+        }
+    }
+
+    /// Reads the engine's rows for a page that `overlay` completes.
+    fn read(
+        self,
+        engine: &dyn View,
+        range: &KeyRange,
+        overlay: &[(Bytes, KeyState)],
+    ) -> Result<PageStep, EngineError> {
+        let limit = rows_to_read(self.limit, overlay);
+        if !self.keys_only {
+            return engine.page_step(range, limit, self.reverse, PAGE_TOMBSTONES_MAX);
+        }
+        let page = engine.key_step(range, limit, self.reverse, PAGE_TOMBSTONES_MAX)?;
+        if self.lacks_base(&page, overlay) {
+            return engine.page_step(range, limit, self.reverse, PAGE_TOMBSTONES_MAX);
+        }
+        Ok(page)
+    }
+
+    /// Returns true if `page` is without a value to which `overlay` appends.
+    fn lacks_base(self, page: &PageStep, overlay: &[(Bytes, KeyState)]) -> bool {
+        let is_appended = |(key, _): &(Bytes, _)| {
+            let at = overlay.binary_search_by(|(other, _)| other.cmp(key));
+            at.is_ok_and(|at| matches!(overlay[at].1, KeyState::Pieces(_)))
+        };
+        self.keys_only && page.rows.iter().any(is_appended)
+    }
+}
 
 /// The committed state of a range at one point in time.
 pub(super) struct Snapshot {
@@ -188,21 +235,21 @@ impl ReadPath {
         &self,
         shard: &Shard,
         range: &KeyRange,
-        limit: PageLimit,
-        reverse: bool,
+        shape: PageShape,
     ) -> Result<(PageStep, Snapshot), Refusal> {
+        let PageShape { limit, reverse, .. } = shape;
         let failed = |error| self.on_engine_error(&error);
         // The range of a short scan is often open-ended. With the rows read first, only the few keys
         // of the overlay among them are copied.
         if limit.rows as u64 <= SHORT_SCAN_ROWS_MAX {
             let before = self.view_before(shard, range)?;
             let engine = self.storage.engine.view().map_err(failed)?;
-            let page = engine.page_step(range, limit, reverse, PAGE_TOMBSTONES_MAX);
-            let page = page.map_err(failed)?;
+            let page = shape.read(&*engine, range, &[]).map_err(failed)?;
             let (rows, resume) = (Vec::new(), page.resume.clone());
             let covered = ReadPage { rows, resume }.covered(range.clone(), reverse);
             // Keys that the overlay deletes would leave the page short.
             if let Some(snapshot) = self.overlay_since(shard, &before, &covered, reverse)?
+                && !shape.lacks_base(&page, &snapshot.overlay)
                 && (page.resume.is_none()
                     || rows_to_read(limit, &snapshot.overlay).rows == limit.rows)
             {
@@ -216,8 +263,7 @@ impl ReadPath {
                 "cannot take a snapshot because the state changes too fast; try another member";
             return Err(Refusal::new(Reason::NotReady, message));
         };
-        let to_read = rows_to_read(limit, &snapshot.overlay);
-        let page = engine.page_step(range, to_read, reverse, PAGE_TOMBSTONES_MAX);
+        let page = shape.read(&*engine, range, &snapshot.overlay);
         Ok((page.map_err(failed)?, snapshot))
     }
 
@@ -228,10 +274,9 @@ impl ReadPath {
         engine: &dyn View,
         Snapshot { view, overlay, .. }: &mut Snapshot,
         rest: &KeyRange,
-        limit: PageLimit,
+        shape: PageShape,
     ) -> Result<(ReadPage, Option<KeyRange>), Refusal> {
-        let to_read = rows_to_read(limit, overlay);
-        let page = engine.page_step(rest, to_read, false, PAGE_TOMBSTONES_MAX);
+        let page = shape.read(engine, rest, overlay);
         let page = page.map_err(|e| self.on_engine_error(&e))?;
         let covered = page.resume.as_ref().map_or(overlay.len(), |last| {
             overlay.partition_point(|(key, _)| key <= last)
@@ -239,7 +284,7 @@ impl ReadPath {
         let covered = overlay[..covered].to_vec();
         let rows = page.rows.into_iter();
         let rows = rows.map(|(key, row)| (key, row.into_row(view.log_time)));
-        let page = merge_through(rows.collect(), page.resume, covered, limit, false);
+        let page = merge_through(rows.collect(), page.resume, covered, shape.limit, false);
         let page = page.map_err(|why| missing_base(&why))?;
         let rest = page.resume.as_ref().map(|last| {
             overlay.drain(..overlay.partition_point(|(key, _)| key <= last));
@@ -259,8 +304,7 @@ impl ReadPath {
         self: &Arc<Self>,
         shard: &Arc<Shard>,
         range: &KeyRange,
-        limit: PageLimit,
-        reverse: bool,
+        shape: PageShape,
         stale: Option<StaleBound>,
         (deadline, late): (Mono, Mono),
     ) -> Result<(ReadPage, Freshness), Refusal> {
@@ -268,7 +312,7 @@ impl ReadPath {
         shard.mark_read();
         shard.meter.on_read(&range.start);
         let mut waits = LockWaits::default();
-        let mut is_optimistic = limit.rows <= OPTIMISTIC_ROWS_MAX;
+        let mut is_optimistic = shape.limit.rows <= OPTIMISTIC_ROWS_MAX;
         loop {
             let admission = match stale {
                 Some(asked) => {
@@ -284,7 +328,7 @@ impl ReadPath {
                 None => Admission::Lease(self.wait_for_pending(shard, range, deadline).await?),
             };
             let (of, keys) = (Arc::clone(shard), range.clone());
-            let read = move |reads: &Self| reads.read_page(&of, &keys, limit, reverse, admission);
+            let read = move |reads: &Self| reads.read_page(&of, &keys, shape, admission);
             match self.in_pool(Lane::Scan, late, read).await? {
                 PageAttempt::Read(page, freshness) => return Ok((page, freshness)),
                 PageAttempt::Pending => {}
@@ -301,8 +345,7 @@ impl ReadPath {
         &self,
         shard: &Shard,
         range: &KeyRange,
-        limit: PageLimit,
-        reverse: bool,
+        shape: PageShape,
         admission: Admission,
     ) -> Result<PageAttempt, Refusal> {
         let mut is_still_locked = false;
@@ -313,7 +356,8 @@ impl ReadPath {
                 .locked_key(range, bound.seen, false)
                 .is_some();
         }
-        let (page, snapshot) = self.rows_and_snapshot(shard, range, limit, reverse)?;
+        let PageShape { limit, reverse, .. } = shape;
+        let (page, snapshot) = self.rows_and_snapshot(shard, range, shape)?;
         let Snapshot {
             view,
             overlay,

@@ -55,6 +55,8 @@ pub(crate) struct SpaceState {
     pub(crate) spare_failed: AtomicBool,
     /// True if the latest flush of the engine found no space.
     pub(crate) flush_failed: AtomicBool,
+    /// True if the disk counts as full because a flush found no file descriptor.
+    pub(crate) lacks_descriptors: AtomicBool,
 }
 
 impl Default for SpaceState {
@@ -66,6 +68,7 @@ impl Default for SpaceState {
             log_stalled: AtomicBool::new(false),
             spare_failed: AtomicBool::new(false),
             flush_failed: AtomicBool::new(false),
+            lacks_descriptors: AtomicBool::new(false),
         }
     }
 }
@@ -189,7 +192,12 @@ fn publish(ctx: &MonitorContext, (free_bytes, total_bytes): (u64, u64), plan: Pl
         .level_since_ms
         .store(clock::wall_ms(), Ordering::Relaxed);
     ctx.signals.report_wanted.notify_one();
+    let is_full = level == SpaceLevel::Full;
+    let lacks_descriptors = (ctx.space.lacks_descriptors).fetch_and(is_full, Ordering::Relaxed);
     match (before.level, level) {
+        (_, SpaceLevel::Full) if lacks_descriptors => {
+            tracing::error!("no file descriptor is free: writes are refused");
+        }
         (_, SpaceLevel::Full) => tracing::error!(
             free_bytes,
             "the disk is full: writes are refused; reads and deletes continue"

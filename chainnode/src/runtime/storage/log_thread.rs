@@ -20,7 +20,6 @@ use super::disk_watch::DiskWatch;
 use super::epoch_file::EpochFiles;
 use super::throttle::RepairThrottle;
 use crate::node_log::{Batch, NodeLog};
-use crate::repair::Volume;
 use crate::replica::{Input, LogRead, Persist};
 use crate::runtime::base::clock;
 use crate::runtime::base::inbox::Inbox;
@@ -244,10 +243,8 @@ impl LogThread {
             Vec::new()
         });
         if read.learner {
-            for group in &groups {
-                let amount = Volume::of_records(group.first, group.last, group.records.len());
-                self.throttle.charge_transfer(shard, amount);
-            }
+            let bytes = groups.iter().map(|group| group.records.len()).sum();
+            self.throttle.charge_transfer(shard, bytes);
         }
         let input = Input::LogRead {
             link: read.link,

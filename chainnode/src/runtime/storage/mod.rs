@@ -36,6 +36,8 @@ pub(crate) struct Storage {
     pub(crate) engine: SharedEngine,
     /// The size of the engine's caches together.
     pub(crate) cache_bytes: u64,
+    /// The size at which the memtable is flushed.
+    pub(crate) memtable_bytes: u64,
     pub(crate) read_pool: ReadPool,
     pub(crate) backlog: Arc<ApplyBacklog>,
     /// The locked data directory. Declared after `engine`, so that the lock is released only when
@@ -56,6 +58,7 @@ impl Storage {
         Self {
             engine,
             cache_bytes: options.cache_bytes + options.row_cache_bytes,
+            memtable_bytes: options.write_buffer_bytes,
             read_pool: ReadPool::default(),
             backlog: Arc::new(ApplyBacklog::new(options.write_buffer_bytes as usize)),
             data_dir,

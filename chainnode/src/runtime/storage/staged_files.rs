@@ -18,7 +18,7 @@ use catena_proto::wire;
 use prost::Message as _;
 use rustix::io::Errno;
 
-use crate::replica::{Meta, StagedCopy, StagingOp, StagingResult};
+use crate::replica::{Meta, StagedCopy, StagingOp, StagingResult, row_bytes};
 
 /// The prefix of each file name; the shard id follows.
 const PREFIX: &str = "staged-";
@@ -33,6 +33,8 @@ pub(crate) struct StagedFiles {
     dir: PathBuf,
     /// The copies that are being installed, each positioned at its next chunk.
     readers: BTreeMap<ShardId, File>,
+    /// The size of each partial copy's rows without compression.
+    plain_bytes: BTreeMap<ShardId, u64>,
 }
 
 impl StagedFiles {
@@ -40,6 +42,7 @@ impl StagedFiles {
         Self {
             dir,
             readers: BTreeMap::new(),
+            plain_bytes: BTreeMap::new(),
         }
     }
 
@@ -99,6 +102,7 @@ impl StagedFiles {
                 }
             }
             StagingOp::DiscardPartial => {
+                self.plain_bytes.remove(&shard);
                 remove(&temporary_path(&self.dir, &name));
                 StagingResult::Discarded
             }
@@ -110,7 +114,7 @@ impl StagedFiles {
     }
 
     fn write(
-        &self,
+        &mut self,
         name: &str,
         chain: ChainConfig,
         chunk: Box<StatePage>,
@@ -128,14 +132,17 @@ impl StagedFiles {
                 &Meta::new(copy.chain.clone()).encode(),
             )?;
         }
+        let before = self.plain_bytes.remove(&copy.chain.shard);
+        let plain_bytes = before.filter(|_| chunk_no > 0).unwrap_or(0) + row_bytes(&chunk) as u64;
         let message = Message {
             shard: copy.chain.shard,
             epoch: copy.chain.epoch,
             body: Body::StatePage(chunk),
         };
         let mut file = File::options().append(true).open(&path)?;
-        // The install needs as much space again, and cannot go back once it has begun.
-        if file.metadata()?.len() >= room_bytes {
+        // The install needs as much space again, and cannot go back once it has begun. Packed rows
+        // need more than in the file, for their filters and expiry entries.
+        if file.metadata()?.len().max(plain_bytes) >= room_bytes {
             return Err(io::ErrorKind::StorageFull.into());
         }
         write_frame(
@@ -146,6 +153,7 @@ impl StagedFiles {
             file.sync_data()?;
         }
         if !is_last {
+            self.plain_bytes.insert(copy.chain.shard, plain_bytes);
             return Ok(StagingResult::Written(chunk_no));
         }
         commit(&self.dir, name)?;
@@ -248,6 +256,7 @@ mod tests {
             expires: Some(LogTime::new(9)),
         };
         Box::new(StatePage {
+            packed: None,
             link: LinkId {
                 incarnation: Incarnation::new(1),
                 no: 1,

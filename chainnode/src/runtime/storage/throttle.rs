@@ -7,25 +7,33 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use catena_proto::ids::ShardId;
+use catena_proto::level::Level;
+use catena_proto::limits::SCAN_PAGE_BYTES_MAX;
 use parking_lot::Mutex;
 
 use crate::node_log::Batch;
-use crate::repair::{RateLimiter, TransferThrottle, Volume};
+use crate::repair::{RateLimiter, TransferThrottle};
 use crate::runtime::base::clock;
+use crate::runtime::base::metrics::Metrics;
 use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::settings::CurrentSettings;
+use crate::runtime::state::topology::Topology;
 
 /// Divisor of the repair budget that gives the scrub's share, which is small because the scrub runs
 /// continuously. At the default share of 128 KiB/s it costs a few thousandths of a core here and on
 /// a peer, and covers 1 GiB in two and a half hours. At 2 MiB/s it cost a twelfth of the CPU time
 /// of puts.
 const SCRUB_SHARE_DIVISOR: u64 = 256;
+/// The chunks over which the bytes of one second are spread, unless that makes them small.
+const CHUNKS_PER_S_MIN: u64 = 8;
 
 /// The rate limiters for background reads of a node.
 pub(crate) struct RepairThrottle {
     lifecycle: Arc<Lifecycle>,
     settings: Arc<CurrentSettings>,
-    /// Limits state transfer relative to the foreground writes.
+    topology: Arc<Topology>,
+    metrics: Arc<Metrics>,
+    /// Limits state transfer by what it costs the clients.
     transfer: Mutex<TransferThrottle>,
     /// The limiter for the whole budget, `repair_bytes_per_s`.
     total: Mutex<RateLimiter>,
@@ -36,10 +44,17 @@ pub(crate) struct RepairThrottle {
 }
 
 impl RepairThrottle {
-    pub(crate) fn new(lifecycle: Arc<Lifecycle>, settings: Arc<CurrentSettings>) -> Self {
+    pub(crate) fn new(
+        lifecycle: Arc<Lifecycle>,
+        settings: Arc<CurrentSettings>,
+        topology: Arc<Topology>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
         Self {
             lifecycle,
             settings,
+            topology,
+            metrics,
             transfer: Mutex::default(),
             total: Mutex::default(),
             scrub: Mutex::default(),
@@ -58,8 +73,12 @@ impl RepairThrottle {
     pub(crate) async fn wait_for_budget(&self) {
         while !self.lifecycle.is_stopping() {
             let now = clock::now();
-            let wait = self.total.lock().wait(now);
-            let wait = wait.max(self.transfer.lock().wait(now));
+            let mut wait = self.total.lock().wait(now);
+            if wait.is_zero() {
+                let mut transfer = self.transfer.lock();
+                transfer.before_read(now, self.metrics.reads.get());
+                wait = transfer.wait(now);
+            }
             if wait.is_zero() {
                 return;
             }
@@ -67,18 +86,31 @@ impl RepairThrottle {
         }
     }
 
+    /// Returns the size of a chunk, without compression, after which the rate limit causes no long wait.
+    pub(crate) fn chunk_bytes_max(&self) -> u64 {
+        let limit = self.settings.get().transfer_limit().unwrap_or(u64::MAX);
+        (limit / CHUNKS_PER_S_MIN).max(SCAN_PAGE_BYTES_MAX as u64)
+    }
+
     /// Charges a read of state or old log for a learner against the budget, which delays the next
     /// such read.
-    pub(crate) fn charge_transfer(&self, shard: ShardId, amount: Volume) {
-        let now = clock::now();
+    pub(crate) fn charge_transfer(&self, shard: ShardId, bytes: usize) {
+        let (now, config, settings) = (clock::now(), self.topology.config(), self.settings.get());
+        let is_short = !config.lost_members_of(shard).is_empty()
+            || config
+                .chains
+                .get(&shard)
+                .is_some_and(|chain| config.floors.is_below(chain));
         let needed = {
             let mut transfer = self.transfer.lock();
-            transfer.record_transfer(now, shard, amount);
+            transfer.after_read(now, shard, bytes as u64, is_short);
             transfer.min_bytes_per_s(now)
         };
-        // A transfer that is slower than the shard's writes would never finish.
-        let budget = self.settings.get().repair_bytes_per_s.max(needed);
-        self.total.lock().take(now, amount.bytes, budget);
+        if config.level < Level::RELEASE_0_6 || settings.transfer_limit().is_some() {
+            // A transfer that is slower than the shard's writes would never finish.
+            let budget = settings.repair_bytes_per_s.max(needed);
+            self.total.lock().take(now, bytes as u64, budget);
+        }
     }
 
     /// Charges scrub reads, local or for a peer, against the total budget, and waits as required.

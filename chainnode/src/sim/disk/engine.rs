@@ -106,6 +106,8 @@ impl World {
             }
             Apply::Page {
                 rows,
+                // Only the runtime asks for them.
+                packed: _,
                 sessions,
                 transactions,
                 // Only a backup reads them.

@@ -146,6 +146,7 @@ pub(in crate::sim) fn page(state: &State, range: &KeyRange, read: &ChunkRead) ->
     let last = rows.len() <= 2;
     rows.truncate(2);
     StatePage {
+        packed: None,
         link: read.link,
         page_no: read.page_no,
         applied: state.progress.applied,

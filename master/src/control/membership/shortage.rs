@@ -233,8 +233,8 @@ fn diagnose(
         format!("node {node} is about to join it: {see}")
     } else if choose(round, chain, record, &unbounded).is_some() {
         format!(
-            "it waits for the state transfers of other chains: a higher `repair_bytes_per_s` \
-             shortens them; {see}"
+            "it waits for the state transfers of other chains, which `repair_bytes_per_s` may \
+             limit; {see}"
         )
     } else {
         let cause = describe_no_candidate(round, chain, record, &unbounded);

@@ -26,7 +26,7 @@ pub(super) const SLOW: Setting = Setting {
     since: Level::RELEASE_0_1,
     about: "TESTING: delay added to each request",
     bounded_by: BOUNDED_BY,
-    slot: |settings| &mut settings.harm.slow_ms,
+    set: |settings, value| settings.harm.slow_ms = value,
     value: |settings| settings.harm.slow_ms,
     bounds: |_| (0, FAULT_MS_MAX),
 };
@@ -37,7 +37,7 @@ pub(super) const SLOW_AFTER: Setting = Setting {
     since: Level::RELEASE_0_1,
     about: "TESTING: time after adopting the settings at which testing_slow_ms takes effect",
     bounded_by: BOUNDED_BY,
-    slot: |settings| &mut settings.harm.slow_after_ms,
+    set: |settings, value| settings.harm.slow_after_ms = value,
     value: |settings| settings.harm.slow_after_ms,
     bounds: |_| (0, FAULT_MS_MAX),
 };
@@ -48,7 +48,7 @@ pub(super) const CRASH: Setting = Setting {
     since: Level::RELEASE_0_1,
     about: "TESTING: time after adopting the settings at which the node aborts; 0 disables this",
     bounded_by: BOUNDED_BY,
-    slot: |settings| &mut settings.harm.crash_ms,
+    set: |settings, value| settings.harm.crash_ms = value,
     value: |settings| settings.harm.crash_ms,
     bounds: |_| (0, FAULT_MS_MAX),
 };

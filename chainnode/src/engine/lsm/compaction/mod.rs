@@ -48,6 +48,8 @@ const FULL_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Divisor of the memtable size that gives the amount of garbage not worth a compaction: 8 MiB by
 /// default.
 const SLACK_BUFFER_DIVISOR: u64 = 8;
+/// Divisor of the size of all tables that gives the new garbage after which they are measured again.
+const REMEASURE_DIVISOR: u64 = 8;
 
 static NEXT_JOB_NO: AtomicU64 = AtomicU64::new(0);
 
@@ -128,6 +130,8 @@ struct Schedule {
     /// True while disk space is short. Merges then reuse no table, since that leaves garbage.
     is_short: bool,
     scan_credit: ScanCredit,
+    /// `dead_bytes` when the stored size of the live data was last measured.
+    measured_at: Option<u64>,
     /// True while legacy tables are left that cannot be rewritten, which has been logged.
     is_rewrite_stuck: bool,
 }
@@ -292,7 +296,7 @@ impl Compactor {
         if schedule.corrupt.is_none()
             && schedule.jobs.first().is_none_or(|job| job.full.is_none())
             && !schedule.last_full.is_some_and(is_paused)
-            && garbage.needs_full_compaction()
+            && (garbage.needs_full_compaction() || self.wastes_disk(garbage, dead_bytes, schedule))
         {
             schedule.jobs = vec![self.full_job(schedule.hidden_bytes)];
             return;
@@ -330,6 +334,16 @@ impl Compactor {
             let job = Job::for_table(&version, first_free, disk, TableInfo::is_deferred);
             schedule.jobs.extend(job);
         }
+    }
+
+    /// See [`Garbage::wastes_disk`]. Another measurement needs new garbage.
+    fn wastes_disk(&self, garbage: Garbage, dead_bytes: u64, schedule: &mut Schedule) -> bool {
+        let is_due = |then: u64| dead_bytes - then > garbage.disk_bytes / REMEASURE_DIVISOR;
+        schedule.measured_at.is_none_or(is_due)
+            && garbage.wastes_disk(|| {
+                schedule.measured_at = Some(dead_bytes);
+                self.storage.measure_stored_live_bytes()
+            })
     }
 
     /// Runs one step, and returns whether there was any work.

@@ -139,6 +139,19 @@ impl Garbage {
         self.state_bytes > self.live_bytes / 100 * SPACE_PERCENT_MAX + self.slack_bytes
             && has_died(self.live_bytes / 4)
     }
+
+    /// Like [`Self::needs_full_compaction`], by the sizes on disk. Deleted images may be a small part of
+    /// the state without compression, and still most of its files. `measure` reads rows to find the
+    /// stored size of the live data, so it is called only if garbage that does not compress at all
+    /// would be too much.
+    pub(in crate::engine::lsm) fn wastes_disk(self, measure: impl FnOnce() -> u64) -> bool {
+        let exceeds = |live_bytes: u64| {
+            self.disk_bytes > live_bytes / 100 * SPACE_PERCENT_MAX + self.slack_bytes
+        };
+        let garbage_bytes = self.state_bytes.saturating_sub(self.live_bytes);
+        let garbage_bytes = garbage_bytes.min(self.dead_bytes.unwrap_or(u64::MAX));
+        exceeds(self.disk_bytes.saturating_sub(garbage_bytes)) && exceeds(measure())
+    }
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use catena_proto::config::key_after;
 use catena_table::internal::{self as table, Compression, Value};
+use rustix::process::{Resource, getrlimit};
 
 use super::files::{self, TableFiles};
 use super::outline::OutlineBuilder;
@@ -28,6 +29,8 @@ use crate::engine::lsm::keys::{KeySpan, SAMPLE};
 const BEFORE_SAMPLE_DIVISOR: u64 = 8;
 /// Divisor of a table's size. Fewer compressible bytes than that are not worth a rewrite.
 const DEFERRED_DIVISOR: u64 = 8;
+/// Divisor of the limit on open files that gives the tables' share. Connections take most of the rest.
+const FILES_DIVISOR: u64 = 16;
 
 /// Parameters of a new table.
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +54,8 @@ pub(in crate::engine::lsm) struct TableDir {
     writes_legacy: AtomicBool,
     /// Each open table holds a clone.
     pub(in crate::engine::lsm) open_token: Arc<()>,
+    /// Each table that keeps its file open holds a clone.
+    descriptor_token: Arc<()>,
 }
 
 impl TableDir {
@@ -61,12 +66,22 @@ impl TableDir {
             legacy_cache: legacy::BlockCache::new(options),
             writes_legacy: AtomicBool::new(true),
             open_token: Arc::default(),
+            descriptor_token: Arc::default(),
         }
     }
 
     /// Returns the number of open tables, including those that only a snapshot still uses.
     pub(in crate::engine::lsm) fn open_tables(&self) -> usize {
         Arc::strong_count(&self.open_token) - 1
+    }
+
+    /// Returns the permit for one more table to keep its file open, unless tables have their share of
+    /// the process's descriptors.
+    pub(super) fn take_descriptor(&self) -> Option<Arc<()>> {
+        let files_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let has_room =
+            Arc::strong_count(&self.descriptor_token) as u64 <= files_max / FILES_DIVISOR;
+        has_room.then(|| Arc::clone(&self.descriptor_token))
     }
 
     pub(in crate::engine::lsm) fn writes_legacy(&self) -> bool {

@@ -103,17 +103,22 @@ pub(super) struct SsTable {
     /// The lock is never held during I/O.
     checked: Mutex<Checked>,
     _open_token: Arc<()>,
+    _descriptor_token: Option<Arc<()>>,
 }
 
 impl SsTable {
     fn open(dir: &TableDir, info: TableInfo, files: TableFiles) -> Result<Self, Error> {
         let (path, id) = (&files.path, info.id);
+        let descriptor_token = dir.take_descriptor();
         let open = || {
             let stamp = files.stamp()?;
             check_size(&files, info)?;
             let reader = match info.format {
                 Format::Current { .. } => {
-                    let table = table::Table::open(File::open(path)?, id, &dir.compression)?;
+                    let mut table = table::Table::open(File::open(path)?, id, &dir.compression)?;
+                    if descriptor_token.is_none() {
+                        table.close_file(path.clone());
+                    }
                     Reader::Current(Box::new(table))
                 }
                 Format::Legacy {
@@ -137,6 +142,7 @@ impl SsTable {
             files,
             checked: Mutex::new(checked),
             _open_token: Arc::clone(&dir.open_token),
+            _descriptor_token: descriptor_token,
         })
     }
 
@@ -201,10 +207,11 @@ impl SsTable {
 
     /// Returns the memory that the table needs with no resident part.
     pub(super) fn fixed_bytes(&self) -> u64 {
-        match &self.reader {
+        let reader_bytes = match &self.reader {
             Reader::Current(table) => table.fixed_bytes(),
             Reader::Legacy(table) => table.pinned_bytes(),
-        }
+        };
+        reader_bytes + self.outline.memory_bytes()
     }
 
     /// Returns the memory of a part while it is resident.

@@ -25,6 +25,13 @@ impl Outline {
         self.0.last().map_or(0, |(_, bytes)| *bytes)
     }
 
+    pub(super) fn memory_bytes(&self) -> u64 {
+        let marks = self.0.iter();
+        marks
+            .map(|mark| (size_of_val(mark) + mark.0.len()) as u64)
+            .sum()
+    }
+
     /// Returns a key that every range with most of the entries contains.
     pub(in crate::engine::lsm) fn middle(&self) -> Option<&Bytes> {
         let at = self

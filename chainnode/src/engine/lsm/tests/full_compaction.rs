@@ -94,3 +94,30 @@ fn a_step_is_reported_while_it_waits() {
     assert!(edited.expect("a manifest"));
     catena_testkit::wait_until("the step ends", || !is_in_step());
 }
+
+#[test]
+fn garbage_counts_with_its_size_on_disk() {
+    // A fifth of the uncompressed state is deleted. As noise, it is nearly all of the files.
+    for is_noise in [true, false] {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        Storage::create(dir.path(), OPTIONS).expect("a new store");
+        let storage = Arc::new(Storage::open(dir.path(), OPTIONS).expect("the store opens"));
+        storage.dir.stop_writing_legacy();
+        let (mut changes, bytes) = (ChangeList::default(), SAMPLE_UNIT_BYTES as usize);
+        for no in 0..10 {
+            let mut value = noise(if is_noise && no >= 8 {
+                bytes
+            } else {
+                bytes / 16
+            });
+            value.resize(bytes, 0);
+            changes.raw(Space::Rows, &key(no), Some(&value));
+        }
+        storage.commit(changes);
+        storage.flush().expect("a flush");
+        flush(&storage, 8..10, false);
+        let compactor = Compactor::new(Arc::clone(&storage));
+        while compactor.run_step().expect("a step") {}
+        assert_eq!(compactor.stats.lock().compactions, u64::from(is_noise));
+    }
+}

@@ -51,8 +51,8 @@ fn filters_come_first_when_memory_is_short_and_the_rest_is_read_in_small_pieces(
         let (calls, bytes) = reads_of_gets(&store);
         let is_expected = (calls_max - 400..calls_max).contains(&calls);
         assert!(is_expected && bytes <= 6 << 10, "{calls}, {bytes}");
-        // The roots of the indexes are always in memory.
-        let bytes_max = (options.row_cache_bytes / 2).max(4 << 10);
+        // The roots of the indexes, and 8 KiB of samples, are always in memory.
+        let bytes_max = (options.row_cache_bytes / 2).max(12 << 10);
         assert!(store.borrowed_bytes() <= bytes_max);
     }
 }
@@ -81,4 +81,29 @@ fn a_snapshot_keeps_no_filter_or_index_of_a_removed_table_in_memory() {
     compact(&store).expect("a compaction");
     assert!(borrowed > 80 << 10 && store.borrowed_bytes() < 4 << 10);
     assert_eq!(reads(), resident + 2);
+}
+
+#[test]
+fn samples_and_outlines_count_toward_the_memory_budget() {
+    const KEY_BYTES: usize = 4000;
+    let options = EngineOptions {
+        cache_bytes: 0,
+        row_cache_bytes: 0,
+        write_buffer_bytes: 8 << 20,
+    };
+    let memory = |key_bytes| {
+        let ((_dir, store), mut changes) = (new_store(options), ChangeList::default());
+        for first in 1..=10 {
+            changes.raw(
+                Space::Rows,
+                &vec![first; key_bytes],
+                Some(&vec![0; SAMPLE_UNIT_BYTES as usize]),
+            );
+        }
+        store.commit(changes).expect("a commit");
+        store.flush().expect("a flush");
+        store.borrowed_bytes() as usize
+    };
+    // Each key is in two samples and an outline.
+    assert!(memory(1 + KEY_BYTES) >= memory(1) + 3 * 10 * KEY_BYTES);
 }

@@ -91,7 +91,7 @@ fn load(flushes: u32, first_key: impl Fn(u32) -> u32) -> Cost {
     let mut found = Merge::new(&version.runs, &rows, false);
     let found = std::iter::from_fn(|| found.advance().expect("a row").map(drop)).count();
     assert_eq!(found, (requests * REQUEST_ROWS) as usize);
-    let loaded_bytes = found as u64 * row_bytes(&key(0), &[7; VALUE_BYTES]);
+    let loaded_bytes = found as u64 * row_bytes(&key(0), VALUE_BYTES);
     let tables = version.tables().len() as u64;
     assert_eq!(store.descriptors(), tables);
     let on_disk: u64 = files(store.dir.path()).iter().map(|file| size(file)).sum();

@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 
 use super::tally::Ticket;
 use super::{Connection, RESPONSE_OVERHEAD_BYTES, RETRY_AFTER};
+use crate::runtime::read::range::PageShape;
 use crate::runtime::server::ServerContext;
 use crate::runtime::server::budget::Charge;
 use crate::runtime::server::unary::scans::{page_limit, scan_page};
@@ -135,7 +136,12 @@ async fn read(
         limit.bytes = PAGE_BYTES_MAX;
     }
     let (reads, range, deadlines) = (&ctx.reads, &scan.range, (deadline, deadline));
-    let read = reads.page(&shard, range, limit, scan.reverse, scan.stale, deadlines);
+    let shape = PageShape {
+        limit,
+        reverse: scan.reverse,
+        keys_only: scan.keys_only,
+    };
+    let read = reads.page(&shard, range, shape, scan.stale, deadlines);
     let (found, freshness) = read.await?;
     let is_complete = found.resume.is_none() || found.rows.len() == limit.rows;
     let page = scan_page(id, found.rows, scan.keys_only, freshness);

@@ -30,6 +30,7 @@ use crate::replica::ReadPage;
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::{SCAN_PAGES_MAX, TIMEOUT_DEFAULT};
 use crate::runtime::base::metrics::Metrics;
+use crate::runtime::read::range::PageShape;
 use crate::runtime::server::budget::Charge;
 use crate::runtime::state::audit::Stage;
 use crate::runtime::state::topology::Shard;
@@ -306,7 +307,12 @@ impl KvService {
             // A scan streams past its call's deadline for as long as its client reads.
             let deadlines = (deadline, deadline.max(clock::now().plus(TIMEOUT_DEFAULT)));
             let reads = &self.ctx.reads;
-            let read = reads.page(&shard, range, limit, call.reverse, call.stale, deadlines);
+            let shape = PageShape {
+                limit,
+                reverse: call.reverse,
+                keys_only: call.keys_only,
+            };
+            let read = reads.page(&shard, range, shape, call.stale, deadlines);
             let page = tokio::select! {
                 page = read => page?,
                 () = pages.closed() => return Ok(false),
@@ -342,10 +348,11 @@ impl KvService {
     ) -> Result<bool, Refusal> {
         let permit = self.snapshot_permit()?;
         let (range, limit) = ((shard, rest.range.clone()), page_limit(rest.rows));
+        let shape = PageShape::ascending(limit, call.keys_only);
         // A scan streams past its call's deadline for as long as its client reads.
         let deadline = deadline.max(clock::now().plus(TIMEOUT_DEFAULT));
         let mut snapshot = tokio::select! {
-            held = self.ctx.reads.hold(range, limit, &permit, deadline) => held?,
+            held = self.ctx.reads.hold(range, shape, &permit, deadline) => held?,
             () = pages.closed() => return Ok(false),
         };
         while !pages.is_closed() {

@@ -19,6 +19,7 @@ use super::scans::{page_limit, page_message};
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
 use crate::runtime::read::held::HeldSnapshot;
+use crate::runtime::read::range::PageShape;
 
 /// A snapshot of the ranges that this node serves for one consistent scan.
 pub(super) struct LocalPart {
@@ -65,7 +66,8 @@ impl KvService {
             local.push((shard, range));
         }
         let limit = page_limit(call.limit.unwrap_or(u64::MAX));
-        let held = self.ctx.reads.try_hold(local, limit, &permit, deadline);
+        let shape = PageShape::ascending(limit, call.keys_only);
+        let held = self.ctx.reads.try_hold(local, shape, &permit, deadline);
         Ok(held.await?.map(|snapshot| LocalPart {
             snapshot,
             shards,

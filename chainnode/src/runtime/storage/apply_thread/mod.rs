@@ -3,6 +3,7 @@
 //! Queued records are coalesced: a batch holds only the newest change of each key and of each
 //! session slot. Request results are therefore persisted per batch, not per request.
 
+mod chunks;
 mod dependencies;
 mod merges;
 mod newest_rows;
@@ -18,9 +19,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq, ShardId};
-use catena_proto::message::StateRow;
 use catena_proto::record::{AppendDelta, Effect, Group, NewValue};
 use catena_proto::time::Mono;
+use chunks::HeldChunks;
 use newest_rows::NewestRows;
 use session_rows::SessionRows;
 
@@ -30,11 +31,8 @@ use super::corruption::CorruptRows;
 use super::disk_space::SpaceState;
 use super::prev_values::PrevValues;
 use super::staged_files::StagedFiles;
-use crate::engine::{
-    Batch, EngineError, Progress, RowChange, SessionRowChange, StoredRow, TransferProgress,
-    index_gc,
-};
-use crate::replica::{self, Apply, Input, StateProgress};
+use crate::engine::{Batch, EngineError, Progress, RowChange, StoredRow, index_gc};
+use crate::replica::{self, Apply, Input};
 use crate::runtime::base::clock;
 use crate::runtime::base::inbox::Inbox;
 use crate::runtime::base::metrics::Metrics;
@@ -134,6 +132,7 @@ pub(crate) struct ApplyThread {
     /// Bytes of records applied since the last flush.
     pub(crate) unflushed_bytes: usize,
     pub(crate) pending_inputs: PendingInputs,
+    pub(crate) held: BTreeMap<ShardId, HeldChunks>,
     /// Work that waits for disk space or for the next step of a merge, by shard. It is bounded like
     /// the queue.
     pub(crate) waiting: BTreeMap<ShardId, VecDeque<ApplyWork>>,
@@ -423,46 +422,6 @@ impl ApplyThread {
         Ok(())
     }
 
-    fn apply_chunk(
-        &mut self,
-        shard: ShardId,
-        rows: Vec<StateRow>,
-        sessions: Vec<SessionRowChange>,
-        progress: &StateProgress,
-    ) -> Result<(), EngineError> {
-        let rows = rows
-            .into_iter()
-            .map(|r| RowChange {
-                key: r.key,
-                seq: r.version,
-                row: Some(StoredRow {
-                    value: r.value,
-                    version: r.version,
-                    expires: r.expires,
-                }),
-            })
-            .collect();
-        let progress = Progress {
-            applied: progress.applied,
-            applied_origin: progress.applied_origin,
-            log_time: progress.log_time,
-            merge_until: progress.merge_until,
-            scan: progress.scan.as_ref().map(|scan| TransferProgress {
-                cursor: scan.after.clone(),
-                page_no: scan.page_no,
-            }),
-        };
-        self.progress.insert(shard, progress.clone());
-        let batch = Batch {
-            rows,
-            sessions,
-            progress,
-            unknown: Vec::new(),
-            merge: false,
-        };
-        self.storage.engine.apply(shard, batch)
-    }
-
     fn queue_applied(&mut self, shard: ShardId, applied: Seq) {
         let flushed = self
             .flushed
@@ -482,6 +441,7 @@ impl ApplyThread {
     }
 
     fn flush(&mut self) -> Result<(), EngineError> {
+        self.ingest_all()?;
         let behind: Vec<(ShardId, Seq)> = self
             .progress
             .iter()
@@ -501,8 +461,13 @@ impl ApplyThread {
         let flush = || self.storage.engine.flush();
         let flushed = reserve.lend_to_engine(self.unflushed_bytes as u64, flush);
         let is_full = matches!(flushed, Err(EngineError::Full { .. }));
-        if failed.swap(is_full, Ordering::Relaxed) != is_full && is_full {
-            tracing::warn!("no space to flush the state: it stays in memory and in the log");
+        if let Err(why) = &flushed {
+            (self.space.lacks_descriptors).store(why.lacks_descriptors(), Ordering::Relaxed);
+        }
+        if failed.swap(is_full, Ordering::Relaxed) != is_full
+            && let Err(why) = &flushed
+        {
+            tracing::warn!(%why, "cannot flush the state: it stays in memory and in the log");
         }
         flushed?;
         self.unflushed_bytes = 0;

@@ -7,7 +7,6 @@ use catena_proto::record::Group;
 
 use super::ApplyThread;
 use crate::engine::{Batch, EngineError};
-use crate::replica::Apply;
 
 impl ApplyThread {
     /// Applies the split record of `parent`, from which `child` continues with `range`.
@@ -42,9 +41,9 @@ impl ApplyThread {
     ///
     /// After a split they reach up to the next local replica. Any rows in between were ceded, and
     /// no other replica would ever remove them.
-    pub(super) fn range_to_wipe(&mut self, own: KeyRange) -> KeyRange {
+    pub(super) fn range_to_wipe(&mut self, own: KeyRange) -> Result<KeyRange, EngineError> {
         if self.topology.config().parents.is_empty() {
-            return own;
+            return Ok(own);
         }
         let shards = self.topology.shards.read();
         let starts = shards.values().filter_map(|shard| {
@@ -54,17 +53,14 @@ impl ApplyThread {
         });
         // A replica without a config may have rows anywhere.
         let Some(starts) = starts.collect::<Option<Vec<_>>>() else {
-            return own;
+            return Ok(own);
         };
         let range = KeyRange {
             end: starts.into_iter().filter(|start| *start > own.start).min(),
             ..own
         };
-        for item in self.waiting.values_mut().flatten() {
-            if let Apply::Page { rows, .. } = &mut item.apply {
-                rows.retain(|row| !range.contains(&row.key));
-            }
-        }
-        range
+        drop(shards);
+        self.wipe_waiting(&range)?;
+        Ok(range)
     }
 }

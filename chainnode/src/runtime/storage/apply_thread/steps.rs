@@ -2,15 +2,20 @@
 //! queue and is retried, while the other shards continue.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use catena_proto::config::KeyRange;
 use catena_proto::ids::ShardId;
 use catena_proto::record::Effect;
 
 use super::session_rows::{opened, transferred};
-use super::{ApplyThread, ApplyWork, BATCH_BYTES, BatchBuilder};
+use super::{ApplyThread, ApplyWork, BATCH_BYTES, BatchBuilder, FLUSH_EVERY_TIGHT};
 use crate::engine::{EngineError, Progress, SessionRowChange};
 use crate::replica::{Apply, Input, is_own_key};
+use crate::runtime::base::clock;
+
+/// The time without a file descriptor after which the node stops, as it does for its log.
+const DESCRIPTOR_WAIT_MAX: Duration = Duration::from_secs(60);
 
 impl ApplyThread {
     /// Does the work that was waiting for space, then `work`.
@@ -70,7 +75,8 @@ impl ApplyThread {
                 }
                 Apply::Wipe => {
                     let range = range.as_deref().cloned().unwrap_or_else(KeyRange::all);
-                    let range = self.range_to_wipe(range);
+                    let range = self.range_to_wipe(range)?;
+                    self.wipe_held(shard, &range)?;
                     // Without an entry the next flush makes the wipe durable, even if no record
                     // follows.
                     self.flushed.remove(&shard);
@@ -79,11 +85,24 @@ impl ApplyThread {
                     self.progress.insert(shard, Progress::default());
                 }
                 // The replica requests no further chunk until this one is applied.
-                Apply::Page { rows, .. } if !rows.is_empty() && !self.space.plan().may_transfer => {
+                Apply::Page { rows, packed, .. }
+                    if (!rows.is_empty() || packed.is_some())
+                        && !self.space.plan().may_transfer =>
+                {
                     return Ok(());
                 }
                 Apply::Page {
+                    packed: Some(rows),
+                    progress,
+                    page_no,
+                    ..
+                } if progress.scan.is_some() => {
+                    self.hold_chunk(shard, rows, progress)?;
+                    self.notify_chunk_applied(shard, *page_no);
+                }
+                Apply::Page {
                     rows,
+                    packed,
                     sessions,
                     transactions,
                     dependencies,
@@ -98,22 +117,28 @@ impl ApplyThread {
                             .copied()
                             .map(SessionRowChange::Dependency),
                     );
-                    self.apply_chunk(shard, rows.clone(), changes, progress)?;
+                    if let Some(last) = packed {
+                        self.hold_chunk(shard, last, progress)?;
+                        *packed = None;
+                    }
+                    self.apply_chunk(shard, rows, changes, progress)?;
                     // If the flush finds no space, only the flush is repeated.
                     (*rows, *sessions, *transactions, *dependencies) = Default::default();
                     if progress.scan.is_none() {
                         // S2: a transferred state counts only once it is flushed.
                         self.flush()?;
                     }
-                    let page_no = *page_no;
-                    self.pending_inputs
-                        .inputs
-                        .push((shard, Input::PageApplied { page_no }));
-                    self.notify_driver();
+                    self.notify_chunk_applied(shard, *page_no);
                 }
             }
             items.pop_front();
         }
+    }
+
+    fn notify_chunk_applied(&mut self, shard: ShardId, page_no: u64) {
+        let input = Input::PageApplied { page_no };
+        self.pending_inputs.inputs.push((shard, input));
+        self.notify_driver();
     }
 
     /// Applies the records at the front of `items`, until they fill a batch. The memory of a long
@@ -145,6 +170,24 @@ impl ApplyThread {
         Ok(())
     }
 
+    /// Reads the engine's position. No work can be repeated without it, so this waits for a file
+    /// descriptor, and never returns [`EngineError::Full`].
+    fn stored_progress(&self, shard: ShardId) -> Result<Progress, EngineError> {
+        let (engine, until) = (&self.storage.engine, clock::now().plus(DESCRIPTOR_WAIT_MAX));
+        loop {
+            match engine.view().and_then(|view| view.progress(shard)) {
+                Err(EngineError::Full { .. }) if clock::now() < until => {
+                    std::thread::sleep(FLUSH_EVERY_TIGHT);
+                }
+                Err(why @ EngineError::Full { .. }) => {
+                    let (engine, what, why) = (engine.name(), "read", why.to_string());
+                    return Err(EngineError::Failed { engine, what, why });
+                }
+                progress => return progress,
+            }
+        }
+    }
+
     /// Resets the progress to the engine's position after a failed step, and drops the records that
     /// the engine already has.
     fn rewind(
@@ -152,7 +195,7 @@ impl ApplyThread {
         shard: ShardId,
         items: &mut VecDeque<ApplyWork>,
     ) -> Result<(), EngineError> {
-        let progress = self.storage.engine.view()?.progress(shard)?;
+        let progress = self.stored_progress(shard)?;
         for item in items {
             let Apply::Groups { groups, .. } = &mut item.apply else {
                 break;

@@ -10,6 +10,7 @@ use catena_client::{Cause, Error, Masters, SecurityFailure};
 use catena_master::state::SCALING;
 use catena_master::state::keep_together::REDIS_DATABASES;
 use catena_proto::access::{AccessChange, AccessTable};
+use catena_proto::level::Level;
 use catena_proto::split_policy::{SplitPolicy, is_hot_by_capacity};
 use catena_proto::wire;
 
@@ -36,8 +37,15 @@ impl MetadataChanges {
         let (what, plan) = (job.source.what, job.source.plan);
         let view = cluster::poll(job.global).await?;
         let known = view.leader().and_then(|leader| leader.config.as_ref());
-        let current = decode_settings(what, known.unwrap_or(&view.config).settings)?;
-        let settings = current.changes_to(&plan.settings);
+        let config = known.unwrap_or(&view.config);
+        let mut both = [
+            decode_settings(what, config.settings)?,
+            plan.settings.clone(),
+        ];
+        if Level::new(config.level) < Level::RELEASE_0_6 {
+            both = both.map(|settings| settings.without_automatic_rate());
+        }
+        let settings = both[0].changes_to(&both[1]);
         let settings = settings.map(|(setting, _, value)| wire::SettingValue {
             name: setting.name.to_owned(),
             value,

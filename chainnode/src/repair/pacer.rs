@@ -1,0 +1,188 @@
+//! The feedback loop that decides how much of the time state transfers may run.
+//!
+//! No constant can say what a transfer costs the clients: that depends on the disks, the network and
+//! the cores of two nodes. So transfers run in *bursts* with pauses between them, and the pacer
+//! compares how many requests the node completes in each. A client that waits longer for its
+//! responses completes fewer. If clients lose 30% during bursts, and may lose 10% overall, the
+//! pauses become twice as long as the bursts.
+
+use std::time::Duration;
+
+use catena_proto::time::Mono;
+
+/// The length of a burst. It ends with the next read, when the receiver has finished its work too.
+const BURST: Duration = Duration::from_millis(400);
+/// The shortest pause as a share of its burst. Without any, the loss would be unknown.
+const PAUSE_SHARE_MIN: f64 = 0.15;
+/// The longest pause, which is far below the times after which a transfer counts as stuck.
+const PAUSE_MAX: Duration = Duration::from_secs(3);
+/// A burst or pause that lasts longer has spanned the time between two transfers.
+const PHASE_MAX: Duration = Duration::from_secs(10);
+/// The weight that earlier phases keep at each new one. About the last five count.
+const DECAY: f64 = 0.8;
+/// The share of their requests that clients may lose to a move, and to the refill of a short chain.
+const LOSS_MAX: f64 = 0.1;
+const URGENT_LOSS_MAX: f64 = 0.4;
+
+/// The numbers of writes and of reads that a node has completed.
+pub(super) type Requests = [u64; 2];
+
+/// What the transfers need, whatever that costs the clients.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Need {
+    /// True if a chain is short.
+    pub(super) is_urgent: bool,
+    /// The rate below which they would not catch up with the writes.
+    pub(super) bytes_per_s: u64,
+}
+
+/// The weighted sums of recent bursts, or of recent pauses.
+#[derive(Clone, Copy, Debug, Default)]
+struct Tally {
+    seconds: f64,
+    requests: [f64; 2],
+}
+
+/// The bursts and pauses of all transfers from one node.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Pacer {
+    /// The start of the current phase, and the requests up to then.
+    began: (Mono, Requests),
+    /// The end of the current phase, if it is a pause.
+    pause_until: Option<Mono>,
+    burst_bytes: u64,
+    bursts: Tally,
+    pauses: Tally,
+}
+
+impl Pacer {
+    /// Returns the rest of the current pause.
+    pub(super) fn wait(&self, now: Mono) -> Duration {
+        self.pause_until
+            .map_or(Duration::ZERO, |until| until.since(now))
+    }
+
+    pub(super) const fn on_sent(&mut self, bytes: u64) {
+        self.burst_bytes = self.burst_bytes.saturating_add(bytes);
+    }
+
+    /// Begins the next phase if the current one is over.
+    pub(super) fn advance(&mut self, now: Mono, requests: Requests, need: Need) {
+        let (began, before) = self.began;
+        if now < self.pause_until.unwrap_or(began.plus(BURST)) {
+            return;
+        }
+        if now.since(began) > PHASE_MAX {
+            *self = Self::default();
+            self.began = (now, requests);
+            return;
+        }
+        self.began = (now, requests);
+        let (seconds, was_pause) = (
+            now.since(began).as_secs_f64(),
+            self.pause_until.take().is_some(),
+        );
+        let tally = if was_pause {
+            &mut self.pauses
+        } else {
+            &mut self.bursts
+        };
+        tally.seconds = DECAY * tally.seconds + seconds;
+        for (kind, sum) in tally.requests.iter_mut().enumerate() {
+            *sum = DECAY * *sum + requests[kind].saturating_sub(before[kind]) as f64;
+        }
+        let recent = self.bursts.requests.iter().chain(&self.pauses.requests);
+        if recent.sum::<f64>() < 1.0 {
+            // The node has no clients. Those that come later have lost nothing in this time.
+            (self.bursts, self.pauses) = Default::default();
+        } else if !was_pause {
+            self.pause_until = Some(now.plus(self.pause_after(seconds, need)));
+        }
+        if !was_pause {
+            self.burst_bytes = 0;
+        }
+    }
+
+    fn pause_after(&self, burst_s: f64, need: Need) -> Duration {
+        let loss_max = if need.is_urgent {
+            URGENT_LOSS_MAX
+        } else {
+            LOSS_MAX
+        };
+        let cycle_s = burst_s * self.loss(0).max(self.loss(1)) / loss_max;
+        let cycle_s = cycle_s.min(self.burst_bytes as f64 / need.bytes_per_s.max(1) as f64);
+        let pause_s = (cycle_s - burst_s).max(PAUSE_SHARE_MIN * burst_s);
+        Duration::from_secs_f64(pause_s).min(PAUSE_MAX)
+    }
+
+    /// Returns the share of one kind of requests that clients lose during bursts.
+    fn loss(&self, kind: usize) -> f64 {
+        // A count of a few requests is mostly chance, so two standard errors are taken off.
+        let counted = self.pauses.requests[kind];
+        let certain = counted - 2.0 * counted.sqrt();
+        if certain <= 0.0 {
+            return 0.0;
+        }
+        let expected = certain / self.pauses.seconds * self.bursts.seconds;
+        (1.0 - self.bursts.requests[kind] / expected).max(0.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TICKS_PER_S: u64 = 200;
+    const TICK_BYTES: u64 = 1 << 20;
+
+    #[derive(Default)]
+    struct Node {
+        pacer: Pacer,
+        now: Mono,
+        requests: Requests,
+        need: Need,
+    }
+
+    impl Node {
+        /// Runs for two minutes, with the requests of a tick in a pause and in a burst. Returns the
+        /// percentage of the time in which transfers have run.
+        fn run(&mut self, in_pause: Requests, in_burst: Requests) -> u64 {
+            let (ticks, mut sending) = (120 * TICKS_PER_S, 0);
+            for _ in 0..ticks {
+                self.now = self.now.plus(Duration::from_millis(1000 / TICKS_PER_S));
+                self.pacer.advance(self.now, self.requests, self.need);
+                let is_sending = self.pacer.wait(self.now).is_zero();
+                self.pacer.on_sent(u64::from(is_sending) * TICK_BYTES);
+                sending += u64::from(is_sending);
+                let done = if is_sending { in_burst } else { in_pause };
+                self.requests = [0, 1].map(|kind| self.requests[kind] + done[kind]);
+            }
+            100 * sending / ticks
+        }
+    }
+
+    #[track_caller]
+    fn assert_near(percent: u64, expected: u64) {
+        assert!(percent.abs_diff(expected) <= 4, "{percent}");
+    }
+
+    #[test]
+    fn transfers_follow_what_they_cost_the_writes_or_the_reads() {
+        let mut node = Node::default();
+        assert_eq!(node.run([0, 0], [0, 0]), 100, "no clients");
+        assert_near(node.run([500, 0], [500, 0]), 86);
+        assert_near(node.run([500, 0], [250, 0]), 20);
+        assert_near(node.run([500, 0], [500, 0]), 82);
+        assert_near(node.run([500, 500], [500, 375]), 40);
+        assert_near(node.run([500, 500], [0, 0]), 12);
+    }
+
+    #[test]
+    fn a_short_chain_and_the_writes_to_catch_up_with_shorten_the_pauses() {
+        let mut node = Node::default();
+        node.need.is_urgent = true;
+        assert_near(node.run([500, 0], [100, 0]), 50);
+        node.need.bytes_per_s = TICK_BYTES * TICKS_PER_S * 3 / 4;
+        assert_near(node.run([500, 0], [100, 0]), 75);
+    }
+}

@@ -1,0 +1,75 @@
+//! A node with more tables than it may keep open.
+
+use std::time::Duration;
+
+use catena_client::Client;
+use catena_testkit::wait_until;
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+
+use crate::harness::Cluster;
+
+fn limit_files(cluster: &Cluster, count: u64) {
+    let limit = Rlimit {
+        current: Some(count),
+        ..getrlimit(Resource::Nofile)
+    };
+    let pid = Pid::from_raw(cluster.pid(1) as i32);
+    prlimit(pid, Resource::Nofile, limit).expect("a lower limit");
+}
+
+fn open_tables(cluster: &Cluster) -> usize {
+    let files = std::fs::read_dir(format!("/proc/{}/fd", cluster.pid(1))).expect("a process");
+    let paths = files.flatten().flat_map(|file| file.path().read_link());
+    paths
+        .filter(|path| path.parent().is_some_and(|dir| dir.ends_with("state/lsm")))
+        .count()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn tables_keep_their_share_of_descriptors_and_no_write_is_lost_without_any() {
+    const FILES: u64 = 63;
+    let mut cluster = Cluster::start(&[
+        "--masters",
+        "1",
+        "--nodes",
+        "1",
+        "--memory-budget",
+        "128MiB",
+    ]);
+    limit_files(&cluster, FILES);
+    let connect = async |cluster: &Cluster| {
+        let client = Client::builder(&cluster.ready().endpoints).connect().await;
+        client.expect("connected")
+    };
+    let (client, other) = (connect(&cluster).await, connect(&cluster).await);
+    for no in 0..40 {
+        client
+            .put(format!("large/{no}"), vec![no; 1 << 20])
+            .await
+            .expect("written");
+    }
+    other.put("before", "1").await.expect("written");
+    cluster
+        .run(&["node", "compact", "1", "--timeout", "60s"])
+        .ended(0);
+    wait_until("few tables are open", || open_tables(&cluster) <= 3);
+
+    // Applying the end of a session reads its entries from a table.
+    limit_files(&cluster, 0);
+    let (written, ()) = tokio::join!(client.put("during", "2"), other.close());
+    written.expect("written");
+    // Nothing shows that the apply thread has tried, since no new connection is accepted.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    limit_files(&cluster, FILES);
+    wait_until("the node accepts writes", || {
+        cluster.run(&["put", "after", "3"]).status == 0
+    });
+    for no in 0..40 {
+        let row = client.get(format!("large/{no}")).await.expect("read");
+        assert!(row.is_some_and(|row| row.value == vec![no; 1 << 20]));
+    }
+    cluster.stop_node(1);
+    cluster.restart(1);
+    assert_eq!(cluster.run(&["get", "during"]).ended(0).text().trim(), "2");
+}
