@@ -393,9 +393,9 @@ impl Comparison<'_> {
             || seen.is_none_or(|seen| seen.replica(shard).is_none())
             || idle >= LEARNER_IDLE_MAX + Duration::from_secs(queued_secs);
         // A learner is not to blame for a chain that does not serve, a tail that may not know of it,
-        // or its own late push.
+        // or its own late push. A chain below its floor may serve nothing for lack of that very learner.
         let is_excused = !self.observed.is_reporting(tail, self.now)
-            || self.standstill(chain) >= ALARM_AFTER
+            || (self.standstill(chain) >= ALARM_AFTER && !self.config.floors.is_below(chain))
             || self.observed.backlog.waiting().contains(&node);
         (is_stuck && !is_excused).then_some(Discrepancy::StuckLearner {
             shard,

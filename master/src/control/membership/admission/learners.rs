@@ -86,7 +86,23 @@ pub(super) fn idle(round: &Round<'_>) -> BTreeSet<(ShardId, NodeId)> {
         }
         _ => None,
     });
-    overdue.chain(doubtful).collect()
+    let guarding = (round.config.floors.short_splits.iter()).flat_map(|(child, parent)| {
+        let nodes = round.config.learners_of(*parent).iter().map(|l| l.node);
+        let nodes = nodes.filter(|node| guards_child_rows(round, *node, *parent, *child));
+        nodes.map(|node| (*parent, node))
+    });
+    overdue.chain(doubtful).chain(guarding).collect()
+}
+
+/// F5: returns true if a learner of `parent` has missed the split, and is not joining `child`. It keeps
+/// the child's rows, and so may be unable to install a copy until other nodes have refilled both.
+fn guards_child_rows(round: &Round<'_>, node: NodeId, parent: ShardId, child: ShardId) -> bool {
+    let replica = round.observed.node(node).and_then(|it| it.replica(parent));
+    let rows = replica.and_then(|replica| replica.data_range.as_ref());
+    let mut joining = round.config.learners_of(child).iter();
+    (rows.zip(round.config.chains.get(&child)))
+        .is_some_and(|(rows, child)| rows.contains(&child.range.start))
+        && !joining.any(|learner| learner.node == node)
 }
 
 /// Raises an alarm for each learner that is stuck and has not been replaced.
