@@ -167,9 +167,11 @@ fn heal_by_masters(cluster: &mut Cluster) -> Checked {
     }
     let mut divergence = None;
     for poll in 0..RESTORED_WITHIN_MS / POLL_MS {
-        // A merge, unlike a repair, waits for a node that was penalized after the first reset.
+        // A merge, unlike a repair, waits for a node that was penalized after the first reset. It
+        // also needs placement, if repairs have left its chains in different orders.
         let is_merging = cluster.masters.as_ref().is_some_and(Masters::wants_merge);
         if is_merging && poll == RESTORED_WITHIN_MS / POLL_MS / 2 {
+            play(cluster, "op wake")?;
             for command in master_faults::reset_operator_state(cluster) {
                 play(cluster, &command)?;
             }

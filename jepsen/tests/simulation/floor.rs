@@ -87,3 +87,14 @@ fn some_rolling_operations_that_obey_a_gate_keep_two_copies() {
     let lost_disks = summary.faults[&Fault::LostDisk];
     assert!(lost_disks >= 9 * summary.seeds, "{}", summary.to_text());
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_disk_that_is_lost_during_a_merge_leaves_a_complete_copy_and_a_merge_that_ends() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
+    for seed in [2211, 2665] {
+        assert_passes(seed..seed + 1, &only(Fault::LostDisk));
+    }
+}

@@ -14,7 +14,7 @@ use catena_proto::internal::reachability::lost_peers;
 use catena_proto::level::ProtocolRange;
 use catena_proto::report::{
     Deletion, ForwardedLinks, ItemRefused, LinkReport, NodeHealth, NodeOpen, PeerLatency,
-    RANGE_CEDED, ReplicaReport, Report,
+    RANGE_CEDED, ReplicaReport, Report, STATE_INCOMPLETE,
 };
 use catena_proto::stats::RequestStats;
 use catena_proto::time::Mono;
@@ -364,10 +364,10 @@ impl Agent {
         let now = world.clock(n);
         let replicas = world.replicas(n).into_values();
         let mut reports: Vec<_> = replicas.filter_map(|r| r.report(now)).collect();
-        // A change of the explanatory text alone must not trigger a report.
+        // A change of the explanatory text alone must not trigger a report. The masters act on two.
         let explained = reports
             .iter_mut()
-            .filter(|report| report.why != RANGE_CEDED);
+            .filter(|report| ![RANGE_CEDED, STATE_INCOMPLETE].contains(&&*report.why));
         explained.for_each(|report| report.why.clear());
         reports
     }

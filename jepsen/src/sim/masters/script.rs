@@ -26,7 +26,7 @@
 //! | `op recover suggested` | the same from the node that `catena why` names, which must lack no acknowledged write |
 //! | `op min-copies N [here]` | an operator sets the floor of all chains, or of the shard's |
 //! | `op permit N` | an operator takes the permit to stop N, if it may stop |
-//! | `op drain N`, `op undrain N`, `op rest` | drains or undrains a node; pauses placement |
+//! | `op drain N`, `op undrain N`, `op rest`, `op wake` | drains or undrains a node; pauses or resumes placement |
 //! | `op move F T`, `op order A,B,C` | replaces member F with node T; reorders the members |
 //! | `op split KEY` | an operator splits the shard |
 //! | `op merge`, `op withdraw` | an operator asks to merge the shard into its left neighbor; takes that back |
@@ -145,9 +145,9 @@ impl Masters {
             }
             ["op", "drain", n] => self.set_desired_state(world, n, DesiredNodeState::Drain)?,
             ["op", "undrain", n] => self.set_desired_state(world, n, DesiredNodeState::Return)?,
-            ["op", "rest"] => {
-                let name = PLACEMENT.to_owned();
-                self.submit(world, Change::SwitchController { name, paused: true });
+            ["op", switch @ ("rest" | "wake")] => {
+                let (name, paused) = (PLACEMENT.to_owned(), *switch == "rest");
+                self.submit(world, Change::SwitchController { name, paused });
             }
             ["op", "move", from, to] => {
                 let (from, to) = (from.parse().ok()?, to.parse().ok()?);
