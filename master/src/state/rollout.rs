@@ -288,7 +288,7 @@ impl MasterState {
         let annotated = command.with_cause(&format!(
             "{} ({})",
             command.cause,
-            changes(&held, &settings)
+            changes(&held, &settings, self.created_config().level)
         ));
         let candidate = Candidate {
             settings,

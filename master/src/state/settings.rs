@@ -106,8 +106,11 @@ impl MasterState {
         let newest = self
             .rollout()
             .map_or(&held, |(_, candidate)| &candidate.settings);
-        let annotated =
-            command.with_cause(&format!("{} ({})", command.cause, changes(newest, &next)));
+        let annotated = command.with_cause(&format!(
+            "{} ({})",
+            command.cause,
+            changes(newest, &next, self.created_config().level)
+        ));
         let subject = super::rollout::subject(next.version);
         let mut items = vec![DeltaItem::Settings(next)];
         if rolling {
@@ -150,10 +153,9 @@ pub(super) fn changed(
 }
 
 /// Describes the differences between two settings. The text is replicated state; do not reword it.
-pub(super) fn changes(held: &Settings, next: &Settings) -> String {
-    let is_new = held.is_default_repair_limited || next.is_default_repair_limited;
+pub(super) fn changes(held: &Settings, next: &Settings, level: Level) -> String {
     let shown = |settings: &Settings| {
-        if is_new {
+        if level >= Level::RELEASE_0_6 {
             settings.clone()
         } else {
             settings.without_automatic_rate()
@@ -182,11 +184,12 @@ mod tests {
         let slow = set(&automatic, old, 1 << 20).expect("a change");
         assert_eq!(slow.transfer_limit(), Some(1 << 20));
         assert_eq!(
-            changes(&automatic, &slow),
+            changes(&automatic, &slow, old),
             "repair_bytes_per_s 33554432 to 1048576"
         );
         assert_eq!(set(&slow, old, default).as_ref(), Some(&automatic));
         assert_eq!((set(&slow, old, 0), set(&automatic, new, 5)), (None, None));
+        assert!(changes(&slow, &automatic, new).ends_with("1048576 to 0"));
         let limited = set(&automatic, new, default).expect("a change");
         assert_eq!(limited.transfer_limit(), Some(default));
         assert_eq!(set(&limited, new, 0), Some(automatic));

@@ -26,6 +26,8 @@ use crate::runtime::state::topology::Topology;
 const SCRUB_SHARE_DIVISOR: u64 = 256;
 /// The chunks over which the bytes of one second are spread, unless that makes them small.
 const CHUNKS_PER_S_MIN: u64 = 8;
+/// The interval at which a waiting transfer looks for a new limit.
+const SETTINGS_POLL: Duration = Duration::from_millis(500);
 
 /// The rate limiters for background reads of a node.
 pub(crate) struct RepairThrottle {
@@ -71,7 +73,13 @@ impl RepairThrottle {
 
     /// Waits until the rate limits allow the next read for a state transfer or catch-up.
     pub(crate) async fn wait_for_budget(&self) {
+        let mut rate = self.settings.get().repair_bytes_per_s;
         while !self.lifecycle.is_stopping() {
+            let newest = self.settings.get().repair_bytes_per_s;
+            if std::mem::replace(&mut rate, newest) < newest {
+                // An operator who raises the limit does not want to wait out the old one.
+                *self.total.lock() = RateLimiter::default();
+            }
             let now = clock::now();
             let mut wait = self.total.lock().wait(now);
             if wait.is_zero() {
@@ -82,7 +90,7 @@ impl RepairThrottle {
             if wait.is_zero() {
                 return;
             }
-            self.lifecycle.sleep(wait).await;
+            self.lifecycle.sleep(wait.min(SETTINGS_POLL)).await;
         }
     }
 
