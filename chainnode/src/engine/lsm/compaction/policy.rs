@@ -17,6 +17,9 @@ pub(in crate::engine::lsm) const RUNS_MAX: usize = 32;
 /// All runs are merged when they exceed this percentage of the live data. The documented bound is
 /// 200; the rest is margin for the error of the estimate.
 const SPACE_PERCENT_MAX: u64 = 160;
+/// The least waste on disk that counts. Less is within the error of the sample, and within what the
+/// dictionaries of a few tables take.
+const STORED_SLACK_BYTES_MIN: u64 = 1 << 20;
 /// Divisor of the live data's size that gives the amount of garbage at which all runs are merged
 /// while disk space is short.
 const SHORT_GARBAGE_DIVISOR: u64 = 64;
@@ -145,9 +148,9 @@ impl Garbage {
     /// stored size of the live data, so it is called only if garbage that does not compress at all
     /// would be too much.
     pub(in crate::engine::lsm) fn wastes_disk(self, measure: impl FnOnce() -> u64) -> bool {
-        let exceeds = |live_bytes: u64| {
-            self.disk_bytes > live_bytes / 100 * SPACE_PERCENT_MAX + self.slack_bytes
-        };
+        let slack_bytes = self.slack_bytes.max(STORED_SLACK_BYTES_MIN);
+        let exceeds =
+            |live_bytes: u64| self.disk_bytes > live_bytes / 100 * SPACE_PERCENT_MAX + slack_bytes;
         let garbage_bytes = self.state_bytes.saturating_sub(self.live_bytes);
         let garbage_bytes = garbage_bytes.min(self.dead_bytes.unwrap_or(u64::MAX));
         exceeds(self.disk_bytes.saturating_sub(garbage_bytes)) && exceeds(measure())
