@@ -27,7 +27,7 @@ const URGENT_LOSS_MAX: f64 = 0.4;
 /// The numbers of writes and of reads that a node has completed.
 pub(super) type Requests = [u64; 2];
 
-/// What the transfers need, whatever that costs the clients.
+/// The needs of the transfers, which take priority over the clients.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Need {
     /// True if a chain is short.

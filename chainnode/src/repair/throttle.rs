@@ -114,8 +114,11 @@ impl TransferThrottle {
     #[must_use]
     pub fn min_bytes_per_s(&self, now: Mono) -> u64 {
         let transfers = self.transfers.values();
-        let written = transfers.filter(|it| now.since(it.window_start) < 2 * RATE_WINDOW);
-        let sum = written.fold(0_u64, |sum, it| sum.saturating_add(it.bytes_per_s));
+        let written =
+            transfers.filter(|transfer| now.since(transfer.window_start) < 2 * RATE_WINDOW);
+        let sum = written.fold(0_u64, |sum, transfer| {
+            sum.saturating_add(transfer.bytes_per_s)
+        });
         sum.saturating_mul(WRITE_RATE_FACTOR)
     }
 }

@@ -228,8 +228,13 @@ impl Driver {
         match message.body {
             Body::Transaction(inner) => self.on_transaction_message(from, message.shard, *inner),
             Body::StatePage(ref chunk) if chunk.packed.is_some() => {
-                let replica = self.shards.get(&message.shard).map(|it| it.replica.read());
-                if let Some(range) = replica.and_then(|it| Some(it.chain()?.range.clone())) {
+                let replica = self
+                    .shards
+                    .get(&message.shard)
+                    .map(|shard| shard.replica.read());
+                if let Some(range) =
+                    replica.and_then(|replica| Some(replica.chain()?.range.clone()))
+                {
                     let chunks = Arc::clone(&self.ctx.packed_chunks);
                     essential::spawn("chunk verification", chunks.verify(from, message, range));
                 }

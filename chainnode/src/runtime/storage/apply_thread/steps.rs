@@ -174,9 +174,13 @@ impl ApplyThread {
     /// descriptor, and never returns [`EngineError::Full`].
     fn stored_progress(&self, shard: ShardId) -> Result<Progress, EngineError> {
         let (engine, until) = (&self.storage.engine, clock::now().plus(DESCRIPTOR_WAIT_MAX));
+        let mut has_warned = false;
         loop {
             match engine.view().and_then(|view| view.progress(shard)) {
-                Err(EngineError::Full { .. }) if clock::now() < until => {
+                Err(why @ EngineError::Full { .. }) if clock::now() < until => {
+                    if !std::mem::replace(&mut has_warned, true) {
+                        tracing::warn!(%why, "cannot apply records; waiting for a file descriptor");
+                    }
                     std::thread::sleep(FLUSH_EVERY_TIGHT);
                 }
                 Err(why @ EngineError::Full { .. }) => {

@@ -97,7 +97,10 @@ pub(super) fn idle(round: &Round<'_>) -> BTreeSet<(ShardId, NodeId)> {
 /// F5: returns true if a learner of `parent` has missed the split, and is not joining `child`. It keeps
 /// the child's rows, and so may be unable to install a copy until other nodes have refilled both.
 fn guards_child_rows(round: &Round<'_>, node: NodeId, parent: ShardId, child: ShardId) -> bool {
-    let replica = round.observed.node(node).and_then(|it| it.replica(parent));
+    let replica = round
+        .observed
+        .node(node)
+        .and_then(|seen| seen.replica(parent));
     let rows = replica.and_then(|replica| replica.data_range.as_ref());
     let mut joining = round.config.learners_of(child).iter();
     (rows.zip(round.config.chains.get(&child)))
