@@ -1,4 +1,4 @@
-//! Checks of the documentation: the protocol's rule table, the diagram of the crates, and a stated
+//! Checks of the documentation: the protocol's rule tables, the diagram of the crates, and a stated
 //! reason for each dependency.
 
 use std::collections::BTreeMap;
@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use crate::dependencies::ALLOWED_DEPENDENCIES;
 use crate::{assert_none, repository};
 
-const PROTOCOL: &str = "docs/internals/protocol.md";
+/// The length of two long sentences.
+const RULE_WORDS_MAX: usize = 60;
 
-/// The protocol's safety rules. Code, checkers and alarms cite these numbers, so the table must
+/// The protocol's safety rules. Code, checkers and alarms cite these numbers, so the tables must
 /// list all of them.
 const RULES: &[&str] = &[
     "C1", "C2", "C3", "C4", "C5", "C6", "L1", "L2", "L3", "L4", "L5", "S1", "S2", "R1", "R2", "R3",
@@ -16,16 +17,21 @@ const RULES: &[&str] = &[
 ];
 
 #[test]
-fn the_protocol_page_has_a_row_for_every_rule() {
-    let Some(page) = repository::text(PROTOCOL) else {
-        panic!(
-            "{PROTOCOL} does not exist. It must have a table with a row for each of the rules \
-             {RULES:?}: the number in the first cell, and where it is asserted in the last"
-        );
-    };
+fn the_manual_has_a_row_for_every_rule() {
     assert_none(
-        &format!("The rule table in {PROTOCOL} is incomplete:"),
-        &rule_table_defects(&page),
+        "The rule tables in docs/internals are incomplete:",
+        &rule_table_defects(&pages("docs/internals")),
+    );
+}
+
+#[test]
+fn every_rule_is_short() {
+    assert_none(
+        &format!(
+            "A rule has at most two sentences and {RULE_WORDS_MAX} words. Explain the exceptions \
+             of these in prose:"
+        ),
+        &long_rules(&pages("docs/internals")),
     );
 }
 
@@ -42,10 +48,7 @@ fn the_crate_diagram_matches_the_dependency_rules() {
 
 #[test]
 fn every_dependency_has_a_stated_reason() {
-    let reasons: String = repository::files("docs/decisions", "md")
-        .iter()
-        .filter_map(|file| repository::text(file))
-        .collect();
+    let reasons = pages("docs/decisions");
     let manifest = repository::manifest("Cargo.toml");
     let dependencies = manifest["workspace"]["dependencies"]
         .as_table()
@@ -56,6 +59,31 @@ fn every_dependency_has_a_stated_reason() {
         .map(|name| format!("{name}: no row in docs/decisions/001-dependencies.md"))
         .collect();
     assert_none("A dependency has no stated reason:", &missing);
+}
+
+/// Returns the text of all pages in a directory.
+fn pages(directory: &str) -> String {
+    repository::files(directory, "md")
+        .iter()
+        .filter_map(|file| repository::text(file))
+        .collect()
+}
+
+/// Returns the numbers of the rules whose statements are too long.
+fn long_rules(pages: &str) -> Vec<String> {
+    let is_number = |cell: &str| {
+        let digits = cell.strip_prefix(|letter: char| letter.is_ascii_uppercase());
+        digits.is_some_and(|digits| digits.parse::<u8>().is_ok())
+    };
+    let is_long = |cell: &String| {
+        cell.split(". ").count() > 2 || cell.split_whitespace().count() > RULE_WORDS_MAX
+    };
+    pages
+        .lines()
+        .filter_map(cells)
+        .filter(|row| is_number(&row[0]) && row.iter().any(is_long))
+        .map(|row| row[0].clone())
+        .collect()
 }
 
 /// Returns the crates that the diagram lacks, and the dependencies that do not point to the right.
@@ -152,6 +180,15 @@ fn a_missing_rule_and_an_empty_cell_are_detected() {
         rule_table_defects("L2 is only mentioned").len(),
         RULES.len()
     );
+}
+
+#[test]
+fn a_third_sentence_and_too_many_words_are_detected() {
+    let page = format!(
+        "| C1 | It waits 0.5 s. It ends. |\n| **C2** | A. B. C |\n| K10 | {} |\n| Key | A. B. C |",
+        "word ".repeat(RULE_WORDS_MAX + 1)
+    );
+    assert_eq!(long_rules(&page), ["C2", "K10"]);
 }
 
 #[test]

@@ -1,5 +1,4 @@
-//! Checks every cell of the reconfiguration tables in `docs/internals/protocol.md` against the
-//! state machine.
+//! Checks every cell of the reconfiguration tables in `table.md` against the state machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -215,7 +214,7 @@ fn row(label: &str, cells: impl Iterator<Item = String>) -> String {
 }
 
 fn page() -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/internals/protocol.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/state/table.md");
     std::fs::read_to_string(path).expect("the page")
 }
 
@@ -250,7 +249,7 @@ fn compare<'a>(head: &str, expected: impl Iterator<Item = &'a str>) {
     }
     assert!(
         wrong.is_empty(),
-        "docs/internals/protocol.md:\n{}",
+        "master/tests/state/table.md:\n{}",
         wrong.join("\n")
     );
 }

@@ -1,5 +1,5 @@
 //! An abstract model of recoveries and forced thaws after a split (rules P5 and P7 to P9 of
-//! `docs/internals/protocol.md`).
+//! `docs/internals/splits.md`).
 //!
 //! It relies on the [model of a split](super::split) for crashes and for the order of a fork's
 //! writes, and takes larger steps: a record reaches all members at once, and a node catches up and

@@ -1,4 +1,4 @@
-//! An abstract model of a shard split (rules P1 to P6 of `docs/internals/protocol.md`).
+//! An abstract model of a shard split (rules P1 to P6 of `docs/internals/splits.md`).
 //!
 //! The parent holds two keys, and the split gives the upper one to the child. The model relies on
 //! what the [model of one chain](super) checks, and takes larger steps:
