@@ -243,6 +243,27 @@ impl Replica {
     pub fn owes_answers(&self) -> bool {
         self.has_pending_writes()
     }
+
+    #[deprecated(note = "an orphan has a `newest_config` but no `chain`")]
+    pub const fn is_orphan(&self) -> bool {
+        self.orphaned_in().is_some()
+    }
+
+    #[deprecated(note = "use `is_deleted`, which also covers removed replicas")]
+    pub fn is_void(&self) -> bool {
+        !self.ownership().may_have_rows()
+    }
+
+    #[deprecated(note = "renamed to `step_timestamped`")]
+    pub fn step_stamped(
+        &mut self,
+        now: Mono,
+        wall_ms: Option<u64>,
+        input: crate::replica::Input,
+        out: &mut Outputs,
+    ) {
+        self.step_timestamped(now, wall_ms, input, out);
+    }
 }
 
 #[doc(hidden)]

@@ -10,6 +10,7 @@
     reason = "these tests read the repository's own files"
 )]
 
+mod admission;
 mod blocking;
 mod call_graph;
 mod cycles;
@@ -18,8 +19,10 @@ mod documents;
 mod layout;
 mod links;
 mod platform;
+mod prose;
 mod pure_modules;
 mod purity;
+mod replica;
 mod repository;
 mod sdk;
 mod source;

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stalled_node_keeps_a_holder_whose_frames_were_queued() {
+    fn a_paused_node_keeps_a_holder_whose_frames_were_queued() {
         let mut holder = holder();
         let stream = holder.open(at(0), process(1, "a")).expect("admitted");
         let refused = holder.open(at(9_000), process(2, "b"));

@@ -18,8 +18,8 @@ const TRANSFERS_MAX: usize = 4;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A transfer that requests the same chunk for this long has a source that does not respond, and no
 /// longer holds up others. The masters would soon count those as stuck too.
-const STALLED_AFTER: Duration = Duration::from_secs(20);
-/// Maximum incoming state transfers of all urgencies, including the stalled ones.
+const STUCK_AFTER: Duration = Duration::from_secs(20);
+/// Maximum incoming state transfers of all urgencies, including the stuck ones.
 const SLOTS_MAX: usize = 4 * TRANSFERS_MAX;
 
 /// The need of a chain for a transfer, in ascending order.
@@ -68,7 +68,7 @@ impl TransferSlots {
         self.request(shard, now.as_nanos(), Urgency::Move, now)
     }
 
-    /// Like [`Self::try_acquire`]. A transfer waits for neither less urgent nor stalled ones.
+    /// Like [`Self::try_acquire`]. A transfer waits for neither less urgent nor stuck ones.
     pub(crate) fn request(
         &mut self,
         shard: ShardId,
@@ -78,7 +78,7 @@ impl TransferSlots {
     ) -> bool {
         self.expire(now);
         let is_ahead =
-            |slot: &&Slot| slot.urgency >= urgency && now.since(slot.chunk.1) < STALLED_AFTER;
+            |slot: &&Slot| slot.urgency >= urgency && now.since(slot.chunk.1) < STUCK_AFTER;
         let has_room = self.active.len() < SLOTS_MAX
             && self.active.values().filter(is_ahead).count() < TRANSFERS_MAX;
         let chunk = match self.active.get(&shard) {
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stalled_transfers_hold_up_no_others_and_canceled_ones_stop_waiting() {
+    fn stuck_transfers_hold_up_no_others_and_canceled_ones_stop_waiting() {
         for (chunks_per_s, granted) in [(1, TRANSFERS_MAX), (0, SLOTS_MAX)] {
             let mut slots = TransferSlots::default();
             for second in 0..200 {

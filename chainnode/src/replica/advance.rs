@@ -6,8 +6,16 @@ use catena_proto::config::Role;
 use catena_proto::ids::Seq;
 use catena_proto::time::Mono;
 
+use super::condition::Condition;
 use super::epoch::usage::Activity;
-use super::{Apply, Event, Mutant, Outputs, Replica};
+use super::log::engine_state::EngineState;
+use super::log::meta_writes::MetaWrites;
+use super::log::positions::Positions;
+use super::log::window::LogWindow;
+use super::merge::Merges;
+use super::mutant::ActiveMutant;
+use super::split::splits::Splits;
+use super::{Apply, Event, Mutant, Outputs, Replica, Timer};
 
 impl Replica {
     /// Does all work that the current state allows: committing, sending, replying, applying and
@@ -15,47 +23,53 @@ impl Replica {
     pub(super) fn advance(&mut self, now: Mono, out: &mut Outputs) {
         // The order lets one input take effect in one step: an expired lease wait can bring the
         // replica in sync, which can commit records, which can fork a child and release replies.
-        self.update_pause();
+        self.merges
+            .update_pause(&self.config, &self.meta, self.mutant);
         self.advance_deletion(out);
         self.advance_staging(out);
         let epoch = self.epoch();
         self.lease_waits
             .advance(now, epoch, &mut self.meta, &mut self.timers, out);
         self.advance_in_sync(out);
-        self.advance_suffix();
-        self.advance_commit();
+        self.sync
+            .advance_suffix(self.role(), self.level, self.mutant);
+        self.positions.commit_to(self.reached_commit());
         self.advance_floor(out);
-        self.advance_splits(out);
+        self.request_child(out);
+        self.parent().advance_splits(out);
         self.advance_take_over(now, out);
         // T10: this drops the records that a commit has closed, so it must follow the forks. A
         // child inherits those that were open at its split record.
         self.advance_transactions(now, out);
         self.advance_seal(now, out);
         // The steps above may have appended records, which leave in the same step.
-        self.open_links(now, out);
-        self.flush_down(out);
+        let mut downstream = self.downstream();
+        downstream.open_links(now, out);
+        downstream.flush(out);
         self.flush_up(out);
-        self.reply_committed(out);
+        if let Some(last) = self.acknowledgeable() {
+            self.waiters.reply_up_to(last, &mut out.replies);
+        }
         self.apply_committed(out);
         self.merges
             .expedite_last_records(self.positions.applying(), out);
         self.advance_clock(now);
         self.continue_expiry(now, out);
-        self.update_freshness(now);
+        self.sync.update_freshness(now, &self.read_view());
         self.arm_round(now, out);
-        self.arm_retry(now, out);
+        if !self.timers.is_armed(Timer::Retry) && self.awaits_response(now) {
+            self.timers.arm_retry(now, out);
+        }
     }
 
     /// Marks the replica in sync (S2) once its log is durable up to the barrier and any predecessor
     /// is in sync. No wait for an old lease may remain (R3), and `synced_for` must be durable first
     /// (S1).
     fn advance_in_sync(&mut self, out: &mut Outputs) {
-        if self.sync.is_in_sync()
-            || !self.lease_waits.is_empty()
-            || self.is_fenced()
-            || !self.serving_phase()
-        {
-            return;
+        match self.condition() {
+            Condition::Unsynced | Condition::Synced => {}
+            Condition::Fenced | Condition::Outside | Condition::Creating { .. } => return,
+            Condition::LeaseWait { .. } | Condition::StateTransfer | Condition::InSync => return,
         }
         let Some(member) = self.membership() else {
             return;
@@ -68,7 +82,7 @@ impl Replica {
             }
             (_, Some(barrier)) => {
                 // Only an in-sync predecessor opens a link. Any state transfer must have finished.
-                let is_complete = self.up.as_ref().is_some_and(|up| !up.is_transferring())
+                let is_complete = self.links.up().is_some_and(|up| !up.is_transferring())
                     && self.state.is_complete();
                 let reached = if self.has_mutant(Mutant::InSyncOnReceipt) {
                     self.log.last()
@@ -78,7 +92,7 @@ impl Replica {
                 // Transferred rows are not in the log, so they are durable only after a flush.
                 let is_complete = is_complete && self.positions.flushed() >= self.log.start();
                 // L2: if a crash brought records of an older epoch back, a successor that has this
-                // epoch's records would take them for a fork.
+                // epoch's records would take them for a divergence.
                 let is_complete = is_complete && !self.log.is_truncating();
                 is_complete && (reached >= barrier || self.has_mutant(Mutant::NoBarrier))
             }
@@ -103,26 +117,30 @@ impl Replica {
         out.events.push(event);
     }
 
-    /// Advances the commit point. The tail commits up to the minimum of its durable position and
-    /// the watermark; a follower adopts its upstream peer's commit point.
-    fn advance_commit(&mut self) {
+    /// Returns the position up to which the log can be committed now. The tail commits up to the
+    /// minimum of its durable position and the watermark; a follower adopts its upstream peer's
+    /// commit point.
+    fn reached_commit(&self) -> Seq {
         let durable = self.log.durable();
         // What is committed upstream is committed everywhere, and the handshake has made this log a
         // prefix of the peer's (L2). A log that a state transfer will replace has no such proof.
-        if let Some(up) = self.up.as_ref().filter(|up| !up.is_transferring()) {
-            self.positions.commit_to(up.known_commit().min(durable));
-        }
-        // R3: a former member may still serve reads under an old lease, and would miss a write that
-        // committed now. S1: an unsynced log may lack committed records.
-        if !self.sync.is_in_sync() || !self.lease_waits.is_empty() {
-            return;
+        let up = self.links.up().filter(|up| !up.is_transferring());
+        let upstream = up.map_or(Seq::ZERO, |up| up.known_commit().min(durable));
+        match self.condition() {
+            Condition::InSync => {}
+            // R3: a former member may still serve reads under an old lease, and would miss a write
+            // that committed now.
+            Condition::LeaseWait { .. } => return upstream,
+            // S1, S2: this log may lack records that are committed, or that its predecessor has.
+            Condition::StateTransfer | Condition::Unsynced | Condition::Synced => return upstream,
+            Condition::Fenced | Condition::Outside | Condition::Creating { .. } => return upstream,
         }
         let own = if self.has_mutant(Mutant::CommitWithoutOwnSync) {
             self.log.last()
         } else {
             durable
         };
-        let reached = match (self.role(), &self.up) {
+        let reached = match (self.role(), self.links.up()) {
             (Some(Role::Solo), _) => durable,
             // Members sync in parallel, so the tail's own sync proves nothing about its
             // predecessors. The watermark does.
@@ -134,8 +152,7 @@ impl Replica {
         // the only proof: a successor that needs a transfer gets none until these records are
         // applied here, and nothing commits without that successor.
         let copied = self.state.merge_until().min(durable);
-        let reached = self.committable(reached).max(copied);
-        self.positions.commit_to(reached);
+        self.committable(reached).max(copied).max(upstream)
     }
 
     /// X1: decides after each step of the head how much longer log time runs.
@@ -157,16 +174,6 @@ impl Replica {
         }
     }
 
-    /// Extends `fresh_until`. No write is acknowledged without this member while it holds a lease,
-    /// or at any time if it is solo.
-    fn update_freshness(&mut self, now: Mono) {
-        let view = self.read_view();
-        let until = if view.solo { now } else { view.lease_until };
-        if view.barrier_passed && until > Mono::ZERO {
-            self.sync.extend_freshness(until);
-        }
-    }
-
     /// Sends newly committed records to the engine, in order.
     fn apply_committed(&mut self, out: &mut Outputs) {
         if self.commit() <= self.positions.applying() {
@@ -174,14 +181,24 @@ impl Replica {
         }
         // L2: committed records are never truncated, so their undo entries can go.
         self.sessions.commit(self.commit());
+        let last = self.applicable();
+        let mut applier = Applier {
+            positions: &mut self.positions,
+            splits: &mut self.splits,
+            merges: &mut self.merges,
+            state: &self.state,
+            meta: &self.meta,
+            mutant: self.mutant,
+            log: &self.log,
+        };
         // P4, J5: the engine must get a split or merge record between the records around it, and
         // nothing from a child before it has applied the fork.
-        if self.ancestry.is_forking() || !self.apply_forks(out) || !self.apply_merge(out) {
+        if self.ancestry.is_forking() || !applier.apply_forks(out) || !applier.apply_merge(out) {
             return;
         }
         if self.state.is_complete() {
             let end = self.meta.newest().and_then(|meta| meta.data_end.clone());
-            self.apply_up_to(self.applicable(), end, out);
+            applier.apply_up_to(last, end, out);
         }
     }
 
@@ -195,11 +212,28 @@ impl Replica {
         }
         // M4: transferred rows are already as new as `merge_until`.
         // F5: a staged copy is read from the engine, and must include the withheld records.
-        let needed = self.down.needed_positions().map(|(_, needed)| needed);
+        let needed = self
+            .links
+            .down()
+            .needed_positions()
+            .map(|(_, needed)| needed);
         let forced = needed.fold(self.state.merge_until(), Seq::max);
         self.settled().max(forced.min(self.commit()))
     }
+}
 
+/// The parts of a replica that sending records to the engine changes or reads.
+pub(super) struct Applier<'a> {
+    pub(super) positions: &'a mut Positions,
+    pub(super) splits: &'a mut Splits,
+    pub(super) merges: &'a mut Merges,
+    pub(super) state: &'a EngineState,
+    pub(super) meta: &'a MetaWrites,
+    pub(super) mutant: ActiveMutant,
+    log: &'a LogWindow,
+}
+
+impl Applier<'_> {
     /// Sends the engine the records up to `last`, for the keys before `data_end`.
     pub(super) fn apply_up_to(&mut self, last: Seq, data_end: Option<Bytes>, out: &mut Outputs) {
         if last <= self.positions.applying() {

@@ -49,13 +49,15 @@ impl Expiry {
         self.schedule.note(seq, now, expires);
     }
 
-    /// Starts again in a new epoch, whose head knows nothing about the deadlines in the index.
-    pub(super) fn restart(&mut self, epoch: Epoch, last: Seq, now: LogTime) {
-        *self = Self {
-            epoch,
-            schedule: Schedule::new(last, now),
-            ..Self::default()
-        };
+    /// Starts a new schedule for a log that ends at `last`, if the epoch has changed.
+    pub(super) fn renew(&mut self, epoch: Epoch, last: Seq, now: LogTime) {
+        if self.epoch != epoch {
+            *self = Self {
+                epoch,
+                schedule: Schedule::new(last, now),
+                ..Self::default()
+            };
+        }
     }
 
     pub(super) const fn epoch(&self) -> Epoch {

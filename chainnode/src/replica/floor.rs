@@ -11,6 +11,7 @@ use catena_proto::ids::Seq;
 use catena_proto::internal::floor::Floor;
 use catena_proto::record::Group;
 
+use super::log::meta_writes::MetaWrites;
 use super::{Identity, MergeRequest, Meta, Mutant, Outputs, Refusal, Replica};
 
 /// The part of the floor's state that is not in the metadata.
@@ -96,7 +97,7 @@ impl Replica {
         let disclosed = self.disclosed();
         let is_past = self.positions.applying() > disclosed
             || self.splits.has_released()
-            || self.has_unflushed_merge();
+            || self.meta.has_unflushed_merge();
         (!self.withholds_records() || !is_past).then_some(disclosed)
     }
 
@@ -182,7 +183,7 @@ impl Replica {
             return;
         };
         if self.has_enough_copies() {
-            self.stop_withholding(out);
+            self.meta.stop_withholding(out);
             self.disclose_merged(out);
             return;
         }
@@ -209,10 +210,6 @@ impl Replica {
             && (is_last
                 || self.floor.has_successor_disclosed
                 || self.has_mutant(Mutant::DisclosesBeforeJoinerSyncs))
-    }
-
-    pub(super) fn stop_withholding(&mut self, out: &mut Outputs) {
-        self.meta.change(out, |meta| meta.withheld_after = None);
     }
 
     /// Lets the right replica of the last merge disclose its log, whose writes are this shard's now.
@@ -243,5 +240,11 @@ impl Replica {
             after = group.last;
         }
         after
+    }
+}
+
+impl MetaWrites {
+    pub(super) fn stop_withholding(&mut self, out: &mut Outputs) {
+        self.change(out, |meta| meta.withheld_after = None);
     }
 }

@@ -1,6 +1,8 @@
 //! Invariants of a single replica, asserted after every step, in release builds too. Each must take
 //! constant time.
 
+use catena_proto::config::ChainPhase;
+
 use super::Replica;
 
 impl Replica {
@@ -59,8 +61,13 @@ impl Replica {
                 "S2: records before the log's start are flushed"
             );
             assert!(
-                !self.is_fenced(),
+                !self.meta.is_fenced(),
                 "C2, L2: a fenced replica is never in sync"
+            );
+            assert!(
+                self.chain()
+                    .is_some_and(|chain| chain.phase == ChainPhase::Serving),
+                "C4: nothing commits in a creating epoch"
             );
         }
         assert!(
@@ -75,7 +82,7 @@ impl Replica {
             "F1: a member of a chain below its floor withholds what it commits"
         );
         self.check_transaction_invariants();
-        if self.down.has_successor() {
+        if self.links.down().has_successor() {
             assert!(
                 self.sync.is_in_sync(),
                 "S1, R3: only an in-sync member replicates to a successor"
@@ -87,10 +94,10 @@ impl Replica {
         let transactions = &self.transactions;
         transactions.check_invariants(self.origin(), self.log.last());
         if transactions.has_head_state() {
-            // A fence or a new epoch ends the term in the same step, in `advance_transactions`.
+            // A fence or a new epoch ends the tenure in the same step, in `advance_transactions`.
             assert!(
-                self.is_head() && !self.is_fenced(),
-                "T2: attempts, waiters and their messages end with the head's term"
+                self.is_head() && !self.meta.is_fenced(),
+                "T2: attempts, waiters and their messages end with the head's tenure"
             );
         }
         if transactions.has_requests() {

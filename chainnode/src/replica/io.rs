@@ -327,7 +327,7 @@ pub struct ReplyTo {
 }
 
 impl ReplyTo {
-    /// The connection of the unary calls that must not wait for a stalled lock or an unavailable
+    /// The connection of the unary calls that must not wait for a stuck lock or an unavailable
     /// shard (Q6). The fields of a [`Request`] are released, so it cannot have a flag for that.
     pub(crate) const NO_WAIT_CONNECTION: u64 = u64::MAX;
 }
@@ -374,6 +374,9 @@ pub struct Outputs {
     pub transactions: Vec<TransactionOutput>,
     /// Events to log, including alarms.
     pub events: Vec<Event>,
+    /// The unapplied records that the latest reset of the log has dropped.
+    #[doc(hidden)]
+    pub discarded: Vec<Group>,
 }
 
 impl Outputs {
@@ -390,6 +393,7 @@ impl Outputs {
         self.handovers.clear();
         self.transactions.clear();
         self.events.clear();
+        self.discarded.clear();
     }
 }
 

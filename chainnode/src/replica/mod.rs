@@ -8,8 +8,9 @@
 //! | module | purpose |
 //! |---|---|
 //! | `io`, `event`, `timers` | inputs, outputs, events and timers |
+//! | `condition` | how far the replica is in sync, and who owns its keys |
 //! | `epoch` | configs, epoch changes, fencing, read leases and deletion (C, R, M5) |
-//! | `write` | the write path at the head (V, D1) |
+//! | `write`, `writer` | the write path at the head (V, D1) |
 //! | `session` | deduplication of retries (E) |
 //! | `expiry` | TTL expiry |
 //! | `link` | the two ends of a link, and state transfers (L, M4) |
@@ -24,6 +25,7 @@
 //! | `status`, `invariants`, `mutant` | status reports, assertions and deliberate bugs |
 
 mod advance;
+mod condition;
 mod epoch;
 mod event;
 mod expiry;
@@ -42,14 +44,16 @@ mod status;
 mod timers;
 mod transaction;
 mod write;
+mod writer;
 
-use catena_proto::config::{ChainConfig, ChainPhase, Member, Role};
+use catena_proto::config::{ChainConfig, Member, Role};
 use catena_proto::ids::{DiskId, Epoch, LogTime, NodeId, Seq};
 use catena_proto::level::Level;
 use catena_proto::limits;
 use catena_proto::message::{Body, Message};
 use catena_proto::time::Mono;
 
+use self::condition::Condition;
 use self::epoch::announcements::Announcements;
 use self::epoch::deletion_state::Deletion;
 use self::epoch::in_force::InForce;
@@ -59,16 +63,12 @@ use self::epoch::sync::SyncState;
 use self::epoch::usage::Usage;
 use self::expiry::Expiry;
 use self::floor::FloorState;
-use self::link::catch_up::CatchUp;
-use self::link::learner::Learner;
-use self::link::receiver::UpLink;
-use self::link::sender::DownLinks;
+use self::link::Links;
 pub(crate) use self::link::state_transfer::row_bytes;
 use self::log::clock::LogClock;
 use self::log::engine_state::EngineState;
 use self::log::meta_writes::MetaWrites;
 use self::log::overlay::Overlay;
-use self::log::pins::LogPins;
 use self::log::positions::Positions;
 use self::log::window::LogWindow;
 use self::merge::Merges;
@@ -122,7 +122,9 @@ pub use self::write::refusal::Refusal;
 pub use crate::compat::replica::*;
 
 /// One node's replica of one shard.
-// Each concern is a type with private fields. `invariants` asserts the relations between them.
+// The fields of each concern are private to its directory, and `invariants` asserts the relations
+// between them. A method takes `&mut Replica` only if it joins several concerns. Others belong to
+// their concern, or to a type that borrows only what they may change, such as `Writer`.
 #[derive(Clone, Debug)]
 pub struct Replica {
     id: Identity,
@@ -139,7 +141,6 @@ pub struct Replica {
     floor: FloorState,
 
     log: LogWindow,
-    log_pins: LogPins,
     clock: LogClock,
     positions: Positions,
     state: EngineState,
@@ -152,17 +153,14 @@ pub struct Replica {
     ancestry: Ancestry,
     merges: Merges,
 
-    up: Option<UpLink>,
-    learner: Learner,
-    catch_up: CatchUp,
+    links: Links,
     staging: Staging,
-    down: DownLinks,
 
     rounds: Rounds,
     lease_waits: LeaseWaits,
     usage: Usage,
 
-    /// The Unix time of the current step in milliseconds, if its records are to be stamped.
+    /// The Unix time of the current step in milliseconds, if its records get a timestamp.
     wall_ms: Option<u64>,
     expiry: Expiry,
     stamps: Stamps,
@@ -178,7 +176,7 @@ impl Replica {
     pub fn step(&mut self, now: Mono, input: Input, out: &mut Outputs) {
         match input {
             Input::Config(chain) => self.on_config(now, chain, out),
-            Input::Learn(on) => self.on_learn(on),
+            Input::Learn(on) => self.links.on_learn(on, &self.config),
             Input::Delete { epoch } => self.on_delete(epoch, out),
             Input::Child(child) => self.on_child(now, &child, out),
             Input::Inherit(fork) => self.on_inherit(now, *fork, out),
@@ -190,7 +188,7 @@ impl Replica {
             Input::Evict => self.on_evict(out),
             Input::Merge(input) => self.on_merge(now, *input, out),
             Input::Message { from, message } => self.on_message(now, from, message, out),
-            Input::LinkLost { to } => self.on_link_lost(to),
+            Input::LinkLost { to } => self.downstream().on_link_lost(to),
             Input::Requests(requests) => {
                 self.on_requests(now, requests.into_iter().map(Into::into).collect(), out);
             }
@@ -209,13 +207,13 @@ impl Replica {
             } => self.on_wipe_flushed(out),
             Input::PageApplied { page_no } => self.on_page_applied(now, page_no, out),
             Input::Staging(result) => self.on_staging(now, *result, out),
-            Input::LogRead { link, groups } => self.on_log_read(link, groups, out),
-            Input::Due(due) => self.on_due(now, due, out),
-            Input::PageRead { to, page } => self.on_page_read(now, to, page, out),
+            Input::LogRead { link, groups } => self.downstream().on_log_read(link, groups, out),
+            Input::Due(due) => self.write(now, out, |writer, out| writer.on_due(now, due, out)),
+            Input::PageRead { to, page } => self.downstream().on_page_read(now, to, page, out),
             Input::LogTrimmed { start } => self.log.trimmed(start),
-            Input::ReadOnly(full) => self.shortages.disk_full = full,
-            Input::LogFull(full) => self.shortages.log_full = full,
-            Input::ReserveSpent(spent) => self.shortages.reserve_spent = spent,
+            Input::ReadOnly(full) => self.shortages.set_disk_full(full),
+            Input::LogFull(full) => self.shortages.set_log_full(full),
+            Input::ReserveSpent(spent) => self.shortages.set_reserve_spent(spent),
             Input::Settings(settings) => self.settings = settings,
             Input::Room(budget) => self.memory = budget,
             Input::Level(level) => self.level = level,
@@ -229,9 +227,9 @@ impl Replica {
         self.check_invariants();
     }
 
-    /// Like [`Replica::step`]. At level 3, the records that the step creates are stamped with
+    /// Like [`Replica::step`]. At level 3, the records that the step creates get the timestamp
     /// `wall_ms`, the current Unix time in milliseconds, which affects nothing else.
-    pub fn step_stamped(
+    pub fn step_timestamped(
         &mut self,
         now: Mono,
         wall_ms: Option<u64>,
@@ -268,22 +266,31 @@ impl Replica {
         if let Body::Announce { reply_wanted } = body {
             return self.on_announce(from, reply_wanted, out);
         }
-        // C2, L2: the log is evidence now, and must neither change nor spread. Announcements still
-        // work, so that no peer waits for this replica's lease in vain.
-        if self.is_fenced() {
-            return;
+        match self.condition() {
+            // C2, L2: the log is evidence now, and must neither change nor spread. Announcements
+            // still work, so that no peer waits for this replica's lease in vain.
+            Condition::Fenced => return,
+            Condition::Outside | Condition::Creating { .. } | Condition::LeaseWait { .. } => {}
+            Condition::StateTransfer | Condition::Unsynced => {}
+            Condition::Synced | Condition::InSync => {}
         }
         match body {
             Body::Hello(hello) => self.on_hello(now, from, hello, out),
-            Body::Welcome(welcome) => self.on_welcome(now, from, welcome, out),
+            Body::Welcome(welcome) => self.downstream().on_welcome(now, from, welcome, out),
             Body::Suffix { link, groups } => self.on_suffix(now, from, link, groups, out),
             Body::Forward(forward) => self.on_forward(now, from, forward, out),
             Body::Commit(commit) => self.on_commit(now, from, commit, out),
-            Body::Follow { disk, .. } => self.on_follow(now, from, disk, out),
-            Body::PullPage(pull) => self.on_pull_page(now, from, pull, out),
+            // J6: a learner would seem to have caught up before the merge record.
+            Body::Follow { .. } if !self.may_serve_keys() => {}
+            Body::Follow { disk, .. } => self.downstream().on_follow(now, from, disk, out),
+            Body::PullPage(pull) => {
+                let is_ready = self.can_send_chunk(from);
+                self.downstream()
+                    .on_pull_page(now, from, pull, is_ready, out);
+            }
             Body::StatePage(page) => self.on_state_page(now, from, *page, out),
-            Body::Unlink { link } => self.on_unlink(from, link),
-            Body::Fork { link, evidence, .. } => self.on_fork(from, link, evidence, out),
+            Body::Unlink { link } => self.links.on_unlink(from, link),
+            Body::Fork { link, evidence, .. } => self.on_divergence(from, link, evidence, out),
             Body::Announce { .. } | Body::Refuse(_) | Body::Transaction(_) => {}
         }
     }
@@ -307,7 +314,7 @@ impl Replica {
 
     fn on_applied(&mut self, applied: Seq, flushed: Seq, out: &mut Outputs) {
         // J8: the rows belong to the left replica now, and this one has no state.
-        if self.is_retired() {
+        if !self.ownership().applies_log() {
             return;
         }
         // Lags by one input, so that a row read before this input is still covered (see `overlay`).
@@ -326,7 +333,7 @@ impl Replica {
         }
         let committed = applied.min(self.commit());
         self.state
-            .on_applied(committed, |seq| self.log.origins.at(seq));
+            .on_applied(committed, |seq| self.log.origins().at(seq));
         self.positions.on_flushed(flushed.min(self.state.applied()));
         // Some applied groups stay in memory, so that a follower or a watch that lags a little
         // needs no disk read.
@@ -344,22 +351,12 @@ impl Replica {
     }
 
     fn send(&self, to: NodeId, body: Body, out: &mut Outputs) {
-        let message = Message {
-            shard: self.id.shard,
-            epoch: self.epoch(),
-            body,
-        };
-        out.send.push(Send { to, message });
+        self.config.send(to, body, out);
     }
 
     /// Returns the epoch in force; zero before the first config.
     fn epoch(&self) -> Epoch {
-        self.chain().map_or(Epoch::ZERO, |chain| chain.epoch)
-    }
-
-    /// Puts a durable config in force.
-    fn put_in_force(&mut self, chain: ChainConfig) {
-        self.config = InForce::new(chain, &self.id, self.has_mutant(Mutant::DiskIdIgnored));
+        self.config.epoch()
     }
 
     /// Returns our member entry, if we are a member.
@@ -376,39 +373,11 @@ impl Replica {
         matches!(self.role(), Some(Role::Head | Role::Solo))
     }
 
-    fn serving_phase(&self) -> bool {
-        self.chain()
-            .is_some_and(|chain| chain.phase == ChainPhase::Serving)
-    }
-
-    /// Returns true if the replica is fenced (C2, L2): from the detection of the conflict until the
-    /// recovery that clears the fence is durable (M3).
-    fn is_fenced(&self) -> bool {
-        // Both versions count: stopping must not wait for the disk, and resuming must.
-        let metas = [self.meta.newest(), self.meta.durable()];
-        metas
-            .into_iter()
-            .flatten()
-            .any(|meta| meta.fenced.is_some())
-    }
-
-    /// S1: returns true if the durable metadata marks the replica synced for its current membership
-    /// period.
-    fn is_synced(&self) -> bool {
-        let synced = self.meta.durable().and_then(|meta| meta.synced_for);
-        if self.has_mutant(Mutant::DiskIdIgnored) {
-            return self.membership().map(|member| member.joined_epoch)
-                == synced.map(|(_, joined)| joined);
-        }
-        self.membership()
-            .is_some_and(|member| synced == Some((self.id.disk, member.joined_epoch)))
-    }
-
     /// Returns true if the replica is not fenced, and is durably marked synced for this membership
     /// period (rule S1).
     #[must_use]
     pub fn is_synced_for(&self, disk: DiskId, joined_epoch: Epoch) -> bool {
-        !self.is_fenced()
+        !self.meta.is_fenced()
             && self.meta.durable().and_then(|meta| meta.synced_for) == Some((disk, joined_epoch))
     }
 
@@ -437,41 +406,6 @@ impl Replica {
     /// Returns true if a client waits for the commit of a record.
     pub(crate) fn has_pending_replies(&self) -> bool {
         !self.waiters.is_empty()
-    }
-
-    /// Returns the state that a read checks. Take a fresh one for [`ReadView::verify`].
-    #[must_use]
-    pub fn read_view(&self) -> ReadView {
-        let skips_barrier = self.has_mutant(Mutant::NoBarrier) && self.sync.is_in_sync();
-        ReadView {
-            epoch: self.epoch(),
-            incarnation: self.id.incarnation,
-            lease_until: self.rounds.lease.until(),
-            // A lease keeps a chain from committing without the reader. A solo member commits by
-            // itself, and M2 never removes it, so it needs none.
-            solo: self.role() == Some(Role::Solo),
-            // S2: before the barrier, the commit point may be below a write that an earlier epoch
-            // has acknowledged.
-            barrier_passed: (self.sync.has_passed(self.commit()) || skips_barrier)
-                && !self.is_paused_by_merge()
-                && self.knows_withheld_keys(),
-            commit: self.commit(),
-            applied: self.applied(),
-            log_time: self.clock.newest(),
-            // S1: a stale read may be old, but must be a state that the shard has had. An unsynced
-            // replica may have gaps.
-            whole: self.is_synced()
-                && !self.is_fenced()
-                && self.state.is_complete()
-                && !self.is_paused_by_merge()
-                // Transferred rows may be newer than the commit point until the log catches up with
-                // them.
-                && self.state.merge_until() <= self.commit(),
-            fresh_until: self.sync.fresh_until().or_else(|| {
-                self.has_mutant(Mutant::AgeFromStart)
-                    .then(|| self.rounds.promises.started())
-            }),
-        }
     }
 
     /// Returns the engine's applied position, as last reported to this replica. Just after a split
@@ -507,13 +441,13 @@ impl Replica {
     /// state transfer.
     #[must_use]
     pub fn log_floor(&self) -> Seq {
-        if self.is_retired() {
+        if !self.ownership().applies_log() {
             return self.commit();
         }
         // L5: a start replays the log from what the engine has flushed, not from what it had
         // applied.
         let floor = self.settled().min(self.positions.flushed());
-        match self.log_pins.oldest() {
+        match self.links.oldest_pin() {
             Some(pinned) if self.own_shortage().is_none() => floor.min(pinned),
             _ => floor,
         }

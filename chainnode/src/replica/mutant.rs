@@ -171,11 +171,11 @@ catena_proto::named! {
         TurnRenewedForever = "turn-renewed-forever",
         /// Q4: a head trusts the versions that an earlier head has delivered before their commit.
         TurnTrustsLostRows = "turn-trusts-lost-rows",
-        /// Q6: a request that waits behind a stalled lock blocks its other keys.
+        /// Q6: a request that waits behind a stuck lock blocks its other keys.
         StallSpreads = "stall-spreads",
         /// Q7: each transaction finds an unavailable shard by itself, with its other keys locked.
         ObstaclesForgotten = "obstacles-forgotten",
-        /// Q8: a stalled turn delays older requests too.
+        /// Q8: a stuck turn delays older requests too.
         TurnBlocksOlder = "turn-blocks-older",
         /// J2: a member with the seal in its log still serves.
         SealedMemberServes = "sealed-member-serves",
@@ -231,6 +231,10 @@ catena_proto::named! {
         StagedCopyEndsAtMark = "staged-copy-ends-at-mark",
         /// P8: a recovered shard deletes the orphan that has its rows, and starts empty.
         RecoveryEvictsOrphan = "recovery-evicts-orphan",
+        /// P8: rows that a recovery has detached are reported as new as their split record.
+        DetachedRowsLookNew = "detached-rows-look-new",
+        /// A put that must keep its key's TTL removes it.
+        KeptTtlRemoved = "kept-ttl-removed",
         /// H1: a history continues in any log that has its position, whatever the origin there.
         HistoryOfAnyOrigin = "history-of-any-origin",
     }

@@ -2,9 +2,11 @@
 
 use catena_proto::config::{ChainConfig, Role};
 use catena_proto::ids::{Epoch, NodeId, Seq};
-use catena_proto::report::{RANGE_CEDED, ReplicaReport, ReplicaRole, STATE_INCOMPLETE};
+use catena_proto::internal::replica_data::ReplicaData;
+use catena_proto::report::{ReplicaReport, ReplicaRole};
 use catena_proto::time::Mono;
 
+use super::condition::{Condition, Ownership};
 use super::{CatchUpBytes, CatchUpProgress, Replica};
 
 /// A snapshot of a replica's status.
@@ -53,25 +55,31 @@ impl Replica {
     pub fn status(&self, now: Mono) -> Status {
         let standing = match self.role() {
             Some(role) => ReplicaRole::Member(role),
-            None if self.learner.is_wanted() => ReplicaRole::Learner,
+            None if self.links.is_learner() => ReplicaRole::Learner,
             None => ReplicaRole::Outside,
         };
         let view = self.read_view();
         let readable = view.admit(now).is_ok();
-        let progress = self.catch_up.progress(now, self.log.last());
-        Status {
-            standing,
+        let progress = self.links.catch_up().progress(now, self.log.last());
+        let (in_sync, commits) = match self.condition_without_fence() {
+            Condition::InSync => (true, true),
             // C4: the masters begin the serving epoch only once every member reports that it is in
             // sync.
-            in_sync: self.sync.is_in_sync() || (self.is_synced() && !self.serving_phase()),
+            Condition::Creating { is_synced } => (is_synced, false),
+            Condition::Fenced | Condition::Outside | Condition::LeaseWait { .. } => (false, false),
+            Condition::StateTransfer | Condition::Unsynced | Condition::Synced => (false, false),
+        };
+        Status {
+            standing,
+            in_sync,
             synced: self.is_synced(),
             serving_reads: readable,
             serving_writes: self.is_head()
-                && self.sync.is_in_sync()
+                && commits
                 && !self.awaits_suffix()
                 && self.shortage().is_none()
                 && self.floor_refusal().is_none()
-                && !self.is_paused_by_merge(),
+                && self.may_serve_keys(),
             last: self.log.last(),
             durable: self.log.durable(),
             commit: self.commit(),
@@ -86,8 +94,8 @@ impl Replica {
             sessions: self.sessions.len(),
             // Only a handshake shows how much a learner lacks.
             catching_up: progress.or(self.seeks_source().then_some(CatchUpProgress::UNKNOWN)),
-            copied: self.catch_up.copied(),
-            learners: self.down.learners().collect(),
+            copied: self.links.catch_up().copied(),
+            learners: self.links.down().learners().collect(),
         }
     }
 
@@ -95,14 +103,11 @@ impl Replica {
     /// members take part in anti-entropy and row repair.
     #[must_use]
     pub fn synced_chain(&self) -> Option<&ChainConfig> {
-        let is_copy = self.role().is_some() && self.is_synced() && !self.is_fenced();
+        let condition = self.condition();
+        let is_copy = condition.is_active() && condition.has_all_committed();
         let has_state =
-            !self.state.is_invalid() && !self.ancestry.is_forking() && !self.is_paused_by_merge();
-        if is_copy && self.serving_phase() && has_state {
-            self.chain()
-        } else {
-            None
-        }
+            !self.state.is_invalid() && !self.ancestry.is_forking() && self.may_serve_keys();
+        self.chain().filter(|_| is_copy && has_state)
     }
 
     /// Returns the report for the masters; `None` before the first config and after a deletion.
@@ -114,7 +119,7 @@ impl Replica {
         let chain = self.last_chain()?;
         // A replica that is about to take over the rest of its config's keys lacks none.
         let awaits_offered_rows =
-            self.is_taking_over() && !self.has_unflushed_merge() && self.has_complete_state();
+            self.is_taking_over() && !self.meta.has_unflushed_merge() && self.has_complete_state();
         // F5: the masters choose the node for a recovery by the data that it would continue with.
         let staged = self.staged_copy();
         let rows = if self.has_consistent_state() && !awaits_offered_rows && staged.is_none() {
@@ -123,17 +128,19 @@ impl Replica {
             None
         };
         let (status, has_ceded) = (self.status(now), self.has_ceded_as_member());
-        let why = if !self.has_complete_state() && staged.is_none() {
-            STATE_INCOMPLETE.to_owned()
+        let data = if !self.has_complete_state() && staged.is_none() {
+            ReplicaData::Incomplete
         } else if has_ceded {
-            RANGE_CEDED.to_owned()
+            ReplicaData::Ceded
         } else {
-            status.why
+            ReplicaData::Complete
         };
+        let why = data.why().map_or(status.why, str::to_owned);
         let (last, newest_origin) = match staged {
             Some(copy) => (copy.applied, Some(copy.origin)),
-            None => (status.last, self.log.origins.at(status.last)),
+            None => (status.last, self.log.origins().at(status.last)),
         };
+        let detached_at = self.meta.newest().and_then(|meta| meta.detached_rows());
         let received_bytes = status.copied.state_bytes + status.copied.log_bytes;
         Some(ReplicaReport {
             shard: self.id.shard,
@@ -153,17 +160,19 @@ impl Replica {
             fenced: status.fenced.is_some(),
             serving_reads: status.serving_reads,
             // M4: the masters append a learner only once this is false.
-            copying: self.up.is_none()
+            copying: self.links.up().is_none()
                 || status.catching_up.is_some()
                 || self.waits_for_engine(now),
             why,
             // P8: the masters need this to find a node that can recover the other half of a split.
-            data_range: rows.filter(|rows| *rows != chain.range || self.is_orphan()),
+            data_range: rows.filter(|rows| *rows != chain.range || self.ownership().has_ended()),
             copied_bytes: Some(received_bytes + self.staging.installed_bytes()),
             is_merging: self.is_merging(),
             // Once the engine has applied the split, the node asks the engine.
             is_handing_over: self.ancestry.is_forking(),
             last_epoch: newest_origin.map_or(Epoch::ZERO, |origin| origin.epoch),
+            data,
+            detached_at: detached_at.filter(|_| staged.is_none()),
         })
     }
 
@@ -172,11 +181,16 @@ impl Replica {
         if let Some(why) = self.why_merging() {
             return why;
         }
-        if self.is_orphan() {
-            return "the shard was merged, or restored masters have lost the split that created it \
-                    (rule P9): it keeps its rows until another replica needs their keys"
-                .into();
-        }
+        let is_placeholder = match self.ownership() {
+            Ownership::Owner | Ownership::Sealed | Ownership::TakingOver => false,
+            Ownership::Placeholder => true,
+            Ownership::Orphan | Ownership::Void | Ownership::Merged | Ownership::Retired => {
+                return "the shard was merged, or restored masters have lost the split that \
+                        created it (rule P9): it keeps its rows until another replica needs their \
+                        keys"
+                    .into();
+            }
+        };
         let Some(chain) = self.chain() else {
             return "no config for this shard yet".into();
         };
@@ -197,27 +211,26 @@ impl Replica {
         if let Some(why) = self.why_not_staging(now) {
             return why;
         }
-        let Some(role) = self.role() else {
-            return if self.learner.is_wanted() {
-                "following as a learner".into()
-            } else {
-                String::new()
-            };
+        let is_in_sync = match self.condition_without_fence() {
+            Condition::Outside if self.links.is_learner() => {
+                return "following as a learner".into();
+            }
+            Condition::Outside | Condition::Fenced => return String::new(),
+            Condition::Creating { .. } => return "the shard is being created".into(),
+            Condition::LeaseWait { .. } => {
+                return "waiting for leases of an older epoch to expire (rule R3)".into();
+            }
+            Condition::StateTransfer | Condition::Unsynced | Condition::Synced => false,
+            Condition::InSync => true,
         };
-        if !self.serving_phase() {
-            return "the shard is being created".into();
-        }
-        if !self.lease_waits.is_empty() {
-            return "waiting for leases of an older epoch to expire (rule R3)".into();
-        }
-        if self.awaits_fork() && self.id.chosen_in(chain).is_some() {
+        if is_placeholder && self.id.chosen_in(chain).is_some() {
             return format!(
                 "waiting for its rows from the shard that it was split from (rule P8): see \
                  `catena why chain/{}`",
                 chain.shard
             );
         }
-        if self.awaits_fork() {
+        if is_placeholder {
             return "waiting for the split to commit in the parent shard (rule P4)".into();
         }
         if self.is_head() && self.state.is_invalid() && self.id.chosen_in(chain).is_none() {
@@ -230,7 +243,7 @@ impl Replica {
         if !self.state.is_complete() {
             return "state transfer from the predecessor is in progress".into();
         }
-        if !self.sync.is_in_sync() {
+        if !is_in_sync && let Some(role) = self.role() {
             return match role {
                 Role::Solo if !self.is_synced() => format!(
                     "the log is corrupt and no other member has it (rule M3): `catena why \
@@ -243,13 +256,13 @@ impl Replica {
                         .into()
                 }
                 Role::Head | Role::Solo => "syncing the log to disk".into(),
-                _ if self.up.is_none() => "waiting for the predecessor".into(),
+                _ if self.links.up().is_none() => "waiting for the predecessor".into(),
                 _ => "catching up with the predecessor's log (rule S2)".into(),
             };
         }
         let successor = chain.successor(self.id.node);
         if let Some(next) = successor
-            && self.down.live_successor().is_none()
+            && self.links.down().live_successor().is_none()
         {
             return format!("the successor, node {}, does not respond", next.node);
         }

@@ -1,5 +1,6 @@
 //! The timers that a replica has asked its driver for.
 
+use catena_proto::limits;
 use catena_proto::time::Mono;
 
 use super::{Outputs, Timer};
@@ -16,6 +17,10 @@ impl Timers {
             *armed = Some(at);
             out.timers.push((timer, at));
         }
+    }
+
+    pub(super) fn arm_retry(&mut self, now: Mono, out: &mut Outputs) {
+        self.arm(Timer::Retry, now.plus(limits::RETRY_INTERVAL), out);
     }
 
     pub(super) const fn is_armed(&self, timer: Timer) -> bool {

@@ -66,7 +66,8 @@ fn replica_state(replica: &Replica, forced_thaw: Epoch, is_current: bool) -> Opt
     let recovered = chain.recovered.max(thawed.unwrap_or_default());
     // Every copy thus has all that the recovery has kept, and a restore waits for none of it (T13).
     // A merged replica has no state, and takes no copy.
-    (replica.is_merged() || replica.has_applied_before(recovered)).then_some(ReplicaState {
+    let is_ready = replica.ownership().is_taken_over() || replica.has_applied_before(recovered);
+    is_ready.then_some(ReplicaState {
         recovered,
         range: replica.data_range()?,
         log_start: replica.retained_after(),
@@ -158,7 +159,7 @@ impl Source for BackupSource {
         let state = replica_state(&replica, thaw, false)?;
         Some(ReplicaState {
             commit,
-            applied: if replica.is_merged() {
+            applied: if replica.ownership().is_taken_over() {
                 commit
             } else {
                 state.applied

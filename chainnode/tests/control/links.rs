@@ -115,7 +115,7 @@ async fn heartbeats_keep_idle_links_alive() {
         for session in &mut sessions {
             let report = session.report().await;
             assert_eq!(alive(&report).len(), 2);
-            // A stall of the machine may make a link look silent. Only heartbeats connect head and
+            // A pause of the machine may make a link look silent. Only heartbeats connect head and
             // tail.
             session
                 .report_where(|r| r.links.iter().all(|l| l.alive))

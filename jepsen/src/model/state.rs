@@ -73,7 +73,7 @@ impl Log {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Node {
     pub(super) up: bool,
-    /// True if the node has stopped because its log forked (L2).
+    /// True if the node has stopped because its log diverged (L2).
     pub(super) fenced: bool,
     pub(super) incarnation: u8,
     pub(super) disk: u8,

@@ -21,7 +21,7 @@ const GAPS_MAX: usize = 1024;
 struct Gap {
     keys: KeySpan,
     /// Value of [`Gaps::inserted`] when the gap was last extended.
-    stamp: u64,
+    insertion: u64,
 }
 
 /// Disjoint gaps in key order. No gap crosses from one space into another.
@@ -62,8 +62,8 @@ impl Gaps {
             keys = keys.start.min(gap.keys.start.clone())..keys.end.max(gap.keys.end.clone());
         }
         self.inserted += 1;
-        let stamp = self.inserted;
-        self.gaps.splice(joined, [Gap { keys, stamp }]);
+        let insertion = self.inserted;
+        self.gaps.splice(joined, [Gap { keys, insertion }]);
         self.forget_oldest();
     }
 
@@ -106,12 +106,12 @@ impl Gaps {
         }
         let mut after = self.clone();
         for (at, (first, last)) in filled.into_iter().rev() {
-            let Gap { keys, stamp } = self.gaps[at].clone();
+            let Gap { keys, insertion } = self.gaps[at].clone();
             let parts = [keys.start..first, key_after(&last)..keys.end].into_iter();
             let parts = parts.filter(|keys| !keys.is_empty());
             after
                 .gaps
-                .splice(at..=at, parts.map(|keys| Gap { keys, stamp }));
+                .splice(at..=at, parts.map(|keys| Gap { keys, insertion }));
         }
         after.forget_oldest();
         Some(after)
@@ -119,7 +119,7 @@ impl Gaps {
 
     fn forget_oldest(&mut self) {
         while self.gaps.len() > GAPS_MAX {
-            let oldest = (0..self.gaps.len()).min_by_key(|at| self.gaps[*at].stamp);
+            let oldest = (0..self.gaps.len()).min_by_key(|at| self.gaps[*at].insertion);
             self.gaps.remove(oldest.unwrap_or(0));
         }
     }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use catena_proto::ids::{Epoch, NodeId};
 use catena_proto::limits;
-use catena_proto::message::{Body, Message};
+use catena_proto::message::Body;
 use catena_proto::time::Mono;
 
 use super::in_force::InForce;
-use crate::replica::{Outputs, Send};
+use crate::replica::Outputs;
 
 /// Minimum interval between two `Refuse` messages to one peer for the same epoch.
 const REFUSE_EVERY: Duration = Duration::from_millis(20);
@@ -63,7 +63,7 @@ impl Announcements {
     }
 
     /// Returns the peers that have persisted `epoch` or a newer one.
-    pub(in crate::replica) fn peers_in(&self, epoch: Epoch) -> impl Iterator<Item = NodeId> {
+    pub(super) fn peers_in(&self, epoch: Epoch) -> impl Iterator<Item = NodeId> {
         let known = self.peer_epochs.iter();
         known.filter_map(move |(peer, known)| (*known >= epoch).then_some(*peer))
     }
@@ -84,11 +84,6 @@ impl Announcements {
             return;
         }
         self.refused.insert(to, (epoch, now));
-        let message = Message {
-            shard: chain.shard,
-            epoch,
-            body: Body::Refuse(Box::new(chain.clone())),
-        };
-        out.send.push(Send { to, message });
+        config.send(to, Body::Refuse(Box::new(chain.clone())), out);
     }
 }

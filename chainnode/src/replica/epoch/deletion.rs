@@ -10,10 +10,8 @@
 use catena_proto::ids::{Epoch, Seq};
 use catena_proto::record::ORIGIN_NONE;
 
-use crate::replica::link::catch_up::CatchUp;
 use crate::replica::log::positions::Positions;
 use crate::replica::session::sessions::Sessions;
-use crate::replica::transaction::table::Table;
 use crate::replica::{Event, Mutant, Outputs, Replica, StateProgress};
 
 impl Replica {
@@ -23,16 +21,16 @@ impl Replica {
             return;
         };
         // J8: a node that left a shard before its merge still has the rows.
-        if self.is_orphan() && chain.epoch == epoch {
+        if self.ownership().has_ended() && chain.epoch == epoch {
             return self.on_evict(out);
         }
         // M5: the master has seen a full set of copies only in that epoch. In a later one, this
         // replica may have the last.
         let is_current = (chain.epoch, self.epoch()) == (epoch, epoch)
             || self.has_mutant(Mutant::DeletionOfAnyEpoch);
-        let is_outside = chain.position(self.id.node).is_none() && !self.learner.is_wanted();
+        let is_outside = chain.position(self.id.node).is_none() && !self.links.is_learner();
         // A fenced replica is evidence, and a member or learner would catch up from its own log.
-        if !is_current || !is_outside || self.is_fenced() {
+        if !is_current || !is_outside || self.meta.is_fenced() {
             return;
         }
         // If the wipe must wait, nothing is recorded: the master repeats its permission.
@@ -57,13 +55,14 @@ impl Replica {
     }
 
     pub(in crate::replica) fn record_deletion(&mut self, out: &mut Outputs) {
-        self.up = None;
+        self.links.drop_up();
         self.deletion.record(&mut self.state, &mut self.meta, out);
     }
 
     /// Runs the next step of a deletion, once the metadata is durable.
     pub(in crate::replica) fn advance_deletion(&mut self, out: &mut Outputs) {
-        if self.is_emptied_orphan() {
+        // P8: this orphan has handed all its keys to a recovered shard.
+        if self.orphaned_rows().is_some_and(|rows| rows.is_empty()) {
             self.on_evict(out);
         }
         // M5: the record must be durable first. Otherwise a crash could leave half of the data with
@@ -75,7 +74,7 @@ impl Replica {
             self.drop_data(out);
             // P9: another replica is about to write these keys, and waits until no crash can bring
             // the old rows back.
-            if self.is_orphan() {
+            if self.ownership().has_ended() {
                 self.deletion.flush_wipe(out);
             }
         }
@@ -120,8 +119,8 @@ impl Replica {
         self.positions = Positions::flushed_at(Seq::ZERO);
         self.state.replace(StateProgress::default());
         self.sessions = Sessions::new(Vec::new());
-        self.transactions.table = Table::default();
-        self.catch_up = CatchUp::default();
+        self.transactions.reset(&[]);
+        self.links.forget_progress();
     }
 
     /// Returns true if the replica was deleted and is not joining its chain again. Reports, status
@@ -129,7 +128,8 @@ impl Replica {
     #[must_use]
     pub fn is_deleted(&self) -> bool {
         let is_empty = self.deletion.is_done() && !self.staging.has_complete();
-        (is_empty && !self.learner.is_wanted() && self.role().is_none()) || self.is_void()
+        (is_empty && !self.links.is_learner() && self.role().is_none())
+            || !self.ownership().may_have_rows()
     }
 }
 

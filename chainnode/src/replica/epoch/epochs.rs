@@ -6,7 +6,7 @@ use catena_proto::ids::{Epoch, NodeId, Seq};
 use catena_proto::message::Body;
 use catena_proto::time::Mono;
 
-use super::lease::Lease;
+use super::in_force::InForce;
 use crate::replica::log::descent::Descent;
 use crate::replica::{Event, Handover, Meta, Mutant, Outputs, Replica};
 
@@ -58,7 +58,11 @@ impl Replica {
                 }
                 self.ancestry.relist();
                 let mut meta = match self.meta.newest().cloned() {
-                    Some(meta) => Meta { chain, ..meta },
+                    Some(meta) => Meta {
+                        chain,
+                        detached_at: meta.detached_rows(),
+                        ..meta
+                    },
                     // P5: the replica must not take the rows that it finds in its range for its
                     // own.
                     None if self.may_find_foreign_rows(&chain) => Meta {
@@ -112,6 +116,9 @@ impl Replica {
                 meta.withheld_after = meta.withheld_after.map(|after| after.min(self.commit()));
             }
             meta.synced_for = Some((member.disk, member.joined_epoch));
+            if !meta.has_chain_history() {
+                self.detach_rows(meta);
+            }
             meta.adopt_chain_history();
             if let Some(evidence) = meta.fenced.take() {
                 out.events.push(Event::Unfenced { evidence });
@@ -122,7 +129,7 @@ impl Replica {
     /// C1: enters the epoch of a config once that config is durable.
     pub(in crate::replica) fn enter_persisted_epoch(&mut self, now: Mono, out: &mut Outputs) {
         // P9: the metadata still has the last config, which must not come into force again.
-        if self.is_orphan() {
+        if self.ownership().has_ended() {
             return;
         }
         let Some(durable) = self.meta.durable() else {
@@ -140,6 +147,8 @@ impl Replica {
     fn enter_epoch(&mut self, now: Mono, chain: ChainConfig, out: &mut Outputs) {
         let was_head = self.is_head();
         let epoch = chain.epoch;
+        self.mutant
+            .require(|| epoch > self.epoch(), "C1: epochs only rise");
         let is_split = self.chain().is_some_and(|old| old.range != chain.range);
         if is_split && self.has_mutant(Mutant::LeaseOutlivesSplit) {
             self.rounds.promises.break_except(None);
@@ -167,12 +176,12 @@ impl Replica {
         let members = self.chain().into_iter().flat_map(|old| &old.members);
         let nodes = members.map(|member| member.node);
         let former_peers = nodes.chain(self.lease_waits.peers()).collect();
-        self.put_in_force(chain);
+        self.config = InForce::new(chain, &self.id, self.mutant);
         self.drop_void_seal(out);
         // The new head may commit or truncate these records, and this replica cannot know which. A
         // head that keeps its role keeps its log, so its clients continue to wait.
         if was_head && !self.is_head() {
-            self.interrupt_waiters(out);
+            self.waiters.interrupt(&mut out.replies);
         }
         if !was_head {
             // Time without a head does not count as log time.
@@ -192,9 +201,8 @@ impl Replica {
     ) {
         // Links, lease and barrier each prove something about the members of one epoch (L3, R2,
         // S2), and so prove nothing in the next.
-        self.up = None;
-        self.down.clear();
-        self.rounds.lease = Lease::default();
+        self.links.drop_all();
+        self.rounds.end_lease();
         self.sync.end_epoch(now);
         self.floor.end_epoch();
         let Some(chain) = self.chain().cloned() else {
@@ -282,7 +290,7 @@ impl Replica {
             // R3: the peer has dropped its old lease on entering this epoch, and C1 keeps it from
             // returning to the old one.
             self.lease_waits.clear_peer(from);
-            self.resend_hello(now, from, out);
+            self.downstream().resend_hello(now, from, out);
         }
     }
 
@@ -305,16 +313,15 @@ impl Replica {
     /// Stops the replica permanently and keeps its data (C2, L2). Only an operator can clear the
     /// fence.
     pub(in crate::replica) fn fence(&mut self, evidence: String, out: &mut Outputs) {
-        if self.is_fenced() {
+        if self.meta.is_fenced() {
             return;
         }
         // C2, L2: the fence is in the metadata, so that a restart does not clear it.
         self.meta
             .change(out, |meta| meta.fenced = Some(evidence.clone()));
-        self.up = None;
-        self.down.clear();
+        self.links.drop_all();
         self.sync.leave();
-        self.interrupt_waiters(out);
+        self.waiters.interrupt(&mut out.replies);
         out.events.push(Event::Fenced { evidence });
     }
 }

@@ -11,7 +11,7 @@ use catena_proto::time::Mono;
 /// Number of lease rounds remembered: enough for those in flight during the longest lease at the
 /// shortest sensible interval.
 const SEEN_MAX: usize = 64;
-/// Consecutive rounds that must be slow before the lease grows: a single stall does not count.
+/// Consecutive rounds that must be slow before the lease grows: a single delay does not count.
 const ROUND_TIME_SAMPLES: usize = 3;
 /// Rounds that return faster than this never lengthen the lease, however short its setting is.
 const SLOW_ROUND_MIN: Duration = Duration::from_millis(100);
@@ -101,7 +101,7 @@ impl Lease {
     }
 
     /// Returns the source of a round; `None` if it was never seen, or long ago.
-    pub(in crate::replica) fn source_of(&self, round: Round) -> Option<Source> {
+    pub(super) fn source_of(&self, round: Round) -> Option<Source> {
         self.find(round).map(|seen| seen.source)
     }
 
@@ -128,17 +128,17 @@ impl Lease {
     }
 
     /// Records at the head that its successor has responded, so the next round has its full length.
-    pub(in crate::replica) const fn on_response(&mut self) {
+    pub(super) const fn on_response(&mut self) {
         self.waiting_since = None;
     }
 
     /// Returns true if the newest round grants no lease.
-    pub(in crate::replica) const fn is_probing(&self) -> bool {
+    pub(super) const fn is_probing(&self) -> bool {
         self.is_probing
     }
 
     /// Records at the head that `round` has returned, and completes it.
-    pub(in crate::replica) fn on_return(&mut self, now: Mono, round: Round) {
+    pub(super) fn on_return(&mut self, now: Mono, round: Round) {
         self.on_response();
         if let Some(started) = self.find(round).map(|seen| seen.at) {
             self.round_times.rotate_left(1);
@@ -153,9 +153,9 @@ impl Lease {
     /// A lease counts from the start of its round, so it lapses unless it outlasts the round trip
     /// plus `renewal`, the interval between rounds. Any L up to `L_max` is safe, because the round
     /// carries it (R1).
-    pub(in crate::replica) fn length_ms(&self, configured_ms: u32, renewal: Duration) -> u32 {
+    pub(super) fn length_ms(&self, configured_ms: u32, renewal: Duration) -> u32 {
         // The fastest of the samples counts. A longer lease delays the next failover (R3), so one
-        // stall must not cause it.
+        // delay must not cause it.
         let round_time = self.round_times.into_iter().min().unwrap_or_default();
         if round_time < SLOW_ROUND_MIN {
             return configured_ms;

@@ -66,13 +66,13 @@ impl LeaseWaits {
         }
     }
 
-    pub(in crate::replica) fn add_unknown_peers(&mut self, until: Mono) {
+    pub(super) fn add_unknown_peers(&mut self, until: Mono) {
         self.unknown_peers_until = self.unknown_peers_until.max(until);
     }
 
     /// Ends the wait for a peer that announced our epoch or a newer one, and so serves no older
     /// one.
-    pub(in crate::replica) fn clear_peer(&mut self, peer: NodeId) {
+    pub(super) fn clear_peer(&mut self, peer: NodeId) {
         self.waits.retain(|(node, _)| *node != peer);
     }
 
@@ -110,7 +110,7 @@ impl LeaseWaits {
         self.waits.is_empty() && self.unknown_peers_until.as_nanos() == 0
     }
 
-    pub(in crate::replica) fn peers(&self) -> impl Iterator<Item = NodeId> {
+    pub(super) fn peers(&self) -> impl Iterator<Item = NodeId> {
         self.waits.iter().map(|(node, _)| *node)
     }
 

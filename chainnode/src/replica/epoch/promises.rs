@@ -54,7 +54,7 @@ impl Promises {
     }
 
     /// Promises the members of `chain` to respect their leases until `until` at least.
-    pub(in crate::replica) fn make(&mut self, chain: &ChainConfig, until: Mono) {
+    pub(super) fn make(&mut self, chain: &ChainConfig, until: Mono) {
         match self
             .made
             .last_mut()
@@ -72,25 +72,25 @@ impl Promises {
     }
 
     /// Returns the holder and the end of each lease promised in an epoch before `epoch`.
-    pub(in crate::replica) fn before(&self, epoch: Epoch) -> impl Iterator<Item = (NodeId, Mono)> {
+    pub(super) fn before(&self, epoch: Epoch) -> impl Iterator<Item = (NodeId, Mono)> {
         let older = self.made.iter().filter(move |made| made.epoch < epoch);
         older.flat_map(Promise::leases)
     }
 
     /// Returns the holder and the end of each lease that an earlier process may have promised.
-    pub(in crate::replica) fn forgotten(&self, now: Mono) -> impl Iterator<Item = (NodeId, Mono)> {
+    pub(super) fn forgotten(&self, now: Mono) -> impl Iterator<Item = (NodeId, Mono)> {
         let valid = self.forgotten.iter().filter(move |made| now < made.until);
         valid.flat_map(Promise::leases)
     }
 
     /// Returns the end of the forgotten promises, if the process started in `epoch`.
-    pub(in crate::replica) fn forgotten_until(&self, epoch: Epoch) -> Option<Mono> {
+    pub(super) fn forgotten_until(&self, epoch: Epoch) -> Option<Mono> {
         let forgotten = self.forgotten.as_ref()?;
         (forgotten.epoch == epoch).then_some(forgotten.until)
     }
 
     /// Breaks the promises of all epochs but `kept`. Only mutants do that.
-    pub(in crate::replica) fn break_except(&mut self, kept: Option<Epoch>) {
+    pub(super) fn break_except(&mut self, kept: Option<Epoch>) {
         self.made.retain(|promise| Some(promise.epoch) == kept);
     }
 }

@@ -19,8 +19,8 @@ use crate::replica::{Mutant, ReplicaSettings};
 /// A member's own lease, and its promises to respect those of the others.
 #[derive(Clone, Debug)]
 pub(in crate::replica) struct Rounds {
-    pub(in crate::replica) lease: Lease,
-    pub(in crate::replica) promises: Promises,
+    lease: Lease,
+    pub(super) promises: Promises,
     mutant: ActiveMutant,
 }
 
@@ -128,5 +128,28 @@ impl Rounds {
         if let Some(chain) = config.chain() {
             self.promises.make(chain, promise_until(now, round));
         }
+    }
+
+    pub(in crate::replica) const fn lease(&self) -> &Lease {
+        &self.lease
+    }
+
+    pub(in crate::replica) const fn promises(&self) -> &Promises {
+        &self.promises
+    }
+
+    /// Gives up the lease, which holds only in one epoch (R2). The promises stay.
+    pub(in crate::replica) fn end_lease(&mut self) {
+        self.lease = Lease::default();
+    }
+
+    /// Records at the head that a new link has opened, so that the next round has its full length.
+    pub(in crate::replica) const fn on_link(&mut self) {
+        self.lease.on_response();
+    }
+
+    /// Extends the lease by a round that has returned to the head (R2).
+    pub(in crate::replica) fn on_completed(&mut self, round: Round) {
+        self.lease.complete(round);
     }
 }

@@ -1,10 +1,14 @@
 //! A member's progress toward being in sync in one epoch (rule S2), and the age of its data.
 
+use catena_proto::config::Role;
 use catena_proto::ids::Seq;
+use catena_proto::level::Level;
 use catena_proto::time::Mono;
 
-use crate::replica::Outputs;
 use crate::replica::log::meta_writes::MetaWrites;
+use crate::replica::mutant::ActiveMutant;
+use crate::replica::read::point::ReadView;
+use crate::replica::{Mutant, Outputs};
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::replica) struct SyncState {
@@ -57,6 +61,7 @@ impl SyncState {
     }
 
     pub(in crate::replica) const fn enter(&mut self) {
+        assert!(self.barrier.is_some(), "S2: being in sync needs a barrier");
         self.is_in_sync = true;
     }
 
@@ -75,7 +80,7 @@ impl SyncState {
     }
 
     /// Leaves an epoch at `now`. Peers that learn of the next one stop waiting for our old lease.
-    pub(in crate::replica) fn end_epoch(&mut self, now: Mono) {
+    pub(super) fn end_epoch(&mut self, now: Mono) {
         // R3: the next epoch may commit without this replica before its lease would have ended, so
         // the age of a stale read counts from now.
         self.fresh_until = self.fresh_until.map(|until| until.min(now));
@@ -83,7 +88,29 @@ impl SyncState {
         self.barrier = None;
     }
 
-    pub(in crate::replica) fn extend_freshness(&mut self, until: Mono) {
-        self.fresh_until = self.fresh_until.max(Some(until));
+    /// Extends `fresh_until`. No write is acknowledged without this member while it holds a lease,
+    /// or at any time if it is solo.
+    pub(in crate::replica) fn update_freshness(&mut self, now: Mono, view: &ReadView) {
+        let until = if view.solo { now } else { view.lease_until };
+        if view.barrier_passed && until > Mono::ZERO {
+            self.fresh_until = self.fresh_until.max(Some(until));
+        }
+    }
+
+    /// L6: stops expecting a suffix in the cases that need no lease round. Runs after every step.
+    pub(in crate::replica) fn advance_suffix(
+        &mut self,
+        role: Option<Role>,
+        level: Level,
+        mutant: ActiveMutant,
+    ) {
+        let is_last = match role {
+            Some(Role::Solo) => true,
+            Some(Role::Tail) => self.is_in_sync,
+            Some(Role::Head | Role::Middle) | None => false,
+        };
+        if is_last || level < Level::RELEASE_0_5 || mutant.is(Mutant::SuffixTruncated) {
+            self.may_lack_suffix = false;
+        }
     }
 }

@@ -120,7 +120,7 @@ impl CatchUp {
     }
 
     /// Records the arrival of log records up to `last`.
-    pub(in crate::replica) fn on_records(&mut self, bytes: usize, last: Seq) {
+    pub(super) fn on_records(&mut self, bytes: usize, last: Seq) {
         let Some(run) = &mut self.run else { return };
         run.received += bytes as u64;
         run.bytes = run.bytes.saturating_add(bytes as u64);
@@ -132,7 +132,7 @@ impl CatchUp {
 
     /// Records the arrival of a chunk, which ends at `done` of the state's `all` bytes. Each is 0 if
     /// the source does not know it. A chunk that `is_first` discards all earlier ones.
-    pub(in crate::replica) fn on_chunk(
+    pub(super) fn on_chunk(
         &mut self,
         now: Mono,
         bytes: usize,

@@ -5,7 +5,7 @@ use catena_proto::config::Role;
 use catena_proto::ids::{NodeId, Seq};
 use catena_proto::message::Hello;
 
-use crate::replica::log::window::{ForkPoint, Origins};
+use crate::replica::log::window::{Divergence, Origins};
 use crate::replica::{Event, Mutant, Outputs, Replica};
 
 /// Length of a source's log, in records, from which an empty learner asks for a state transfer
@@ -22,8 +22,8 @@ pub(super) enum LogMatch {
     Transfer,
     /// The sender is behind this replica, and must retry later.
     Wait,
-    /// The logs have forked in a way that truncation must not repair (L2).
-    Fork(Seq, String),
+    /// The logs have diverged in a way that truncation must not repair (L2).
+    Diverged(Seq, String),
 }
 
 impl Replica {
@@ -62,7 +62,7 @@ impl Replica {
                         .is_some_and(|member| member.node == from)
             }
             Some(Role::Head | Role::Solo) => false,
-            None => hello.learner && self.learner.is_wanted(),
+            None => hello.learner && self.links.learner.is_wanted(),
         }
     }
 
@@ -77,25 +77,25 @@ impl Replica {
         }
         let theirs = Origins::new(hello.origins.clone(), hello.retained_after);
         let by_epoch_only = self.has_mutant(Mutant::IdentityByEpochAndSeq);
-        let fork = self
-            .log
-            .origins
-            .fork(self.log.last(), &theirs, hello.last, |a, b| {
-                a == b || (by_epoch_only && a.epoch == b.epoch)
-            });
-        match fork {
-            ForkPoint::Agreed { at, mine, theirs } => {
+        let divergence =
+            self.log
+                .origins()
+                .divergence(self.log.last(), &theirs, hello.last, |a, b| {
+                    a == b || (by_epoch_only && a.epoch == b.epoch)
+                });
+        match divergence {
+            Divergence::Agreed { at, mine, theirs } => {
                 if at < kept {
                     if hello.learner && theirs.is_none() {
-                        // A source with a shorter log is only lagging, not forked.
+                        // A source with a shorter log is only lagging, and has not diverged.
                         return LogMatch::Wait;
                     }
                     if self.has_mutant(Mutant::CutBelowCommit) {
                         return LogMatch::Resume(at);
                     }
-                    return LogMatch::Fork(
+                    return LogMatch::Diverged(
                         at,
-                        self.fork_evidence(at, hello, "below the local commit point"),
+                        self.evidence(at, hello, "below the local commit point"),
                     );
                 }
                 // S2: every member upstream was in sync when our record passed it, so it had
@@ -105,9 +105,9 @@ impl Replica {
                     && theirs.epoch < mine.epoch
                     && self.is_synced()
                 {
-                    return LogMatch::Fork(
+                    return LogMatch::Diverged(
                         at,
-                        self.fork_evidence(
+                        self.evidence(
                             at,
                             hello,
                             "and the predecessor's next record is from an older epoch",
@@ -124,7 +124,7 @@ impl Replica {
                 }
                 let is_empty = self.log.last() == Seq::ZERO && kept == Seq::ZERO;
                 // A transfer from a source that has applied nothing leaves the learner empty.
-                let is_new = is_empty && !self.learner.has_transferred();
+                let is_new = is_empty && !self.links.learner.has_transferred();
                 let is_long =
                     hello.last.get() > REPLAY_RECORDS_MAX || hello.logged_bytes > REPLAY_BYTES_MAX;
                 if hello.learner && is_new && is_long {
@@ -133,31 +133,31 @@ impl Replica {
                 LogMatch::Resume(at)
             }
             // The logs differ at a committed position, wherever the difference began.
-            ForkPoint::Below { known } if known <= kept => LogMatch::Fork(
+            Divergence::Below { known } if known <= kept => LogMatch::Diverged(
                 known,
-                self.fork_evidence(known, hello, "at or below the local commit point"),
+                self.evidence(known, hello, "at or below the local commit point"),
             ),
             // No common prefix is known. Replacing the state loses nothing if the sender has
             // reached all that was committed here.
-            ForkPoint::Below { .. } | ForkPoint::Apart if may_transfer && hello.last >= kept => {
+            Divergence::Below { .. } | Divergence::Apart if may_transfer && hello.last >= kept => {
                 LogMatch::Transfer
             }
-            ForkPoint::Below { .. } | ForkPoint::Apart if hello.learner => LogMatch::Wait,
-            ForkPoint::Below { known: at } => LogMatch::Fork(
+            Divergence::Below { .. } | Divergence::Apart if hello.learner => LogMatch::Wait,
+            Divergence::Below { known: at } => LogMatch::Diverged(
                 at,
-                self.fork_evidence(at, hello, "and nothing earlier is retained"),
+                self.evidence(at, hello, "and nothing earlier is retained"),
             ),
-            ForkPoint::Apart => {
+            Divergence::Apart => {
                 let at = self.log.last();
-                LogMatch::Fork(
+                LogMatch::Diverged(
                     at,
-                    self.fork_evidence(at, hello, "and the logs share no position"),
+                    self.evidence(at, hello, "and the logs share no position"),
                 )
             }
         }
     }
 
-    fn fork_evidence(&self, at: Seq, hello: &Hello, what: &str) -> String {
+    fn evidence(&self, at: Seq, hello: &Hello, what: &str) -> String {
         format!(
             "rule L2: in epoch {} the logs of node {} (ends at {}, committed {}) and of its \
              predecessor (holds {}..{}) diverge after {at}, {what}",

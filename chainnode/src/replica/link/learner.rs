@@ -54,11 +54,11 @@ impl Learner {
             .is_some_and(|(_, since)| now.since(since) > ENGINE_LAG_MAX)
     }
 
-    pub(in crate::replica) const fn is_wanted(&self) -> bool {
+    pub(super) const fn is_wanted(&self) -> bool {
         self.is_wanted
     }
 
-    pub(in crate::replica) const fn set_wanted(&mut self, is_wanted: bool) {
+    pub(super) const fn set_wanted(&mut self, is_wanted: bool) {
         self.is_wanted = is_wanted;
     }
 
@@ -103,7 +103,7 @@ impl Replica {
     /// chain with only one member does not wait for that, because a second copy matters more than
     /// speed.
     pub(in crate::replica) fn waits_for_engine(&self, now: Mono) -> bool {
-        let learner = &self.learner;
+        let learner = &self.links.learner;
         let has_copies = self.chain().is_some_and(|chain| chain.members.len() > 1);
         let has_time = learner
             .caught_up_at
@@ -117,12 +117,12 @@ impl Replica {
 
     /// Returns true for a learner with a link.
     pub(crate) fn follows_source(&self) -> bool {
-        self.up.as_ref().is_some_and(|up| up.is_learner())
+        self.links.up().is_some_and(|up| up.is_learner())
     }
 
     /// Returns true for a learner without a link.
     pub(in crate::replica) fn seeks_source(&self) -> bool {
-        self.learner.is_wanted && self.role().is_none() && self.up.is_none()
+        self.links.learner.is_wanted && self.role().is_none() && self.links.up.is_none()
     }
 }
 
@@ -159,7 +159,7 @@ mod tests {
         for (write, is_long) in [("at 1 raise 1000", false), ("at 1 raise 100000", true)] {
             let mut world = chain_after(write);
             play(&mut world, &JOIN);
-            let copied = learner(&world).catch_up.copied();
+            let copied = learner(&world).links.catch_up.copied();
             let sources = (copied.state_bytes > 0, copied.log_bytes > 0);
             assert_eq!(sources, (is_long, !is_long), "{write}");
             assert!(learner(&world).commit() >= Seq::new(1000));
@@ -176,7 +176,9 @@ mod tests {
             .get_mut(&2)
             .and_then(|node| node.replica.as_mut());
         let source = source.expect("the node runs");
-        source.on_follow(now, id.node, id.disk, &mut out);
+        source
+            .downstream()
+            .on_follow(now, id.node, id.disk, &mut out);
         let Some(Body::Hello(mut hello)) = out.send.pop().map(|send| send.message.body) else {
             panic!("no Hello");
         };
@@ -218,7 +220,7 @@ mod tests {
         play(&mut world, &["restart 3"]);
         play(&mut world, &JOIN);
         assert!(learner(&world).commit() >= Seq::new(100_000));
-        assert_eq!(learner(&world).catch_up.copied().state_bytes, 0);
+        assert_eq!(learner(&world).links.catch_up.copied().state_bytes, 0);
     }
 
     /// Runs for `ms`, and returns the number of messages to and from the learner.
@@ -248,7 +250,12 @@ mod tests {
         }
         play(&mut world, &["engine 3 1000", "learn 3", "offer 3"]);
         let node = world.nodes.get_mut(&3).expect("a node");
-        node.replica.as_mut().expect("a replica").learner.attempts += lost;
+        node.replica
+            .as_mut()
+            .expect("a replica")
+            .links
+            .learner
+            .attempts += lost;
         count_messages(&mut world, 3_000);
         play(&mut world, &["at 1 put a 2"]);
         count_messages(&mut world, 100);
@@ -258,7 +265,13 @@ mod tests {
     }
 
     fn source(world: &World) -> u64 {
-        learner(world).up.as_ref().expect("a link").peer().get()
+        learner(world)
+            .links
+            .up
+            .as_ref()
+            .expect("a link")
+            .peer()
+            .get()
     }
 
     #[test]
@@ -273,7 +286,7 @@ mod tests {
             count_messages(&mut world, ms);
             assert!(learner(&world).state.is_partial(), "{fault:?}");
             let source = world.nodes[&source(&world)].replica.as_ref();
-            let pinned = source.expect("the node runs").log_pins.oldest();
+            let pinned = source.expect("the node runs").links.log_pins.oldest();
             let needed = learner(&world).state.applied();
             assert!(
                 pinned.is_some_and(|at| at <= needed),
@@ -311,7 +324,7 @@ mod tests {
             let messages = count_messages(&mut world, 15_000);
             let report = learner(&world).report(world.clock(3)).expect("a report");
             assert!(!report.copying);
-            let copied = learner(&world).catch_up.copied();
+            let copied = learner(&world).links.catch_up.copied();
             let state_bytes = ("a1".len() + ROWS * "k00value".len()) as u64;
             assert_eq!((copied.state_bytes, copied.log_bytes), (state_bytes, 0));
             (messages, count_messages(&mut world, 15_000))

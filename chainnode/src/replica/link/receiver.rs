@@ -79,7 +79,7 @@ impl UpLink {
         self.wants_suffix
     }
 
-    pub(in crate::replica) const fn transfer_mut(&mut self) -> Option<&mut Transfer> {
+    pub(super) const fn transfer_mut(&mut self) -> Option<&mut Transfer> {
         self.transfer.as_mut()
     }
 

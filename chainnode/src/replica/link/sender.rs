@@ -112,10 +112,6 @@ impl DownLinks {
         self.links.clear();
     }
 
-    pub(super) const fn is_empty(&self) -> bool {
-        self.links.is_empty()
-    }
-
     pub(in crate::replica) fn has_successor(&self) -> bool {
         self.links.first().is_some_and(|down| !down.is_learner)
     }
@@ -244,7 +240,7 @@ impl DownLinks {
         // L1: an origin and a `seq` identify a record, so the follower can compare the logs by
         // their origins alone.
         let retained_after = log.sendable_after().min(last);
-        let origins = log.origins.from(retained_after).into_iter();
+        let origins = log.origins().from(retained_after).into_iter();
         Some(Hello {
             link: down.link,
             learner: down.is_learner,

@@ -143,7 +143,7 @@ impl Transfer {
 
     /// Records that the engine has written a chunk. Returns `None` if this transfer did not wait
     /// for it.
-    pub(in crate::replica) fn on_written(&mut self, chunk_no: u64) -> Option<Written> {
+    pub(super) fn on_written(&mut self, chunk_no: u64) -> Option<Written> {
         if self.chunk_no == chunk_no + 1 {
             self.writing.take()
         } else {

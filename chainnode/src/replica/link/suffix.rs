@@ -7,14 +7,13 @@
 
 use catena_proto::config::Role;
 use catena_proto::ids::{LinkId, NodeId, Seq};
-use catena_proto::level::Level;
 use catena_proto::limits;
 use catena_proto::message::{Body, Hello};
 use catena_proto::record::Group;
 use catena_proto::time::Mono;
 
 use super::receiver::UpLink;
-use crate::replica::{Event, Mutant, Outputs, Persist, Replica};
+use crate::replica::{Event, Outputs, Persist, Replica};
 
 impl Replica {
     /// Returns true if this is a head that must not log a record yet, because another member may
@@ -26,23 +25,7 @@ impl Replica {
     /// Returns true if a `Hello` to the successor must ask for its further records, for this
     /// replica or for the head above it.
     pub(super) fn wants_suffix(&self) -> bool {
-        self.awaits_suffix() || self.up.as_ref().is_some_and(UpLink::wants_suffix)
-    }
-
-    /// Stops expecting a suffix in the cases that need no lease round. Runs after every step.
-    pub(in crate::replica) fn advance_suffix(&mut self) {
-        if !self.sync.may_lack_suffix() {
-            return;
-        }
-        let is_last = match self.role() {
-            Some(Role::Solo) => true,
-            Some(Role::Tail) => self.sync.is_in_sync(),
-            Some(Role::Head | Role::Middle) | None => false,
-        };
-        if is_last || self.level() < Level::RELEASE_0_5 || self.has_mutant(Mutant::SuffixTruncated)
-        {
-            self.sync.set_may_lack_suffix(false);
-        }
+        self.awaits_suffix() || self.links.up().is_some_and(UpLink::wants_suffix)
     }
 
     /// Returns the response to a `Hello` whose log agrees with the local one up to `agreed`, if the
@@ -72,16 +55,16 @@ impl Replica {
         out: &mut Outputs,
     ) {
         // L3: the records continue the log that the `Hello` of this link has described.
-        if !self.down.contains(from, link) {
+        if !self.links.down.contains(from, link) {
             return;
         }
-        if let Some(up) = self.up.as_ref().filter(|up| up.wants_suffix()) {
+        if let Some(up) = self.links.up().filter(|up| up.wants_suffix()) {
             // A member takes records only from its predecessor, so these go up to the head first.
             let link = up.link();
             self.send(up.peer(), Body::Suffix { link, groups }, out);
         } else if !self.awaits_suffix() {
             // A new `Hello` withdraws the request, one link at a time.
-            self.down.close(from, link);
+            self.links.down.close(from, link);
         } else if groups
             .first()
             .is_some_and(|group| group.first == self.log.last().next())
@@ -108,7 +91,7 @@ impl Replica {
             out.events.push(Event::LogExtended { from, to });
         }
         // S2: the adopted records may be acknowledged, so they lie below the barrier.
-        self.down.clear();
+        self.links.down.clear();
         self.sync.leave();
         self.sync.set_barrier(Some(to));
         self.clock.restart(now);
@@ -122,7 +105,8 @@ impl Replica {
                 && (group.seal().is_some() || group.split().is_some())
         };
         // D1: a full log could not make the records durable, and no member would serve reads.
-        !self.shortages.log_full
+        self.own_shortage()
+            .is_none_or(|shortage| !shortage.log_full)
             && group.check().is_ok()
             && group.first == self.log.last().next()
             && self.can_follow(group)

@@ -5,29 +5,20 @@ use catena_proto::ids::{NodeId, Seq};
 use catena_proto::message::{Body, Forward, Hello, StatePage, Welcome};
 use catena_proto::time::Mono;
 
+use super::Links;
 use super::handshake::LogMatch;
 use super::receiver::UpLink;
 use super::state_transfer::{Chunk, Transfer, Written, row_bytes};
+use crate::replica::epoch::in_force::InForce;
 use crate::replica::log::clock::LogClock;
 use crate::replica::log::engine_state::EngineState;
 use crate::replica::log::positions::Positions;
 use crate::replica::session::sessions::Sessions;
-use crate::replica::transaction::table::Table;
 use crate::replica::{
     Apply, Event, Mutant, Outputs, Persist, Replica, StateProgress, TransferCursor,
 };
 
 impl Replica {
-    /// M4: starts or stops following the chain as a learner.
-    pub(in crate::replica) fn on_learn(&mut self, is_wanted: bool) {
-        self.learner.set_wanted(is_wanted);
-        // The masters also drop a learner when they make it a member, whose link must stay.
-        if !is_wanted && self.role().is_none() {
-            self.up = None;
-            self.catch_up.cancel();
-        }
-    }
-
     /// L2: handles the `Hello` with which a predecessor or source opens a link.
     pub(in crate::replica) fn on_hello(
         &mut self,
@@ -43,8 +34,8 @@ impl Replica {
         // L3: a delayed `Hello` describes an older log, and could truncate records of the newer
         // link.
         if self
-            .up
-            .as_ref()
+            .links
+            .up()
             .is_some_and(|up| up.is_newer_than(from, hello.link))
         {
             return;
@@ -61,7 +52,7 @@ impl Replica {
                     self.truncate_log(at, out);
                     if !self.has_mutant(Mutant::CutKeepsLinkDown) {
                         // L2: a truncation closes our own downstream links.
-                        self.down.clear();
+                        self.links.down.clear();
                     }
                 }
                 self.link_up(now, from, &hello, None, out);
@@ -78,11 +69,11 @@ impl Replica {
                 let needed = if needs_all { hello.last } else { Seq::ZERO };
                 self.link_up(now, from, &hello, Some(transfer), out);
                 self.welcome(from, &hello, needed, true, out);
-                self.request_chunk(now, out);
+                self.links.request_chunk(now, &self.config, out);
                 out.events.push(Event::Scan { done: false });
             }
             LogMatch::Wait => {}
-            LogMatch::Fork(at, evidence) => {
+            LogMatch::Diverged(at, evidence) => {
                 let body = Body::Fork {
                     link: hello.link,
                     at,
@@ -104,20 +95,14 @@ impl Replica {
     ) {
         self.follow_withholding(hello.withheld_after, out);
         let end = self.log.last();
-        self.catch_up
+        self.links
+            .catch_up
             .begin(now, end, hello.last, transfer.is_some());
-        self.learner.on_link();
-        self.up = Some(UpLink::new(now, from, hello, transfer));
+        self.links.learner.on_link();
+        self.links.up = Some(UpLink::new(now, from, hello, transfer));
         if self.role().is_some() && !self.sync.is_in_sync() {
             // S2: the end of the predecessor's log at this handshake.
             self.sync.set_barrier(Some(hello.last));
-        }
-    }
-
-    /// Closes the link to the upstream peer, which then opens a new one.
-    pub(in crate::replica) fn unlink_up(&mut self, out: &mut Outputs) {
-        if let Some(up) = self.up.take() {
-            self.send(up.peer(), Body::Unlink { link: up.link() }, out);
         }
     }
 
@@ -147,7 +132,7 @@ impl Replica {
         forward: Forward,
         out: &mut Outputs,
     ) {
-        if !self.up.as_ref().is_some_and(|up| up.is(from, forward.link)) {
+        if !self.links.up().is_some_and(|up| up.is(from, forward.link)) {
             // L3: frames of other links are dropped, and the sender learns that its link is gone.
             return self.send(from, Body::Unlink { link: forward.link }, out);
         }
@@ -167,31 +152,31 @@ impl Replica {
             };
             if let Some(why) = refused {
                 out.events.push(Event::PeerRefused { from, why });
-                return self.unlink_up(out);
+                return self.links.unlink_up(&self.config, out);
             }
             if !self.can_follow(&group) {
                 self.leave_history(out);
                 return self.send(from, Body::Unlink { link: forward.link }, out);
             }
-            if let Some(up) = &mut self.up {
+            if let Some(up) = &mut self.links.up {
                 up.on_records(group.weight());
             }
-            self.catch_up.on_records(group.weight(), group.last);
+            self.links.catch_up.on_records(group.weight(), group.last);
             out.persist.push(Persist::Append(group.clone()));
             self.push_group(group);
         }
-        if let Some(up) = &mut self.up {
+        if let Some(up) = &mut self.links.up {
             up.on_forward(forward.watermark, forward.commit);
         }
         if let Some(round) = forward.round {
-            let (up, down) = (self.up.as_mut(), &mut self.down);
+            let (up, down) = (self.links.up.as_mut(), &mut self.links.down);
             self.rounds
                 .on_down(now, &self.config, (round, forward.link), up, down);
         }
         // R2: a round is complete once it has returned to the head. The other members learn from
         // this field that all have promised.
         if let Some(round) = forward.completed {
-            self.rounds.lease.complete(round);
+            self.rounds.on_completed(round);
         }
     }
 
@@ -200,7 +185,7 @@ impl Replica {
         let commit = self.commit().min(self.log.last());
         let (shortage, applicable) = (self.shortage(), self.applicable());
         let is_withholding = self.withheld_after().is_some();
-        let Some(up) = &mut self.up else { return };
+        let Some(up) = &mut self.links.up else { return };
         // Uncommitted and withheld records do not count as lag. All of them may be needed to reach
         // the barrier, and none is applied before that.
         let lag_max = 2 * self.memory.pending;
@@ -217,16 +202,6 @@ impl Replica {
         }
     }
 
-    /// Requests the next chunk from the source.
-    pub(in crate::replica) fn request_chunk(&mut self, now: Mono, out: &mut Outputs) {
-        let Some(up) = &mut self.up else { return };
-        let (peer, link) = (up.peer(), up.link());
-        if let Some(transfer) = up.transfer_mut() {
-            let request = transfer.request(now, link);
-            self.send(peer, Body::PullPage(request), out);
-        }
-    }
-
     /// Handles a chunk of a state transfer.
     pub(in crate::replica) fn on_state_page(
         &mut self,
@@ -235,7 +210,7 @@ impl Replica {
         page: StatePage,
         out: &mut Outputs,
     ) {
-        let up = self.up.as_mut().filter(|up| up.is(from, page.link));
+        let up = self.links.up.as_mut().filter(|up| up.is(from, page.link));
         let Some(transfer) = up.and_then(UpLink::transfer_mut) else {
             return;
         };
@@ -245,19 +220,23 @@ impl Replica {
             Chunk::OutOfOrder => {
                 let why = "state transfer chunk is out of order".into();
                 out.events.push(Event::PeerRefused { from, why });
-                return self.unlink_up(out);
+                return self.links.unlink_up(&self.config, out);
             }
         };
         if let Some(chain) = self.config.chain() {
-            self.learner.prefer_source(chain, from);
+            self.links.learner.prefer_source(chain, from);
         }
         let position = (page.done_bytes, page.state_bytes);
-        self.catch_up
+        self.links
+            .catch_up
             .on_chunk(now, row_bytes(&page), position, is_first);
-        if transfer.is_staged() {
-            self.stage_chunk(page, cursor, out);
-        } else {
+        if !transfer.is_staged() {
             self.write_chunk(now, page, cursor, is_first, out);
+        } else if !self
+            .staging
+            .stage_chunk(self.config.chain(), page, cursor, out)
+        {
+            self.links.unlink_up(&self.config, out);
         }
     }
 
@@ -302,7 +281,7 @@ impl Replica {
         // S1: the metadata is written before the reset, so no crash leaves an emptied log marked
         // synced.
         self.sync.revoke(&mut self.meta, out);
-        self.learner.on_transfer();
+        self.links.learner.on_transfer();
         // The positions of the new log may belong to other records.
         self.meta
             .change(out, |meta| (meta.forks, meta.merged) = Default::default());
@@ -313,7 +292,7 @@ impl Replica {
         // next flush.
         self.positions = Positions::unflushed_at(page.applied);
         self.sessions = Sessions::new(page.sessions.clone());
-        self.transactions.table = Table::new(&page.transactions);
+        self.transactions.reset(&page.transactions);
         self.clock = LogClock::new(page.log_time, now);
         let progress = StateProgress {
             applied: page.applied,
@@ -332,20 +311,70 @@ impl Replica {
         page_no: u64,
         out: &mut Outputs,
     ) {
-        self.on_chunk_installed(page_no, out);
-        let transfer = self.up.as_mut().and_then(UpLink::transfer_mut);
+        self.staging.on_chunk_installed(page_no, out);
+        let transfer = self.links.up.as_mut().and_then(UpLink::transfer_mut);
         let transfer = transfer.filter(|transfer| !transfer.is_staged());
         match transfer.and_then(|transfer| transfer.on_written(page_no)) {
             None => {}
             // Backpressure: one chunk at a time is in memory, however slow the engine is.
-            Some(Written::NotLast) => self.request_chunk(now, out),
+            Some(Written::NotLast) => self.links.request_chunk(now, &self.config, out),
             Some(Written::Last) => {
                 // The rest comes from the log, which needs a new handshake with the source.
                 self.state
                     .finish_transfer(self.config.chain(), &mut self.meta, out);
-                self.unlink_up(out);
+                self.links.unlink_up(&self.config, out);
                 out.events.push(Event::Scan { done: true });
             }
+        }
+    }
+}
+
+impl Links {
+    /// M4: starts or stops following the chain as a learner.
+    pub(in crate::replica) fn on_learn(&mut self, is_wanted: bool, config: &InForce) {
+        self.learner.set_wanted(is_wanted);
+        // The masters also drop a learner when they make it a member, whose link must stay.
+        if !is_wanted && config.role().is_none() {
+            self.up = None;
+            self.catch_up.cancel();
+        }
+    }
+
+    /// Closes the link to the upstream peer, which then opens a new one.
+    pub(in crate::replica) fn unlink_up(&mut self, config: &InForce, out: &mut Outputs) {
+        if let Some(up) = self.up.take() {
+            config.send(up.peer(), Body::Unlink { link: up.link() }, out);
+        }
+    }
+
+    /// Requests the next chunk from the source.
+    pub(super) fn request_chunk(&mut self, now: Mono, config: &InForce, out: &mut Outputs) {
+        let Some(up) = &mut self.up else { return };
+        let (peer, link) = (up.peer(), up.link());
+        if let Some(transfer) = up.transfer_mut() {
+            let request = transfer.request(now, link);
+            config.send(peer, Body::PullPage(request), out);
+        }
+    }
+
+    /// Closes the link if it carries a staged transfer, so that the source sends a new `Hello`.
+    pub(in crate::replica) fn end_staged_link(&mut self, config: &InForce, out: &mut Outputs) {
+        if self.up.as_ref().is_some_and(UpLink::is_staging) {
+            self.unlink_up(config, out);
+        }
+    }
+
+    /// Continues a staged transfer after its file has got a chunk (F5).
+    pub(in crate::replica) fn on_chunk_staged(
+        &mut self,
+        now: Mono,
+        chunk_no: u64,
+        config: &InForce,
+        out: &mut Outputs,
+    ) {
+        let transfer = self.up.as_mut().and_then(UpLink::transfer_mut);
+        if transfer.is_some_and(|transfer| transfer.on_written(chunk_no).is_some()) {
+            self.request_chunk(now, config, out);
         }
     }
 }

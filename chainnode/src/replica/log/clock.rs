@@ -133,7 +133,7 @@ mod tests {
         let replica = node.replica.as_mut().expect("the node runs");
         let (now, mut out) = (Mono::from_nanos(ms * 1_000_000), Outputs::default());
         match wall_ms {
-            Some(_) => replica.step_stamped(now, wall_ms, input, &mut out),
+            Some(_) => replica.step_timestamped(now, wall_ms, input, &mut out),
             None => replica.step(now, input, &mut out),
         }
         let groups = out.persist.iter().filter_map(|persist| match persist {
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_covers_all_records_of_its_step_and_no_later_ones() {
+    fn a_timestamp_covers_all_records_of_its_step_and_no_later_ones() {
         let mut world = solo(&[]);
         assert_eq!(
             stamps(&mut world, 5_000, Some(77), requests()),
@@ -170,14 +170,14 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_only_advances_log_time_is_stamped() {
+    fn a_record_that_only_advances_log_time_is_timestamped() {
         let mut world = solo(&["at 1 batch live k v 600000", "run 300"]);
         let round = Input::Timer(Timer::Round);
         assert_eq!(stamps(&mut world, 60_000, Some(77), round), [Some(77)]);
     }
 
     #[test]
-    fn no_record_is_stamped_below_level_3() {
+    fn no_record_is_timestamped_below_level_3() {
         let mut world = solo(&["level 2"]);
         assert_eq!(stamps(&mut world, 5_000, Some(77), requests()), [None; 2]);
     }

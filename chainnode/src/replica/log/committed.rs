@@ -38,7 +38,7 @@ impl Replica {
     /// committed, because it can become void until then (J7).
     pub(crate) fn former_commit(&self, forced_thaw: Epoch) -> Option<Seq> {
         let disclosed = self.disclosed();
-        if self.is_merged() {
+        if self.ownership().is_taken_over() {
             return Some(disclosed);
         }
         // A paused replica has applied neither a seal nor a merge record.
@@ -67,7 +67,7 @@ impl Replica {
         descent.is_some()
             && descent == recovered
             && written.unwrap_or_default() >= forced_thaw
-            && !self.is_fenced()
+            && !self.meta.is_fenced()
             && !self.state.is_invalid()
             && self.has_complete_state()
     }
@@ -75,7 +75,7 @@ impl Replica {
     /// Returns the config in force, or the last one of a shard that has ended.
     pub(crate) fn last_chain(&self) -> Option<&ChainConfig> {
         match self.chain() {
-            None if self.is_orphan() => self.newest_config(),
+            None if self.ownership().has_ended() => self.newest_config(),
             chain => chain,
         }
     }

@@ -27,16 +27,16 @@ impl Replica {
     /// Returns the replica's interest in history. A replica that is joining only finds out who has
     /// it, so that a source which fails afterward is known and waited for.
     pub(crate) fn history_interest(&self) -> Option<Interest> {
-        if self.is_merged() || self.is_synced() {
+        if self.ownership().is_taken_over() || self.is_synced() {
             Some(Interest::Keeper)
         } else {
-            (self.role().is_some() || self.learner.is_wanted()).then_some(Interest::Reader)
+            (self.role().is_some() || self.links.is_learner()).then_some(Interest::Reader)
         }
     }
 
     /// Returns the end of the committed log, if the replica is up to date or merged.
     pub(crate) fn log_end(&self, now: Mono) -> Option<LogEnd> {
-        let (seq, merged_into) = if self.is_merged() {
+        let (seq, merged_into) = if self.ownership().is_taken_over() {
             (self.last(), Some(self.seal()?.plan.left()))
         } else {
             // The range must be that at the commit point.
@@ -56,7 +56,7 @@ impl Replica {
 
     /// Returns the bytes received for catching up since the process started.
     pub(crate) fn received_bytes(&self) -> u64 {
-        let copied = self.catch_up.copied();
+        let copied = self.links.catch_up().copied();
         copied.state_bytes + copied.log_bytes
     }
 }

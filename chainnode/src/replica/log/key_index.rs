@@ -81,7 +81,7 @@ impl<T> KeyIndex<T> {
     }
 
     /// Drops the oldest entries, for which `should_drop` holds.
-    pub(in crate::replica) fn drop_oldest(&mut self, should_drop: impl Fn(&T) -> bool) {
+    pub(super) fn drop_oldest(&mut self, should_drop: impl Fn(&T) -> bool) {
         let count = self.links.partition_point(|link| should_drop(&link.entry));
         self.chain();
         self.links.drain(..count);
@@ -93,7 +93,7 @@ impl<T> KeyIndex<T> {
 
     /// Keeps only the oldest entries, for which `should_keep` holds. Takes time linear in their
     /// number.
-    pub(in crate::replica) fn keep_oldest(&mut self, should_keep: impl Fn(&T) -> bool) {
+    pub(super) fn keep_oldest(&mut self, should_keep: impl Fn(&T) -> bool) {
         let count = self.links.partition_point(|link| should_keep(&link.entry));
         self.links.truncate(count);
         self.rebuild();
@@ -129,7 +129,7 @@ impl<T> KeyIndex<T> {
     }
 
     /// Returns the newest `count` entries, oldest first.
-    pub(in crate::replica) fn newest_mut(&mut self, count: usize) -> impl Iterator<Item = &mut T> {
+    pub(super) fn newest_mut(&mut self, count: usize) -> impl Iterator<Item = &mut T> {
         let links = self.links.range_mut(self.links.len() - count..);
         links.map(|link| &mut link.entry)
     }

@@ -47,6 +47,9 @@ pub struct Meta {
     /// The position after which committed records may have too few copies (rule F1).
     #[doc(hidden)]
     pub withheld_after: Option<Seq>,
+    /// The epoch and position of the last record before a recovery detached rows (rule P8).
+    #[doc(hidden)]
+    pub detached_at: Option<(Epoch, Seq)>,
 }
 
 /// A failure to decode [`Meta`].
@@ -63,6 +66,8 @@ const FORMAT_RUNS: u8 = 4;
 const FORMAT_MERGED: u8 = 5;
 /// The floor, followed by any other format. Written only once a floor is set, so at level 6.
 const FORMAT_FLOOR: u8 = 6;
+/// The position of detached rows, followed by any other format. Written only at level 6.
+const FORMAT_DETACHED: u8 = 7;
 const EVIDENCE_BYTES_MAX: usize = 4096;
 
 impl Meta {
@@ -83,6 +88,7 @@ impl Meta {
             merged: None,
             floor: Floor::default(),
             withheld_after: None,
+            detached_at: None,
         }
     }
 
@@ -99,6 +105,11 @@ impl Meta {
         let has_runs = self.merged.is_some() || self.forks.iter().any(|fork| fork.run.is_some());
         // The oldest format that can hold the metadata is used, so that an earlier release can read
         // it until the cluster uses a newer feature.
+        if let Some((epoch, seq)) = self.detached_at {
+            out.put_u8(FORMAT_DETACHED);
+            out.put_u64_le(epoch.get());
+            out.put_u64_le(seq.get());
+        }
         if self.floor != Floor::default() || self.withheld_after.is_some() {
             out.put_u8(FORMAT_FLOOR);
             put_floor(&mut out, self.floor, self.withheld_after);
@@ -173,6 +184,11 @@ impl Meta {
     pub fn decode(mut from: Bytes) -> Result<Self, MetaError> {
         let from = &mut from;
         let mut format = from.try_get_u8().map_err(|_| TRUNCATED)?;
+        let mut detached_at = None;
+        if format == FORMAT_DETACHED {
+            detached_at = Some((Epoch::new(get_u64(from)?), Seq::new(get_u64(from)?)));
+            format = from.try_get_u8().map_err(|_| TRUNCATED)?;
+        }
         let (mut floor, mut withheld_after) = (Floor::default(), None);
         if format == FORMAT_FLOOR {
             (floor, withheld_after) = get_floor(from)?;
@@ -271,6 +287,7 @@ impl Meta {
             merged,
             floor,
             withheld_after,
+            detached_at,
         })
     }
 }
@@ -373,6 +390,7 @@ mod tests {
             merged: None,
             floor: Floor::default(),
             withheld_after: None,
+            detached_at: None,
         };
         let splitting = Meta {
             data_end: Some("c".into()),
@@ -416,8 +434,12 @@ mod tests {
             withheld_after: Some(Seq::new(49)),
             ..merged.clone()
         };
-        let all = [meta, splitting, with_run, merged, withholding];
-        for (meta, format) in all.into_iter().zip(FORMAT..=FORMAT_FLOOR) {
+        let detached = Meta {
+            detached_at: Some((Epoch::new(4), Seq::new(30))),
+            ..withholding.clone()
+        };
+        let all = [meta, splitting, with_run, merged, withholding, detached];
+        for (meta, format) in all.into_iter().zip(FORMAT..=FORMAT_DETACHED) {
             let bytes = meta.encode();
             assert_eq!(bytes[0], format);
             assert_eq!(Meta::decode(bytes.clone()), Ok(meta));

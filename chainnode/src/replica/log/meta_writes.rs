@@ -2,6 +2,9 @@
 
 use std::collections::VecDeque;
 
+use catena_proto::ids::Epoch;
+
+use super::descent::Descent;
 use super::meta::Meta;
 use crate::replica::mutant::ActiveMutant;
 use crate::replica::{MetaNo, Mutant, Outputs, Persist};
@@ -105,7 +108,7 @@ impl MetaWrites {
 
     /// Counts the newest version as durable without a write. That is safe only for a change that
     /// every start derives again from the disk.
-    pub(in crate::replica) fn assume_durable(&mut self) {
+    pub(super) fn assume_durable(&mut self) {
         self.durable.clone_from(&self.newest);
         // The completion of an earlier write must not bring its older version back.
         if let Some(newest) = &self.newest {
@@ -123,11 +126,34 @@ impl MetaWrites {
             meta.synced_for = None;
         }
     }
+
+    /// Returns true if the replica is fenced (C2, L2): from the detection of the conflict until the
+    /// recovery that clears the fence is durable (M3).
+    pub(in crate::replica) fn is_fenced(&self) -> bool {
+        // Both versions count: stopping must not wait for the disk, and resuming must.
+        let metas = [self.newest(), self.durable()];
+        metas
+            .into_iter()
+            .flatten()
+            .any(|meta| meta.fenced.is_some())
+    }
+
+    /// Returns true from the commit of a merge record until the engine has flushed it. Both
+    /// replicas must keep their logs meanwhile.
+    pub(in crate::replica) fn has_unflushed_merge(&self) -> bool {
+        self.newest().and_then(Meta::unflushed_merge).is_some()
+    }
+
+    /// Returns the history of log and state. Before the first config, that is the chain's first.
+    pub(in crate::replica) fn descent(&self) -> Descent {
+        let meta = self.newest();
+        meta.map_or(Descent::Recovery(Epoch::ZERO), Meta::descent)
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use catena_proto::ids::{DiskId, Epoch};
+    use catena_proto::ids::DiskId;
 
     use super::*;
     use crate::sim::{World, execute};

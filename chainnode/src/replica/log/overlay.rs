@@ -311,6 +311,11 @@ impl Overlay {
     fn group_of(&self, seq: Seq) -> &Group {
         &self.groups[self.groups.partition_point(|group| group.last < seq)]
     }
+
+    /// Returns true if the overlay still has every record after `applied`.
+    pub(in crate::replica) fn covers(&self, applied: Seq) -> bool {
+        applied >= self.floor()
+    }
 }
 
 #[cfg(test)]

@@ -51,7 +51,7 @@ impl Positions {
 
     /// Takes back the commit of records that were never applied, and that a recovery or a restore
     /// of the masters has made void (J7).
-    pub(in crate::replica) fn uncommit_after(&mut self, seq: Seq) {
+    pub(super) fn uncommit_after(&mut self, seq: Seq) {
         self.commit = self.commit.min(seq);
     }
 

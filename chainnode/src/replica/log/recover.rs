@@ -12,7 +12,6 @@ use catena_proto::time::Mono;
 use super::clock::LogClock;
 use super::meta_writes::MetaWrites;
 use super::overlay::Overlay;
-use super::pins::LogPins;
 use super::positions::Positions;
 use super::window::{self as log, LogWindow, Origins};
 use crate::replica::epoch::announcements::Announcements;
@@ -25,9 +24,7 @@ use crate::replica::epoch::sync::SyncState;
 use crate::replica::epoch::usage::Usage;
 use crate::replica::expiry::Expiry;
 use crate::replica::floor::FloorState;
-use crate::replica::link::catch_up::CatchUp;
-use crate::replica::link::learner::Learner;
-use crate::replica::link::sender::DownLinks;
+use crate::replica::link::Links;
 use crate::replica::log::engine_state::EngineState;
 use crate::replica::merge::{Merges, Taken};
 use crate::replica::mutant::ActiveMutant;
@@ -126,14 +123,13 @@ impl Replica {
             memory: MemoryBudget::per_replica(1),
             level: startup.level,
             timers: Timers::default(),
-            config: InForce::default(),
+            config: InForce::none(id.shard),
             floor: FloorState::new(meta.as_ref()),
             meta: MetaWrites::new(meta, mutant),
             announcements: Announcements::default(),
             sync: SyncState::default(),
             deletion: Deletion::at_start(&recovered, startup.orphaned_in.is_some()),
             log,
-            log_pins: LogPins::default(),
             clock: LogClock::new(state.log_time, now),
             // L5: the commit point is the persisted applied position, never the log's durable end.
             positions: if state.scan.is_none() {
@@ -149,11 +145,8 @@ impl Replica {
             splits: Splits::default(),
             ancestry: Ancestry::new(recovered.is_covered, fork.as_ref().map(|fork| fork.applied)),
             merges: Merges::default(),
-            up: None,
-            learner: Learner::default(),
-            catch_up: CatchUp::default(),
+            links: Links::default(),
             staging: Staging::new(startup.staged),
-            down: DownLinks::default(),
             rounds: Rounds::new(promises, mutant),
             lease_waits: LeaseWaits::default(),
             usage: Usage::new(now),
@@ -165,7 +158,7 @@ impl Replica {
             mutant,
         };
         if let Some(chain) = chain {
-            replica.put_in_force(chain);
+            replica.config = InForce::new(chain, &replica.id, replica.mutant);
             // L6: a new replica has had no log that it could have lost.
             replica.sync.set_may_lack_suffix(true);
         }
@@ -192,7 +185,7 @@ impl Replica {
             replica.record_deletion(out);
         } else if !replica.deletion.awaits_wipe() {
             replica.replay_log(recovered, out);
-            replica.repeat_forks(out);
+            replica.parent().repeat_forks(out);
             replica.resume_take_over(out);
         }
         if trusts_offers {
@@ -312,7 +305,7 @@ impl Replica {
             // P5: the metadata that recorded a fork may be lost, and a fork must not happen twice.
             // A solo member has the only copy, and commits nothing until an operator recovers it.
             if self.role() != Some(Role::Solo) {
-                self.ceding().cede_to_config(out);
+                self.parent().cede_to_config(out);
             }
         }
         out.persist.extend(repair);
@@ -330,7 +323,7 @@ impl Replica {
             self.sessions.add(record.seq, record.header);
             self.clock.observe(record.header.at);
             if let Some(payload) = record.transaction() {
-                self.transactions.table.add(record.seq, payload);
+                self.transactions.push(record.seq, payload);
             }
         });
         self.splits.push(&group);
@@ -346,7 +339,7 @@ impl Replica {
         self.log.truncate(after);
         self.overlay.truncate(after);
         self.sessions.truncate(after);
-        self.transactions.table.truncate(after);
+        self.transactions.truncate(after);
         self.splits.truncate(after);
         self.merges.truncate(after);
         self.sync.on_truncate(after);
@@ -368,13 +361,14 @@ impl Replica {
 
     /// Restarts the log after `base`, for a state transfer or a log that does not match the state.
     pub(in crate::replica) fn reset_log(&mut self, base: Seq, origin: Origin, out: &mut Outputs) {
+        out.discarded = self.unapplied_groups().collect();
         self.log.reset(base, origin);
         // The overlay of a fork covers what the engine lacks up to `base`.
         if !self.ancestry.is_forking() {
             self.overlay = Overlay::new(base);
         }
         self.sessions.truncate(base);
-        self.transactions.table.truncate(base);
+        self.transactions.truncate(base);
         self.splits.truncate(Seq::ZERO);
         self.merges.truncate(Seq::ZERO);
         out.persist.push(Persist::Reset {
@@ -382,6 +376,11 @@ impl Replica {
             origin,
             generation: self.log.generation(),
         });
+    }
+
+    /// Iterates over the records that the engine may not have applied, committed or not.
+    pub(crate) fn unapplied_groups(&self) -> impl Iterator<Item = Group> {
+        self.log.groups_after(self.state.applied()).cloned()
     }
 }
 

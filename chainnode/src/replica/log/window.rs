@@ -19,7 +19,7 @@ pub(in crate::replica) struct Origins {
 
 /// The result of comparing two logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::replica) enum ForkPoint {
+pub(in crate::replica) enum Divergence {
     /// The logs agree up to `at`, where one of them ends or they diverge.
     Agreed {
         at: Seq,
@@ -28,7 +28,7 @@ pub(in crate::replica) enum ForkPoint {
         /// The origin of the peer's record after `at`, if any.
         theirs: Option<Origin>,
     },
-    /// The logs differ at the first position that both know, so the fork point is unknown.
+    /// The logs differ at the first position that both know, so their common prefix is unknown.
     Below { known: Seq },
     /// The logs have no position in common whose origin both know, so they cannot be compared.
     Apart,
@@ -102,17 +102,17 @@ impl Origins {
     }
 
     /// Finds the longest prefix on which two logs agree (rule L2). `same` compares two origins.
-    pub(in crate::replica) fn fork(
+    pub(in crate::replica) fn divergence(
         &self,
         local_last: Seq,
         theirs: &Self,
         peer_last: Seq,
         same: impl Fn(Origin, Origin) -> bool,
-    ) -> ForkPoint {
+    ) -> Divergence {
         let low = self.base().max(theirs.base());
         let high = local_last.min(peer_last);
         if self.is_empty() || theirs.is_empty() || low > high {
-            return ForkPoint::Apart;
+            return Divergence::Apart;
         }
         let agree = |seq| match (self.at(seq), theirs.at(seq)) {
             (Some(a), Some(b)) => same(a, b),
@@ -121,7 +121,7 @@ impl Origins {
         // L1: no two records share an origin and a `seq`, and a log grows only from a matching
         // prefix. Logs that agree at one position therefore agree at all earlier ones.
         if !agree(low) {
-            return ForkPoint::Below { known: low };
+            return Divergence::Below { known: low };
         }
         // Agreement can only end where a span begins, on either side.
         let mut ends: Vec<Seq> = self
@@ -143,7 +143,7 @@ impl Origins {
                 None
             }
         };
-        ForkPoint::Agreed {
+        Divergence::Agreed {
             at,
             mine: next(self, local_last),
             theirs: next(theirs, peer_last),
@@ -163,7 +163,7 @@ struct CachedGroup {
 pub(in crate::replica) struct LogWindow {
     /// The log on disk holds records after this position.
     start: Seq,
-    pub(in crate::replica) origins: Origins,
+    pub(super) origins: Origins,
     /// The newest groups, contiguous up to `last`.
     groups: VecDeque<CachedGroup>,
     /// Total size of the groups that have been released from the front, in bytes.
@@ -174,7 +174,7 @@ pub(in crate::replica) struct LogWindow {
     /// True while a crash could bring truncated records back.
     is_truncating: bool,
     /// False if no records before `start` need to be looked for elsewhere.
-    pub(in crate::replica) may_have_history: bool,
+    pub(super) may_have_history: bool,
 }
 
 impl LogWindow {
@@ -199,7 +199,7 @@ impl LogWindow {
     }
 
     /// Marks the entire log durable, because opening it has synced it (rule L5).
-    pub(in crate::replica) const fn all_durable(&mut self) {
+    pub(super) const fn all_durable(&mut self) {
         self.durable = self.last;
     }
 
@@ -260,6 +260,12 @@ impl LogWindow {
             stride *= 2;
         }
         low
+    }
+
+    /// Iterates over the groups in memory that have records after `seq`.
+    pub(super) fn groups_after(&self, seq: Seq) -> impl Iterator<Item = &Group> {
+        let later = self.groups.range(self.first_after(seq)..);
+        later.map(|cached| &cached.group)
     }
 
     /// Returns the size of the groups in memory after `seq`, in bytes.
@@ -397,6 +403,15 @@ impl LogWindow {
         }
         Some(found)
     }
+
+    pub(in crate::replica) const fn origins(&self) -> &Origins {
+        &self.origins
+    }
+
+    /// Records that the log starts at the shard's split record, so that the shard has no older one.
+    pub(in crate::replica) const fn start_at_split(&mut self) {
+        self.may_have_history = false;
+    }
 }
 
 /// Returns the part of `group` in (`after`, `to`]; `None` if that part is empty or the group is
@@ -440,10 +455,10 @@ mod tests {
     fn records_of_one_epoch_differ_by_incarnation() {
         let mine = origins(&[origin(1, 1), origin(1, 1), origin(1, 1)]);
         let theirs = origins(&[origin(1, 1), origin(1, 2), origin(1, 2)]);
-        let fork = mine.fork(Seq::new(3), &theirs, Seq::new(3), |a, b| a == b);
+        let divergence = mine.divergence(Seq::new(3), &theirs, Seq::new(3), |a, b| a == b);
         assert_eq!(
-            fork,
-            ForkPoint::Agreed {
+            divergence,
+            Divergence::Agreed {
                 at: Seq::new(1),
                 mine: Some(origin(1, 1)),
                 theirs: Some(origin(1, 2))
@@ -484,7 +499,7 @@ mod tests {
         }
 
         #[test]
-        fn the_fork_is_the_longest_common_prefix(
+        fn the_divergence_follows_the_longest_common_prefix(
             shared in prop::collection::vec((1..4_u64, 1..3_u64), 0..8),
             mine in prop::collection::vec((4..6_u64, 1..3_u64), 0..5),
             theirs in prop::collection::vec((6..8_u64, 1..3_u64), 0..5),
@@ -493,13 +508,13 @@ mod tests {
                 shared.iter().chain(tail).map(|(e, i)| origin(*e, *i)).collect()
             };
             let (a, b) = (list(&mine), list(&theirs));
-            let fork = origins(&a).fork(
+            let divergence = origins(&a).divergence(
                 Seq::new(a.len() as u64),
                 &origins(&b),
                 Seq::new(b.len() as u64),
                 |x, y| x == y,
             );
-            prop_assert_eq!(fork, ForkPoint::Agreed {
+            prop_assert_eq!(divergence, Divergence::Agreed {
                 at: Seq::new(shared.len() as u64),
                 mine: a.get(shared.len()).copied(),
                 theirs: b.get(shared.len()).copied(),

@@ -7,6 +7,7 @@ use catena_proto::time::Mono;
 
 use super::left::TakeOver;
 use super::{MergeInput, MergeRequest, Offer};
+use crate::replica::advance::Applier;
 use crate::replica::expiry::Expiry;
 use crate::replica::log::descent::Descent;
 use crate::replica::{Apply, Event, Meta, Mutant, Outputs, Replica};
@@ -27,7 +28,9 @@ impl Replica {
             MergeInput::Offer(right, offer) => self.on_offer(right, offer, out),
             MergeInput::Take(taken) => self.on_take(now, taken, out),
             // A later split may have given the shard its keys back, and its own chain then decides.
-            MergeInput::Disclose if self.is_merged() => self.stop_withholding(out),
+            MergeInput::Disclose if self.ownership().is_taken_over() => {
+                self.meta.stop_withholding(out)
+            }
             MergeInput::Disclose => {}
         }
     }
@@ -35,28 +38,20 @@ impl Replica {
     /// Notes a group that is about to be appended to the log.
     #[inline]
     pub(in crate::replica) fn push_merge_records(&mut self, group: &Group) {
-        self.follow_merged_clock();
+        self.merges
+            .left
+            .follow_clock(&mut self.clock, self.log.last());
         if group.changes_range() {
-            self.push_seal(group);
+            if let Some(seal) = self.own_seal_in(group) {
+                self.merges.right.seal = Some(seal);
+            }
             self.push_merge_record(group);
         }
-    }
-
-    /// Brings [`Self::is_paused_by_merge`] up to date.
-    #[inline]
-    pub(in crate::replica) fn update_pause(&mut self) {
-        self.merges.is_paused = self.must_pause();
     }
 }
 
 /// The right side: the seal and the offer (J2, J3, J7).
 impl Replica {
-    fn push_seal(&mut self, group: &Group) {
-        if let Some(seal) = self.own_seal_in(group) {
-            self.merges.right.seal = Some(seal);
-        }
-    }
-
     /// Repeats the head's requests to the left replica, which may have been refused. Runs once per
     /// lease round.
     pub(in crate::replica) fn poll_merge(&mut self, now: Mono, out: &mut Outputs) {
@@ -96,11 +91,15 @@ impl Replica {
         self.merges.right.end_drain();
         let at = self.clock.tick(now);
         let mut batch = self.begin_batch(at);
-        self.push_seal(batch.change_range(|builder| builder.seal(&plan, at)));
+        self.mutant
+            .require(|| self.seal().is_none(), "J2: a log has one seal");
+        self.merges.right.seal =
+            self.own_seal_in(batch.change_range(|builder| builder.seal(&plan, at)));
         self.append_batch(batch, out);
-        self.update_pause();
+        self.merges
+            .update_pause(&self.config, &self.meta, self.mutant);
         // Its waiting requests are refused, and go to the left shard.
-        self.end_term(now, out);
+        self.end_tenure(now, out);
         out.events.push(Event::Sealed { at: self.last() });
     }
 
@@ -121,7 +120,9 @@ impl Replica {
     /// J7: removes a seal that the config in force has made void. Every member does the same before
     /// it opens a link in that epoch, so their logs still agree.
     pub(in crate::replica) fn drop_void_seal(&mut self, out: &mut Outputs) {
-        if self.chain().is_some_and(|chain| self.is_void_under(chain)) && !self.is_merged() {
+        if self.chain().is_some_and(|chain| self.is_void_under(chain))
+            && !self.ownership().is_taken_over()
+        {
             self.drop_void_records(self.pending_merge_record(), out);
         }
     }
@@ -147,8 +148,7 @@ impl Replica {
 
     /// J6: stops serving, and makes the next handshake a state transfer.
     pub(in crate::replica) fn leave_history(&mut self, out: &mut Outputs) {
-        self.up = None;
-        self.down.clear();
+        self.links.drop_all();
         self.state.invalidate();
         self.meta.change(out, |meta| {
             if !matches!(meta.descent(), Descent::Deleted | Descent::AwaitsFork) {
@@ -157,7 +157,7 @@ impl Replica {
             meta.synced_for = None;
         });
         self.sync.revoke(&mut self.meta, out);
-        self.interrupt_waiters(out);
+        self.waiters.interrupt(&mut out.replies);
         out.events.push(Event::MissedMerge);
     }
 
@@ -173,15 +173,6 @@ impl Replica {
             self.sessions.close_all(group.last);
         }
         self.merges.left.push(group, merge);
-    }
-
-    /// Switches to the merge record's clock if the log ends with that record. A further record or
-    /// the take-over shows that it is committed; until then a new head may need the old clock.
-    #[inline]
-    fn follow_merged_clock(&mut self) {
-        if let Some(log_time) = self.merges.left.log_time_after(self.log.last()) {
-            self.clock.set(log_time);
-        }
     }
 
     /// Continues the take-over that the metadata lists, at a start.
@@ -223,7 +214,9 @@ impl Replica {
             TakeOver::JustApplied { right, at } => {
                 // A read of the engine from before the merge may lack the right replica's records.
                 self.overlay.drop_to(at);
-                self.follow_merged_clock();
+                self.merges
+                    .left
+                    .follow_clock(&mut self.clock, self.log.last());
                 self.clock.restart(now);
                 // The schedule knows none of the right shard's deadlines, and the clock may have
                 // moved.
@@ -240,9 +233,19 @@ impl Replica {
         } else {
             self.merges.left.report(out);
         }
-        self.update_pause();
+        self.merges
+            .update_pause(&self.config, &self.meta, self.mutant);
     }
 
+    /// J6: deletes the rows of both shards, because corruption has ended a committed take-over.
+    fn abandon_take_over(&mut self, out: &mut Outputs) {
+        self.merges.release_right(&self.meta, out);
+        self.leave_history(out);
+        self.record_deletion(out);
+    }
+}
+
+impl Applier<'_> {
     /// Sends the engine the records before a merge record, and that record once it may have it.
     /// Returns false if later records must wait. A take-over that the metadata lists is completed
     /// even if the state has become invalid, because the right replica has given its rows away.
@@ -255,27 +258,21 @@ impl Replica {
         if self.merges.left.uncommitted_at().is_some() && !self.state.is_complete() {
             return false;
         }
-        let last = self.commit().min(group.last.prev());
+        let last = self.positions.commit().min(group.last.prev());
         self.apply_up_to(last, Some(merge.range.start.clone()), out);
-        if !self.merges.left.try_send(&self.meta, self.mutant) {
+        if !self.merges.left.try_send(self.meta, self.mutant) {
             return false;
         }
         self.positions.on_sent(group.last);
         let range = self
-            .newest_config()
-            .map_or(&merge.range, |chain| &chain.range);
+            .meta
+            .newest()
+            .map_or(&merge.range, |meta| &meta.chain.range);
         out.apply.push(Apply::Merge {
             record: group,
             start: range.start.clone(),
             merge: Box::new(merge),
         });
         true
-    }
-
-    /// J6: deletes the rows of both shards, because corruption has ended a committed take-over.
-    fn abandon_take_over(&mut self, out: &mut Outputs) {
-        self.merges.release_right(&self.meta, out);
-        self.leave_history(out);
-        self.record_deletion(out);
     }
 }

@@ -11,6 +11,7 @@ use catena_proto::internal::merge::{MergePlan, MergeRecord};
 use catena_proto::record::Group;
 
 use super::{MergeRequest, Merges, Offer, PastMerge, Seal, Taken};
+use crate::replica::log::clock::LogClock;
 use crate::replica::log::engine_state::EngineState;
 use crate::replica::log::meta_writes::MetaWrites;
 use crate::replica::mutant::ActiveMutant;
@@ -116,11 +117,15 @@ impl Left {
         });
     }
 
-    /// Returns the log time after the merge, if its record is at `seq`.
+    /// Switches to the merge record's clock if the log ends with that record. A further record or
+    /// the take-over shows that it is committed; until then a new head may need the old clock.
     #[inline]
-    pub(super) fn log_time_after(&self, seq: Seq) -> Option<LogTime> {
-        let record = self.record.as_ref()?;
-        (record.group.last == seq).then_some(record.merge.log_time)
+    pub(super) fn follow_clock(&self, clock: &mut LogClock, last: Seq) {
+        if let Some(record) = &self.record
+            && record.group.last == last
+        {
+            clock.set(record.merge.log_time);
+        }
     }
 
     /// Marks the merge record at `at` as committed, at a start. Returns false if the log lacks it.
@@ -332,12 +337,6 @@ impl Replica {
                 .is_some_and(|meta| self.usable_offer(meta).is_some())
     }
 
-    /// Returns true from the commit of a merge record until the engine has flushed it. Both
-    /// replicas must keep their logs meanwhile.
-    pub(in crate::replica) fn has_unflushed_merge(&self) -> bool {
-        self.meta.newest().and_then(Meta::unflushed_merge).is_some()
-    }
-
     /// J5: returns how much of the log up to `durable` this member lets its chain commit. A split
     /// waits until the engine has flushed an earlier merge: the child may be the right replica of
     /// that merge, which needs its log until then.
@@ -377,7 +376,7 @@ impl Replica {
     }
 
     /// J2: returns true if this head could take over the keys as soon as they are sealed.
-    pub(in crate::replica) fn can_take_over(&self, plan: &MergePlan) -> bool {
+    pub(super) fn can_take_over(&self, plan: &MergePlan) -> bool {
         let fits = self.newest_config().is_some_and(|chain| {
             chain.range.end.as_ref() == Some(&plan.start)
                 && chain.members == plan.merged.members
@@ -385,7 +384,7 @@ impl Replica {
         });
         // T10: after a split, this shard may still have a copy of a prepare that the right one has
         // resolved. With the keys back, it would apply those effects a second time.
-        fits && self.is_stable_head() && !self.transactions.table.has_records_from(&plan.start)
+        fits && self.is_stable_head() && !self.transactions.table().has_records_from(&plan.start)
     }
 
     /// J6: returns true if the replica can continue its state with a group from its upstream peer.

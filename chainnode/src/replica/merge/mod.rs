@@ -22,6 +22,9 @@ use catena_proto::internal::merge::{MergePlan, SealPosition};
 
 use self::left::Left;
 use self::right::Right;
+use super::epoch::in_force::InForce;
+use super::log::meta_writes::MetaWrites;
+use super::mutant::ActiveMutant;
 use super::split::parent::is_wider;
 use super::{Mutant, Replica};
 
@@ -125,6 +128,24 @@ impl Merges {
         self.left.truncate(after);
         self.right.truncate(after);
     }
+
+    /// Brings [`Replica::is_paused_by_merge`] up to date.
+    #[inline]
+    pub(super) fn update_pause(
+        &mut self,
+        config: &InForce,
+        meta: &MetaWrites,
+        mutant: ActiveMutant,
+    ) {
+        let both = config.chain().zip(meta.newest());
+        // J5: the merged config comes into force before the right shard's rows are taken over, and
+        // a read would find those keys missing or outdated.
+        let lacks_keys =
+            both.is_some_and(|(chain, meta)| is_wider(&chain.range.end, &meta.data_end));
+        let is_sealed = self.right.seal.is_some() && !mutant.is(Mutant::SealedMemberServes);
+        let is_waiting = lacks_keys && !mutant.is(Mutant::UndoneSplitIgnored);
+        self.is_paused = is_sealed || is_waiting || self.left.awaits_engine();
+    }
 }
 
 impl Replica {
@@ -144,19 +165,6 @@ impl Replica {
     pub(in crate::replica) fn pending_merge_record(&self) -> Option<Seq> {
         let seal = self.seal().map(|seal| seal.position.seq);
         seal.or(self.merges.left.uncommitted_at())
-    }
-
-    /// Computes the value that [`Self::is_paused_by_merge`] caches.
-    #[inline]
-    fn must_pause(&self) -> bool {
-        let both = self.chain().zip(self.meta.newest());
-        // J5: the merged config comes into force before the right shard's rows are taken over, and
-        // a read would find those keys missing or outdated.
-        let lacks_keys =
-            both.is_some_and(|(chain, meta)| is_wider(&chain.range.end, &meta.data_end));
-        let is_sealed = self.seal().is_some() && !self.has_mutant(Mutant::SealedMemberServes);
-        let is_waiting = lacks_keys && !self.has_mutant(Mutant::UndoneSplitIgnored);
-        is_sealed || is_waiting || self.merges.left.awaits_engine()
     }
 
     /// Returns a description of the merge that the replica waits for, if there is one.

@@ -10,6 +10,7 @@ use catena_proto::record::ORIGIN_NONE;
 use catena_proto::time::Mono;
 
 use super::Taken;
+use crate::replica::condition::Ownership;
 use crate::replica::log::descent::Descent;
 use crate::replica::log::positions::Positions;
 use crate::replica::log::window::{LogWindow, Origins};
@@ -56,30 +57,22 @@ impl Recovered {
 }
 
 impl Replica {
-    /// Returns true if the left neighbor on this node has taken this replica's rows. The log then
-    /// has only committed records, and ends with the seal unless that was trimmed.
-    pub(crate) fn is_merged(&self) -> bool {
-        self.merges.right.taken >= Some(Taken::Committed)
-    }
-
-    /// Returns true if no start needs this replica's log any more.
-    pub(crate) fn is_retired(&self) -> bool {
-        self.merges.right.taken == Some(Taken::Finished)
-    }
-
     /// Returns true if the node may forget the replica once the log has none of its entries.
     pub(crate) fn is_obsolete(&self) -> bool {
         let is_blank = self.meta.newest().is_none()
             && self.log.last() == Seq::ZERO
             && *self.state.progress() == StateProgress::default();
-        self.level() >= Level::RELEASE_0_5
-            && self.meta.is_all_durable()
-            && (is_blank || self.is_retired() || (self.is_void() && !self.is_merged()))
+        let is_unused = match self.ownership() {
+            Ownership::Void | Ownership::Retired => true,
+            Ownership::Owner | Ownership::Placeholder | Ownership::Sealed => is_blank,
+            Ownership::TakingOver | Ownership::Orphan | Ownership::Merged => is_blank,
+        };
+        self.level() >= Level::RELEASE_0_5 && self.meta.is_all_durable() && is_unused
     }
 
-    pub(in crate::replica) fn on_take(&mut self, now: Mono, taken: Taken, out: &mut Outputs) {
+    pub(super) fn on_take(&mut self, now: Mono, taken: Taken, out: &mut Outputs) {
         // J3: only a replica that the merged config has stopped may give its rows away.
-        if Some(taken) <= self.merges.right.taken || !self.is_orphan() {
+        if Some(taken) <= self.merges.right.taken || !self.ownership().has_ended() {
             return;
         }
         self.merges.right.taken = Some(taken);
@@ -134,16 +127,18 @@ impl Replica {
         chain: ChainConfig,
         out: &mut Outputs,
     ) -> Option<ChainConfig> {
-        if !self.is_merged()
-            || self
-                .newest_config()
-                .is_some_and(|held| held.epoch >= chain.epoch)
-        {
-            return Some(chain);
-        }
-        if !self.is_retired() {
-            self.merges.right.defer(chain);
-            return None;
+        let is_newer = self
+            .newest_config()
+            .is_none_or(|held| held.epoch < chain.epoch);
+        match self.ownership() {
+            _ if !is_newer => return Some(chain),
+            Ownership::Owner | Ownership::Placeholder | Ownership::Sealed => return Some(chain),
+            Ownership::TakingOver | Ownership::Orphan | Ownership::Void => return Some(chain),
+            Ownership::Merged => {
+                self.merges.right.defer(chain);
+                return None;
+            }
+            Ownership::Retired => {}
         }
         // First, so that no start finds a placeholder with a log.
         self.reset_log(Seq::ZERO, ORIGIN_NONE, out);

@@ -123,6 +123,11 @@ impl Merges {
     pub(in crate::replica) const fn forget_take_over(&mut self) {
         self.right.taken = None;
     }
+
+    /// Returns the left neighbor's progress in taking over this replica's rows.
+    pub(in crate::replica) const fn taken(&self) -> Option<Taken> {
+        self.right.taken
+    }
 }
 
 /// Returns the seal in `group`, if it has one.
@@ -153,7 +158,7 @@ impl Offer {
 impl Recovered {
     /// Returns the offer that the replica will most likely make. The left replica starts first, and
     /// must know that its rows are not lost. A wrong guess is corrected like any other change.
-    pub(in crate::replica) fn expected_offer(&self) -> Option<Offer> {
+    pub(super) fn expected_offer(&self) -> Option<Offer> {
         let meta = self.meta.as_ref().filter(|meta| meta.has_chain_history())?;
         let chain = &meta.chain;
         let seal = seal_in(self.groups.last()?, chain.shard, chain.recovered)?;
@@ -214,7 +219,7 @@ impl Replica {
             && meta.data_end == seal.plan.merged.range.end
             && self.state.is_complete()
             && self.has_consistent_state()
-            && !self.is_fenced();
+            && !self.meta.is_fenced();
         // P4: until the engine has applied a fork, `applied` is a position in the parent's log.
         let is_applied = !self.ancestry.is_forking() && self.applied().next() >= seal.position.seq;
         (has_rows && !self.is_void_under(&meta.chain))

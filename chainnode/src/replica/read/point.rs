@@ -1,18 +1,22 @@
 //! The read path, as pure checks on a snapshot of the replica's state.
 //!
 //! A reader takes a [`ReadView`], calls [`ReadView::admit`], reads the overlay and the engine, and
-//! calls [`ReadView::verify`] with a *fresh* view before it responds. A process that stalled in
+//! calls [`ReadView::verify`] with a *fresh* view before it responds. A process that paused in
 //! between therefore returns no stale data (rule R2). The simulation interleaves these as separate
 //! steps.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::config::KeyRange;
+use catena_proto::config::{KeyRange, Role};
 use catena_proto::ids::{Epoch, Incarnation, LogTime, Seq};
 use catena_proto::op::Row;
 use catena_proto::time::Mono;
 
+use crate::replica::condition::Condition;
+use crate::replica::log::overlay::Overlay;
+use crate::replica::mutant::ActiveMutant;
+use crate::replica::transaction::Transactions;
 use crate::replica::write::append_delta::AppendDeltas;
 use crate::replica::{Mutant, Replica};
 
@@ -131,7 +135,79 @@ pub enum KeyState {
     WaitFor(Seq),
 }
 
+/// The positions at which a linearizable read looks up its keys.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::replica) struct ReadPoint {
+    last: Seq,
+    commit: Seq,
+    pub(in crate::replica) readable: Seq,
+    log_time: LogTime,
+    mutant: ActiveMutant,
+}
+
+impl ReadPoint {
+    #[inline]
+    pub(in crate::replica) fn key_state(
+        self,
+        key: &[u8],
+        overlay: &Overlay,
+        transactions: &Transactions,
+    ) -> KeyState {
+        // T11: the transaction may be decided and its client may have the reply, although this
+        // shard has not seen the resolve.
+        if transactions.is_locked(key, self.last, self.mutant) {
+            return KeyState::WaitFor(self.last);
+        }
+        match overlay.key_state(key, self.readable, self.log_time) {
+            KeyState::WaitFor(_) if self.mutant.is(Mutant::ReadIgnoresPending) => {
+                overlay.committed(key, self.commit, self.log_time)
+            }
+            found => found,
+        }
+    }
+}
+
 impl Replica {
+    /// Returns the state that a read checks. Take a fresh one for [`ReadView::verify`].
+    #[must_use]
+    pub fn read_view(&self) -> ReadView {
+        let (condition, has_keys) = (self.condition(), self.may_serve_keys());
+        let has_passed = match condition {
+            Condition::InSync => {
+                self.sync.has_passed(self.commit()) || self.has_mutant(Mutant::NoBarrier)
+            }
+            Condition::Fenced | Condition::Outside | Condition::Creating { .. } => false,
+            Condition::LeaseWait { .. } | Condition::StateTransfer => false,
+            Condition::Unsynced | Condition::Synced => false,
+        };
+        ReadView {
+            epoch: self.epoch(),
+            incarnation: self.id.incarnation,
+            lease_until: self.rounds.lease().until(),
+            // A lease keeps a chain from committing without the reader. A solo member commits by
+            // itself, and M2 never removes it, so it needs none.
+            solo: self.role() == Some(Role::Solo),
+            // S2: before the barrier, the commit point may be below a write that an earlier epoch
+            // has acknowledged.
+            barrier_passed: has_passed && has_keys && self.knows_withheld_keys(),
+            commit: self.commit(),
+            applied: self.applied(),
+            log_time: self.clock.newest(),
+            // S1: a stale read may be old, but must be a state that the shard has had. An unsynced
+            // replica may have gaps.
+            whole: condition.has_all_committed()
+                && self.state.is_complete()
+                && has_keys
+                // Transferred rows may be newer than the commit point until the log catches up with
+                // them.
+                && self.state.merge_until() <= self.commit(),
+            fresh_until: self.sync.fresh_until().or_else(|| {
+                self.has_mutant(Mutant::AgeFromStart)
+                    .then(|| self.rounds.promises().started())
+            }),
+        }
+    }
+
     /// F1: returns the position after which a record keeps the linearizable reads of its keys
     /// waiting. A withheld record does so like an uncommitted one.
     #[inline]
@@ -145,19 +221,18 @@ impl Replica {
     /// Looks `key` up in the overlay, for a linearizable read.
     #[must_use]
     pub fn key_state(&self, key: &[u8]) -> KeyState {
-        // T11: the transaction may be decided and its client may have the reply, although this
-        // shard has not seen the resolve.
-        if self.is_locked(key, self.last()) {
-            return KeyState::WaitFor(self.last());
-        }
-        match self
-            .overlay
-            .key_state(key, self.readable(), self.clock.newest())
-        {
-            KeyState::WaitFor(_) if self.has_mutant(Mutant::ReadIgnoresPending) => {
-                self.committed_state(key)
-            }
-            found => found,
+        self.read_point()
+            .key_state(key, &self.overlay, &self.transactions)
+    }
+
+    #[inline]
+    pub(in crate::replica) fn read_point(&self) -> ReadPoint {
+        ReadPoint {
+            last: self.last(),
+            commit: self.commit(),
+            readable: self.readable(),
+            log_time: self.clock.newest(),
+            mutant: self.mutant,
         }
     }
 
@@ -210,7 +285,7 @@ impl Replica {
     /// engine view taken at that position or later.
     #[must_use]
     pub fn overlay_covers(&self, applied: Seq) -> bool {
-        applied >= self.overlay.floor()
+        self.overlay.covers(applied)
     }
 }
 

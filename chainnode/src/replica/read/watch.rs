@@ -154,7 +154,7 @@ impl Watch {
         let history = history.filter(|history| history.last == start);
         let oldest = history.map_or(start, |history| history.after);
         // The log of a merged shard is final. Until then, its seal can still be truncated (J7).
-        let is_final = replica.is_merged() && !replica.withholds_records();
+        let is_final = replica.ownership().is_taken_over() && !replica.withholds_records();
         if replica.is_paused_by_merge() && !is_final {
             self.fresh_at.get_or_insert(now);
             return if self.is_stale_too_long(now) {

@@ -21,9 +21,9 @@ use crate::replica::write::appender::Appender;
 /// Log time for which a session without a write is not evicted. Otherwise more clients than
 /// sessions would evict each other between opening and writing, and none would ever write.
 const FIRST_WRITE_GRACE_MS: u64 = 2_000;
-/// Log time after which an uncommitted write counts as stalled. Its client is about to retry it,
+/// Log time after which an uncommitted write counts as stuck. Its client is about to retry it,
 /// and needs the session to learn the outcome.
-const STALLED_AFTER_MS: u64 = 500;
+const STUCK_AFTER_MS: u64 = 500;
 
 /// The capacity of a shard's session table. Only the simulation lowers it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,21 +89,20 @@ impl Eviction {
     /// Closes `victim`. Returns false instead if its newest write has waited too long for a commit.
     fn evict(self, log: &mut Appender<'_>, victim: &Candidate) -> bool {
         // X1: log time stops during an outage, so the write's age alone might never show it.
-        let is_late =
-            victim.used.plus_ms(STALLED_AFTER_MS) <= log.batch.at || self.is_clock_stopped;
-        // E1: the client of a stalled write is about to retry it, and only its session can return
+        let is_late = victim.used.plus_ms(STUCK_AFTER_MS) <= log.batch.at || self.is_clock_stopped;
+        // E1: the client of a stuck write is about to retry it, and only its session can return
         // the outcome. The chain is not committing then, so an eviction would help no client.
-        let is_stalled = log.sessions().last_write(victim.id) > self.commit && is_late;
-        if !is_stalled {
+        let is_stuck = log.sessions().last_write(victim.id) > self.commit && is_late;
+        if !is_stuck {
             log.close_session(victim.id);
         }
-        !is_stalled
+        !is_stuck
     }
 }
 
 impl Sessions {
     /// Returns the session that must make room for a new one of `owner`, if any may.
-    pub(in crate::replica) fn victim_for_session(
+    pub(super) fn victim_for_session(
         &self,
         owner: Option<SessionOwner>,
         now: LogTime,
@@ -123,7 +122,7 @@ impl Sessions {
     }
 
     /// Returns the session that must make room for the result of `request`, if any may.
-    pub(in crate::replica) fn victim_for_result(&self, request: RequestId) -> Option<Candidate> {
+    pub(super) fn victim_for_result(&self, request: RequestId) -> Option<Candidate> {
         // Closing a session without results would free no slot.
         let is_eligible = |session: &Candidate| session.has_slots && session.id != request.session;
         self.victim(&self.shares(Resource::Slots), is_eligible)

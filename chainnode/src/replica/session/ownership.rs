@@ -11,12 +11,14 @@
 use catena_proto::access::SessionOwner;
 use catena_proto::batch::Change;
 use catena_proto::ids::SessionId;
+use catena_proto::internal::turn::GrantRequest;
 use catena_proto::level::Level;
 use catena_proto::op::{Command, WriteOp};
 use catena_proto::record::SessionChange;
 use catena_proto::restore::RestoredRow;
 
-use crate::replica::{Mutant, PrereadRows, Refusal, Replica, ReplyTo, Request};
+use crate::replica::writer::Writer;
+use crate::replica::{Mutant, PrereadRows, Refusal, ReplyTo, Request};
 
 /// A client's request to the head, with its caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,12 +31,12 @@ pub struct Submission {
 }
 
 impl Submission {
-    /// Returns true if the request fails instead of waiting for a stalled lock or an unavailable
+    /// Returns true if the request fails instead of waiting for a stuck lock or an unavailable
     /// shard.
     pub(crate) fn is_no_wait(&self) -> bool {
         let has_flag = match &self.request.command {
             Command::Transaction(transaction) => transaction.is_no_wait(),
-            Command::Turn(turn) => turn.no_wait,
+            Command::Turn(turn) => turn.is_no_wait(),
             _ => false,
         };
         has_flag || self.request.reply_to.connection == ReplyTo::NO_WAIT_CONNECTION
@@ -61,7 +63,8 @@ impl Submission {
                     + transaction.bytes()
                     + transaction.turn_bytes()
             }
-            Command::Turn(turn) => {
+            Command::Turn(GrantRequest::Stamp { key, .. }) => fixed + key.len(),
+            Command::Turn(GrantRequest::Turn(turn)) => {
                 let locks = turn.locks.keys.iter().map(|(key, _)| key);
                 let bounds = turn
                     .locks
@@ -92,11 +95,11 @@ impl From<Request> for Submission {
     }
 }
 
-impl Replica {
+impl Writer<'_> {
     /// Returns the change that opens a session for `caller`. Release 0.2 cannot read an owner.
     pub(in crate::replica) fn opening_for(&self, caller: Option<SessionOwner>) -> SessionChange {
         match caller {
-            Some(owner) if self.level() >= Level::RELEASE_0_3 => SessionChange::OpenOwned(owner),
+            Some(owner) if self.level >= Level::RELEASE_0_3 => SessionChange::OpenOwned(owner),
             _ => SessionChange::Open,
         }
     }
@@ -113,7 +116,7 @@ impl Replica {
             self.sessions
                 .owner(session)
                 .is_some_and(|owner| owner != caller)
-        }) && !self.has_mutant(Mutant::OwnerIgnored)
+        }) && !self.mutant.is(Mutant::OwnerIgnored)
     }
 
     /// Checks that `session` exists and that `caller` may close it.

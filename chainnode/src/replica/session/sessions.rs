@@ -171,7 +171,7 @@ impl Sessions {
     }
 
     /// Returns true if the request needs a new slot and the shard already uses `max`.
-    pub(in crate::replica) fn lacks_slot_for(&self, request: RequestId, max: usize) -> bool {
+    pub(super) fn lacks_slot_for(&self, request: RequestId, max: usize) -> bool {
         let held = |table: &Self| {
             let session = table.open.get(&request.session);
             session.is_some_and(|session| session.slots.get(request.slot).is_some())
@@ -285,7 +285,7 @@ impl Sessions {
     }
 
     /// Counts the amount of `resource` that each owner holds.
-    pub(in crate::replica) fn shares(&self, resource: Resource) -> Shares {
+    pub(super) fn shares(&self, resource: Resource) -> Shares {
         let mut shares = Shares::new();
         for session in self.open.values() {
             *shares.entry(session.owner).or_default() += match resource {
@@ -298,7 +298,7 @@ impl Sessions {
 
     /// Returns the eligible session to evict: among those whose owner has the largest share, the
     /// one that was used least recently, and the oldest one among equals.
-    pub(in crate::replica) fn victim(
+    pub(super) fn victim(
         &self,
         shares: &Shares,
         is_eligible: impl Fn(&Candidate) -> bool,
@@ -316,7 +316,7 @@ impl Sessions {
     }
 
     /// Returns the position of a session's newest write; zero if it has none.
-    pub(in crate::replica) fn last_write(&self, session: SessionId) -> Seq {
+    pub(super) fn last_write(&self, session: SessionId) -> Seq {
         let slots = self
             .open
             .get(&session)

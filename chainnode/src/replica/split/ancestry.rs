@@ -2,6 +2,9 @@
 
 use catena_proto::ids::{Epoch, Seq};
 
+use crate::replica::log::descent::Descent;
+use crate::replica::log::meta_writes::MetaWrites;
+
 #[derive(Clone, Debug)]
 pub(in crate::replica) struct Ancestry {
     /// True until no other replica of this node may write this shard's rows. The replica must not
@@ -40,7 +43,7 @@ impl Ancestry {
         self.parent_applied.is_some()
     }
 
-    pub(in crate::replica) const fn begin_fork(&mut self, parent_applied: Seq) {
+    pub(super) const fn begin_fork(&mut self, parent_applied: Seq) {
         self.parent_applied = Some(parent_applied);
     }
 
@@ -48,8 +51,16 @@ impl Ancestry {
         self.parent_applied = None;
     }
 
-    pub(in crate::replica) const fn is_orphan(&self) -> bool {
-        self.orphaned_in.is_some()
+    pub(in crate::replica) const fn orphaned_in(&self) -> Option<Epoch> {
+        self.orphaned_in
+    }
+
+    /// Returns true if the replica has no data, and another local replica may still fork it.
+    pub(in crate::replica) fn awaits_fork(&self, meta: &MetaWrites) -> bool {
+        self.is_covered
+            && meta
+                .newest()
+                .is_some_and(|meta| meta.descent() == Descent::AwaitsFork)
     }
 
     /// Returns true if a config of `epoch` is older than the one that made this an orphan.
@@ -57,7 +68,8 @@ impl Ancestry {
         self.orphaned_in.is_some_and(|newer| epoch < newer)
     }
 
-    pub(in crate::replica) const fn orphan(&mut self, epoch: Epoch) {
+    pub(super) const fn orphan(&mut self, epoch: Epoch) {
+        assert!(self.orphaned_in.is_none(), "P9: a shard ends once");
         self.orphaned_in = Some(epoch);
     }
 

@@ -5,29 +5,14 @@
 //! child's rows. So the parent *cedes* those keys: it narrows its data range durably.
 
 use bytes::Bytes;
-use catena_proto::ids::{Epoch, Seq};
+use catena_proto::ids::Epoch;
 
-use super::parent::is_before;
-use super::splits::Splits;
-use crate::replica::log::engine_state::EngineState;
-use crate::replica::log::meta_writes::MetaWrites;
-use crate::replica::mutant::ActiveMutant;
-use crate::replica::{Event, Identity, Meta, Mutant, Outputs, Replica};
+use super::parent::{Parent, is_before};
+use crate::replica::{Event, Meta, Mutant, Outputs, Replica};
 
-/// The parts of a replica that giving up keys may change.
-pub(in crate::replica) struct Ceding<'a> {
-    pub(super) splits: &'a mut Splits,
-    pub(super) meta: &'a mut MetaWrites,
-    pub(super) state: &'a mut EngineState,
-    pub(super) id: Identity,
-    /// The last record that the engine has been sent, which may still write the keys.
-    pub(super) applying: Seq,
-    pub(super) mutant: ActiveMutant,
-}
-
-impl Ceding<'_> {
+impl Parent<'_> {
     /// Gives up the keys from `start` on. Later records no longer change their rows.
-    pub(super) fn cede(self, start: &Bytes, out: &mut Outputs) {
+    pub(super) fn cede(&mut self, start: &Bytes, out: &mut Outputs) {
         let Some(meta) = self.meta.newest() else {
             return;
         };
@@ -48,7 +33,7 @@ impl Ceding<'_> {
             meta.ceded_for = period;
         });
         self.splits
-            .on_ceded(end, self.applying, self.meta.last_no());
+            .on_ceded(end, self.positions.applying(), self.meta.last_no());
         // An unfinished state transfer starts again, which wipes the rows that were given up.
         if self.state.is_partial() {
             self.state.invalidate();
@@ -57,7 +42,7 @@ impl Ceding<'_> {
     }
 
     /// Gives up the keys beyond the range of the newest config.
-    pub(in crate::replica) fn cede_to_config(self, out: &mut Outputs) {
+    pub(in crate::replica) fn cede_to_config(&mut self, out: &mut Outputs) {
         let meta = self.meta.newest();
         if let Some(end) = meta.and_then(|meta| meta.chain.range.end.clone()) {
             self.cede(&end, out);
@@ -71,10 +56,12 @@ impl Replica {
     pub(super) fn must_cede(&self, meta: &Meta, start: &Bytes, is_forced: bool) -> bool {
         let is_member = meta.chain.member(self.id.node, self.id.disk).is_some();
         // F5: a staged copy shows that the log does not lead to the split record.
-        let will_fork = (is_member || self.learner.is_wanted()) && !self.staging.has_complete();
+        let will_fork = (is_member || self.links.is_learner()) && !self.staging.has_complete();
         // Intact metadata with the wider range proves that there was no fork.
         let may_have_forked = is_forced && meta.synced_for.is_none();
-        may_have_forked || self.is_orphan() || !(will_fork || meta.chain.range.contains(start))
+        may_have_forked
+            || self.ownership().has_ended()
+            || !(will_fork || meta.chain.range.contains(start))
     }
 
     /// P5: returns true if this member has ceded keys. It goes on serving the rest, but must not

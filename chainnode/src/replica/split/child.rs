@@ -20,7 +20,7 @@ use crate::replica::log::engine_state::EngineState;
 use crate::replica::log::overlay::Overlay;
 use crate::replica::log::positions::Positions;
 use crate::replica::session::sessions::Sessions;
-use crate::replica::transaction::table::Table;
+use crate::replica::writer::Writer;
 use crate::replica::{Meta, Mutant, Outputs, Recovered, Replica, StateProgress};
 
 /// The lowest bit of a session ID that the shard's ID changes (P6). IDs stay below 2^53, which a
@@ -45,6 +45,7 @@ pub struct Fork {
     pub(in crate::replica) applied: Seq,
     pub(in crate::replica) floor: Floor,
     pub(in crate::replica) withheld_after: Option<Seq>,
+    pub(in crate::replica) detached_at: Option<(Epoch, Seq)>,
 }
 
 impl PartialEq for Fork {
@@ -153,15 +154,6 @@ impl Recovered {
 }
 
 impl Replica {
-    /// Returns true if the replica has no data, and another local replica may still fork it.
-    pub(in crate::replica) fn awaits_fork(&self) -> bool {
-        self.ancestry.is_covered()
-            && self
-                .meta
-                .newest()
-                .is_some_and(|meta| meta.descent() == Descent::AwaitsFork)
-    }
-
     /// Returns true if a new replica of `chain` may find rows in its range that are not its own: a
     /// parent's, or ceded ones in a shard that a recovery may have started empty.
     pub(in crate::replica) fn may_find_foreign_rows(&self, chain: &ChainConfig) -> bool {
@@ -191,6 +183,7 @@ impl Replica {
             inherited: fork.at,
             // F1: the child's own members have had no part in the parent's commits.
             withheld_after: fork.withheld_after,
+            detached_at: fork.detached_at,
             ..meta
         };
         self.merges.forget_take_over();
@@ -198,7 +191,7 @@ impl Replica {
         // The parent's log has these records until the engine has flushed them.
         self.positions = Positions::flushed_at(fork.at);
         self.sessions = Sessions::new(fork.sessions);
-        self.transactions.table = Table::new(&fork.transactions);
+        self.transactions.reset(&fork.transactions);
         // The inherited deadlines are in the parent's log time, so the child's clock continues it.
         self.clock = LogClock::new(fork.log_time, now);
         self.expiry = Expiry::default();
@@ -212,13 +205,13 @@ impl Replica {
         // L6: if the split record is older than this process, the child may have had a log before.
         let is_repeated = fork.origin.incarnation != self.id.incarnation;
         self.sync.set_may_lack_suffix(is_repeated);
-        self.end_staged_link(out);
-        self.up = None;
+        self.links.end_staged_link(&self.config, out);
+        self.links.drop_up();
         // The log must be at the split record when a recovery checks it, and the metadata must be
         // durable first.
         let mut reset = Outputs::default();
         self.reset_log(fork.at, fork.origin, &mut reset);
-        self.log.may_have_history = false;
+        self.log.start_at_split();
         self.meta.stage(meta.clone());
         self.deletion.end();
         self.diverge_if_range_undone(&mut meta);
@@ -259,9 +252,11 @@ impl Replica {
     }
 
     pub(in crate::replica) fn is_broadcasting_config(&self) -> bool {
-        self.awaits_fork() && self.role().is_some()
+        self.ancestry.awaits_fork(&self.meta) && self.role().is_some()
     }
+}
 
+impl Writer<'_> {
     /// P6: returns the ID of the session that the record at `seq` opens.
     ///
     /// Both halves of a split count on from the same position, and a client that learns of the
@@ -269,15 +264,16 @@ impl Replica {
     /// been split off, so only its IDs are plain positions.
     pub(in crate::replica) fn session_id(&self, seq: Seq) -> SessionId {
         let is_first = self
+            .config
             .chain()
             .is_none_or(|chain| chain.range.start.is_empty());
         let is_plain = is_first
-            || self.level() < Level::RELEASE_0_3
-            || self.has_mutant(Mutant::SessionIdsCollide);
+            || self.level < Level::RELEASE_0_3
+            || self.mutant.is(Mutant::SessionIdsCollide);
         if is_plain {
             SessionId::new(seq.get())
         } else {
-            SessionId::new(seq.get() ^ (self.id.shard.get() << SESSION_SHARD_SHIFT))
+            SessionId::new(seq.get() ^ (self.shard.get() << SESSION_SHARD_SHIFT))
         }
     }
 }

@@ -153,8 +153,9 @@ pub(crate) trait Host {
             let is_merged = replica
                 .newest_config()
                 .is_some_and(|held| chain.supersedes(held));
-            (replica.covers(&chain.range.start) || (is_merged && !replica.is_void()))
-                .then_some(shard)
+            (replica.covers(&chain.range.start)
+                || (is_merged && replica.ownership().may_have_rows()))
+            .then_some(shard)
         };
         let is_covered = may_be_child
             && !(self.query(has_rows).is_empty() && orphans_in(self, &chain.range).is_empty());
@@ -214,7 +215,7 @@ pub(crate) trait Host {
                 let mut shards = covering(self, &start);
                 // An empty replica that evicts this orphan would claim its keys in return, without
                 // end.
-                if self.query_one(shard, Replica::is_orphan) == Some(true) {
+                if self.query_one(shard, |replica| replica.ownership().has_ended()) == Some(true) {
                     shards.retain(|other| {
                         self.query_one(*other, Replica::is_empty_placeholder) == Some(false)
                     });

@@ -12,6 +12,7 @@
 pub(super) mod ancestry;
 pub(super) mod cede;
 pub(super) mod child;
+mod detached;
 pub(super) mod host;
 pub(super) mod orphan;
 pub(super) mod parent;

@@ -12,8 +12,8 @@ use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{Epoch, Seq};
 
 use super::parent::is_wider;
+use crate::replica::condition::Ownership;
 use crate::replica::epoch::in_force::InForce;
-use crate::replica::epoch::lease::Lease;
 use crate::replica::log::descent::Descent;
 use crate::replica::{Event, Meta, Mutant, Outputs, Replica, StateProgress};
 
@@ -25,75 +25,52 @@ impl Meta {
 }
 
 impl Replica {
-    /// Returns true if the shard was merged, or restored masters have lost the split that created
-    /// it.
-    #[must_use]
-    pub const fn is_orphan(&self) -> bool {
-        self.ancestry.is_orphan()
+    /// Returns the epoch of the config that has superseded this shard, if one has.
+    pub(crate) const fn orphaned_in(&self) -> Option<Epoch> {
+        self.ancestry.orphaned_in()
     }
 
     /// Returns the newest config, unless another shard has superseded it.
     pub(super) fn current_config(&self) -> Option<&ChainConfig> {
-        if self.is_orphan() {
-            None
-        } else {
-            self.newest_config()
-        }
+        self.newest_config()
+            .filter(|_| !self.ownership().has_ended())
     }
 
     /// Returns the keys of an orphan that still has data.
     pub(in crate::replica) fn orphaned_rows(&self) -> Option<KeyRange> {
-        let has_data = if self.deletion.has_begun() {
-            !self.deletion.is_done()
-        } else {
-            self.log.last() > Seq::ZERO || self.state.is_partial()
-        };
-        if self.is_orphan() && has_data && !self.is_merged() {
-            self.data_range()
-        } else {
-            None
+        match self.ownership() {
+            Ownership::Orphan => self.data_range(),
+            Ownership::Owner | Ownership::Placeholder => None,
+            Ownership::Sealed | Ownership::TakingOver => None,
+            Ownership::Void | Ownership::Merged | Ownership::Retired => None,
         }
-    }
-
-    /// Returns true for an orphan that has handed all its keys to a recovered shard (P8).
-    #[inline]
-    pub(in crate::replica) fn is_emptied_orphan(&self) -> bool {
-        self.is_orphan() && self.data_range().is_some_and(|rows| rows.is_empty())
     }
 
     /// Returns the keys that a wipe of this replica is for. An orphan's config may include keys
     /// that it has handed over (P8).
     pub(crate) fn keys_to_wipe(&self) -> Option<KeyRange> {
-        if self.is_orphan() {
+        if self.ownership().has_ended() {
             self.data_range()
         } else {
             Some(self.chain().or(self.newest_config())?.range.clone())
         }
     }
 
-    /// Returns true for an orphan without data, which the rest of the node ignores.
-    #[must_use]
-    pub fn is_void(&self) -> bool {
-        self.is_orphan() && self.orphaned_rows().is_none()
-    }
-
     /// Stops the replica, because a config of `epoch` has its keys.
     pub(in crate::replica) fn on_orphan(&mut self, epoch: Epoch, out: &mut Outputs) {
-        if self.is_orphan() || self.has_mutant(Mutant::OrphanStays) {
+        if self.ownership().has_ended() || self.has_mutant(Mutant::OrphanStays) {
             return;
         }
         self.ancestry.orphan(epoch);
         // P9: without a config in force the replica has no role, so it serves and logs nothing. Its
         // data stays, because a recovery may still need it.
-        self.config = InForce::default();
-        self.up = None;
+        self.config = InForce::none(self.id.shard);
+        self.links.stop();
         self.sync.leave();
         self.sync.set_barrier(None);
-        self.learner.set_wanted(false);
-        self.rounds.lease = Lease::default();
-        self.down.clear();
+        self.rounds.end_lease();
         self.announcements.stop();
-        self.interrupt_waiters(out);
+        self.waiters.interrupt(&mut out.replies);
         out.events.push(Event::Orphaned);
     }
 

@@ -9,16 +9,26 @@
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::ids::{LogTime, Seq};
+use catena_proto::internal::floor::Floor;
+use catena_proto::level::Level;
 use catena_proto::message::Body;
 use catena_proto::time::Mono;
 
-use super::cede::Ceding;
 use super::child::Fork;
 use super::past_forks;
 use super::salvage::Salvage;
-use super::splits::{Logged, UnsentFork};
+use super::splits::{Logged, Splits, UnsentFork};
+use crate::replica::advance::Applier;
 use crate::replica::log::descent::Descent;
-use crate::replica::{Apply, Event, MergeRequest, Mutant, Outputs, Replica};
+use crate::replica::log::engine_state::EngineState;
+use crate::replica::log::meta_writes::MetaWrites;
+use crate::replica::log::overlay::Overlay;
+use crate::replica::log::positions::Positions;
+use crate::replica::log::window::LogWindow;
+use crate::replica::mutant::ActiveMutant;
+use crate::replica::session::sessions::Sessions;
+use crate::replica::transaction::Transactions;
+use crate::replica::{Apply, Event, Identity, MergeRequest, Meta, Mutant, Outputs, Replica};
 
 /// A request that concerns other replicas of the same node. The driver must handle it before it
 /// gives any replica another input.
@@ -73,17 +83,14 @@ impl Replica {
     /// wider than the config's range while a split is in progress.
     #[must_use]
     pub fn data_range(&self) -> Option<KeyRange> {
-        self.meta.newest().map(|meta| KeyRange {
-            start: meta.chain.range.start.clone(),
-            end: meta.data_end.clone(),
-        })
+        self.meta.newest().map(Meta::data_range)
     }
 
     /// Returns true if this replica may still write rows from `start` on, where another shard
     /// begins (P5).
     #[must_use]
     pub fn covers(&self, start: &[u8]) -> bool {
-        if self.is_void() {
+        if !self.ownership().may_have_rows() {
             return false;
         }
         let Some(meta) = self.meta.newest() else {
@@ -94,7 +101,7 @@ impl Replica {
     }
 
     /// Returns true if the replica has no rows, and none that a start would write.
-    pub(in crate::replica) fn is_empty_placeholder(&self) -> bool {
+    pub(super) fn is_empty_placeholder(&self) -> bool {
         let descent = self.meta.newest().map(|meta| meta.descent());
         matches!(descent, Some(Descent::AwaitsFork | Descent::Deleted))
             && !self.splits.has_released()
@@ -105,30 +112,12 @@ impl Replica {
         !self.splits.has_logged() && !self.has_unlogged_split() && !self.ancestry.is_forking()
     }
 
-    /// Runs the next steps of any split.
+    /// P3: asks for the child's config. The need for a split record follows from the ranges alone,
+    /// so a new head finishes a split that its predecessor never began.
     #[inline]
-    pub(in crate::replica) fn advance_splits(&mut self, out: &mut Outputs) {
-        // P3: the need for a split record follows from the ranges alone, so a new head finishes a
-        // split that its predecessor never began.
+    pub(in crate::replica) fn request_child(&self, out: &mut Outputs) {
         if let Some(key) = self.pending_split_key() {
             out.handovers.push(Handover::FindChild(key.clone()));
-        }
-        let is_salvaged =
-            self.splits
-                .commit_salvaged(&self.meta, self.log.durable(), &mut self.positions);
-        let commit = if self.has_mutant(Mutant::ForkBeforeCommit) {
-            self.log.durable()
-        } else {
-            self.commit()
-        };
-        // P4: a fork cannot be undone, so it waits until no truncation can remove its record.
-        while let Some(logged) = self.splits.pop_committed(commit) {
-            self.on_split_committed(logged, is_salvaged, out);
-        }
-        if self.splits.has_released() {
-            let (applied, flushed) = (self.applied(), self.positions.flushed());
-            self.splits
-                .advance_released(&mut self.meta, applied, flushed, out);
         }
     }
 
@@ -174,6 +163,164 @@ impl Replica {
         self.append_batch(batch, out);
     }
 
+    /// P8: forks the rows of `child`, which a recovery has put on this node, without the chain. The
+    /// split record is only in this log, so the replica leaves its chain's history first.
+    pub(in crate::replica) fn on_salvage(
+        &mut self,
+        now: Mono,
+        child: &ChainConfig,
+        out: &mut Outputs,
+    ) {
+        let start = &child.range.start;
+        let mut meta = match self.salvage_for(start) {
+            Salvage::Ignore => return,
+            Salvage::Cede => return self.parent().cede(start, out),
+            Salvage::Fork(meta) => *meta,
+        };
+        self.detach_rows(&mut meta);
+        if !self.has_mutant(Mutant::SalvageKeepsHistory) {
+            meta.set_descent(Descent::Diverged);
+        }
+        // F1: the rest of this log commits on this disk alone. A mark from a peer is a position in
+        // that peer's log.
+        if self.floor().min_copies > 1 {
+            meta.withheld_after = Some(self.disclosed());
+        }
+        self.state.invalidate_if_superseded(&mut meta);
+        self.meta.change(out, |held| *held = meta);
+        self.links.drop_up();
+        // It cannot commit a merge record or a seal without its chain.
+        self.drop_void_records(self.pending_merge_record(), out);
+        self.drop_void_records(self.splits.first_rival_of(child), out);
+        if !self.splits.has_logged_up_to(start) {
+            // Time without a head does not count as log time.
+            self.clock.restart(now);
+            self.append_split(now, child, out);
+        }
+        self.splits.begin_salvage(self.log.last());
+    }
+
+    /// Lends the parts of the replica that giving up keys may change.
+    #[inline]
+    pub(in crate::replica) const fn parent(&mut self) -> Parent<'_> {
+        Parent {
+            applied: self.applied(),
+            floor: self.floor(),
+            splits: &mut self.splits,
+            meta: &mut self.meta,
+            state: &mut self.state,
+            positions: &mut self.positions,
+            overlay: &mut self.overlay,
+            log: &self.log,
+            sessions: &self.sessions,
+            transactions: &self.transactions,
+            id: &self.id,
+            level: self.level,
+            mutant: self.mutant,
+        }
+    }
+
+    /// P5: handles another replica's claim of the keys from `start` on.
+    pub(in crate::replica) fn on_cede(
+        &mut self,
+        start: &Bytes,
+        is_forced: bool,
+        out: &mut Outputs,
+    ) {
+        if self.splits.is_salvaging() {
+            return;
+        }
+        let Some(meta) = self.meta.newest() else {
+            return;
+        };
+        if self.must_cede(meta, start, is_forced) {
+            return self.parent().cede(start, out);
+        }
+        // The claim contradicts our config, which may be outdated. A peer with a newer one sends it
+        // in response (C3).
+        let members = meta.chain.members.iter();
+        for member in members.filter(|member| member.node != self.id.node) {
+            let reply_wanted = false;
+            self.send(member.node, Body::Announce { reply_wanted }, out);
+        }
+    }
+
+    /// P5: returns true if the replica may replace its log and its rows now. Otherwise it begins
+    /// what that needs: no child may depend on its log, and no other replica may write its rows.
+    pub(in crate::replica) fn prepare_wipe(&mut self, out: &mut Outputs) -> bool {
+        // P8, J5: another replica's rows depend on this log until the engine has flushed them.
+        if self.splits.is_salvaging() || self.meta.has_unflushed_merge() {
+            return false;
+        }
+        // P5: a wiped log can no longer fork, so the child's keys are given up first.
+        self.parent().cede_to_config(out);
+        if self.ancestry.is_covered()
+            && let Some(chain) = self.newest_config()
+        {
+            // P8: the parent may have the last copy of the rows.
+            let is_recovery = self.ancestry.awaits_fork(&self.meta)
+                && self.id.chosen_in(chain).is_some()
+                && self.staged_copy().is_none();
+            out.handovers.push(if is_recovery {
+                Handover::Salvage(Box::new(chain.clone()))
+            } else {
+                Handover::Claim(chain.range.start.clone())
+            });
+        }
+        (!self.ancestry.is_covered() && !self.splits.has_released())
+            || self.has_mutant(Mutant::WipeWithoutCede)
+    }
+}
+
+impl Meta {
+    fn data_range(&self) -> KeyRange {
+        KeyRange {
+            start: self.chain.range.start.clone(),
+            end: self.data_end.clone(),
+        }
+    }
+}
+
+/// The parts of a replica that giving up keys may change, and those that a child inherits.
+pub(in crate::replica) struct Parent<'a> {
+    pub(super) splits: &'a mut Splits,
+    pub(super) meta: &'a mut MetaWrites,
+    pub(super) state: &'a mut EngineState,
+    pub(super) positions: &'a mut Positions,
+    overlay: &'a mut Overlay,
+    log: &'a LogWindow,
+    sessions: &'a Sessions,
+    transactions: &'a Transactions,
+    applied: Seq,
+    floor: Floor,
+    level: Level,
+    pub(super) id: &'a Identity,
+    pub(super) mutant: ActiveMutant,
+}
+
+impl Parent<'_> {
+    /// Runs the next steps of any split.
+    #[inline]
+    pub(in crate::replica) fn advance_splits(&mut self, out: &mut Outputs) {
+        let is_salvaged =
+            self.splits
+                .commit_salvaged(self.meta, self.log.durable(), self.positions);
+        let commit = if self.mutant.is(Mutant::ForkBeforeCommit) {
+            self.log.durable()
+        } else {
+            self.positions.commit()
+        };
+        // P4: a fork cannot be undone, so it waits until no truncation can remove its record.
+        while let Some(logged) = self.splits.pop_committed(commit) {
+            self.on_split_committed(logged, is_salvaged, out);
+        }
+        if self.splits.has_released() {
+            let (applied, flushed) = (self.applied, self.positions.flushed());
+            self.splits
+                .advance_released(self.meta, applied, flushed, out);
+        }
+    }
+
     fn on_split_committed(&mut self, logged: Logged, is_salvaged: bool, out: &mut Outputs) {
         let key = logged.child.range.start.clone();
         let Some(meta) = self.meta.newest() else {
@@ -184,13 +331,12 @@ impl Replica {
             return;
         }
         // J5: the child may be the right replica of that merge, which still needs its log.
-        let cannot_fork = self.state.is_partial() || self.has_unflushed_merge();
+        let cannot_fork = self.state.is_partial() || self.meta.has_unflushed_merge();
         if (self.state.is_invalid() && !is_salvaged) || cannot_fork {
-            return self.ceding().cede(&key, out);
+            return self.cede(&key, out);
         }
         let end = meta.data_end.clone();
-        let (log_start, flushed, level) =
-            (self.log.start(), self.positions.flushed(), self.level());
+        let (log_start, flushed, level) = (self.log.start(), self.positions.flushed(), self.level);
         // P4: this write precedes the child's. It proves to a later start that the record is
         // committed, so that the start can repeat the fork.
         self.meta.change(out, |meta| {
@@ -214,14 +360,16 @@ impl Replica {
         // from before the split.
         sessions.truncate(at);
         let mut sessions = sessions.into_states();
-        if self.has_mutant(Mutant::SplitLosesSessions) {
+        if self.mutant.is(Mutant::SplitLosesSessions) {
             sessions.iter_mut().for_each(|state| state.slots.clear());
         }
         // T10: the child gets all open records, and later acts only on its own keys.
-        let mut transactions = self.transactions.table.open_at(at);
-        if self.has_mutant(Mutant::SplitLosesLocks) {
+        let mut transactions = self.transactions.table().open_at(at);
+        if self.mutant.is(Mutant::SplitLosesLocks) {
             transactions.clear();
         }
+        let detached_at = self.meta.newest().and_then(|meta| meta.detached_at);
+        let withheld_after = self.meta.newest().and_then(|meta| meta.withheld_after);
         let record = logged.group.views().next();
         out.handovers.push(Handover::Fork(Box::new(Fork {
             child: logged.child.clone(),
@@ -229,14 +377,15 @@ impl Replica {
             at,
             origin: logged.group.origin,
             log_time: record.map_or(LogTime::ZERO, |record| record.header.at),
-            descent: self.descent(),
+            descent: self.meta.descent(),
             sessions,
             transactions,
             overlay,
-            applied: self.applied(),
-            floor: self.floor(),
-            withheld_after: (self.withheld_after())
-                .filter(|_| !self.has_mutant(Mutant::ChildDiscloses)),
+            applied: self.applied,
+            // P8: a split record from before the recovery shows the true age of the rows.
+            detached_at: detached_at.filter(|(_, last)| *last < at),
+            floor: self.floor,
+            withheld_after: withheld_after.filter(|_| !self.mutant.is(Mutant::ChildDiscloses)),
         })));
         let child = logged.child.shard;
         out.events.push(Event::Split { child, at });
@@ -265,13 +414,14 @@ impl Replica {
             }
         }
         // The children have their parts. A copy of them at each generation would multiply the log.
-        if has_forked && let Some(range) = self.data_range() {
-            self.overlay = self.overlay.part(&range, last);
+        if has_forked && let Some(range) = self.meta.newest().map(Meta::data_range) {
+            *self.overlay = self.overlay.part(&range, last);
         }
         // A record that the log has lost leaves the child without its data.
-        let reached = self.commit().max(applied);
+        let reached = self.positions.commit().max(applied);
         let is_lost = listed.iter().any(|fork| fork.last() > reached);
-        let (period, log_start) = (self.id.period_in(self.newest_config()), self.log.start());
+        let chain = self.meta.newest().map(|meta| &meta.chain);
+        let (period, log_start) = (self.id.period_in(chain), self.log.start());
         self.meta.change(out, |meta| {
             if is_lost {
                 meta.ceded_for = period;
@@ -283,7 +433,9 @@ impl Replica {
             }
         });
     }
+}
 
+impl Applier<'_> {
     /// Sends the engine the records up to each fork, and the split once it may have it. Returns
     /// false if later records must wait for that.
     #[inline]
@@ -292,7 +444,7 @@ impl Replica {
             record,
             end,
             is_ready,
-        }) = self.splits.first_unsent(&self.meta)
+        }) = self.splits.first_unsent(self.meta)
         {
             let Logged { group, child } = record;
             self.apply_up_to(group.last.prev(), end.clone(), out);
@@ -311,105 +463,6 @@ impl Replica {
             });
         }
         // A start that finds the wider data range would fork a child that lacks dropped effects.
-        self.splits.are_ceded_keys_durable(&self.meta)
-    }
-
-    /// P8: forks the rows of `child`, which a recovery has put on this node, without the chain. The
-    /// split record is only in this log, so the replica leaves its chain's history first.
-    pub(in crate::replica) fn on_salvage(
-        &mut self,
-        now: Mono,
-        child: &ChainConfig,
-        out: &mut Outputs,
-    ) {
-        let start = &child.range.start;
-        let mut meta = match self.salvage_for(start) {
-            Salvage::Ignore => return,
-            Salvage::Cede => return self.ceding().cede(start, out),
-            Salvage::Fork(meta) => *meta,
-        };
-        if !self.has_mutant(Mutant::SalvageKeepsHistory) {
-            meta.set_descent(Descent::Diverged);
-        }
-        // F1: the rest of this log commits on this disk alone. A mark from a peer is a position in
-        // that peer's log.
-        if self.floor().min_copies > 1 {
-            meta.withheld_after = Some(self.disclosed());
-        }
-        self.state.invalidate_if_superseded(&mut meta);
-        self.meta.change(out, |held| *held = meta);
-        self.up = None;
-        // It cannot commit a merge record or a seal without its chain.
-        self.drop_void_records(self.pending_merge_record(), out);
-        self.drop_void_records(self.splits.first_rival_of(child), out);
-        if !self.splits.has_logged_up_to(start) {
-            // Time without a head does not count as log time.
-            self.clock.restart(now);
-            self.append_split(now, child, out);
-        }
-        self.splits.begin_salvage(self.log.last());
-    }
-
-    /// Borrows the parts of the replica that giving up keys may change.
-    pub(in crate::replica) const fn ceding(&mut self) -> Ceding<'_> {
-        Ceding {
-            splits: &mut self.splits,
-            meta: &mut self.meta,
-            state: &mut self.state,
-            id: self.id,
-            applying: self.positions.applying(),
-            mutant: self.mutant,
-        }
-    }
-
-    /// P5: handles another replica's claim of the keys from `start` on.
-    pub(in crate::replica) fn on_cede(
-        &mut self,
-        start: &Bytes,
-        is_forced: bool,
-        out: &mut Outputs,
-    ) {
-        if self.splits.is_salvaging() {
-            return;
-        }
-        let Some(meta) = self.meta.newest() else {
-            return;
-        };
-        if self.must_cede(meta, start, is_forced) {
-            return self.ceding().cede(start, out);
-        }
-        // The claim contradicts our config, which may be outdated. A peer with a newer one sends it
-        // in response (C3).
-        let members = meta.chain.members.iter();
-        for member in members.filter(|member| member.node != self.id.node) {
-            let reply_wanted = false;
-            self.send(member.node, Body::Announce { reply_wanted }, out);
-        }
-    }
-
-    /// P5: returns true if the replica may replace its log and its rows now. Otherwise it begins
-    /// what that needs: no child may depend on its log, and no other replica may write its rows.
-    pub(in crate::replica) fn prepare_wipe(&mut self, out: &mut Outputs) -> bool {
-        // P8, J5: another replica's rows depend on this log until the engine has flushed them.
-        if self.splits.is_salvaging() || self.has_unflushed_merge() {
-            return false;
-        }
-        // P5: a wiped log can no longer fork, so the child's keys are given up first.
-        self.ceding().cede_to_config(out);
-        if self.ancestry.is_covered()
-            && let Some(chain) = self.newest_config()
-        {
-            // P8: the parent may have the last copy of the rows.
-            let is_recovery = self.awaits_fork()
-                && self.id.chosen_in(chain).is_some()
-                && self.staged_copy().is_none();
-            out.handovers.push(if is_recovery {
-                Handover::Salvage(Box::new(chain.clone()))
-            } else {
-                Handover::Claim(chain.range.start.clone())
-            });
-        }
-        (!self.ancestry.is_covered() && !self.splits.has_released())
-            || self.has_mutant(Mutant::WipeWithoutCede)
+        self.splits.are_ceded_keys_durable(self.meta)
     }
 }

@@ -41,11 +41,7 @@ impl PastFork {
 
     /// Returns the end of the data range before the fork of `child` at `at`, which must be one of
     /// this entry's.
-    pub(in crate::replica) fn data_end_before(
-        &self,
-        at: Seq,
-        child: &ChainConfig,
-    ) -> Option<Bytes> {
+    pub(super) fn data_end_before(&self, at: Seq, child: &ChainConfig) -> Option<Bytes> {
         if at == self.at {
             self.data_end.clone()
         } else {
@@ -54,7 +50,7 @@ impl PastFork {
     }
 
     /// Returns the entry without the forks after `last`, or `None` if none remains.
-    pub(in crate::replica) fn up_to(mut self, last: Seq) -> Option<Self> {
+    pub(super) fn up_to(mut self, last: Seq) -> Option<Self> {
         if let Some(run) = self.run.as_mut().filter(|run| run.last > last) {
             (run.last, run.key) = (last, Bytes::new());
         }

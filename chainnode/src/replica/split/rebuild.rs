@@ -26,7 +26,7 @@ pub(crate) struct Startup {
     /// The epoch of a config that supersedes the replica's (P9).
     pub(in crate::replica) orphaned_in: Option<Epoch>,
     pub(in crate::replica) merges: MergesAtStart,
-    /// The stamp for the records that the start itself logs, as in `Replica::step_stamped`.
+    /// The time of the records that the start itself logs, as in `Replica::step_timestamped`.
     pub(crate) wall_ms: Option<u64>,
     /// The complete staged copy on the disk (F5).
     pub(crate) staged: Option<StagedCopy>,
@@ -48,7 +48,7 @@ impl Default for Startup {
 impl Recovered {
     /// Returns the keys of a replica that a recovery has restarted empty (M3), if its log still
     /// has all its history. No row of an ancestor may come back among them.
-    pub(in crate::replica) fn restarted_range(&self) -> Option<KeyRange> {
+    pub(super) fn restarted_range(&self) -> Option<KeyRange> {
         let meta = self.meta.as_ref()?;
         let is_used =
             self.log_end > Seq::ZERO || (meta.synced_for.is_some() && self.damage.is_none());
@@ -76,7 +76,7 @@ impl Recovered {
     }
 
     /// Returns true if `fork` has the rows of all keys that this replica replays its log for.
-    pub(in crate::replica) fn is_within(&self, fork: &Fork) -> bool {
+    pub(super) fn is_within(&self, fork: &Fork) -> bool {
         let end = self.first_data_end();
         end.is_none_or(|end| !is_wider(&end, &fork.data_end))
     }
@@ -86,11 +86,7 @@ impl Recovered {
     ///
     /// The engine must be empty. A child that was copied rather than forked may start at its split
     /// record too, and the parent's rows must not replace the copy.
-    pub(in crate::replica) fn relist_forks(
-        &mut self,
-        log_starts: &BTreeMap<ShardId, Seq>,
-        level: Level,
-    ) {
+    pub(super) fn relist_forks(&mut self, log_starts: &BTreeMap<ShardId, Seq>, level: Level) {
         let Some(meta) = &mut self.meta else {
             return;
         };

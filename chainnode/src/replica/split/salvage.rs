@@ -27,16 +27,10 @@ pub(super) enum Salvage {
 }
 
 impl Replica {
-    /// Returns the history of log and state. Before the first config, that is the chain's first.
-    pub(super) fn descent(&self) -> Descent {
-        let meta = self.meta.newest();
-        meta.map_or(Descent::Recovery(Epoch::ZERO), Meta::descent)
-    }
-
     /// Returns the recovery whose history log and state continue; `None` if no chain has theirs.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn history(&self) -> Option<Epoch> {
-        let descent = self.descent();
+        let descent = self.meta.descent();
         (descent != Descent::Diverged).then_some(descent.encode())
     }
 
@@ -69,7 +63,7 @@ impl Replica {
     /// on this node. A member keeps them: it reaches the chain's split record, or its own chain is
     /// recovered.
     pub(super) fn salvage_for(&self, start: &Bytes) -> Salvage {
-        if !self.meta.is_all_durable() || self.has_unflushed_merge() {
+        if !self.meta.is_all_durable() || self.meta.has_unflushed_merge() {
             return Salvage::Ignore;
         }
         let Some(meta) = self.meta.newest() else {
@@ -82,7 +76,7 @@ impl Replica {
             return Salvage::Ignore;
         }
         let has_rows = self.has_complete_state();
-        if self.role().is_some() && (has_rows || self.awaits_fork()) {
+        if self.role().is_some() && (has_rows || self.ancestry.awaits_fork(&self.meta)) {
             Salvage::Ignore
         } else if !has_rows || self.log.last() == Seq::ZERO {
             Salvage::Cede

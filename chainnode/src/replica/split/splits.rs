@@ -96,7 +96,7 @@ impl Splits {
     }
 
     /// Removes and returns the split records at these positions.
-    pub(in crate::replica) fn take_logged(&mut self, at: RangeInclusive<Seq>) -> Vec<Logged> {
+    pub(super) fn take_logged(&mut self, at: RangeInclusive<Seq>) -> Vec<Logged> {
         let from = self
             .logged
             .partition_point(|logged| logged.group.last < *at.start());
@@ -107,7 +107,7 @@ impl Splits {
     }
 
     /// Returns true if an uncommitted split record takes `key` away.
-    pub(in crate::replica) fn has_logged_up_to(&self, key: &Bytes) -> bool {
+    pub(super) fn has_logged_up_to(&self, key: &Bytes) -> bool {
         self.logged
             .iter()
             .any(|logged| logged.child.range.start <= *key)
@@ -120,7 +120,7 @@ impl Splits {
     }
 
     /// Returns the position of the first uncommitted split record whose key is in `range`.
-    pub(in crate::replica) fn first_logged_in(&self, range: &KeyRange) -> Option<Seq> {
+    pub(super) fn first_logged_in(&self, range: &KeyRange) -> Option<Seq> {
         let mut logged = self.logged.iter();
         let first = logged.find(|logged| range.contains(&logged.child.range.start));
         first.map(|logged| logged.group.last)

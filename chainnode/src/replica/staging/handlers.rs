@@ -6,8 +6,7 @@ use catena_proto::ids::Seq;
 use catena_proto::message::{Hello, StatePage};
 use catena_proto::time::Mono;
 
-use super::{Install, StagedCopy, StagingOp, StagingResult};
-use crate::replica::link::receiver::UpLink;
+use super::{Install, StagedCopy, Staging, StagingOp, StagingResult};
 use crate::replica::link::state_transfer::{Transfer, last_key, row_bytes};
 use crate::replica::log::descent::Descent;
 use crate::replica::split::parent::is_wider;
@@ -103,36 +102,13 @@ impl Replica {
         }
         let why = self.staging.failure(now)?;
         let shard = self.id.shard;
-        (self.up.is_none() && !self.is_synced()).then(|| {
+        (self.links.up().is_none() && !self.is_synced()).then(|| {
             format!(
                 "cannot store a copy of shard {shard} beside its old rows, which may be the only \
                  second copy ({why}): free disk space or start another node, or accept the risk \
                  with `catena chain min-copies 1 --shard {shard}`"
             )
         })
-    }
-
-    /// Writes the next chunk of a staged transfer to the partial copy.
-    pub(in crate::replica) fn stage_chunk(
-        &mut self,
-        chunk: StatePage,
-        cursor: TransferCursor,
-        out: &mut Outputs,
-    ) {
-        let Some(chain) = self.chain().filter(|_| !self.staging.is_busy).cloned() else {
-            return self.unlink_up(out);
-        };
-        let copy = StagedCopy::new(chain.clone(), &chunk);
-        let begun = self.staging.partial.as_deref().map(|(begun, _)| begun);
-        // Chunks of different positions are a state only together with the source's log. A chain
-        // below its floor takes no writes (F2), so the next attempt finds the source at rest.
-        if chunk.page_no > 0 && begun != Some(&copy) {
-            self.staging.discard_partial(out);
-            return self.unlink_up(out);
-        }
-        self.staging.partial = Some(Box::new((copy, cursor)));
-        let write = StagingOp::Write(chain, Box::new(chunk));
-        self.staging.run(write, out);
     }
 
     pub(in crate::replica) fn on_staging(
@@ -144,14 +120,11 @@ impl Replica {
         self.staging.is_busy = false;
         match result {
             StagingResult::Written(chunk_no) => {
-                let transfer = self.up.as_mut().and_then(UpLink::transfer_mut);
-                if transfer.is_some_and(|transfer| transfer.on_written(chunk_no).is_some()) {
-                    self.request_chunk(now, out);
-                }
+                self.links.on_chunk_staged(now, chunk_no, &self.config, out)
             }
             StagingResult::Complete(copy) => {
                 (self.staging.partial, self.staging.complete) = (None, Some(Box::new(copy)));
-                self.end_staged_link(out);
+                self.links.end_staged_link(&self.config, out);
                 out.events.push(Event::Scan { done: true });
             }
             StagingResult::Read(chunk) => self.install_chunk(now, *chunk, out),
@@ -159,7 +132,7 @@ impl Replica {
             StagingResult::WriteFailed(why) => {
                 self.staging.failure = Some((now, why));
                 self.staging.discard_partial(out);
-                self.end_staged_link(out);
+                self.links.end_staged_link(&self.config, out);
             }
             StagingResult::ReadInterrupted => self.staging.install = Install::NotBegun,
             StagingResult::ReadFailed(why) => {
@@ -177,13 +150,6 @@ impl Replica {
         }
     }
 
-    /// Closes the link if it carries a staged transfer, so that the source sends a new `Hello`.
-    pub(in crate::replica) fn end_staged_link(&mut self, out: &mut Outputs) {
-        if self.up.as_ref().is_some_and(UpLink::is_staging) {
-            self.unlink_up(out);
-        }
-    }
-
     /// Begins the install for which a recovery waits. The retry timer repeats this call.
     pub(in crate::replica) fn poll_install(&mut self, out: &mut Outputs) {
         if self.staging.is_idle() && self.must_install() {
@@ -193,7 +159,7 @@ impl Replica {
 
     fn begin_install(&mut self, out: &mut Outputs) {
         if self.prepare_wipe(out) {
-            self.unlink_up(out);
+            self.links.unlink_up(&self.config, out);
             self.staging.read(0, out);
         }
     }
@@ -217,28 +183,12 @@ impl Replica {
         self.write_chunk(now, chunk, cursor, chunk_no == 0, out);
     }
 
-    /// Continues the install, if it waits for the engine to write this chunk.
-    pub(in crate::replica) fn on_chunk_installed(&mut self, written: u64, out: &mut Outputs) {
-        match self.staging.install {
-            Install::Writing { chunk_no, is_last } if chunk_no == written && is_last => {
-                self.staging.install = Install::Flushing;
-            }
-            Install::Writing { chunk_no, .. } if chunk_no == written => {
-                self.staging.read(chunk_no + 1, out);
-            }
-            _ => {}
-        }
-    }
-
     /// Runs the next step for any staged copy.
     #[inline]
     pub(in crate::replica) fn advance_staging(&mut self, out: &mut Outputs) {
-        if self.staging.complete.is_some() || self.staging.partial.is_some() {
-            self.advance_staged(out);
+        if self.staging.complete.is_none() && self.staging.partial.is_none() {
+            return;
         }
-    }
-
-    fn advance_staged(&mut self, out: &mut Outputs) {
         let has_wiped = self.staging.is_installing() && self.staging.install != Install::Reading(0);
         if has_wiped && self.state.is_invalid() {
             // A new epoch or a loss of keys has voided the chunks that were written.
@@ -265,9 +215,9 @@ impl Replica {
 
     /// Returns true if there is a partial copy that no link will continue.
     fn is_partial_abandoned(&self) -> bool {
-        let may_continue = match &self.up {
+        let may_continue = match self.links.up() {
             Some(up) => up.is_staging(),
-            None => self.learner.is_wanted() || self.role().is_some(),
+            None => self.links.is_learner() || self.role().is_some(),
         };
         let is_continued = may_continue && self.staging.cursor(self.epoch()).is_some();
         self.staging.partial.is_some() && !is_continued
@@ -281,14 +231,14 @@ impl Replica {
         };
         let has_record = self.log.start() > copy.applied
             || (self.log.durable() >= copy.applied
-                && self.log.origins.at(copy.applied) == Some(copy.origin));
+                && self.log.origins().at(copy.applied) == Some(copy.origin));
         let has_state = self.state.is_complete()
             && self.has_complete_state()
             && self.positions.flushed() >= self.log.start();
         self.staging.install == Install::Done
             || self.is_synced()
             || (has_record && has_state)
-            || self.is_orphan()
+            || self.ownership().has_ended()
             || copy.chain.range != meta.chain.range
     }
 
@@ -309,6 +259,47 @@ impl Replica {
         self.apply_recovery(&mut meta, out);
         self.state.invalidate_if_superseded(&mut meta);
         self.meta.persist(meta, out);
+    }
+}
+
+impl Staging {
+    /// Writes the next chunk of a staged transfer to the partial copy. Returns false if the link
+    /// must start again.
+    pub(in crate::replica) fn stage_chunk(
+        &mut self,
+        chain: Option<&ChainConfig>,
+        chunk: StatePage,
+        cursor: TransferCursor,
+        out: &mut Outputs,
+    ) -> bool {
+        let Some(chain) = chain.filter(|_| !self.is_busy).cloned() else {
+            return false;
+        };
+        let copy = StagedCopy::new(chain.clone(), &chunk);
+        let begun = self.partial.as_deref().map(|(begun, _)| begun);
+        // Chunks of different positions are a state only together with the source's log. A chain
+        // below its floor takes no writes (F2), so the next attempt finds the source at rest.
+        if chunk.page_no > 0 && begun != Some(&copy) {
+            self.discard_partial(out);
+            return false;
+        }
+        self.partial = Some(Box::new((copy, cursor)));
+        let write = StagingOp::Write(chain, Box::new(chunk));
+        self.run(write, out);
+        true
+    }
+
+    /// Continues the install, if it waits for the engine to write this chunk.
+    pub(in crate::replica) fn on_chunk_installed(&mut self, written: u64, out: &mut Outputs) {
+        match self.install {
+            Install::Writing { chunk_no, is_last } if chunk_no == written && is_last => {
+                self.install = Install::Flushing;
+            }
+            Install::Writing { chunk_no, .. } if chunk_no == written => {
+                self.read(chunk_no + 1, out);
+            }
+            _ => {}
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use catena_proto::batch::Batch;
 use catena_proto::config::KeyRange;
 use catena_proto::internal::transaction::{LockMode, LockSet};
+use catena_proto::internal::turn::GrantRequest;
 use catena_proto::op::Command;
 
 /// The locks of several owners.
@@ -158,10 +159,11 @@ pub(super) fn locks_of(command: &Command) -> LockSet {
         Command::Batch(batch) => locks_of_batch(batch, &[]),
         Command::Transaction(transaction) => locks_of_batch(&transaction.batch, &[]),
         Command::LoadRows(rows) => exclusive_locks(rows.iter().map(|row| &row.key)),
-        Command::Turn(turn) => turn.locks.clone(),
-        Command::OpenSession | Command::CloseSession(_) | Command::RaiseVersions(_) => {
-            LockSet::default()
-        }
+        Command::Turn(GrantRequest::Turn(turn)) => turn.locks.clone(),
+        Command::Turn(GrantRequest::Stamp { .. })
+        | Command::OpenSession
+        | Command::CloseSession(_)
+        | Command::RaiseVersions(_) => LockSet::default(),
     }
 }
 

@@ -3,19 +3,21 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `handlers` | the replica's inputs; no other module here can change the rest of the replica |
+//! | `inputs` | the replica's inputs; no other module here can change the rest of the replica |
+//! | `handlers` | the messages and requests of one step, and their records |
 //! | `coordinator` | the home: its attempts, decisions and their delivery (T2, T4 to T9, Q7) |
 //! | `participant` | preparing and resolving one part, and the queries for old locks (T3, T7, T8) |
 //! | `queue` | the requests that wait at the head for locks, turns or rows, and their order (Q) |
 //! | `table`, `lock_index` | the open prepares and decisions, and their locks (T10) |
 //! | `io` | what a replica asks of its node, and the responses |
-//! | `term`, `term_log` | the head's identity and limits, and its log as transactions see it |
+//! | `tenure`, `tenure_log` | the head's identity and limits, and its log as transactions see it |
 //! | `outbox` | the messages that wait for a commit |
 //! | `pace` | the recent duration of commits and locks, for timeouts |
 //! | `status` | the locks as reads and operators see them (T11, T12) |
 
 mod coordinator;
 mod handlers;
+mod inputs;
 pub(super) mod io;
 mod lock_index;
 mod outbox;
@@ -23,16 +25,16 @@ mod pace;
 mod participant;
 mod queue;
 pub(super) mod status;
-pub(super) mod table;
-mod term;
-mod term_log;
+mod table;
+pub(super) mod tenure;
+mod tenure_log;
 #[cfg(test)]
 mod tests;
 
 use std::time::Duration;
 
 use catena_proto::ids::{Epoch, Origin, Seq};
-use catena_proto::internal::transaction::{OpenRecord, Transaction};
+use catena_proto::internal::transaction::{OpenRecord, Transaction, TransactionPayload};
 use catena_proto::time::Mono;
 
 use self::coordinator::Coordinator;
@@ -44,7 +46,7 @@ use self::queue::Queue;
 use self::queue::ranks::Ranks;
 use self::status::TransactionCounts;
 use self::table::Table;
-use self::term::Term;
+use self::tenure::Tenure;
 
 /// Interval at which a head with transactions checks their timeouts, and repeats an attempt that
 /// found a shard unavailable.
@@ -58,7 +60,7 @@ const OPERATION_BYTES: usize = 128;
 /// A replica's state of transactions.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Transactions {
-    pub(super) table: Table,
+    table: Table,
     head: Head,
     /// The epoch that `head` belongs to.
     epoch: Epoch,
@@ -86,6 +88,25 @@ impl Transactions {
             table: Table::new(open),
             ..Self::default()
         }
+    }
+
+    pub(super) const fn table(&self) -> &Table {
+        &self.table
+    }
+
+    /// T10: replaces the open records, together with the log.
+    pub(super) fn reset(&mut self, open: &[OpenRecord]) {
+        self.table = Table::new(open);
+    }
+
+    /// Notes a record that another head, or an earlier process, has logged.
+    pub(super) fn push(&mut self, seq: Seq, payload: TransactionPayload<'_>) {
+        self.table.add(seq, payload);
+    }
+
+    /// Forgets the records after `after`.
+    pub(super) fn truncate(&mut self, after: Seq) {
+        self.table.truncate(after);
     }
 
     /// Returns the time within which the open records should be closed, unless a shard is blocked.
@@ -122,8 +143,8 @@ impl Transactions {
     }
 
     /// Returns true if too many messages wait for a commit.
-    const fn is_outbox_full(&self, term: Term) -> bool {
-        self.head.outbox.bytes() > term.pending_bytes_max
+    const fn is_outbox_full(&self, tenure: Tenure) -> bool {
+        self.head.outbox.bytes() > tenure.pending_bytes_max
     }
 
     /// Asserts the invariants that hold between steps, in constant time. `origin` is that of a
@@ -132,7 +153,7 @@ impl Transactions {
     pub(super) fn check_invariants(&self, origin: Origin, last: Seq) {
         assert!(
             self.epoch == origin.epoch,
-            "T2: a term ends in the step that ends its epoch"
+            "T2: a tenure ends in the step that ends its epoch"
         );
         self.table.check_invariants(last);
         self.coordinator.attempts().check_invariants(origin);

@@ -8,6 +8,8 @@ use catena_proto::ids::{Seq, ShardId};
 use catena_proto::internal::transaction::{LockMode, Prepare};
 use catena_proto::time::Mono;
 
+use super::Transactions;
+use crate::replica::mutant::ActiveMutant;
 use crate::replica::{Mutant, Replica};
 
 /// Counters of the work of a replica as a head, since its process started.
@@ -48,19 +50,14 @@ impl Replica {
     /// its resolve is committed.
     #[inline]
     pub(crate) fn is_locked(&self, key: &[u8], up_to: Seq) -> bool {
-        let table = &self.transactions.table;
-        !table.is_empty()
-            && table
-                .locks
-                .exclusive_on(key)
-                .any(|seq| self.blocks_reads(seq, up_to))
+        self.transactions.is_locked(key, up_to, self.mutant)
     }
 
     /// Like [`Self::is_locked`], for a range. Returns its first such key, or its last if `reverse`.
     pub(crate) fn locked_key(&self, range: &KeyRange, up_to: Seq, reverse: bool) -> Option<&Bytes> {
         let locks = self.transactions.table.locks.exclusive_in(range);
         let mut keys = locks
-            .filter(|(_, seq)| self.blocks_reads(*seq, up_to))
+            .filter(|(_, seq)| self.transactions.blocks_reads(*seq, up_to, self.mutant))
             .map(|(key, _)| key);
         if reverse {
             keys.next_back()
@@ -83,7 +80,7 @@ impl Replica {
     /// Returns the shard that must act to release the exclusive lock on `key`.
     pub(crate) fn awaited_for_key(&self, key: &[u8]) -> ShardId {
         let table = &self.transactions.table;
-        table.awaited_shard(table.locks.exclusive_on(key).min(), self.term())
+        table.awaited_shard(table.locks.exclusive_on(key).min(), self.tenure())
     }
 
     /// Returns the prepares whose resolves are not committed.
@@ -106,16 +103,10 @@ impl Replica {
         prepare: &'a Prepare,
     ) -> impl Iterator<Item = &'a Bytes> {
         let locks = prepare.locks.keys.iter();
-        let changed =
-            locks.filter(|(key, mode)| *mode == LockMode::Exclusive && self.accepts_key(key));
+        let changed = locks.filter(|(key, mode)| {
+            *mode == LockMode::Exclusive && self.config.accepts_key(key, self.mutant)
+        });
         changed.map(|(key, _)| key)
-    }
-
-    fn blocks_reads(&self, prepare: Seq, up_to: Seq) -> bool {
-        prepare <= up_to
-            && !self.has_mutant(Mutant::ReadIgnoresLock)
-            && (!self.has_mutant(Mutant::ReadTrustsUncommittedRelease)
-                || self.transactions.table.is_open(prepare))
     }
 
     pub(crate) fn transaction_status(&self, now: Mono) -> TransactionStatus {
@@ -133,5 +124,25 @@ impl Replica {
                 ..self.transactions.counts
             },
         }
+    }
+}
+
+impl Transactions {
+    /// See [`Replica::is_locked`].
+    #[inline]
+    pub(in crate::replica) fn is_locked(
+        &self,
+        key: &[u8],
+        up_to: Seq,
+        mutant: ActiveMutant,
+    ) -> bool {
+        let blocks = |seq| self.blocks_reads(seq, up_to, mutant);
+        !self.table.is_empty() && self.table.locks.exclusive_on(key).any(blocks)
+    }
+
+    fn blocks_reads(&self, prepare: Seq, up_to: Seq, mutant: ActiveMutant) -> bool {
+        prepare <= up_to
+            && !mutant.is(Mutant::ReadIgnoresLock)
+            && (!mutant.is(Mutant::ReadTrustsUncommittedRelease) || self.table.is_open(prepare))
     }
 }

@@ -14,7 +14,7 @@ use catena_proto::internal::transaction::{
 };
 
 use super::lock_index::LockIndex;
-use super::term::Term;
+use super::tenure::Tenure;
 
 const CHECKED: &str = "records are checked before they enter the log or the state";
 
@@ -203,10 +203,10 @@ impl Table {
 
     /// Returns the shard that must act to release the locks of the prepare at `holder`: its home,
     /// unless this shard has yet to commit the prepare or its resolve.
-    pub(super) fn awaited_shard(&self, holder: Option<Seq>, term: Term) -> ShardId {
-        let voted = holder.filter(|seq| *seq <= term.commit && self.is_open(*seq));
+    pub(super) fn awaited_shard(&self, holder: Option<Seq>, tenure: Tenure) -> ShardId {
+        let voted = holder.filter(|seq| *seq <= tenure.commit && self.is_open(*seq));
         let prepare = voted.and_then(|seq| self.prepare_at(seq));
-        prepare.map_or(term.shard, |prepare| prepare.attempt.shard)
+        prepare.map_or(tenure.shard, |prepare| prepare.attempt.shard)
     }
 
     /// Returns the positions of all prepares.

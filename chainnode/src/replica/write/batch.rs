@@ -150,6 +150,17 @@ pub(in crate::replica) fn change_all<'a>(
     Ok(Ok(effects))
 }
 
+/// Removes the deadlines that `batch` must keep, for a mutant.
+pub(super) fn remove_kept_ttls(batch: &Batch, effects: &mut Effects) {
+    for Change { key, op } in &batch.changes {
+        if let ChangeOp::PutKeepingTtl { .. } = op
+            && let Some(effect) = effects.iter_mut().find(|effect| effect.key == key)
+        {
+            effect.expires = None;
+        }
+    }
+}
+
 /// Returns the effect of one change, if any, or the outcome that aborts the batch.
 fn effect(
     change: &Change,

@@ -55,7 +55,7 @@ impl CurrentRow<'_> {
     ///
     /// # Errors
     /// [`Refusal::ReadAgain`] if the request carries no row that the deltas apply to.
-    pub(in crate::replica) fn full_value(&self) -> Result<Cow<'_, Bytes>, Refusal> {
+    pub(super) fn full_value(&self) -> Result<Cow<'_, Bytes>, Refusal> {
         match &self.value {
             ValueRef::Full(value) => Ok(Cow::Borrowed(value)),
             // The setting has changed since the row was read.

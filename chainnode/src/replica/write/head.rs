@@ -12,11 +12,13 @@ use catena_proto::record::{Effect, NewValue, Record, SessionChange};
 use catena_proto::time::Mono;
 
 use super::appender::Appender;
-use super::batch::{RecordContext, decide_batch};
+use super::batch::{RecordContext, decide_batch, remove_kept_ttls};
 use super::decide::{CurrentRow, ValueRef, decide, expires_after};
 use super::record_batch::{RecordBatch, session_record};
 use super::waiters::PendingReply;
+use crate::replica::condition::{Condition, Ownership};
 use crate::replica::session::sessions::RequestStatus;
+use crate::replica::writer::Writer;
 use crate::replica::{
     Mutant, Outputs, Persist, PrereadRows, Refusal, Replica, Reply, ReplyTo, Submission,
 };
@@ -44,28 +46,16 @@ impl Replica {
         // its first attempt.
         let is_refused = self.head_refusal().is_some() || self.is_overloaded();
         if is_refused && let Some(refusal) = self.write_refusal() {
-            let refused = |s: &Submission| Reply::refused(s.request.reply_to, refusal.clone());
+            let refused = |submission: &Submission| {
+                Reply::refused(submission.request.reply_to, refusal.clone())
+            };
             out.replies.extend(requests.iter().map(refused));
             return;
         }
-        self.renew_expiry(now);
-        let at = self.clock.tick(now);
-        // Group commit: the requests of one step share their groups, and so their frames and syncs.
-        let mut batch = self.begin_batch(at);
-        let bytes: usize = requests.iter().map(estimated_record_bytes).sum();
-        batch.reserve(bytes);
-        self.overlay.reserve(requests.len());
-        for submission in requests {
-            let to = submission.request.reply_to;
-            match self.execute(now, &mut batch, submission, Arrival::New, out) {
-                Ok(Some(reply)) => self.waiters.push(to, reply),
-                Ok(None) => {}
-                Err(refusal) => out.replies.push(Reply::refused(to, refusal)),
-            }
-        }
-        // Q2: a batch among the requests may have ended a turn that others wait for.
-        self.run_waiters(now, &mut batch, out);
-        self.append_batch(batch, out);
+        self.clock.tick(now);
+        self.write(now, out, |writer, out| {
+            writer.execute_all(now, requests, out)
+        });
     }
 
     /// Returns the reason why no write can be accepted now, if any.
@@ -85,13 +75,13 @@ impl Replica {
         let (last, pending) = (self.last(), self.memory.pending);
         self.log.exceeds(self.commit(), last, pending)
             || self.log.exceeds(self.state.applied(), last, 2 * pending)
-            || self.waiters.len() > limits::PENDING_RECORDS_MAX
+            || self.waiters.is_full()
     }
 
     /// Returns the reason why this replica cannot append a record for a request now, if any.
     pub(in crate::replica) fn head_refusal(&self) -> Option<Refusal> {
         let (shard, why) = (self.id.shard, "the shard is being merged");
-        let is_paused = self.is_paused_by_merge();
+        let is_paused = !self.may_serve_keys();
         self.log_refusal()
             .or(is_paused.then_some(Refusal::NotReady { shard, why }))
     }
@@ -100,31 +90,31 @@ impl Replica {
     pub(in crate::replica) fn log_refusal(&self) -> Option<Refusal> {
         let shard = self.id.shard;
         let not_ready = |why| Some(Refusal::NotReady { shard, why });
-        if self.is_fenced() {
-            return not_ready("the replica is fenced; see `catena status`");
-        }
-        if !self.is_head() {
-            return Some(Refusal::NotInCharge { shard });
-        }
-        if !self.serving_phase() {
-            return not_ready("the shard is being created");
-        }
-        if self.awaits_fork() {
-            return not_ready("the shard is being split off");
-        }
-        // S1: this log may lack committed records, whose positions a new record would take. A head
-        // that is synced but not yet in sync may log: its records only wait for their commit.
-        if !self.is_synced() {
-            return not_ready("the head is not synced");
+        let is_synced = match self.condition() {
+            Condition::Fenced => return not_ready("the replica is fenced; see `catena status`"),
+            Condition::Outside => return Some(Refusal::NotInCharge { shard }),
+            _ if !self.is_head() => return Some(Refusal::NotInCharge { shard }),
+            Condition::Creating { .. } => return not_ready("the shard is being created"),
+            // S1: this log may lack committed records, whose positions a new record would take.
+            Condition::StateTransfer | Condition::Unsynced => false,
+            // A synced head may log before it is in sync: its records only wait for their commit.
+            Condition::LeaseWait { is_synced } => is_synced,
+            Condition::Synced | Condition::InSync => true,
+        };
+        match self.ownership() {
+            Ownership::Placeholder => return not_ready("the shard is being split off"),
+            Ownership::Orphan | Ownership::Void | Ownership::Merged | Ownership::Retired => {
+                return Some(Refusal::NotInCharge { shard });
+            }
+            _ if !is_synced => return not_ready("the head is not synced"),
+            // J4: a merge stops the records of requests, but not its own.
+            Ownership::Owner | Ownership::Sealed | Ownership::TakingOver => {}
         }
         if self.awaits_suffix() {
             return not_ready("the head has restarted, and not all members have responded yet");
         }
-        if let Some(shortage) = self.shortage().filter(|s| s.log_full) {
-            let node = shortage.node;
-            return Some(Refusal::LogFull { node });
-        }
-        None
+        let node = self.shortage().filter(|shortage| shortage.log_full)?.node;
+        Some(Refusal::LogFull { node })
     }
 
     /// Begins the records of a step, at the log time `at`. [`Self::append_batch`] must follow.
@@ -136,7 +126,7 @@ impl Replica {
         };
         let mut origin = self.origin();
         if !self.is_head()
-            && let Some(last) = self.log.origins.at(self.log.last())
+            && let Some(last) = self.log.origins().at(self.log.last())
         {
             // P8: a fork without the chain must not make the other rows look newer to a recovery.
             origin.epoch = last.epoch;
@@ -144,12 +134,77 @@ impl Replica {
         RecordBatch::new(origin, self.log.last().next(), at, wall_ms)
     }
 
+    /// Returns the longest value that is logged in full after an append. Release 0.1 cannot apply
+    /// deltas.
+    pub(crate) fn full_value_max(&self) -> usize {
+        if self.level() >= Level::RELEASE_0_2 {
+            self.settings.whole_bytes
+        } else {
+            usize::MAX
+        }
+    }
+
+    /// Appends a step's records to the log, and requests their write.
+    pub(in crate::replica) fn append_batch(&mut self, batch: RecordBatch, out: &mut Outputs) {
+        let groups = batch.into_groups();
+        assert!(
+            groups.is_empty() || !self.awaits_suffix(),
+            "L6: a restarted head logs nothing before all members have responded"
+        );
+        self.overlay.logged(&groups);
+        for group in groups {
+            self.log.append(group.clone());
+            out.persist.push(Persist::Append(group));
+        }
+    }
+
+    /// Returns the position up to which records may be acknowledged, if any may (S2, F1).
+    ///
+    /// Being in sync excludes a lease wait (R3), during which a former member that lacks a record
+    /// might still serve reads.
+    pub(in crate::replica) fn acknowledgeable(&self) -> Option<Seq> {
+        if self.has_mutant(Mutant::AckBeforeSync) {
+            return Some(Seq::new(u64::MAX));
+        }
+        // S2: before the barrier, a new head's commit point may be below what its predecessor has
+        // acknowledged.
+        self.sync
+            .has_passed(self.commit())
+            .then(|| self.disclosed())
+    }
+
+    /// Returns the origin of the records that this head creates now.
+    pub(in crate::replica) fn origin(&self) -> Origin {
+        Origin {
+            epoch: self.epoch(),
+            incarnation: self.id.incarnation,
+        }
+    }
+}
+
+impl Writer<'_> {
+    fn execute_all(&mut self, now: Mono, requests: Vec<Submission>, out: &mut Outputs) {
+        self.renew_expiry();
+        let bytes: usize = requests.iter().map(estimated_record_bytes).sum();
+        self.batch.reserve(bytes);
+        self.overlay.reserve(requests.len());
+        for submission in requests {
+            let to = submission.request.reply_to;
+            match self.execute(now, submission, Arrival::New, out) {
+                Ok(Some(reply)) => self.waiters.push(to, reply),
+                Ok(None) => {}
+                Err(refusal) => out.replies.push(Reply::refused(to, refusal)),
+            }
+        }
+        // Q2: a batch among the requests may have ended a turn that others wait for.
+        self.run_waiters(now, out);
+    }
+
     /// Evaluates one request. Returns `None` for a retry, which gets the earlier attempt's outcome,
     /// and for a request that the queue or the coordinator has taken.
     pub(in crate::replica) fn execute(
         &mut self,
         now: Mono,
-        batch: &mut RecordBatch,
         Submission { request, caller }: Submission,
         arrival: Arrival,
         out: &mut Outputs,
@@ -173,76 +228,76 @@ impl Replica {
         {
             return Ok(None);
         }
-        if let Some(refusal) = self.floor_refusal() {
-            let reply = self.read_without_record(now, batch.at, &request)?;
+        if let Some(refusal) = self.floor_refusal.clone() {
+            let reply = self.read_without_record(&request)?;
             out.replies.push(reply.ok_or(refusal)?);
             return Ok(None);
         }
         if arrival == Arrival::New && self.needs_queue_or_coordinator(&request.command) {
-            self.queue_or_coordinate(now, batch, Submission { request, caller }, out)?;
+            self.queue_or_coordinate(now, Submission { request, caller }, out)?;
             return Ok(None);
         }
         self.check_space(&request.command)?;
         if let Some(id) = request.id {
             // E1: a write is executed only if its result has a slot. Otherwise its retry would look
             // new.
-            self.eviction().for_result(self.appender(batch), id)?;
+            self.eviction.for_result(self.appender(), id)?;
         }
         if matches!(request.command, Command::OpenSession) {
             let owner = self.opening_for(caller).owner();
-            self.eviction().for_session(self.appender(batch), owner)?;
+            self.eviction.for_session(self.appender(), owner)?;
         }
-        let seq = batch.next;
+        let seq = self.batch.next;
         let mut found = None;
         let record = match request.command {
             Command::Write { key, op } => {
                 // P2: the config decides, not the data range. Writes to the child's keys stop
                 // before the split record, so that the fork has all of them.
                 if !self.accepts_key(&key) {
-                    return Err(Refusal::OutOfRange {
-                        shard: self.id.shard,
-                    });
+                    return Err(Refusal::OutOfRange { shard: self.shard });
                 }
-                self.write_record(batch.at, request.id, key, &op, request.prior.as_ref(), seq)?
+                self.write_record(request.id, key, &op, request.prior.as_ref())?
             }
             Command::Batch(changes) | Command::Transaction(Transaction { batch: changes, .. }) => {
                 self.check_shard_of(changes.keys())?;
                 if !changes.reads.is_empty() && self.waiters.found_bytes() > self.memory.pending {
                     // Rows that batches read are held until the commit too, and are not counted in
                     // the log.
-                    let shard = self.id.shard;
-                    return Err(Refusal::Overloaded { shard });
+                    return Err(Refusal::Overloaded { shard: self.shard });
                 }
-                if !changes.otherwise.is_empty() && self.level() < Level::RELEASE_0_2 {
+                if !changes.otherwise.is_empty() && self.level < Level::RELEASE_0_2 {
                     let why = "batches with an `else` need catena 0.2 on every node and master";
-                    let shard = self.id.shard;
+                    let shard = self.shard;
                     return Err(Refusal::NotReady { shard, why });
                 }
-                if changes.count() > limits::BATCH_OPS_MAX && self.level() < Level::RELEASE_0_4 {
+                if changes.count() > limits::BATCH_OPS_MAX && self.level < Level::RELEASE_0_4 {
                     return Err(Refusal::TooManyForLevel);
                 }
                 let prior = request.prior.as_ref();
                 let current = |key: &Bytes| self.current(key, prior);
-                let from = if self.has_mutant(Mutant::TtlByUptime) {
+                let from = if self.mutant.is(Mutant::TtlByUptime) {
                     LogTime::new(now.as_millis())
                 } else {
-                    batch.at
+                    self.batch.at
                 };
                 let context = RecordContext {
                     at: from,
                     seq,
-                    full_value_max: self.full_value_max(),
+                    full_value_max: self.full_value_max,
                 };
-                let mut decided = decide_batch(&changes, context, &self.stamps, current)?;
+                let mut decided = decide_batch(&changes, context, self.stamps, current)?;
                 if matches!(decided.outcome, Outcome::Written { .. }) {
                     self.stamps.on_changes(&changes.changes);
                 }
-                if self.has_mutant(Mutant::BatchLeavesOneOut) {
+                if self.mutant.is(Mutant::KeptTtlRemoved) {
+                    remove_kept_ttls(&changes, &mut decided.effects);
+                }
+                if self.mutant.is(Mutant::BatchLeavesOneOut) {
                     decided.effects.pop();
                 }
                 found = decided.found;
                 Record {
-                    at: batch.at,
+                    at: self.batch.at,
                     request: request.id,
                     outcome: decided.outcome,
                     effects: decided.effects,
@@ -252,30 +307,30 @@ impl Replica {
             Command::OpenSession => {
                 let session = self.session_id(seq);
                 let outcome = Outcome::SessionOpened { session };
-                session_record(batch.at, outcome, self.opening_for(caller))
+                session_record(self.batch.at, outcome, self.opening_for(caller))
             }
             Command::CloseSession(session) => {
                 self.check_close(session, caller)?;
                 session_record(
-                    batch.at,
+                    self.batch.at,
                     Outcome::SessionClosed,
                     SessionChange::Close(session),
                 )
             }
             Command::RaiseVersions(floor) => {
-                let committed_at = self.raise_versions(batch, floor)?;
+                let committed_at = self.raise_versions(floor)?;
                 // V1: a raise logs at most a skip. It stores no result in the session, because
                 // repeating it changes nothing.
                 let outcome = Outcome::Written { version: floor };
                 return Ok(Some((committed_at, outcome, None)));
             }
             Command::LoadRows(rows) => {
-                self.load_record(batch, request.id, rows, request.prior.as_ref())?
+                self.load_record(request.id, rows, request.prior.as_ref())?
             }
             Command::Turn(_) => unreachable!("Q2: the queue grants a turn, and logs nothing"),
         };
         let outcome = record.outcome;
-        self.appender(batch).add(record, None);
+        self.appender().add(record, None);
         Ok(Some((seq, outcome, found)))
     }
 
@@ -289,15 +344,15 @@ impl Replica {
     ) -> Result<bool, Refusal> {
         match self.sessions.lookup(id) {
             RequestStatus::New => Ok(false),
-            RequestStatus::Done(_) if self.has_mutant(Mutant::RetryWithoutDedupe) => Ok(false),
+            RequestStatus::Done(_) if self.mutant.is(Mutant::RetryWithoutDedupe) => Ok(false),
             RequestStatus::Superseded => Err(Refusal::Superseded),
-            RequestStatus::UnknownSession if self.has_mutant(Mutant::EvictedSessionWrites) => {
+            RequestStatus::UnknownSession if self.mutant.is(Mutant::EvictedSessionWrites) => {
                 Ok(false)
             }
             // E1: the session may have been evicted with this request's result, so executing the
             // request could apply it twice.
             RequestStatus::UnknownSession => Err(Refusal::UnknownSession),
-            RequestStatus::Done(done) if self.acknowledgeable() >= Some(done.seq) => {
+            RequestStatus::Done(done) if self.acknowledgeable >= Some(done.seq) => {
                 out.replies.push(Reply::done(to, done.outcome, None));
                 Ok(true)
             }
@@ -310,32 +365,21 @@ impl Replica {
         }
     }
 
-    /// Returns the longest value that is logged in full after an append. Release 0.1 cannot apply
-    /// deltas.
-    pub(crate) fn full_value_max(&self) -> usize {
-        if self.level() >= Level::RELEASE_0_2 {
-            self.settings.whole_bytes
-        } else {
-            usize::MAX
-        }
-    }
-
     fn write_record(
         &self,
-        at: LogTime,
         request: Option<RequestId>,
         key: Bytes,
         op: &WriteOp,
         prior: Option<&PrereadRows>,
-        seq: Seq,
     ) -> Result<Record, Refusal> {
+        let (at, seq) = (self.batch.at, self.batch.next);
         // A put does not depend on the old row, so it never waits for the engine.
         let current = if op.needs_prior() {
             self.current(&key, prior)?
         } else {
             None
         };
-        let (outcome, change) = decide(op, current.as_ref(), seq, self.full_value_max())?;
+        let (outcome, change) = decide(op, current.as_ref(), seq, self.full_value_max)?;
         let expires = expires_after(op, current.as_ref());
         let effects = change
             .map(|value| Effect {
@@ -375,7 +419,7 @@ impl Replica {
                 }
                 NewValue::Longer(end) => ValueRef::Deltas {
                     bytes: end.bytes(),
-                    overlay: &self.overlay,
+                    overlay: self.overlay,
                     key: key.clone(),
                     row: prior.and_then(|prior| prior.row(key)),
                 },
@@ -402,11 +446,11 @@ impl Replica {
     }
 
     /// Checks that all keys of a batch are in this shard.
-    pub(in crate::replica) fn check_shard_of<'a>(
+    pub(super) fn check_shard_of<'a>(
         &self,
         keys: impl Iterator<Item = &'a Bytes>,
     ) -> Result<(), Refusal> {
-        let shard = self.id.shard;
+        let shard = self.shard;
         let (mut inside, mut outside) = (false, false);
         for key in keys {
             if self.accepts_key(key) {
@@ -426,67 +470,22 @@ impl Replica {
 
     /// Lends the state that a new record of `batch` changes.
     #[inline]
-    pub(in crate::replica) const fn appender<'a>(
-        &'a mut self,
-        batch: &'a mut RecordBatch,
-    ) -> Appender<'a> {
+    pub(in crate::replica) const fn appender(&mut self) -> Appender<'_> {
         Appender::new(
-            batch,
-            &mut self.sessions,
-            &mut self.overlay,
-            &mut self.expiry,
-            &mut self.stamps,
+            &mut self.batch,
+            self.sessions,
+            self.overlay,
+            self.expiry,
+            self.stamps,
         )
     }
 
-    /// Appends a step's records to the log, and requests their write.
-    pub(in crate::replica) fn append_batch(&mut self, batch: RecordBatch, out: &mut Outputs) {
-        let groups = batch.into_groups();
-        assert!(
-            groups.is_empty() || !self.awaits_suffix(),
-            "L6: a restarted head logs nothing before all members have responded"
-        );
-        self.overlay.logged(&groups);
-        for group in groups {
-            self.log.append(group.clone());
-            out.persist.push(Persist::Append(group));
-        }
-    }
-
-    /// Returns the position up to which records may be acknowledged, if any may (S2, F1).
-    ///
-    /// Being in sync excludes a lease wait (R3), during which a former member that lacks a record
-    /// might still serve reads.
-    pub(in crate::replica) fn acknowledgeable(&self) -> Option<Seq> {
-        if self.has_mutant(Mutant::AckBeforeSync) {
-            return Some(Seq::new(u64::MAX));
-        }
-        // S2: before the barrier, a new head's commit point may be below what its predecessor has
-        // acknowledged.
-        self.sync
-            .has_passed(self.commit())
-            .then(|| self.disclosed())
-    }
-
-    /// Replies to all clients whose records are now committed.
-    pub(in crate::replica) fn reply_committed(&mut self, out: &mut Outputs) {
-        if let Some(last) = self.acknowledgeable() {
-            self.waiters.reply_up_to(last, &mut out.replies);
-        }
-    }
-
-    /// Fails all waiting clients when this replica stops being the head. Other members may still
-    /// commit their records.
-    pub(in crate::replica) fn interrupt_waiters(&mut self, out: &mut Outputs) {
-        self.waiters.interrupt(&mut out.replies);
-    }
-
-    /// Returns the origin of the records that this head creates now.
-    pub(in crate::replica) fn origin(&self) -> Origin {
-        Origin {
-            epoch: self.epoch(),
-            incarnation: self.id.incarnation,
-        }
+    /// Like [`Replica::write_refusal`]. Of its reasons, only the waiting clients change in a step.
+    pub(in crate::replica) fn write_refusal(&self) -> Option<Refusal> {
+        let overloaded = Refusal::Overloaded { shard: self.shard };
+        self.refusal
+            .clone()
+            .or(self.waiters.is_full().then_some(overloaded))
     }
 }
 

@@ -11,9 +11,9 @@ use catena_proto::op::Outcome;
 use catena_proto::record::{Effect, Effects, NewValue, Record, SessionChange};
 use catena_proto::time::Mono;
 
-use super::record_batch::RecordBatch;
 use crate::replica::epoch::usage::Activity;
 use crate::replica::session::eviction::Eviction;
+use crate::replica::writer::Writer;
 use crate::replica::{ExpiryResponse, Mutant, Outputs, Refusal, Replica, Timer};
 
 /// Idle sessions closed in one round; the rest follow in the next.
@@ -26,10 +26,10 @@ impl Replica {
         if !self.starts_rounds() {
             return;
         }
-        self.start_round(now);
+        self.downstream().start_round(now);
         self.poll_merge(now, out);
         if self.write_refusal().is_none() {
-            self.close_idle_sessions(now, out);
+            self.write(now, out, |writer, _| writer.close_idle_sessions());
             self.poll_expiry(now, out);
         }
     }
@@ -45,7 +45,7 @@ impl Replica {
     }
 
     fn starts_rounds(&self) -> bool {
-        self.is_head() && self.serving_phase() && !self.is_fenced()
+        self.is_head() && self.condition().is_active()
     }
 
     /// Records a request or an epoch change. An idle chain then gets shorter leases, so its next
@@ -61,7 +61,8 @@ impl Replica {
     /// Runs at the head once per lease round. Searches for expired keys regardless of backpressure,
     /// and keeps log time advancing while keys have a TTL.
     fn poll_expiry(&mut self, now: Mono, out: &mut Outputs) {
-        self.renew_expiry(now);
+        self.expiry
+            .renew(self.epoch(), self.last(), self.clock.at(now));
         self.expiry.resume();
         let has_waiting_keys = self.expiry.has_waiting_keys();
         self.search_expiry_index(now, out);
@@ -69,15 +70,7 @@ impl Replica {
         // failover on an idle chain would set log time back, and extend every TTL.
         let idle_ms = self.clock.at(now).since(self.clock.newest()).as_millis();
         if has_waiting_keys && idle_ms >= u128::from(limits::LOG_TIME_TICK_MS) {
-            self.log_expirations(now, Effects::new(), out);
-        }
-    }
-
-    /// Resets the expiry state if the epoch has changed.
-    pub(in crate::replica) fn renew_expiry(&mut self, now: Mono) {
-        if self.expiry.epoch() != self.epoch() {
-            self.expiry
-                .restart(self.epoch(), self.log.last(), self.clock.at(now));
+            self.write(now, out, |writer, _| writer.add_expirations(Effects::new()));
         }
     }
 
@@ -105,92 +98,6 @@ impl Replica {
         }
     }
 
-    /// Handles the result of an expiry search: logs one record that removes the keys found, except
-    /// those whose deadline has changed since.
-    pub(in crate::replica) fn on_due(
-        &mut self,
-        now: Mono,
-        mut due: ExpiryResponse,
-        out: &mut Outputs,
-    ) {
-        // The search belongs to an earlier schedule. The new one searches all deadlines again.
-        if due.epoch != self.expiry.epoch() || due.epoch != self.epoch() {
-            return;
-        }
-        // The overlay must have every record that the search did not see, or a key that was
-        // rewritten meanwhile would be removed.
-        let can_remove = self.overlay_covers(due.as_of) && self.write_refusal().is_none();
-        if !self.expiry.finish_search(&mut due, can_remove) {
-            return;
-        }
-        let mut effects = Effects::new();
-        for (key, _, expires) in due.keys {
-            // T5: a prepare has checked its conditions against a locked key, so the removal waits
-            // for the lock like any write.
-            if self.is_due(&key, expires)
-                && !self
-                    .waiting()
-                    .queue_expiry(now, (&key, expires), due.as_of, out)
-            {
-                effects.push(expiration(key, expires));
-            }
-        }
-        if !effects.is_empty() {
-            self.expiry.on_record(self.log.last().next(), &effects);
-            self.log_expirations(now, effects, out);
-        }
-    }
-
-    /// Returns true if a key that a search has found still has that deadline. An increment or
-    /// append since the search keeps it.
-    fn is_due(&self, key: &Bytes, expires: LogTime) -> bool {
-        let any_deadline = self.has_mutant(Mutant::ExpireIgnoresVersion);
-        let written = self.overlay.newest(key);
-        written.is_none_or(|entry| {
-            !entry.value.is_gone() && (entry.expires == Some(expires) || any_deadline)
-        }) && self.accepts_key(key)
-    }
-
-    /// Removes a key that a search at `as_of` has found, and that has been locked since.
-    pub(in crate::replica) fn expire_unlocked(
-        &mut self,
-        batch: &mut RecordBatch,
-        key: &Bytes,
-        expires: LogTime,
-        as_of: Seq,
-    ) -> Result<(), Refusal> {
-        if !self.overlay_covers(as_of) {
-            return Err(Refusal::ReadAgain);
-        }
-        if self.is_due(key, expires) {
-            self.add_expirations(batch, Effects::from_buf([expiration(key.clone(), expires)]));
-        }
-        Ok(())
-    }
-
-    /// Logs one record with all expirations. A record without any only advances log time.
-    fn log_expirations(&mut self, now: Mono, effects: Effects, out: &mut Outputs) {
-        let at = self.clock.tick(now);
-        let mut batch = self.begin_batch(at);
-        self.add_expirations(&mut batch, effects);
-        self.append_batch(batch, out);
-    }
-
-    fn add_expirations(&mut self, batch: &mut RecordBatch, effects: Effects) {
-        let outcome = Outcome::Deleted {
-            version: batch.next,
-            existed: !effects.is_empty(),
-        };
-        let record = Record {
-            at: batch.at,
-            request: None,
-            outcome,
-            effects,
-            session: SessionChange::None,
-        };
-        self.appender(batch).add(record, None);
-    }
-
     /// Sets the capacity that this replica enforces while it is the head.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) const fn limit_sessions(&mut self, limits: crate::replica::SessionLimits) {
@@ -207,20 +114,98 @@ impl Replica {
             is_clock_stopped: self.clock.is_stopped(),
         }
     }
+}
 
-    /// Closes sessions that made no request for [`limits::SESSION_IDLE_LOG_MS`].
-    fn close_idle_sessions(&mut self, now: Mono, out: &mut Outputs) {
-        let at = self.clock.at(now);
-        let idle = self.sessions.idle(at, IDLE_CLOSED_PER_ROUND_MAX);
-        if idle.is_empty() {
+impl Writer<'_> {
+    /// Handles the result of an expiry search: logs one record that removes the keys found, except
+    /// those whose deadline has changed since.
+    pub(in crate::replica) fn on_due(
+        &mut self,
+        now: Mono,
+        mut due: ExpiryResponse,
+        out: &mut Outputs,
+    ) {
+        // The search belongs to an earlier schedule. The new one searches all deadlines again.
+        if due.epoch != self.expiry.epoch() || due.epoch != self.config.epoch() {
             return;
         }
-        let at = self.clock.tick(now);
-        let mut batch = self.begin_batch(at);
-        for session in idle {
-            self.appender(&mut batch).close_session(session);
+        // The overlay must have every record that the search did not see, or a key that was
+        // rewritten meanwhile would be removed.
+        let can_remove = self.overlay.covers(due.as_of) && self.write_refusal().is_none();
+        if !self.expiry.finish_search(&mut due, can_remove) {
+            return;
         }
-        self.append_batch(batch, out);
+        let mut effects = Effects::new();
+        for (key, _, expires) in due.keys {
+            // T5: a prepare has checked its conditions against a locked key, so the removal waits
+            // for the lock like any write.
+            if self.is_due(&key, expires)
+                && !self
+                    .waiting()
+                    .queue_expiry(now, (&key, expires), due.as_of, out)
+            {
+                effects.push(expiration(key, expires));
+            }
+        }
+        if !effects.is_empty() {
+            self.expiry.on_record(self.appended.next(), &effects);
+            self.add_expirations(effects);
+        }
+    }
+
+    /// Returns true if a key that a search has found still has that deadline. An increment or
+    /// append since the search keeps it.
+    fn is_due(&self, key: &Bytes, expires: LogTime) -> bool {
+        let any_deadline = self.mutant.is(Mutant::ExpireIgnoresVersion);
+        let written = self.overlay.newest(key);
+        written.is_none_or(|entry| {
+            !entry.value.is_gone() && (entry.expires == Some(expires) || any_deadline)
+        }) && self.accepts_key(key)
+    }
+
+    /// Removes a key that a search at `as_of` has found, and that has been locked since.
+    pub(in crate::replica) fn expire_unlocked(
+        &mut self,
+        key: &Bytes,
+        expires: LogTime,
+        as_of: Seq,
+    ) -> Result<(), Refusal> {
+        if !self.overlay.covers(as_of) {
+            return Err(Refusal::ReadAgain);
+        }
+        if self.is_due(key, expires) {
+            self.add_expirations(Effects::from_buf([expiration(key.clone(), expires)]));
+        }
+        Ok(())
+    }
+
+    /// Adds one record with all expirations. A record without any only advances log time.
+    fn add_expirations(&mut self, effects: Effects) {
+        let outcome = Outcome::Deleted {
+            version: self.batch.next,
+            existed: !effects.is_empty(),
+        };
+        let record = Record {
+            at: self.batch.at,
+            request: None,
+            outcome,
+            effects,
+            session: SessionChange::None,
+        };
+        self.appender().add(record, None);
+    }
+
+    /// Resets the expiry state if the epoch has changed. It must precede a record with a TTL.
+    pub(in crate::replica) fn renew_expiry(&mut self) {
+        self.expiry
+            .renew(self.config.epoch(), self.appended, self.batch.at);
+    }
+
+    /// Closes sessions that made no request for [`limits::SESSION_IDLE_LOG_MS`].
+    fn close_idle_sessions(&mut self) {
+        for session in self.sessions.idle(self.batch.at, IDLE_CLOSED_PER_ROUND_MAX) {
+            self.appender().close_session(session);
+        }
     }
 }
 

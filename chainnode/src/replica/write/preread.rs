@@ -80,7 +80,7 @@ impl PrereadRows {
     }
 
     /// Returns the row of a key, if it exists.
-    pub(in crate::replica) fn row(&self, key: &[u8]) -> Option<&PrereadRow> {
+    pub(super) fn row(&self, key: &[u8]) -> Option<&PrereadRow> {
         let at = self.rows.binary_search_by(|row| row.key[..].cmp(key));
         self.rows.get(at.ok()?)
     }
@@ -105,7 +105,7 @@ impl PrereadRow {
         }
     }
 
-    pub(in crate::replica) fn value_ref(&self) -> ValueRef<'_> {
+    pub(super) fn value_ref(&self) -> ValueRef<'_> {
         match &self.value {
             Some(value) => ValueRef::Full(Cow::Borrowed(value)),
             None => ValueRef::LengthOnly(self.bytes),

@@ -17,8 +17,8 @@ pub(in crate::replica) struct RecordBatch {
 }
 
 impl RecordBatch {
-    /// Begins records at the position `next` and the log time `at`. `wall_ms` is their stamp, if
-    /// any.
+    /// Begins records at the position `next` and the log time `at`. `wall_ms` is their
+    /// timestamp, if any.
     #[inline]
     pub(super) fn new(origin: Origin, next: Seq, at: LogTime, wall_ms: Option<u64>) -> Self {
         let mut builder = GroupBuilder::new(origin, next);

@@ -135,7 +135,7 @@ pub enum Refusal {
     /// A member cannot log any record until it has trimmed its log. The request was not executed.
     #[error(
         "the disk of node {node} is full and {}: retry, and free space on it if this persists",
-        catena_proto::internal::LOG_FULL
+        catena_proto::internal::refusal_marks::LOG_FULL
     )]
     LogFull {
         /// The member that is out of disk space.

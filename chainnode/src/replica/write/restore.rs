@@ -7,33 +7,28 @@ use catena_proto::op::{Outcome, RequestId};
 use catena_proto::record::{Effect, Effects, NewValue, Record, SessionChange};
 use catena_proto::restore::RestoredRow;
 
-use super::record_batch::RecordBatch;
-use crate::replica::{Mutant, PrereadRows, Refusal, Replica};
+use crate::replica::writer::Writer;
+use crate::replica::{Mutant, PrereadRows, Refusal};
 
-impl Replica {
+impl Writer<'_> {
     /// V1: skips the log to `floor` unless it has reached it. Returns the position that must be
     /// committed before the reply: a log that has reached the floor can still be truncated.
-    pub(in crate::replica) fn raise_versions(
-        &self,
-        batch: &mut RecordBatch,
-        floor: Seq,
-    ) -> Result<Seq, Refusal> {
+    pub(super) fn raise_versions(&mut self, floor: Seq) -> Result<Seq, Refusal> {
         self.check_restore_level()?;
         if floor.get() > limits::VERSION_FLOOR_MAX {
             return Err(Refusal::FloorTooHigh { floor });
         }
-        if floor >= batch.next {
-            batch.skip_to(floor);
-        } else if self.has_mutant(Mutant::RaiseTrustsUncommitted) {
+        if floor >= self.batch.next {
+            self.batch.skip_to(floor);
+        } else if self.mutant.is(Mutant::RaiseTrustsUncommitted) {
             return Ok(Seq::ZERO);
         }
         Ok(floor)
     }
 
     /// V2: returns the record that writes those of the rows whose keys do not exist.
-    pub(in crate::replica) fn load_record(
+    pub(super) fn load_record(
         &self,
-        batch: &RecordBatch,
         request: Option<RequestId>,
         rows: Vec<RestoredRow>,
         prior: Option<&PrereadRows>,
@@ -42,19 +37,19 @@ impl Replica {
         self.check_shard_of(rows.iter().map(|row| &row.key))?;
         let mut effects = Effects::with_capacity(rows.len());
         for row in rows {
-            let expires = row.ttl_ms().map(|ms| batch.at.plus_ms(ms));
+            let expires = row.ttl_ms().map(|ms| self.batch.at.plus_ms(ms));
             let (key, value, version) = (row.key, row.value, row.version);
             // V2: a version is a log position. One that is still to come would be given to a later
             // write, and a condition could not distinguish the two.
-            if version == Seq::ZERO || version >= batch.next {
+            if version == Seq::ZERO || version >= self.batch.next {
                 return Err(Refusal::VersionOutOfRange {
                     version,
-                    shard: self.id.shard,
-                    last: batch.next.prev(),
+                    shard: self.shard,
+                    last: self.batch.next.prev(),
                 });
             }
             // V2: an existing row stays, because replacing it could lower its version.
-            if self.current(&key, prior)?.is_none() || self.has_mutant(Mutant::RestoreOverwrites) {
+            if self.current(&key, prior)?.is_none() || self.mutant.is(Mutant::RestoreOverwrites) {
                 effects.push(Effect {
                     key,
                     value: NewValue::Restored { value, version },
@@ -63,10 +58,10 @@ impl Replica {
             }
         }
         Ok(Record {
-            at: batch.at,
+            at: self.batch.at,
             request,
             outcome: Outcome::Written {
-                version: batch.next,
+                version: self.batch.next,
             },
             effects,
             session: SessionChange::None,
@@ -74,11 +69,11 @@ impl Replica {
     }
 
     fn check_restore_level(&self) -> Result<(), Refusal> {
-        if self.level() >= Level::RELEASE_0_3 {
+        if self.level >= Level::RELEASE_0_3 {
             return Ok(());
         }
         Err(Refusal::NotReady {
-            shard: self.id.shard,
+            shard: self.shard,
             why: "a restore needs protocol level 3, and therefore catena 0.3 on every node and \
                   master",
         })

@@ -13,11 +13,11 @@ use std::collections::BTreeSet;
 
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::ids::NodeId;
-use catena_proto::internal::transaction::batch_of;
 use catena_proto::internal::turn::is_stamp;
 use catena_proto::message::Shortage;
 use catena_proto::op::{Command, Expect, WriteOp};
 
+use crate::replica::writer::Writer;
 use crate::replica::{Mutant, Refusal, Replica};
 
 /// The largest value that a renewal may write on a full disk. It exceeds the largest row of a lock.
@@ -32,14 +32,32 @@ const FREE_OVERWRITES_MAX: usize = 2;
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::replica) struct Shortages {
     /// True if this node has no space for more data.
-    pub(in crate::replica) disk_full: bool,
+    disk_full: bool,
     /// True if this node's log has no space for any record.
-    pub(in crate::replica) log_full: bool,
+    log_full: bool,
     /// True if this node's remaining space is needed for flushes and compactions.
-    pub(in crate::replica) reserve_spent: bool,
+    reserve_spent: bool,
     /// The successor's latest report. It outlives the link, so a member that restarts on a full
     /// disk does not return to a backlog of writes.
-    pub(in crate::replica) downstream: Option<Shortage>,
+    downstream: Option<Shortage>,
+}
+
+impl Shortages {
+    pub(in crate::replica) const fn set_disk_full(&mut self, is_full: bool) {
+        self.disk_full = is_full;
+    }
+
+    pub(in crate::replica) const fn set_log_full(&mut self, is_full: bool) {
+        self.log_full = is_full;
+    }
+
+    pub(in crate::replica) const fn set_reserve_spent(&mut self, is_spent: bool) {
+        self.reserve_spent = is_spent;
+    }
+
+    pub(in crate::replica) const fn on_commit(&mut self, downstream: Option<Shortage>) {
+        self.downstream = downstream;
+    }
 }
 
 /// The disk space that a command needs.
@@ -95,15 +113,17 @@ impl Replica {
         let position = |node| self.chain()?.position(node);
         position(self.id.node).is_some_and(|own| position(node) > Some(own))
     }
+}
 
+impl Writer<'_> {
     /// Refuses a command for which a member has no space.
-    pub(in crate::replica) fn check_space(&self, command: &Command) -> Result<(), Refusal> {
-        let Some(shortage) = self.shortage() else {
+    pub(super) fn check_space(&self, command: &Command) -> Result<(), Refusal> {
+        let Some(shortage) = self.shortage else {
             return Ok(());
         };
         self.check_space_for(match space_need(command) {
             SpaceNeed::Nothing => false,
-            SpaceNeed::Markers if self.has_mutant(Mutant::MarkersNotBounded) => false,
+            SpaceNeed::Markers if self.mutant.is(Mutant::MarkersNotBounded) => false,
             SpaceNeed::Markers => !shortage.accepts_markers,
             SpaceNeed::Data => true,
         })
@@ -111,9 +131,9 @@ impl Replica {
 
     /// Like [`Self::check_space`], for any write.
     pub(in crate::replica) fn check_space_for(&self, adds_data: bool) -> Result<(), Refusal> {
-        match self.shortage() {
+        match self.shortage {
             Some(Shortage { node, .. })
-                if adds_data || self.has_mutant(Mutant::FullDiskRefusesDeletes) =>
+                if adds_data || self.mutant.is(Mutant::FullDiskRefusesDeletes) =>
             {
                 Err(Refusal::ReadOnly { node })
             }
@@ -126,7 +146,12 @@ fn space_need(command: &Command) -> SpaceNeed {
     if !adds_data(command) {
         return SpaceNeed::Nothing;
     }
-    match batch_of(command).and_then(new_markers) {
+    // Ordinary small writes must not use up the room for markers.
+    let markers = match command {
+        Command::Transaction(whole) if whole.has_markers() => new_markers(&whole.batch),
+        _ => None,
+    };
+    match markers {
         Some(0) => SpaceNeed::Nothing,
         Some(_) => SpaceNeed::Markers,
         None => SpaceNeed::Data,
@@ -170,10 +195,8 @@ fn is_renewal(batch: &Batch) -> bool {
     ttl.is_some() && value.len() <= RENEWAL_BYTES_MAX && batch.conditions.iter().any(keeps_size)
 }
 
-/// Returns the number of markers in a batch that need room, or `None` for any other batch.
-///
-/// Such a batch has only deletes and small puts, and declares itself by deleting a row that it
-/// requires to be absent. Ordinary small writes would otherwise use up the room for markers.
+/// Returns the number of markers in a batch that need room, or `None` if it has other changes than
+/// deletes and small puts.
 fn new_markers(batch: &Batch) -> Option<usize> {
     let is_allowed = |change: &Change| match &change.op {
         ChangeOp::Put { value, ttl } => value.len() <= MARKER_BYTES_MAX && ttl.is_none(),
@@ -182,25 +205,20 @@ fn new_markers(batch: &Batch) -> Option<usize> {
     if !batch.otherwise.is_empty() || !batch.changes.iter().all(is_allowed) {
         return None;
     }
-    let (mut absent, mut present) = (BTreeSet::new(), BTreeSet::new());
+    let mut present = BTreeSet::new();
     for Condition { key, expect } in &batch.conditions {
         match expect {
-            Expect::Absent => absent.insert(key),
+            Expect::Absent => continue,
             Expect::Version(version) if is_stamp(*version) => continue,
             Expect::Present | Expect::Version(_) | Expect::Value(_) => present.insert(key),
         };
     }
-    let (mut is_declared, mut markers, mut free) = (false, 0, FREE_OVERWRITES_MAX);
-    for Change { key, op } in &batch.changes {
-        if *op == ChangeOp::Delete {
-            is_declared |= absent.contains(key);
-        } else if free > 0 && present.contains(key) {
-            free -= 1;
-        } else {
-            markers += 1;
-        }
-    }
-    is_declared.then_some(markers)
+    let puts = batch
+        .changes
+        .iter()
+        .filter(|change| change.op != ChangeOp::Delete);
+    let overwrites = puts.clone().filter(|put| present.contains(&put.key));
+    Some(puts.count() - overwrites.take(FREE_OVERWRITES_MAX).count())
 }
 
 #[cfg(test)]
@@ -208,6 +226,7 @@ mod tests {
     use std::time::Duration;
 
     use bytes::Bytes;
+    use catena_proto::internal::markers;
     use catena_proto::internal::turn::stamp_from;
 
     use super::*;
@@ -232,7 +251,7 @@ mod tests {
             changes: changes.map(change).into(),
             ..Batch::default()
         };
-        Command::Batch(batch)
+        markers::parse_batch(batch)
     }
 
     #[test]
@@ -256,7 +275,7 @@ mod tests {
 
     #[test]
     fn only_a_few_overwrites_in_a_batch_are_free() {
-        let Command::Batch(mut batch) = marking(0, &[("flag", Expect::Absent)]) else {
+        let Command::Batch(mut batch) = marking(0, &[]) else {
             unreachable!("it is a batch");
         };
         let put = batch.changes.remove(0).op;

@@ -21,8 +21,8 @@ use crate::replica::mutant::{ActiveMutant, Mutant};
 /// largest batch, and limits the table to about 2 MiB.
 const GENERATION_MAX: usize = LARGE_BATCH_OPS_MAX;
 
-/// The stamps of one term, by the hash of their key. Keys with the same hash share a stamp, which a
-/// write of either ends.
+/// The stamps of one tenure, by the hash of their key. Keys with the same hash share a stamp,
+/// which a write of either ends.
 #[derive(Clone, Debug, Default)]
 pub(in crate::replica) struct Stamps {
     newer: HashMap<u64, Seq, FixedState>,
@@ -40,7 +40,7 @@ impl Stamps {
         }
     }
 
-    /// Returns the stamp of `key`, which all its clients share. `salt` must differ between terms.
+    /// Returns the stamp of `key`, which all its clients share. `salt` must differ between tenures.
     pub(in crate::replica) fn issue(&mut self, key: &[u8], salt: u64) -> Seq {
         let stamp = self.remove(key).unwrap_or_else(|| {
             self.issued += 1;
@@ -54,7 +54,7 @@ impl Stamps {
     }
 
     /// Returns true if `condition` names the current stamp of its key.
-    pub(in crate::replica) fn is_current(&self, condition: &Condition) -> bool {
+    pub(super) fn is_current(&self, condition: &Condition) -> bool {
         matches!(condition.expect, Expect::Version(stamp) if self.of(&condition.key) == Some(stamp))
     }
 
@@ -73,7 +73,7 @@ impl Stamps {
 
     /// Ends the stamps of the keys that a batch deletes. If such a key is missing, the batch logs
     /// no effect for it, but it may stand for a transaction that has created and deleted the key.
-    pub(in crate::replica) fn on_changes(&mut self, changes: &[Change]) {
+    pub(super) fn on_changes(&mut self, changes: &[Change]) {
         for change in changes
             .iter()
             .filter(|change| change.op == ChangeOp::Delete)

@@ -5,42 +5,38 @@
 //! for a snapshot of several keys, or an exact TTL. The head then uses its lease as that proof.
 
 use bytes::Bytes;
-use catena_proto::ids::LogTime;
 use catena_proto::internal::transaction::batch_of;
-use catena_proto::time::Mono;
 
 use super::batch::{RecordContext, decide_batch};
-use crate::replica::{KeyState, Refusal, Replica, Reply, Request};
+use crate::replica::writer::Writer;
+use crate::replica::{KeyState, Refusal, Reply, Request};
 
-impl Replica {
-    /// Returns the reply to a batch that changes nothing, like a linearizable read of its keys at the
-    /// log time `at`. Returns `None` for any other request, and if such a read would have to wait.
-    pub(super) fn read_without_record(
-        &self,
-        now: Mono,
-        at: LogTime,
-        request: &Request,
-    ) -> Result<Option<Reply>, Refusal> {
-        let Some(batch) = batch_of(&request.command) else {
+impl Writer<'_> {
+    /// Returns the reply to a batch that changes nothing, like a linearizable read of its keys.
+    /// Returns `None` for any other request, and if such a read would have to wait.
+    pub(super) fn read_without_record(&self, request: &Request) -> Result<Option<Reply>, Refusal> {
+        let Some((batch, point)) = batch_of(&request.command).zip(self.read_point) else {
             return Ok(None);
         };
-        let is_pending = |key: &Bytes| matches!(self.key_state(key), KeyState::WaitFor(_));
+        let is_pending = |key: &Bytes| {
+            let state = point.key_state(key, self.overlay, self.transactions);
+            matches!(state, KeyState::WaitFor(_))
+        };
         let is_readable = batch.changes.is_empty()
             && batch.otherwise.is_empty()
             && !self.needs_queue_or_coordinator(&request.command)
-            && self.read_view().admit(now).is_ok()
             && !batch.keys().any(is_pending);
         if !is_readable {
             return Ok(None);
         }
         self.check_shard_of(batch.keys())?;
         let context = RecordContext {
-            at,
-            seq: self.disclosed(),
-            full_value_max: self.full_value_max(),
+            at: self.batch.at,
+            seq: point.readable,
+            full_value_max: self.full_value_max,
         };
         let current = |key: &Bytes| self.current(key, request.prior.as_ref());
-        let decided = decide_batch(batch, context, &self.stamps, current)?;
+        let decided = decide_batch(batch, context, self.stamps, current)?;
         let reply = Reply::done(request.reply_to, decided.outcome, decided.found);
         Ok(Some(reply))
     }

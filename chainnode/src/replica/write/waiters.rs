@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use catena_proto::ids::Seq;
 use catena_proto::internal::batch_overhead_bytes;
+use catena_proto::limits;
 use catena_proto::op::{Found, Outcome};
 
 use crate::replica::{Refusal, Reply, ReplyTo};
@@ -28,8 +29,8 @@ pub(in crate::replica) struct Waiters {
 }
 
 impl Waiters {
-    pub(in crate::replica) fn len(&self) -> usize {
-        self.queue.len()
+    pub(in crate::replica) fn is_full(&self) -> bool {
+        self.queue.len() > limits::PENDING_RECORDS_MAX
     }
 
     pub(in crate::replica) fn is_empty(&self) -> bool {
@@ -58,15 +59,16 @@ impl Waiters {
     }
 
     /// Replies to the clients whose records are at or before `last`.
-    pub(super) fn reply_up_to(&mut self, last: Seq, replies: &mut Vec<Reply>) {
+    pub(in crate::replica) fn reply_up_to(&mut self, last: Seq, replies: &mut Vec<Reply>) {
         while let Some(waiter) = self.queue.pop_front_if(|first| first.seq <= last) {
             self.found_bytes -= size_of_rows(&waiter.found);
             replies.push(Reply::done(waiter.to, waiter.outcome, waiter.found));
         }
     }
 
-    /// Reports to all clients that their outcome is unknown.
-    pub(super) fn interrupt(&mut self, replies: &mut Vec<Reply>) {
+    /// Reports to all clients that their outcome is unknown, because this replica has stopped being
+    /// the head. Other members may still commit their records.
+    pub(in crate::replica) fn interrupt(&mut self, replies: &mut Vec<Reply>) {
         self.found_bytes = 0;
         let waiters = self.queue.drain(..);
         replies.extend(waiters.map(|waiter| Reply::refused(waiter.to, Refusal::Interrupted)));

@@ -39,7 +39,7 @@ use crate::runtime::storage::disk_watch::DiskWatch;
 const FEW_REPLICAS: usize = 16;
 /// The longest interval between reports, even if nothing changed.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
-/// The stall of the runtime that serves requests after which reports stop, so that the masters treat
+/// The pause of the runtime that serves requests after which reports stop, so that the masters treat
 /// the node as dead. Overload causes shorter ones.
 const STUCK_AFTER: Duration = Duration::from_secs(4);
 

@@ -159,7 +159,8 @@ impl Control {
                     | Ended::CaughtUp
                     | Ended::Missed(_)
             );
-            (ctx.signals.master_expected).store(is_expected, Ordering::Relaxed);
+            let expected = &ctx.signals.master_expected;
+            expected.store(is_expected, Ordering::Relaxed);
             let (delay, why) = match ended {
                 Ended::NotLeader(Some(leader)) => {
                     (self.masters.follow_redirect(leader), String::new())
@@ -246,7 +247,8 @@ impl Control {
             }
             Ok(Err(status)) => ended_by(&status),
             Ok(Ok(inbound)) => {
-                (self.ctx.reach).set_relayed(inbound.metadata().contains_key(RELAYED));
+                let reach = &self.ctx.reach;
+                reach.set_relayed(inbound.metadata().contains_key(RELAYED));
                 let (access, audit) = (Arc::clone(&self.ctx.access), Arc::clone(&self.ctx.audit));
                 let operations =
                     leader_audit::run(&audit, self.ctx.identity.cluster, channel.clone());
@@ -421,9 +423,9 @@ impl Session<'_> {
         }
         if self.held_report.is_some() && now.since(self.last_frame) >= MASTER_TIMEOUT {
             // The restore fence may have expired. A new subscription makes the masters query again.
-            return Some(Ended::Lost("this node was stalled".to_owned()));
+            return Some(Ended::Lost("this node was paused".to_owned()));
         }
-        let was_stalled = now.since(self.last_frame) >= MASTER_TIMEOUT;
+        let was_paused = now.since(self.last_frame) >= MASTER_TIMEOUT;
         self.last_frame = now;
         let ctx = &self.control.ctx;
         *ctx.last_master_contact.lock() = now;
@@ -440,7 +442,7 @@ impl Session<'_> {
             Pushed::Alive => None,
             // The frame may be stale, and members may have been lost since. The master repeats
             // deletions that are still valid.
-            Pushed::Delete(_) if was_stalled => None,
+            Pushed::Delete(_) if was_paused => None,
             Pushed::Delete(deletions) => {
                 // The log may have records that no member has, and the backup lacks.
                 let has_space = ctx.space.measured().level == SpaceLevel::Ok;

@@ -45,7 +45,7 @@ async fn watch_disk(ctx: Arc<ControlContext>) {
         ctx.disk.check(now, || {
             let silence_ms = ctx.topology.config().settings.link_silence_ms;
             ctx.peers
-                .are_all_stalled(now, Duration::from_millis(silence_ms))
+                .are_all_unresponsive(now, Duration::from_millis(silence_ms))
         });
         tokio::time::sleep(clock::until_next(TICK_EVERY)).await;
     }

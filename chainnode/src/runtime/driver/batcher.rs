@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn stalled_chain_delays_others_no_more_than_a_busy_one() {
+    fn stuck_chain_delays_others_no_more_than_a_busy_one() {
         let stuck = |shard| if shard == ONE { 100_000 } else { 0 };
         let mut batcher = WriteBatcher::default();
         batcher.add(requests(ONE, 4, 1), NOW);
@@ -309,7 +309,7 @@ mod tests {
         batcher.add(requests(TWO, 1, 1), NOW);
         assert_eq!(batcher.take_ready(NOW, stuck).len(), 1);
         assert_eq!(batcher.take_ready(NOW, stuck).len(), 0);
-        // The stalled chain's old requests no longer count.
+        // The stuck chain's old requests no longer count.
         let later = NOW.plus(WAIT_MAX);
         batcher.add(requests(TWO, 1, 1), later);
         assert_eq!(batcher.take_ready(later, stuck).len(), 1);

@@ -19,14 +19,21 @@ impl Driver {
 
     /// Returns the share of the node's memory for each replica that has not ended.
     pub(super) fn memory_per_replica(&self) -> MemoryBudget {
-        let live = (self.shards.values()).filter(|shard| !shard.replica.read().is_void());
+        let live = self
+            .shards
+            .values()
+            .filter(|shard| shard.replica.read().ownership().may_have_rows());
         self.ctx.admission.per_replica(live.count())
     }
 
     /// Drops replicas of which the log has no entry left, unless a config has revived them since.
     pub(super) fn forget(&mut self, shards: &[ShardId]) {
         for id in shards {
-            if (self.shards.get(id)).is_some_and(|shard| shard.replica.read().is_obsolete()) {
+            if self
+                .shards
+                .get(id)
+                .is_some_and(|shard| shard.replica.read().is_obsolete())
+            {
                 self.shards.remove(id);
                 self.ctx.topology.shards.write().remove(id);
                 self.ctx.corruption.forget(*id);

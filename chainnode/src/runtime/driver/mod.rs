@@ -15,6 +15,7 @@ mod merges;
 mod splits;
 mod succession;
 mod transactions;
+mod wipes;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -83,8 +84,8 @@ pub(crate) struct DriverContext {
     pub(crate) expiry: Arc<ExpiryContext>,
     pub(crate) reads: Arc<ReadPath>,
     pub(crate) metrics: Arc<Metrics>,
-    /// True if heads stamp their records with the wall clock, for point-in-time restores.
-    pub(crate) stamps_records: bool,
+    /// True if heads give their records a timestamp, for point-in-time restores.
+    pub(crate) timestamps_records: bool,
 }
 
 /// The driver task and the state that only it uses.
@@ -227,7 +228,8 @@ impl Driver {
                 let mut shards = self.shards.values();
                 !self.batcher.is_empty() || shards.any(|s| s.replica.read().has_pending_writes())
             });
-            (self.ctx.metrics.stages.driver).add(clock::now().since(began));
+            let busy = &self.ctx.metrics.stages.driver;
+            busy.add(clock::now().since(began));
             if stop {
                 break;
             }
@@ -308,14 +310,15 @@ impl Driver {
 
     /// Starts a replica, and returns its first requests to other replicas.
     fn start(&mut self, shard: ShardId, mut found: (Recovered, Startup)) -> Vec<Handover> {
-        found.1.wall_ms = self.ctx.stamps_records.then(clock::wall_ms);
+        found.1.wall_ms = self.ctx.timestamps_records.then(clock::wall_ms);
         found.1.staged = self.staged.remove(&shard);
         let id = self.ctx.identity.replica_identity(shard);
         let settings = self.ctx.settings.for_replica();
         let replica = Replica::start(id, settings, found, None, clock::now(), &mut self.round.out);
         let recovered = replica.newest_config().map(|chain| chain.recovered);
         let handle = Arc::new(Shard::new(shard, replica));
-        (self.ctx.topology).record_recovery(&handle, recovered.unwrap_or_default());
+        let topology = &self.ctx.topology;
+        topology.record_recovery(&handle, recovered.unwrap_or_default());
         self.ctx
             .topology
             .shards
@@ -374,12 +377,12 @@ impl Driver {
                     (r.commit(), r.disclosed()),
                     epoch,
                     r.is_paused_by_merge(),
-                    r.is_merged(),
+                    r.ownership().is_taken_over(),
                 )
             };
             let (before, last) = (mark(&replica), replica.last());
-            let wall_ms = self.ctx.stamps_records.then(clock::wall_ms);
-            replica.step_stamped(clock::now(), wall_ms, input, &mut self.round.out);
+            let wall_ms = self.ctx.timestamps_records.then(clock::wall_ms);
+            replica.step_timestamped(clock::now(), wall_ms, input, &mut self.round.out);
             if let Some(chain) = replica.newest_config()
                 && chain.recovered != shard.recovered()
             {
@@ -439,15 +442,12 @@ impl Driver {
                 log.push(vec![LogWork::Read(id, read)]);
             });
         }
+        let mut discarded = std::mem::take(&mut out.discarded);
         for apply in out.apply.drain(..) {
-            let range = match apply {
-                Apply::Wipe => {
-                    let replica = self.shards.get(&id).map(|shard| shard.replica.read());
-                    replica.and_then(|replica| replica.keys_to_wipe().map(Box::new))
-                }
-                _ => None,
-            };
-            round.apply.push(self.apply.work(id, range, apply));
+            let describe =
+                || wipes::describe(self.shards.values(), id, std::mem::take(&mut discarded));
+            let wipe = matches!(apply, Apply::Wipe).then(describe);
+            round.apply.push(self.apply.work(id, wipe, apply));
         }
         for mut send in out.send.drain(..) {
             if let Body::PullPage(pull) = &mut send.message.body {
@@ -542,7 +542,8 @@ impl Driver {
             // A transaction has locks meanwhile.
             let mut messages = round.messages.values().flatten();
             let is_urgent = messages.any(|message| matches!(message.body, Body::Transaction(_)));
-            (self.succession).keeps(clock::now(), round.log.len(), is_urgent)
+            self.succession
+                .keeps(clock::now(), round.log.len(), is_urgent)
         };
         for (to, messages) in &mut round.messages {
             if !messages.is_empty() && !is_kept {

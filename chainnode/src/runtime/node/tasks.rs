@@ -28,7 +28,7 @@ use crate::runtime::peer::packed_chunks::PackedChunks;
 use crate::runtime::peer::state_transfer::{TransferSender, Transfers};
 use crate::runtime::peer::{access_gossip, duplicates, isolation, liveness};
 use crate::runtime::read::probe;
-use crate::runtime::repair::{ranges, scrub};
+use crate::runtime::repair::{old_rows, ranges, scrub};
 use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyThread, PendingInputs};
 use crate::runtime::storage::disk_space::{MonitorContext, SpaceMonitor};
 use crate::runtime::storage::epoch_file::{self, EpochFiles};
@@ -177,7 +177,7 @@ fn new_driver(parts: &Components, apply_queue: Arc<ApplyQueue>) -> Driver {
         expiry: parts.expiry_context(),
         reads: parts.read_path(),
         metrics: Arc::clone(&parts.metrics),
-        stamps_records: parts.backup.is_some(),
+        timestamps_records: parts.backup.is_some(),
     };
     let links = Links::new(parts.peer_context());
     Driver::new(ctx, links, Arc::clone(&parts.log), apply_queue)
@@ -235,6 +235,8 @@ pub(super) fn start_background(
     essential::spawn("history", history::tasks::run(Arc::clone(&parts.history)));
     essential::spawn("scrub", scrub::run(parts.repair_context()));
     essential::spawn("range repair", ranges::run(parts.repair_context()));
+    let space = Arc::clone(&parts.space);
+    essential::spawn("old rows", old_rows::run(parts.repair_context(), space));
     if let Some(backup) = parts.backup.clone() {
         let closed = parts.lifecycle.closed();
         essential::spawn("backup", async move {

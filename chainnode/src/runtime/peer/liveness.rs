@@ -28,14 +28,14 @@ const HEARTBEATS_PER_TIMEOUT: u64 = 4;
 /// The shortest heartbeat interval; more frequent ones would be wasted work.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
-/// The interval of [`Peers::tick`], and the gap between ticks that counts as a stall of this
+/// The interval of [`Peers::tick`], and the gap between ticks that counts as a pause of this
 /// process.
 pub(crate) const TICK_EVERY: Duration = Duration::from_millis(100);
-const STALL_MIN: Duration = Duration::from_millis(200);
-/// Time after a stall within which the frames queued in the sockets are read.
+const PAUSE_MIN: Duration = Duration::from_millis(200);
+/// Time after a pause within which the frames queued in the sockets are read.
 const RESUME_GRACE: Duration = Duration::from_millis(100);
 
-/// The time for which a node counts as overloaded after a stall, and over which traffic is measured.
+/// The time for which a node counts as overloaded after a pause, and over which traffic is measured.
 const LOAD_WINDOW: Duration = Duration::from_secs(3);
 /// The traffic of all links in that time from which their round-trip time may be queuing: 1 MiB/s.
 const BULK_BYTES_MIN: u64 = 3 << 20;
@@ -76,13 +76,13 @@ impl LinkHealth {
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    fn report(&self, peer: NodeId, now: Mono, silence: Duration, stall: Stall) -> LinkReport {
+    fn report(&self, peer: NodeId, now: Mono, silence: Duration, pause: Pause) -> LinkReport {
         let last_frame = Mono::from_nanos(self.last_frame.load(Ordering::Relaxed));
         let silent = (last_frame > Mono::ZERO).then(|| now.since(last_frame));
-        // During a stall and just after it, a link keeps the state that it had before.
-        let just_resumed = now.since(stall.resumed) <= RESUME_GRACE;
+        // During a pause and just after it, a link keeps the state that it had before.
+        let just_resumed = now.since(pause.resumed) <= RESUME_GRACE;
         let recent = silent.is_some_and(|silent| {
-            silent <= silence || (just_resumed && stall.began.since(last_frame) <= silence)
+            silent <= silence || (just_resumed && pause.began.since(last_frame) <= silence)
         });
         LinkReport {
             fellow: peer,
@@ -106,28 +106,28 @@ pub(crate) struct Peers {
     /// One entry per node that ever opened a stream. Only registered nodes can, which bounds the
     /// map.
     links: Mutex<BTreeMap<NodeId, Arc<LinkHealth>>>,
-    stall: Mutex<Stall>,
+    pause: Mutex<Pause>,
     /// The start of the current [`LOAD_WINDOW`], and the traffic in the one before.
     traffic: Mutex<(Mono, u64)>,
     /// The peers that this node has lost, as of the last [`Self::note_lost`].
     lost: Mutex<Vec<NodeId>>,
 }
 
-/// The most recent stall of the runtime that serves the links.
+/// The most recent pause of the runtime that serves the links.
 #[derive(Clone, Copy, Debug, Default)]
-struct Stall {
+struct Pause {
     /// The time of the latest tick.
     last_tick: Mono,
-    /// The time of the last tick before the stall.
+    /// The time of the last tick before the pause.
     began: Mono,
-    /// The time of the first tick after the stall.
+    /// The time of the first tick after the pause.
     resumed: Mono,
 }
 
-impl Stall {
+impl Pause {
     /// Returns the state after a tick at `now`.
     fn at(mut self, now: Mono) -> Self {
-        if self.last_tick > Mono::ZERO && now.since(self.last_tick) >= STALL_MIN {
+        if self.last_tick > Mono::ZERO && now.since(self.last_tick) >= PAUSE_MIN {
             (self.began, self.resumed) = (self.last_tick, now);
         }
         self.last_tick = self.last_tick.max(now);
@@ -187,12 +187,12 @@ impl Peers {
         link.is_some_and(|link| !link.broken.swap(true, Ordering::Relaxed)) && self.contains(node)
     }
 
-    /// Records that the runtime of the links is running. After a stall every peer looks silent while
+    /// Records that the runtime of the links is running. After a pause every peer looks silent while
     /// its frames wait in the sockets, so no link is reported dead until they have been read.
     pub(crate) fn tick(&self, now: Mono) {
         {
-            let mut stall = self.stall.lock();
-            *stall = stall.at(now);
+            let mut pause = self.pause.lock();
+            *pause = pause.at(now);
         }
         let mut traffic = self.traffic.lock();
         if now.since(traffic.0) >= LOAD_WINDOW {
@@ -206,12 +206,12 @@ impl Peers {
 
     /// Returns the time since the last [`Self::tick`].
     pub(crate) fn since_tick(&self, now: Mono) -> Duration {
-        now.since(self.stall.lock().last_tick)
+        now.since(self.pause.lock().last_tick)
     }
 
-    /// Returns true if the runtime of the links is stalled, or has been recently.
+    /// Returns true if the runtime of the links is paused, or has been recently.
     pub(crate) fn is_overloaded(&self, now: Mono) -> bool {
-        let resumed = self.stall.lock().at(now).resumed;
+        let resumed = self.pause.lock().at(now).resumed;
         resumed > Mono::ZERO && now.since(resumed) < LOAD_WINDOW
     }
 
@@ -221,7 +221,7 @@ impl Peers {
     }
 
     /// Returns true if this node has peers, and none of them is known to have a working disk.
-    pub(crate) fn are_all_stalled(&self, now: Mono, silence: Duration) -> bool {
+    pub(crate) fn are_all_unresponsive(&self, now: Mono, silence: Duration) -> bool {
         let works = |link: &LinkReport| link.alive && link.pace.log < Some(PEER_STALL_MIN);
         let links = self.report(now, silence);
         !links.is_empty() && !links.iter().any(works)
@@ -252,11 +252,11 @@ impl Peers {
         let current = Arc::clone(&self.current.borrow());
         let links = self.links.lock();
         let never = LinkHealth::default();
-        let stall = self.stall.lock().at(now);
+        let pause = self.pause.lock().at(now);
         let of = |node: &NodeId| links.get(node).map_or(&never, |link| &**link);
         current
             .iter()
-            .map(|node| of(node).report(*node, now, silence, stall))
+            .map(|node| of(node).report(*node, now, silence, pause))
             .collect()
     }
 }
@@ -348,12 +348,12 @@ mod tests {
         assert!(alive(&peers, resumed) && peers.is_overloaded(resumed));
         peers.tick(resumed);
         assert!(alive(&peers, resumed));
-        // No frame was queued after all, and a second stall does not extend the grace period.
+        // No frame was queued after all, and a second pause does not extend the grace period.
         let later = resumed.plus(RESUME_GRACE * 3 / 2);
         assert!(!alive(&peers, later));
         peers.tick(later);
-        peers.tick(later.plus(STALL_MIN));
-        assert!(!alive(&peers, later.plus(STALL_MIN)));
+        peers.tick(later.plus(PAUSE_MIN));
+        assert!(!alive(&peers, later.plus(PAUSE_MIN)));
     }
 
     #[test]

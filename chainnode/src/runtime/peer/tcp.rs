@@ -141,7 +141,7 @@ pub(crate) async fn read_receipts(
 ) -> Result<Infallible, LinkError> {
     let (mut received, mut waited) = (vec![RECEIPT], Duration::ZERO);
     while received == [RECEIPT] {
-        // Wait in steps, so that a stall of this process, during which it sent nothing, counts as
+        // Wait in steps, so that a pause of this process, during which it sent nothing, counts as
         // only one step.
         waited = match timeout(PING_AFTER, socket.read(&mut received))
             .await
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn stalled_sender_does_not_time_out_its_receiver() {
+    async fn paused_sender_does_not_time_out_its_receiver() {
         let (near, _far) = pair();
         let mut listening = pin!(read_receipts(near));
         assert!(futures::poll!(&mut listening).is_pending());
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_end_times_out_a_stalled_peer() {
+    async fn each_end_times_out_an_unresponsive_peer() {
         let (near, _far) = pair();
         let why = timeout(2 * RECEIPT_TIMEOUT, sender(near, vec![frame(999)])).await;
         assert!(matches!(why, Ok(LinkError::Silent)), "{why:?}");

@@ -37,6 +37,19 @@ pub(crate) enum Source {
     Disk,
 }
 
+/// The reason why a row was not read.
+pub(crate) enum RowError {
+    /// The row is not in memory, and needs [`Source::Disk`].
+    Miss,
+    Refused(Refusal),
+}
+
+impl From<crate::replica::Refusal> for RowError {
+    fn from(refusal: crate::replica::Refusal) -> Self {
+        Self::Refused(refusal.into())
+    }
+}
+
 /// The locks on the keys of a stale read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StaleLocks {
@@ -209,10 +222,11 @@ impl ReadPath {
         };
         let mut row = None;
         if deltas.as_ref().is_none_or(AppendDeltas::needs_row) {
-            let Some(stored) = self.engine_row(key, source)? else {
-                return Ok(Lookup::Miss);
+            row = match self.engine_row(key, source) {
+                Ok(stored) => stored.map(|row| row.into_row(view.log_time)),
+                Err(RowError::Miss) => return Ok(Lookup::Miss),
+                Err(RowError::Refused(refusal)) => return Err(refusal),
             };
-            row = stored.map(|row| row.into_row(view.log_time));
         }
         if let Some(deltas) = deltas {
             row = deltas.resolve(row).map_err(|why| missing_base(&why))?;
@@ -234,21 +248,16 @@ impl ReadPath {
         })
     }
 
-    /// Reads a key from the engine. Returns `None` if `source` cannot supply the row, and
-    /// `Some(None)` if the key is absent.
+    /// Reads a key from the engine. Returns `None` if the key is absent.
     pub(crate) fn engine_row(
         &self,
         key: &[u8],
         source: Source,
-    ) -> Result<Option<Option<StoredRow>>, Refusal> {
+    ) -> Result<Option<StoredRow>, RowError> {
+        let refused = |why| RowError::Refused(self.on_engine_error(&why));
         match source {
-            Source::Memory => Ok(self.storage.engine.get_cached(key)),
-            Source::Disk => self
-                .storage
-                .engine
-                .get(key)
-                .map(Some)
-                .map_err(|e| self.on_engine_error(&e)),
+            Source::Memory => self.storage.engine.get_cached(key).ok_or(RowError::Miss),
+            Source::Disk => self.storage.engine.get(key).map_err(refused),
         }
     }
 
@@ -339,7 +348,7 @@ impl ReadPath {
         let is_blocked = |replica: &Replica| is_locked(replica, seq);
         let waited = self.wait_while(shard, view, seq, until, is_blocked).await;
         if waited.is_err() && until == limit {
-            shard.locks_stalled_to.store(seq.get(), Ordering::Relaxed);
+            shard.locks_stuck_to.store(seq.get(), Ordering::Relaxed);
         }
     }
 
@@ -353,9 +362,9 @@ impl ReadPath {
         let replica = shard.replica.read();
         let view = replica.read_view();
         if view.commit >= bound.seen {
-            let stalled = || Seq::new(shard.locks_stalled_to.load(Ordering::Relaxed));
+            let stuck = || Seq::new(shard.locks_stuck_to.load(Ordering::Relaxed));
             let must_wait = is_locked(&replica, view.commit)
-                && (is_bounded(bound) || !is_locked(&replica, stalled()));
+                && (is_bounded(bound) || !is_locked(&replica, stuck()));
             return must_wait.then_some((view, view.commit));
         }
         drop(replica);

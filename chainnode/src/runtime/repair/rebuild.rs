@@ -124,7 +124,7 @@ impl Planner {
         let shards: Vec<_> = self.ctx.topology.shards.read().values().cloned().collect();
         let is_merging = shards.iter().any(|shard| {
             let replica = shard.replica.read();
-            replica.role().is_some() && replica.is_paused_by_merge() && !replica.is_void()
+            replica.role().is_some() && replica.is_paused_by_merge()
         });
         !is_merging && self.ctx.signals.master_connected.load(Ordering::Relaxed)
     }

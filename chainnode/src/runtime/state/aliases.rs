@@ -28,7 +28,7 @@ impl Topology {
             || config.merges.contains_key(&shard)
             || self.shard(shard).is_some_and(|local| {
                 let replica = local.replica.read();
-                replica.is_merged() || replica.seal().is_some()
+                replica.ownership().is_taken_over() || replica.seal().is_some()
             })
     }
 
@@ -103,8 +103,10 @@ impl Topology {
     /// several. The local log has all that it can have seen.
     pub(crate) fn cover_aliases(&self, shard: ShardId, bound: &mut StaleBound) {
         let local = self.shard(shard).filter(|_| bound.lag_ms_max.is_none());
-        let has_aliases =
-            || (self.own_chain(shard)).is_some_and(|own| !self.ended_in(&own).is_empty());
+        let has_aliases = || {
+            self.own_chain(shard)
+                .is_some_and(|own| !self.ended_in(&own).is_empty())
+        };
         if let Some(local) = local.filter(|_| has_aliases()) {
             let replica = local.replica.read();
             // A read without any bound must not wait for a blocked chain.

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, ShardId};
-use catena_proto::internal::MERGE_RETRY_AFTER;
+use catena_proto::internal::refusal_marks;
 use catena_proto::limits;
 
 use super::topology::{Shard, Topology};
@@ -92,7 +92,9 @@ pub(crate) fn only(key: &[u8]) -> KeyRange {
 
 fn local_chain(shard: &Shard) -> Option<ChainConfig> {
     let replica = shard.replica.read();
-    let accepted = replica.newest_config().filter(|_| !replica.is_orphan());
+    let accepted = replica
+        .newest_config()
+        .filter(|_| !replica.ownership().has_ended());
     replica.chain().or(accepted).cloned()
 }
 
@@ -174,7 +176,7 @@ impl Topology {
         // A local replica that runs has not been superseded here, which spares the search.
         let runs = |shard: &ShardId| {
             let local = self.shard(*shard);
-            local.is_some_and(|hosted| !hosted.replica.read().is_orphan())
+            local.is_some_and(|hosted| !hosted.replica.read().ownership().has_ended())
         };
         let listed = self.listed_shard(key).filter(|_| is_current);
         let listed = listed.filter(|shard| runs(shard) || !self.may_be_merged(*shard, key));
@@ -205,8 +207,10 @@ impl Topology {
         // The chains before the nearest one may have taken it over.
         let listed = &index.starts;
         let after = listed.partition_point(|(start, _)| *start <= range.start);
-        let has_ended =
-            |shard| (self.shard(shard)).is_some_and(|hosted| hosted.replica.read().is_orphan());
+        let has_ended = |shard| {
+            self.shard(shard)
+                .is_some_and(|hosted| hosted.replica.read().ownership().has_ended())
+        };
         let mut before = listed[..after.saturating_sub(1)].iter();
         let first = before.rposition(|(_, shard)| !has_ended(*shard));
         let starts = in_order(&listed[first.unwrap_or(0)..], &others);
@@ -232,11 +236,18 @@ impl Topology {
         let of_peers = self.peer_routes.read().beyond(config).cloned();
         let mut chains = of_peers.unwrap_or_default();
         chains.retain(|shard, _| !config.chains.contains_key(shard));
-        let local: Vec<_> = (self.shards.read().values())
+        let local: Vec<_> = self
+            .shards
+            .read()
+            .values()
             .filter(|shard| !config.chains.contains_key(&shard.id))
             .cloned()
             .collect();
-        chains.extend((local.iter()).filter_map(|hosted| Some((hosted.id, local_chain(hosted)?))));
+        chains.extend(
+            local
+                .iter()
+                .filter_map(|hosted| Some((hosted.id, local_chain(hosted)?))),
+        );
         chains
     }
 
@@ -262,8 +273,8 @@ impl Topology {
         // the parent before it split.
         let start = self.own_chain(shard)?.range.start;
         let unlisted = self.unlisted(&config);
-        let older = (config.chains.values().chain(unlisted.values()))
-            .filter(|chain| chain.shard < shard && chain.range.start < start);
+        let known = config.chains.values().chain(unlisted.values());
+        let older = known.filter(|chain| chain.shard < shard && chain.range.start < start);
         let nearest = older.max_by_key(|chain| &chain.range.start)?.shard;
         let holder = self.chain(nearest).map(|chain| chain.shard);
         Some(holder.filter(|holder| *holder < shard).unwrap_or(nearest))
@@ -314,7 +325,11 @@ impl Topology {
         };
         // The cluster config can bring the merged config before the replica has paused for it.
         let lacks_keys = || {
-            let end = (local.replica.read().chain()).and_then(|chain| chain.range.end.clone());
+            let end = local
+                .replica
+                .read()
+                .chain()
+                .and_then(|chain| chain.range.end.clone());
             let both = self.own_chain(shard).zip(end);
             both.is_some_and(|(newest, end)| newest.range.contains(&end))
         };
@@ -370,7 +385,7 @@ impl Topology {
         if matches!(refusal.reason, Reason::WrongChain | Reason::NotReady)
             && self.is_merging(chain.shard)
         {
-            refusal = refusal.retry_after(MERGE_RETRY_AFTER);
+            refusal = refusal_marks::mark_merging(refusal);
         }
         let nodes = self.nodes_of(&chain);
         refusal.route(chain, nodes)

@@ -31,7 +31,7 @@ pub(crate) struct Shard {
     /// Unix time in milliseconds at which this process first saw the replica fenced, if it is.
     pub(crate) fenced_since_ms: AtomicU64,
     /// The position up to which every open prepare has outlasted the wait of a stale read.
-    pub(crate) locks_stalled_to: AtomicU64,
+    pub(crate) locks_stuck_to: AtomicU64,
     /// True if a client has read since the last lease round.
     has_been_read: AtomicBool,
     pub(crate) meter: Meter,
@@ -58,7 +58,7 @@ impl Shard {
             moved,
             index_garbage: AtomicU64::new(0),
             fenced_since_ms: AtomicU64::new(clock::wall_ms()),
-            locks_stalled_to: AtomicU64::new(0),
+            locks_stuck_to: AtomicU64::new(0),
             has_been_read: AtomicBool::new(false),
             meter: Meter::default(),
         }
@@ -151,7 +151,11 @@ impl Topology {
     pub(crate) fn is_recovered_since(&self, shard: ShardId, route: Epoch) -> bool {
         // Most nodes have seen no recovery, and take no lock.
         route.get() < self.recovered_max.load(Ordering::Acquire)
-            && (self.shards.read().get(&shard)).is_some_and(|shard| route < shard.recovered())
+            && self
+                .shards
+                .read()
+                .get(&shard)
+                .is_some_and(|shard| route < shard.recovered())
     }
 
     pub(crate) fn nodes_of(&self, chain: &ChainConfig) -> Vec<NodeInfo> {

@@ -16,7 +16,7 @@ const ROUNDING: Duration = Duration::from_millis(1);
 /// The history of a head since it last advanced log time, on its own clock.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::sim) struct HeadHistory {
-    term: (Epoch, Incarnation),
+    tenure: (Epoch, Incarnation),
     log_time: LogTime,
     stepped_at: Mono,
     /// The disclosed position behind which records wait, and the time since which they do.
@@ -45,13 +45,14 @@ impl World {
             view.epoch
         };
         let mut history = HeadHistory {
-            term: (epoch, view.incarnation),
+            tenure: (epoch, view.incarnation),
             log_time: view.log_time,
             stepped_at: now,
             waiting: is_waiting.then_some((disclosed, now)),
             allowed: None,
         };
-        if let Some(before) = before.filter(|before| before.term == history.term && view.whole) {
+        if let Some(before) = before.filter(|before| before.tenure == history.tenure && view.whole)
+        {
             let stop = before.waiting.map(|(_, since)| since.plus(STOPS_AFTER));
             let ran = stop.map_or(now, |stop| stop.min(now));
             history.allowed = (before.allowed).map(|sum| sum + ran.since(before.stepped_at));

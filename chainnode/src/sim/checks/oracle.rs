@@ -224,7 +224,9 @@ impl Oracle {
 
     /// Returns true if `replica` is in the history that the oracle follows.
     pub(in crate::sim) fn follows(&self, replica: &Replica) -> bool {
-        let history = replica.history().filter(|_| !replica.is_orphan());
+        let history = replica
+            .history()
+            .filter(|_| !replica.ownership().has_ended());
         history.is_some_and(|recovered| recovered >= self.restarted_in)
     }
 
@@ -429,7 +431,7 @@ impl Oracle {
         self.epochs.remove(&node);
     }
 
-    /// Records that a replica fenced itself (C2, L2) although no fork was injected.
+    /// Records that a replica fenced itself (C2, L2) although no divergence was injected.
     pub fn on_false_alarm(&mut self, node: NodeId, evidence: &str) {
         self.add_violation("L2: no false alarm", format!("node {node}: {evidence}"));
     }

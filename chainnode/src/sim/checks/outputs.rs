@@ -20,7 +20,11 @@ impl World {
             .as_ref()
             .and_then(|r| r.chain())
             .map_or(Epoch::ZERO, |c| c.epoch);
-        if node.replica.as_ref().is_some_and(Replica::is_orphan) {
+        if node
+            .replica
+            .as_ref()
+            .is_some_and(|replica| replica.ownership().has_ended())
+        {
             // It has no config in force, also for a moment after it is listed again.
             self.oracle.on_new_disk(id);
             return;

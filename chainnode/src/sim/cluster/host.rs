@@ -13,8 +13,8 @@ use crate::replica::{
     Handover, Host, Identity, Input, Outputs, Recovered, Refusal, Replica, Reply, Startup,
 };
 
-/// The stamp of the records that a start logs. Other records of the simulation have none.
-const START_STAMP: u64 = 77;
+/// The timestamp of the records that a start logs. Other records of the simulation have none.
+const START_WALL_MS: u64 = 77;
 
 /// One node of a world.
 pub(in crate::sim) struct NodeHost<'a>(pub(in crate::sim) &'a mut World, pub(in crate::sim) u64);
@@ -32,7 +32,7 @@ impl Host for NodeHost<'_> {
     }
 
     fn start_replica(&mut self, shard: ShardId, mut found: (Recovered, Startup)) -> Vec<Handover> {
-        found.1.wall_ms = Some(START_STAMP);
+        found.1.wall_ms = Some(START_WALL_MS);
         let n = self.1;
         self.0.within(shard, |world| {
             let (mutant, now) = (world.mutant, world.clock(n));
@@ -155,9 +155,9 @@ mod tests {
         );
     }
 
-    /// A restore to a given time needs that stamp, to tell on which side of the merge it lies.
+    /// A restore to a given time needs that timestamp, to tell on which side of the merge it lies.
     #[test]
-    fn a_merge_record_that_a_start_logs_is_stamped() {
+    fn a_merge_record_that_a_start_logs_is_timestamped() {
         let mut world = World::default();
         // The crash comes between the merged config and the sync of the merge record.
         let script = "shards m; nodes 1; chain 1; s2 chain 1; run 100; s2 merge; s2 persist 1; \
@@ -168,7 +168,7 @@ mod tests {
         let disk = world.disk_in(ShardId::new(1), 1).expect("a disk");
         let record = disk.expected_log.groups().last().expect("a record");
         assert!(record.merge().is_some());
-        let stamps = Vec::from_iter(record.views().map(|view| view.wall_ms()));
-        assert_eq!(stamps, [Some(START_STAMP)]);
+        let timestamps = Vec::from_iter(record.views().map(|view| view.wall_ms()));
+        assert_eq!(timestamps, [Some(START_WALL_MS)]);
     }
 }

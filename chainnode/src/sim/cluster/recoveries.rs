@@ -160,7 +160,7 @@ impl World {
                 .collect();
         }
         let mut replicas = self.replicas(n);
-        replicas.retain(|_, replica| !replica.is_retired());
+        replicas.retain(|_, replica| replica.ownership().applies_log());
         let has_rows = replicas.values().any(|replica| {
             let keys = replica.data_range().and_then(|keys| keys.overlap(range));
             keys.as_ref() == Some(range)

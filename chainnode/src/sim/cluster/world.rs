@@ -95,7 +95,7 @@ pub struct World {
     pub answers: Vec<ReadResponse>,
     /// If true, messages are omitted from the transcript.
     pub quiet: bool,
-    /// True if the script injects forks, so that fencing is not a false alarm.
+    /// True if the script makes logs diverge, so that fencing is not a false alarm.
     pub forks_expected: bool,
     pub(in crate::sim) mutant: Option<Mutant>,
     /// The capacity of every replica's session table.

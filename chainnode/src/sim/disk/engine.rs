@@ -136,7 +136,7 @@ impl World {
         let replicas = self
             .replicas(n)
             .into_values()
-            .filter(|replica| !replica.is_void());
+            .filter(|replica| replica.ownership().may_have_rows());
         let starts =
             replicas.filter_map(|replica| Some(replica.newest_config()?.range.start.clone()));
         KeyRange {
@@ -194,11 +194,12 @@ impl World {
             // deleted beside one that has never had any.
             let is_evicted = replicas
                 .get(&shard)
-                .is_some_and(|replica| replica.is_orphan());
+                .is_some_and(|replica| replica.ownership().has_ended());
             let is_empty =
                 |replica: &Replica| replica.history().is_none() || replica.last() == Seq::ZERO;
-            let has_no_rows =
-                |replica: &&Replica| replica.is_void() || (is_evicted && is_empty(replica));
+            let has_no_rows = |replica: &&Replica| {
+                !replica.ownership().may_have_rows() || (is_evicted && is_empty(replica))
+            };
             is_foreign || replicas.get(other).is_some_and(has_no_rows)
         };
         let mut others = self.shards().into_iter().filter(|other| *other != shard);

@@ -5,7 +5,7 @@
 //! every operation that found the lock held. Wherever that puts one tenure before another, its
 //! token must be lower; two tenures that are each before the other overlap.
 //!
-//! Locks fail when a holder stalls. A history therefore passes only if it has a *takeover*: a
+//! Locks fail when a holder pauses. A history therefore passes only if it has a *takeover*: a
 //! holder is paused beyond its TTL, another acquires the lock meanwhile, and the fence refuses the
 //! first.
 

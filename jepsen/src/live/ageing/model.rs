@@ -2,7 +2,7 @@
 //!
 //! Each key has one writer, so its last acknowledged write is known. A write with an unknown
 //! outcome may take effect at any later time, even after later writes, so it stays a candidate for
-//! the rest of the run. Each value is generated from a unique number, its *stamp*, so the model
+//! the rest of the run. Each value is generated from a unique number, its *seed*, so the model
 //! does not store values.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,23 +14,23 @@ use catena_proto::rng::Rng;
 /// The bytes that each row adds to the live data size besides its key and value, as in the bound on
 /// disk use.
 const ROW_OVERHEAD_BYTES: u64 = 32;
-const STAMP_BYTES: usize = size_of::<u64>();
+const SEED_BYTES: usize = size_of::<u64>();
 
-/// An incompressible value: a unique 8-byte number (the stamp), then pseudo-random bytes seeded by
+/// An incompressible value: a unique 8-byte number (the seed), then pseudo-random bytes seeded by
 /// that number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Value {
     /// The number that identifies the value and seeds its bytes. It is unique within a run.
-    pub(super) stamp: u64,
-    /// The length of the value in bytes, including the 8 bytes of the stamp.
+    pub(super) seed: u64,
+    /// The length of the value in bytes, including the 8 bytes of the seed.
     pub(super) len: usize,
 }
 
 impl Value {
     pub(super) fn to_bytes(self) -> Bytes {
-        let mut rng = Rng::new(self.stamp);
-        let mut bytes = Vec::with_capacity(self.len + STAMP_BYTES);
-        bytes.extend_from_slice(&self.stamp.to_le_bytes());
+        let mut rng = Rng::new(self.seed);
+        let mut bytes = Vec::with_capacity(self.len + SEED_BYTES);
+        bytes.extend_from_slice(&self.seed.to_le_bytes());
         while bytes.len() < self.len {
             bytes.extend_from_slice(&rng.next_u64().to_le_bytes());
         }
@@ -38,11 +38,11 @@ impl Value {
         bytes.into()
     }
 
-    /// Recovers the stamp and length from a value's bytes. Returns `None` if the bytes are corrupt.
+    /// Recovers the seed and length from a value's bytes. Returns `None` if the bytes are corrupt.
     pub(super) fn identify(bytes: &[u8]) -> Option<Self> {
-        let stamp = u64::from_le_bytes(*bytes.first_chunk()?);
+        let seed = u64::from_le_bytes(*bytes.first_chunk()?);
         let len = bytes.len();
-        Some(Self { stamp, len }).filter(|value| value.to_bytes() == bytes)
+        Some(Self { seed, len }).filter(|value| value.to_bytes() == bytes)
     }
 }
 
@@ -191,15 +191,15 @@ mod tests {
 
     const KEY: Bytes = Bytes::from_static(b"k");
 
-    fn put(stamp: u64, ttl: Ttl) -> Change {
-        let value = Value { stamp, len: 100 };
+    fn put(seed: u64, ttl: Ttl) -> Change {
+        let value = Value { seed, len: 100 };
         let put = Some(Put { value, ttl });
         Change { key: KEY, put }
     }
 
-    fn rows(stamp: u64, has_ttl: bool) -> Rows {
+    fn rows(seed: u64, has_ttl: bool) -> Rows {
         let row = Row {
-            value: Some(Value { stamp, len: 100 }),
+            value: Some(Value { seed, len: 100 }),
             has_ttl,
             version: 1,
         };
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn a_value_is_identified_unless_a_byte_differs() {
-        let value = Value { stamp: 7, len: 101 };
+        let value = Value { seed: 7, len: 101 };
         let mut bytes = value.to_bytes().to_vec();
         assert_eq!(Value::identify(&bytes), Some(value));
         bytes[100] ^= 1;

@@ -60,7 +60,7 @@ pub(super) struct Store<'a> {
     probe_client: Client,
     pub(super) model: RefCell<Model>,
     pub(super) observations: &'a RefCell<Observations>,
-    stamps: Cell<u64>,
+    seeds: Cell<u64>,
 }
 
 /// The client that sends a request: that of the load, or that of the latency probes.
@@ -89,7 +89,7 @@ impl<'a> Store<'a> {
             probe_client: retry("connecting", &connect).await?,
             model: RefCell::default(),
             observations,
-            stamps: Cell::new(0),
+            seeds: Cell::new(0),
         })
     }
 
@@ -102,8 +102,8 @@ impl<'a> Store<'a> {
 
     /// Returns a put of a new, unique value of `len` bytes. `len` must be at least 8.
     pub(super) fn put(&self, key: String, len: usize, ttl: Ttl) -> Change {
-        let stamp = self.stamps.replace(self.stamps.get() + 1);
-        let value = Value { stamp, len };
+        let seed = self.seeds.replace(self.seeds.get() + 1);
+        let value = Value { seed, len };
         Change {
             key: key.into(),
             put: Some(Put { value, ttl }),

@@ -1,4 +1,4 @@
-//! The lock workload: clients take turns with a lock of the SDK, and some stall while they hold it.
+//! The lock workload: clients take turns with a lock of the SDK, and some pause while they hold it.
 //!
 //! Each client has its own thread and runtime, which also run its SDK's renewals and connections.
 //! Blocking that thread therefore stops the whole holder, as SIGSTOP stops a process.
@@ -28,7 +28,7 @@ use crate::check::lock::{LockOp, LockResponse};
 use crate::check::operation::{Expect, Op, Outcome, Response};
 use crate::live::timeline::OpOutcome;
 
-/// Number of locks in use at a time. With one, a stalled holder always has waiters.
+/// Number of locks in use at a time. With one, a paused holder always has waiters.
 pub(super) const ACTIVE_KEYS: u32 = 1;
 /// Attempts to acquire a lock before it is replaced with a new one.
 pub(super) const USES_MAX: u32 = 100;
@@ -103,7 +103,7 @@ async fn contend(mut worker: Worker, locks: &Keys, takeovers: &Takeovers) {
     }
 }
 
-/// Reads the resource, perhaps stalls, writes the resource whether or not the lock is still held,
+/// Reads the resource, perhaps pauses, writes the resource whether or not the lock is still held,
 /// and releases the lock.
 async fn hold(worker: &mut Worker, client: &Client, lock: Lock, takeovers: &Takeovers) {
     let read = worker.invoke(resource(lock.name()), Op::Get).await;

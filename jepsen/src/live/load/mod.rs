@@ -59,7 +59,7 @@ pub enum Workload {
     Ttl,
     /// Writes and deletes that another client watches.
     Watch,
-    /// Locks whose holders stall, and a resource that they fence.
+    /// Locks whose holders pause, and a resource that they fence.
     Lock,
     /// Redis clients' reads, writes, deletes, and compare-and-set by `NX`, `WATCH` and script.
     RespRegister,

@@ -204,7 +204,7 @@ impl<T: Fn(FaultEvent)> Execution<'_, T> {
         if matches!(self.fault.victims.first(), Some(Member::Master(_))) {
             let is_disturbed = || alone != Some(self.activity.begun());
             if !self.until(|now| merge.serves(now) || is_disturbed()).await {
-                self.report_stall("the keys of a merge are not served without masters")
+                self.report_stuck("the keys of a merge are not served without masters")
                     .await;
             }
         }
@@ -217,7 +217,7 @@ impl<T: Fn(FaultEvent)> Execution<'_, T> {
         let alone = self.activity.alone();
         if !self.until(|now| merge.is_complete(now)).await {
             if alone == Some(self.activity.begun()) {
-                self.report_stall("the merge is not complete").await;
+                self.report_stuck("the merge is not complete").await;
             }
             return Err(format!("the merge took more than {RECOVERY_TIMEOUT:?}"));
         }
@@ -225,7 +225,7 @@ impl<T: Fn(FaultEvent)> Execution<'_, T> {
         merge.end(self.context, || self.is_past(deadline)).await
     }
 
-    async fn report_stall(&self, what: &str) {
+    async fn report_stuck(&self, what: &str) {
         let now = ChainHealth::new(self.context.lab).await;
         let finding = format!("{what} after {RECOVERY_TIMEOUT:?}: {now:?}");
         self.report(Phase::Finding(finding));

@@ -61,7 +61,7 @@ impl Rules {
                 *state.client(client) = Client::Computing(Grant {
                     marks: state.marks(),
                     version: state.version(),
-                    term: state.term,
+                    tenure: state.tenure,
                     committed: state.commit,
                 });
             }
@@ -72,7 +72,7 @@ impl Rules {
     /// Logs a write and returns true, or sends its client back if its condition fails.
     fn write(self, state: &mut State, client: u8, grant: Option<Grant>) -> bool {
         let holds = grant.is_none_or(|grant| {
-            let may_be_lost = grant.term != state.term && grant.version > grant.committed;
+            let may_be_lost = grant.tenure != state.tenure && grant.version > grant.committed;
             let is_trusted = !may_be_lost || self.is(Mutation::TurnTrustsLostRows);
             (grant.version == state.version() && is_trusted)
                 || self.is(Mutation::TurnReplacesConditions)
@@ -99,7 +99,7 @@ impl Rules {
     /// once.
     fn fail_over(state: &mut State, kept: u8) {
         state.log.truncate(kept.into());
-        (state.term, state.holder) = (state.term + 1, None);
+        (state.tenure, state.holder) = (state.tenure + 1, None);
         for (client, progress) in Vec::from_iter(state.numbered()) {
             *state.client(client) = match progress {
                 Client::Logged(_) if state.has_write(client, kept) => progress,
@@ -138,7 +138,7 @@ impl Model for Rules {
         if stopped.count() < self.bounds.stops.into() {
             steps.extend(state.holder.map(Step::Stop));
         }
-        if state.term < self.bounds.failovers {
+        if state.tenure < self.bounds.failovers {
             steps.extend((state.commit..=state.version()).map(Step::Failover));
         }
     }

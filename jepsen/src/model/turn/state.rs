@@ -15,7 +15,7 @@ pub(super) struct Record {
 pub(super) struct Grant {
     pub(super) marks: u8,
     pub(super) version: u8,
-    pub(super) term: u8,
+    pub(super) tenure: u8,
     pub(super) committed: u8,
 }
 
@@ -42,7 +42,7 @@ pub struct State {
     pub(super) log: Vec<Record>,
     pub(super) commit: u8,
     /// The number of failovers so far.
-    pub(super) term: u8,
+    pub(super) tenure: u8,
     /// The client whose turn the head holds.
     pub(super) holder: Option<u8>,
     pub(super) clients: Vec<Client>,
@@ -57,7 +57,7 @@ impl State {
         Self {
             log: Vec::new(),
             commit: 0,
-            term: 0,
+            tenure: 0,
             holder: None,
             clients: vec![Client::Idle; clients.into()],
             has_overtaken: false,

@@ -1,4 +1,4 @@
-//! The files of one table: a stamp that shows any change to them, and their removal.
+//! The files of one table: a fingerprint that shows any change to them, and their removal.
 //!
 //! A table is one file, or a directory in the legacy format. An open table reads through its
 //! descriptor, and so does not notice a lost file by itself.
@@ -7,7 +7,7 @@
     reason = "runtime: inspects and removes the engine's files"
 )]
 
-use std::fs::{self, Metadata};
+use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ pub(super) struct TableFiles {
 /// A hash of the names, inodes, lengths and modification times of a table's files. It changes when
 /// a file is removed, replaced or written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Stamp(u64);
+pub(super) struct Fingerprint(u64);
 
 impl TableFiles {
     pub(super) const fn new(path: PathBuf, is_obsolete: bool) -> Self {
@@ -42,8 +42,8 @@ impl TableFiles {
         Ok(files.iter().map(|(_, file)| file.len()).sum())
     }
 
-    /// Returns the current stamp; the default one if the table is missing.
-    pub(super) fn stamp(&self) -> io::Result<Stamp> {
+    /// Returns the current fingerprint; the default one if the table is missing.
+    pub(super) fn fingerprint(&self) -> io::Result<Fingerprint> {
         let files = match files_at(&self.path) {
             Err(why) if why.kind() == io::ErrorKind::NotFound => Vec::new(),
             files => files?,
@@ -54,7 +54,7 @@ impl TableFiles {
             let numbers = [name, file.ino(), file.len(), seconds, nanoseconds];
             xxh3_64(numbers.map(u64::to_le_bytes).as_flattened())
         });
-        Ok(Stamp(hashes.fold(0, u64::wrapping_add)))
+        Ok(Fingerprint(hashes.fold(0, u64::wrapping_add)))
     }
 }
 
@@ -76,6 +76,22 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
     } else {
         fs::remove_file(path)
     }
+}
+
+/// Links the files of a table, or copies them on a file system without hard links.
+pub(super) fn link(from: &Path, to: &Path) -> io::Result<()> {
+    if fs::symlink_metadata(from)?.is_dir() {
+        fs::create_dir(to)?;
+        for entry in fs::read_dir(from)? {
+            let name = entry?.file_name();
+            link(&from.join(&name), &to.join(&name))?;
+        }
+    } else if fs::hard_link(from, to).is_ok() {
+        return Ok(());
+    } else {
+        io::copy(&mut File::open(from)?, &mut File::create_new(to)?)?;
+    }
+    File::open(to)?.sync_all()
 }
 
 /// Returns the file at `path`, or all files under it.

@@ -17,7 +17,7 @@ use catena_table::internal::{self as table, Compression, HashedKey, Lookup, Part
 use parking_lot::Mutex;
 
 pub(super) use self::dir::{TableDir, TableOptions};
-use self::files::{Stamp, TableFiles};
+use self::files::{Fingerprint, TableFiles};
 use self::outline::Outline;
 use super::cursor::TableCursor;
 use super::error::Error;
@@ -81,8 +81,8 @@ pub(super) type JobNo = u64;
 /// The result of the latest check of a table's files.
 #[derive(Clone, Default)]
 struct Checked {
-    /// The stamp of the files before the check.
-    stamp: Stamp,
+    /// The fingerprint of the files before the check.
+    fingerprint: Fingerprint,
     /// The job that last had their contents checked.
     job: Option<JobNo>,
     /// The corruption that was found.
@@ -113,7 +113,7 @@ impl SsTable {
         let descriptor_token = dir.take_descriptor();
         let mut fault = None;
         let mut open = || {
-            let stamp = files.stamp()?;
+            let fingerprint = files.fingerprint()?;
             check_size(&files, info)?;
             let reader = match info.format {
                 Format::Current { .. } => {
@@ -133,11 +133,11 @@ impl SsTable {
                     Reader::Legacy(legacy::Table::open(path, id, metadata_checksum, cache)?)
                 }
             };
-            Ok((stamp, reader))
+            Ok((fingerprint, reader))
         };
-        let (stamp, reader) = open().map_err(|why| in_table(&files, why))?;
+        let (fingerprint, reader) = open().map_err(|why| in_table(&files, why))?;
         let checked = Checked {
-            stamp,
+            fingerprint,
             ..Checked::default()
         };
         let table = Self {
@@ -287,12 +287,12 @@ impl SsTable {
     /// cursor can miss a misplaced block in it.
     pub(super) fn check(&self, job: Option<JobNo>) -> Result<(), Error> {
         let job = job.filter(|_| self.info.is_legacy());
-        let (stamp, last) = (self.files.stamp(), self.checked.lock().clone());
-        let stamp = match stamp.map_err(Error::from) {
-            Err(Error::Corrupt(_)) => Stamp::default(),
-            stamp => stamp?,
+        let (fingerprint, last) = (self.files.fingerprint(), self.checked.lock().clone());
+        let fingerprint = match fingerprint.map_err(Error::from) {
+            Err(Error::Corrupt(_)) => Fingerprint::default(),
+            fingerprint => fingerprint?,
         };
-        if stamp == last.stamp && (job.is_none() || job == last.job) {
+        if fingerprint == last.fingerprint && (job.is_none() || job == last.job) {
             return last.fault.map_or(Ok(()), |why| Err(Error::Corrupt(why)));
         }
         let result = self.verify().map_err(|why| self.error(why));
@@ -304,7 +304,11 @@ impl SsTable {
         if let Some(why) = fault.as_ref().filter(|_| last.fault.is_none()) {
             tracing::error!(why, "a table does not match the manifest");
         }
-        *self.checked.lock() = Checked { stamp, job, fault };
+        *self.checked.lock() = Checked {
+            fingerprint,
+            job,
+            fault,
+        };
         result
     }
 

@@ -72,7 +72,7 @@ impl Watch {
         replica: &Replica,
         oldest: Seq,
     ) -> Result<WatchPosition, WatchEnd> {
-        let is_final = replica.is_merged();
+        let is_final = replica.ownership().is_taken_over();
         let chain = replica.chain().or(replica.newest_config());
         self.recovered = chain.map_or(Epoch::ZERO, |chain| chain.recovered);
         self.has_moved_keys = replica

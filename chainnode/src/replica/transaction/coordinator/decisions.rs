@@ -19,8 +19,8 @@ use crate::replica::transaction::Transactions;
 use crate::replica::transaction::io::Sender;
 use crate::replica::transaction::participant::REPEAT_EVERY;
 use crate::replica::transaction::table::Table;
-use crate::replica::transaction::term::Term;
-use crate::replica::transaction::term_log::TermLog;
+use crate::replica::transaction::tenure::Tenure;
+use crate::replica::transaction::tenure_log::TenureLog;
 use crate::replica::write::waiters::PendingReply;
 use crate::replica::{Mutant, Outputs, Refusal, Reply};
 
@@ -95,13 +95,13 @@ pub(in crate::replica::transaction) struct Tally {
 
 impl Tally {
     /// T6: counts the votes of an attempt, which must be complete.
-    pub(in crate::replica::transaction) fn of(attempt: &Attempt, term: Term) -> Self {
-        term.mutant.require(
-            || attempt.id.origin == term.origin && !attempt.awaits_vote(),
-            "T6: an attempt is decided in its own term, after its last vote",
+    pub(in crate::replica::transaction) fn of(attempt: &Attempt, tenure: Tenure) -> Self {
+        tenure.mutant.require(
+            || attempt.id.origin == tenure.origin && !attempt.awaits_vote(),
+            "T6: an attempt is decided in its own tenure, after its last vote",
         );
         let (outcome, branch) = outcome_of(attempt);
-        term.mutant.require(
+        tenure.mutant.require(
             || branch.is_none() || prepared(attempt).count() == attempt.parts.len(),
             "T6: a decision has the locks of all parts",
         );
@@ -138,7 +138,7 @@ impl Transactions {
     pub(in crate::replica::transaction) fn log_outcome(
         &mut self,
         now: Mono,
-        log: &mut TermLog<'_>,
+        log: &mut TenureLog<'_>,
         mut attempt: Attempt,
         Tally { outcome, decision }: Tally,
         out: &mut Outputs,
@@ -157,7 +157,7 @@ impl Transactions {
             // result, so no failover can leave one without the other.
             log.open(&mut self.table, record, &bytes);
             self.begin_resolution(now, log, &decision, seq);
-        } else if log.term.mutant.is(Mutant::ReadOnlySkipsDecision) {
+        } else if log.tenure.mutant.is(Mutant::ReadOnlySkipsDecision) {
             attempt.release(out);
             let to = attempt.submission.request.reply_to;
             out.replies.push(Reply::done(to, outcome, found));
@@ -176,7 +176,7 @@ impl Transactions {
     fn begin_resolution(
         &mut self,
         now: Mono,
-        log: &mut TermLog<'_>,
+        log: &mut TenureLog<'_>,
         decision: &Decision,
         seq: Seq,
     ) {
@@ -201,7 +201,7 @@ impl Transactions {
     pub(in crate::replica::transaction) fn resume_resolutions(
         &mut self,
         now: Mono,
-        log: &TermLog<'_>,
+        log: &TenureLog<'_>,
         committed: Seq,
         out: &mut Outputs,
     ) {
@@ -211,7 +211,7 @@ impl Transactions {
                 && let Some((seq, decision)) = table.decision(attempt)
                 && seq <= committed
                 && table.is_open(seq)
-                && !log.term.mutant.is(Mutant::DecisionNotResumed)
+                && !log.tenure.mutant.is(Mutant::DecisionNotResumed)
             {
                 if log.accepts_key(&decision.home) {
                     let resolution = Resolution::new(decision, log.position_at(seq), now);
@@ -226,7 +226,7 @@ impl Transactions {
     }
 
     /// T9: closes the decisions that no shard can ask for any more.
-    pub(in crate::replica::transaction) fn forget_resolved(&mut self, log: &mut TermLog<'_>) {
+    pub(in crate::replica::transaction) fn forget_resolved(&mut self, log: &mut TenureLog<'_>) {
         // T10: the child of a split must inherit the decisions whose home key it takes.
         if log.has_unlogged_split {
             return;
@@ -242,19 +242,19 @@ impl Transactions {
     /// T8: sends the verdict of an attempt that is not active, once a new record is committed.
     pub(in crate::replica::transaction) fn on_query(
         &mut self,
-        log: &mut TermLog<'_>,
+        log: &mut TenureLog<'_>,
         from: Sender,
         attempt: AttemptId,
         home: &Bytes,
         out: &mut Outputs,
     ) {
         let is_active = self.coordinator.attempts().is_active(attempt)
-            && !log.term.mutant.is(Mutant::ActiveReportedAborted)
-            && (attempt.origin == log.term.origin
-                || !log.term.mutant.is(Mutant::DecideAfterEpochChange));
+            && !log.tenure.mutant.is(Mutant::ActiveReportedAborted)
+            && (attempt.origin == log.tenure.origin
+                || !log.tenure.mutant.is(Mutant::DecideAfterEpochChange));
         // T8: an active attempt may still commit, and only the shard with the home key can have its
         // decision. The participant asks again.
-        if is_active || !log.accepts_key(home) || self.is_outbox_full(log.term) {
+        if is_active || !log.accepts_key(home) || self.is_outbox_full(log.tenure) {
             return;
         }
         let verdict = match self.table.decision(attempt) {
@@ -266,7 +266,7 @@ impl Transactions {
             },
         };
         let response = from.respond(TransactionBody::Resolve { attempt, verdict });
-        if log.term.mutant.is(Mutant::StatusBeforeCommit) {
+        if log.tenure.mutant.is(Mutant::StatusBeforeCommit) {
             return out.transactions.push(response);
         }
         // T8: this replica may have been replaced by a head that has logged the decision. The

@@ -28,7 +28,7 @@ use self::parts::{Divide, DivideError, Part};
 use super::io::TransactionOutput;
 use super::queue::Rank;
 use super::queue::ranks::Ranks;
-use super::term::Term;
+use super::tenure::Tenure;
 use super::{give_up_at, memory_of};
 use crate::replica::mutant::ActiveMutant;
 use crate::replica::{Mutant, Outputs, Refusal, Reply, Request, Submission};
@@ -71,7 +71,11 @@ impl Coordinator {
     }
 
     /// T2: aborts all attempts, and returns their requests.
-    pub(super) fn end_term(&mut self, mutant: ActiveMutant, out: &mut Outputs) -> Vec<Submission> {
+    pub(super) fn end_tenure(
+        &mut self,
+        mutant: ActiveMutant,
+        out: &mut Outputs,
+    ) -> Vec<Submission> {
         self.obstacles = Obstacles::default();
         if mutant.is(Mutant::DecideAfterEpochChange) || mutant.is(Mutant::ActiveSurvivesSplit) {
             return Vec::new();
@@ -83,7 +87,7 @@ impl Coordinator {
     pub(super) fn begin(
         &mut self,
         now: Mono,
-        term: Term,
+        tenure: Tenure,
         ranks: &mut Ranks,
         submission: Submission,
         transaction: Transaction,
@@ -92,19 +96,21 @@ impl Coordinator {
         let give_up_at = give_up_at(now, submission.request.deadline);
         // T2: the session has no result until the decision, so only this check keeps a retry from
         // competing with its own first attempt for the locks.
-        if !term.mutant.is(Mutant::RetryRunsAgain)
+        if !tenure.mutant.is(Mutant::RetryRunsAgain)
             && self.join_attempt(&submission.request, give_up_at, out)
         {
             return Ok(());
         }
-        if self.attempts.len() >= ATTEMPTS_MAX || self.attempts.bytes > term.pending_bytes_max {
-            return Err(Refusal::Overloaded { shard: term.shard });
+        if self.attempts.len() >= ATTEMPTS_MAX || self.attempts.bytes > tenure.pending_bytes_max {
+            return Err(Refusal::Overloaded {
+                shard: tenure.shard,
+            });
         }
         let bytes = memory_of(&transaction);
         let age = ranks.take_age(submission.request.id, now);
         let since = Rank::aged(now, age, 0).since;
         let attempt = Attempt {
-            id: new_attempt_id(term, ranks),
+            id: new_attempt_id(tenure, ranks),
             submission,
             bytes,
             found_bytes: 0,
@@ -113,7 +119,7 @@ impl Coordinator {
             since,
             give_up_at,
             timeout_at: now,
-            vote_timeout: VOTE_TIMEOUT_MIN.max(term.commit_timeout)
+            vote_timeout: VOTE_TIMEOUT_MIN.max(tenure.commit_timeout)
                 + VOTE_TIME_PER_BYTE * bytes as u32,
             is_ordered: false,
             obstacle: None,
@@ -122,7 +128,7 @@ impl Coordinator {
             conflict: None,
             sent_at: now,
         };
-        self.begin_attempt(now, term, attempt, out);
+        self.begin_attempt(now, tenure, attempt, out);
         Ok(())
     }
 
@@ -142,8 +148,14 @@ impl Coordinator {
         true
     }
 
-    fn begin_attempt(&mut self, now: Mono, term: Term, mut attempt: Attempt, out: &mut Outputs) {
-        term.mutant.require(
+    fn begin_attempt(
+        &mut self,
+        now: Mono,
+        tenure: Tenure,
+        mut attempt: Attempt,
+        out: &mut Outputs,
+    ) {
+        tenure.mutant.require(
             || attempt.parts.is_empty(),
             "T2: an attempt begins after the one before has released its locks",
         );
@@ -151,7 +163,7 @@ impl Coordinator {
         out.transactions.push(TransactionOutput::Divide(Divide {
             attempt_no: attempt.id.no,
             transaction: Arc::clone(&attempt.transaction),
-            shards_max: shards_max(term.level),
+            shards_max: shards_max(tenure.level),
         }));
         self.attempts.insert(attempt);
     }
@@ -161,7 +173,7 @@ impl Coordinator {
     /// conflict.
     fn abort(
         &mut self,
-        term: Term,
+        tenure: Tenure,
         ranks: &mut Ranks,
         attempt: &mut Attempt,
         unreachable: Option<Bytes>,
@@ -173,7 +185,7 @@ impl Coordinator {
         attempt.obstacle = None;
         // T2: the old ID never becomes active again, so late votes for it are ignored, and a query
         // finds no decision. T5: after a conflict, the parts wait for their locks in key order.
-        (attempt.id, attempt.is_ordered) = (new_attempt_id(term, ranks), unreachable.is_none());
+        (attempt.id, attempt.is_ordered) = (new_attempt_id(tenure, ranks), unreachable.is_none());
         attempt.unreachable = unreachable;
         self.aborted_attempts += 1;
     }
@@ -182,33 +194,33 @@ impl Coordinator {
     fn restart(
         &mut self,
         now: Mono,
-        term: Term,
+        tenure: Tenure,
         ranks: &mut Ranks,
         mut attempt: Attempt,
         out: &mut Outputs,
     ) {
         // A head of release 0.4 may not vote for an aborted attempt.
-        if term.level >= Level::RELEASE_0_5 {
+        if tenure.level >= Level::RELEASE_0_5 {
             for part in attempt.parts_in(Progress::Sent) {
                 self.obstacles
                     .expect_vote(part.shard, attempt.id.no, attempt.timeout_at);
             }
         }
-        self.abort(term, ranks, &mut attempt, None, out);
-        self.begin_attempt(now, term, attempt, out);
+        self.abort(tenure, ranks, &mut attempt, None, out);
+        self.begin_attempt(now, tenure, attempt, out);
     }
 
     /// Aborts an attempt that could not reach the shard of `key`. The next tick starts another.
     fn postpone(
         &mut self,
         now: Mono,
-        term: Term,
+        tenure: Tenure,
         ranks: &mut Ranks,
         mut attempt: Attempt,
         key: Bytes,
         out: &mut Outputs,
     ) {
-        self.abort(term, ranks, &mut attempt, Some(key), out);
+        self.abort(tenure, ranks, &mut attempt, Some(key), out);
         attempt.timeout_at = now;
         self.attempts.insert(attempt);
     }
@@ -216,32 +228,32 @@ impl Coordinator {
     pub(super) fn on_divided(
         &mut self,
         now: Mono,
-        term: Term,
+        tenure: Tenure,
         ranks: &mut Ranks,
         attempt_no: u64,
         parts: Result<Vec<Part>, DivideError>,
         out: &mut Outputs,
     ) {
-        // The attempt has timed out, or its term has ended, while the node divided it.
+        // The attempt has timed out, or its tenure has ended, while the node divided it.
         let Some(mut attempt) = self.attempts.remove(attempt_no) else {
             return;
         };
         let parts = match parts {
             Ok(parts) => parts,
             Err(DivideError::NoRoute(key)) => {
-                return self.postpone(now, term, ranks, attempt, key, out);
+                return self.postpone(now, tenure, ranks, attempt, key, out);
             }
             Err(DivideError::TooManyShards) => return attempt.refuse(Refusal::TooManyShards, out),
         };
-        let obstructed = self.first_obstructed(term, &attempt, parts.iter());
+        let obstructed = self.first_obstructed(tenure, &attempt, parts.iter());
         let may_probe = std::mem::take(&mut attempt.may_probe);
-        let is_serial = attempt.is_ordered && !term.mutant.is(Mutant::UnorderedWaits);
+        let is_serial = attempt.is_ordered && !tenure.mutant.is(Mutant::UnorderedWaits);
         let (first, count) = match obstructed {
             Some((index, obstacle)) => {
                 // Q7: one attempt tests the obstacle with that part alone. The others hold no locks
                 // meanwhile, so the outage does not spread to their healthy keys.
                 if !self.obstacles.begin_probe(&obstacle, now) && !may_probe {
-                    return self.park(now, term, ranks, attempt, (&parts[index], obstacle), out);
+                    return self.park(now, tenure, ranks, attempt, (&parts[index], obstacle), out);
                 }
                 match obstacle {
                     Obstacle::Shard(_) => {
@@ -264,7 +276,7 @@ impl Coordinator {
         attempt.parts = Vec::from_iter(parts.into_iter().map(|part| (part, Progress::Unsent)));
         let sent = out.transactions.len();
         attempt.send_prepares(now, first, count, out);
-        if term.mutant.is(Mutant::PrepareResent) {
+        if tenure.mutant.is(Mutant::PrepareResent) {
             out.transactions.extend_from_within(sent..);
         }
         self.attempts.insert(attempt);
@@ -273,7 +285,7 @@ impl Coordinator {
     /// Returns the first of some unsent parts that has an obstacle: its index, and that obstacle.
     fn first_obstructed<'a>(
         &self,
-        term: Term,
+        tenure: Tenure,
         attempt: &Attempt,
         parts: impl Iterator<Item = &'a Part>,
     ) -> Option<(usize, Obstacle)> {
@@ -283,7 +295,7 @@ impl Coordinator {
         }
         let has_met_lock = attempt.conflict.is_some();
         let is_remembered = |obstacle: &Obstacle| {
-            matches!(obstacle, Obstacle::Key(_)) || !term.mutant.is(Mutant::ObstaclesForgotten)
+            matches!(obstacle, Obstacle::Key(_)) || !tenure.mutant.is(Mutant::ObstaclesForgotten)
         };
         let obstacle_of = |(index, part)| {
             let mut of_part = obstacles.of(part, attempt.since, has_met_lock);
@@ -291,28 +303,35 @@ impl Coordinator {
         };
         // All shards seem silent to a head that is partitioned, so its own comes first.
         let obstructed = parts.enumerate().filter_map(obstacle_of);
-        obstructed.min_by_key(|(_, obstacle)| *obstacle != Obstacle::Shard(term.shard))
+        obstructed.min_by_key(|(_, obstacle)| *obstacle != Obstacle::Shard(tenure.shard))
     }
 
     /// Q7: returns true if a part that is still unsent has an obstacle. It may have been found
     /// while an earlier part waited for its locks.
-    fn has_obstacle_ahead(&self, term: Term, attempt: &Attempt) -> bool {
+    fn has_obstacle_ahead(&self, tenure: Tenure, attempt: &Attempt) -> bool {
         let unsent = attempt.parts_in(Progress::Unsent);
-        self.first_obstructed(term, attempt, unsent).is_some()
+        self.first_obstructed(tenure, attempt, unsent).is_some()
     }
 
     /// Q7: restarts the attempts that have yet to send a part to a newly found obstacle. Otherwise
     /// each would first lock a healthy key in vain, for a commit and a round trip.
-    fn restart_obstructed(&mut self, now: Mono, term: Term, ranks: &mut Ranks, out: &mut Outputs) {
+    fn restart_obstructed(
+        &mut self,
+        now: Mono,
+        tenure: Tenure,
+        ranks: &mut Ranks,
+        out: &mut Outputs,
+    ) {
         if !self.obstacles.take_has_new_obstacle() {
             return;
         }
         let attempts = self.attempts.by_no.values();
-        let obstructed = attempts
-            .filter(|attempt| attempt.obstacle.is_none() && self.has_obstacle_ahead(term, attempt));
+        let obstructed = attempts.filter(|attempt| {
+            attempt.obstacle.is_none() && self.has_obstacle_ahead(tenure, attempt)
+        });
         for no in Vec::from_iter(obstructed.map(|attempt| attempt.id.no)) {
             if let Some(attempt) = self.attempts.remove(no) {
-                self.restart(now, term, ranks, attempt, out);
+                self.restart(now, tenure, ranks, attempt, out);
             }
         }
     }
@@ -321,7 +340,7 @@ impl Coordinator {
     fn park(
         &mut self,
         now: Mono,
-        term: Term,
+        tenure: Tenure,
         ranks: &mut Ranks,
         mut attempt: Attempt,
         (part, obstacle): (&Part, Obstacle),
@@ -341,7 +360,7 @@ impl Coordinator {
         if attempt.transaction.is_no_wait()
             || attempt.submission.is_no_wait()
             || self.attempts.len() >= ATTEMPTS_MAX / 2
-            || self.attempts.bytes > term.pending_bytes_max / 2
+            || self.attempts.bytes > tenure.pending_bytes_max / 2
         {
             return give_up(now, ranks, attempt, out);
         }
@@ -353,7 +372,7 @@ impl Coordinator {
     pub(super) fn on_vote(
         &mut self,
         now: Mono,
-        term: Term,
+        tenure: Tenure,
         ranks: &mut Ranks,
         (id, part_no): (AttemptId, u16),
         (shard, vote): (ShardId, Vote),
@@ -386,7 +405,7 @@ impl Coordinator {
                 let is_too_large = attempt.found_bytes + overhead > limits::BATCH_BYTES_MAX;
                 is_too_large.then_some(Refusal::ReadsTooLarge)
             }
-            Vote::Failed(_) | Vote::Conflict(_) | Vote::Stalled { .. } | Vote::Unavailable => None,
+            Vote::Failed(_) | Vote::Conflict(_) | Vote::Stuck { .. } | Vote::Unavailable => None,
             Vote::Overloaded => Some(Refusal::Overloaded { shard }),
             Vote::ReadsTooLarge => Some(Refusal::ReadsTooLarge),
             Vote::TooLarge => Some(Refusal::PartTooLarge { shard }),
@@ -395,9 +414,11 @@ impl Coordinator {
         };
         // The size of the rows that the parts read was unknown when the attempt was admitted.
         // The largest attempt must fit, however small this replica's share of the memory is.
-        let bytes_max = 2 * term.pending_bytes_max.max(limits::GROUP_BYTES_MAX);
+        let bytes_max = 2 * tenure.pending_bytes_max.max(limits::GROUP_BYTES_MAX);
         if attempt.found_bytes > 0 && self.attempts.bytes > bytes_max {
-            refusal.get_or_insert(Refusal::Overloaded { shard: term.shard });
+            refusal.get_or_insert(Refusal::Overloaded {
+                shard: tenure.shard,
+            });
         }
         let (part, progress) = &mut attempt.parts[usize::from(part_no)];
         let start = part.span.start.clone();
@@ -406,7 +427,7 @@ impl Coordinator {
             Vote::Unavailable | Vote::Overloaded | Vote::LogFull(_) => {
                 self.obstacles.add_shard(part.shard, now);
             }
-            Vote::Stalled { awaited, key } => {
+            Vote::Stuck { awaited, key } => {
                 // Q8: a prepare that may not wait carries no age, so its shard has ranked it by its
                 // arrival.
                 let since = if attempt.is_ordered {
@@ -429,7 +450,7 @@ impl Coordinator {
         let (is_unavailable, is_prepared) =
             (vote == Vote::Unavailable, matches!(vote, Vote::Prepared(_)));
         let awaited = match vote {
-            Vote::Conflict(awaited) | Vote::Stalled { awaited, .. } => Some(awaited),
+            Vote::Conflict(awaited) | Vote::Stuck { awaited, .. } => Some(awaited),
             _ => None,
         };
         *progress = Progress::Voted(vote);
@@ -440,15 +461,15 @@ impl Coordinator {
         // The shard has no working head, or the route is outdated. A new attempt at once would only
         // fail again.
         if is_unavailable {
-            self.postpone(now, term, ranks, attempt, start, out);
+            self.postpone(now, tenure, ranks, attempt, start, out);
             return None;
         }
         if let Some(awaited) = awaited {
             attempt.conflict = Some((start, Refusal::Locked { shard, awaited }));
         }
         // T5: the attempt releases all its locks before it waits for any.
-        if awaited.is_some() || (is_prepared && self.has_obstacle_ahead(term, &attempt)) {
-            self.restart(now, term, ranks, attempt, out);
+        if awaited.is_some() || (is_prepared && self.has_obstacle_ahead(tenure, &attempt)) {
+            self.restart(now, tenure, ranks, attempt, out);
             return None;
         }
         // After `Failed`, the outcome is known, so the remaining parts are never prepared (T3).
@@ -491,7 +512,7 @@ impl Coordinator {
     }
 
     /// Refuses the requests whose time is up, and replaces the attempts that are over.
-    pub(super) fn poll(&mut self, now: Mono, term: Term, ranks: &mut Ranks, out: &mut Outputs) {
+    pub(super) fn poll(&mut self, now: Mono, tenure: Tenure, ranks: &mut Ranks, out: &mut Outputs) {
         self.obstacles.add_overdue(now);
         for no in self.due_attempts(now) {
             let Some(mut attempt) = self.attempts.remove(no) else {
@@ -515,17 +536,17 @@ impl Coordinator {
                 // T4: the prepare is not sent again, so the attempt is aborted. The shard may only
                 // be slow, and a fixed timeout would then abort every attempt.
                 attempt.vote_timeout = (attempt.vote_timeout * 2).min(VOTE_TIMEOUT_MAX);
-                self.abort(term, ranks, &mut attempt, Some(key), out);
+                self.abort(tenure, ranks, &mut attempt, Some(key), out);
             }
             if attempt.give_up_at <= now {
                 give_up(now, ranks, attempt, out);
             } else {
                 // The node may still return the parts for the old ID. They must be ignored.
-                attempt.id = new_attempt_id(term, ranks);
-                self.begin_attempt(now, term, attempt, out);
+                attempt.id = new_attempt_id(tenure, ranks);
+                self.begin_attempt(now, tenure, attempt, out);
             }
         }
-        self.restart_obstructed(now, term, ranks, out);
+        self.restart_obstructed(now, tenure, ranks, out);
     }
 }
 
@@ -536,11 +557,11 @@ fn give_up(now: Mono, ranks: &mut Ranks, attempt: Attempt, out: &mut Outputs) {
     attempt.refuse(failure, out);
 }
 
-fn new_attempt_id(term: Term, ranks: &mut Ranks) -> AttemptId {
+fn new_attempt_id(tenure: Tenure, ranks: &mut Ranks) -> AttemptId {
     AttemptId {
         no: ranks.next_no(),
-        shard: term.shard,
-        origin: term.origin,
+        shard: tenure.shard,
+        origin: tenure.origin,
     }
 }
 

@@ -1,4 +1,4 @@
-//! The shards and the stalled locks at which this home's attempts have failed (rule Q7).
+//! The shards and the stuck locks at which this home's attempts have failed (rule Q7).
 //!
 //! An attempt that finds such an obstacle by itself has locked its other keys meanwhile, and a few
 //! of them a second keep a healthy key locked all the time. So the home remembers the obstacle. One
@@ -14,7 +14,7 @@ use catena_proto::time::Mono;
 use super::parts::Part;
 use crate::replica::transaction::TICK;
 
-/// Maximum number of stalled keys that are remembered. Forgetting one costs one attempt.
+/// Maximum number of stuck keys that are remembered. Forgetting one costs one attempt.
 const KEYS_MAX: usize = 1024;
 /// Maximum number of awaited votes for aborted attempts. One is enough to find a silent shard, so
 /// further ones can be dropped.
@@ -24,13 +24,13 @@ const AWAITED_VOTES_MAX: usize = 4096;
 pub(super) enum Obstacle {
     /// A shard that does not vote, or has no room.
     Shard(ShardId),
-    /// A key with a stalled lock or turn.
+    /// A key with a stuck lock or turn.
     Key(Bytes),
 }
 
-/// A home's knowledge of a key with a stalled lock or turn.
+/// A home's knowledge of a key with a stuck lock or turn.
 #[derive(Clone, Copy, Debug)]
-struct StalledKey {
+struct StuckKey {
     /// The shard that must act to release it.
     awaited: ShardId,
     /// The earliest [`Part::seniority`] that it has refused. It is no obstacle to an earlier one,
@@ -43,7 +43,7 @@ struct StalledKey {
 pub(super) struct Obstacles {
     /// The time of each obstacle's last probe or discovery.
     probed_at: BTreeMap<Obstacle, Mono>,
-    keys: BTreeMap<Bytes, StalledKey>,
+    keys: BTreeMap<Bytes, StuckKey>,
     /// The time of each shard's last vote that has followed a commit.
     voted_at: BTreeMap<ShardId, Mono>,
     /// The votes that shards owe to aborted attempts, with the time at which each is overdue.
@@ -78,13 +78,13 @@ impl Obstacles {
         has_met_lock: bool,
     ) -> impl Iterator<Item = Obstacle> {
         let shard = Some(Obstacle::Shard(part.shard)).filter(|shard| self.contains(shard));
-        let key = self.stalled_key(part, since, has_met_lock).cloned();
+        let key = self.stuck_key(part, since, has_met_lock).cloned();
         shard.into_iter().chain(key.map(Obstacle::Key))
     }
 
-    /// Returns a stalled key of a part. A part that has a turn ignores stalled keys until its
-    /// request has met a lock, because the stalled turn may be its own.
-    fn stalled_key<'a>(
+    /// Returns a stuck key of a part. A part that has a turn ignores stuck keys until its
+    /// request has met a lock, because the stuck turn may be its own.
+    fn stuck_key<'a>(
         &'a self,
         part: &'a Part,
         since: Mono,
@@ -93,12 +93,12 @@ impl Obstacles {
         if self.keys.is_empty() || !(has_met_lock || part.transaction.turns().is_empty()) {
             return None;
         }
-        let blocks = |stalled: &StalledKey| stalled.refused <= part.seniority(since);
+        let blocks = |stuck: &StuckKey| stuck.refused <= part.seniority(since);
         let in_ranges = part.transaction.ranges.iter().filter_map(|range| {
             let from = (Bound::Included(&range.start), Bound::Unbounded);
             let keys = self.keys.range::<Bytes, _>(from);
             let mut inside = keys.take_while(|(key, _)| range.contains(key));
-            inside.find_map(|(key, stalled)| blocks(stalled).then_some(key))
+            inside.find_map(|(key, stuck)| blocks(stuck).then_some(key))
         });
         let named = part.transaction.batch.keys();
         let named = named.filter(|key| self.keys.get(*key).is_some_and(blocks));
@@ -153,7 +153,7 @@ impl Obstacles {
 
     /// Adds a key at which a part of this [`Part::seniority`] was refused.
     pub(super) fn add_key(&mut self, key: &[u8], awaited: ShardId, seniority: Mono, now: Mono) {
-        let known = self.keys.get(key).map(|stalled| stalled.refused);
+        let known = self.keys.get(key).map(|stuck| stuck.refused);
         let refused = known.map_or(seniority, |known| known.min(seniority));
         self.has_new_obstacle |= known != Some(refused);
         if self.keys.len() >= KEYS_MAX
@@ -164,8 +164,7 @@ impl Obstacles {
         }
         // A slice would keep the vote's whole frame in memory.
         let key = Bytes::copy_from_slice(key);
-        self.keys
-            .insert(key.clone(), StalledKey { awaited, refused });
+        self.keys.insert(key.clone(), StuckKey { awaited, refused });
         self.add(Obstacle::Key(key), now);
     }
 

@@ -173,7 +173,7 @@ impl Part {
         }
     }
 
-    /// Returns the start time by which this part is compared with a stalled turn, which blocks only
+    /// Returns the start time by which this part is compared with a stuck turn, which blocks only
     /// later ones (Q8). That is `since`, the start of its request, or zero if the part only reads,
     /// because no turn blocks it then (Q2).
     pub(super) const fn seniority(&self, since: Mono) -> Mono {

@@ -14,7 +14,8 @@ use catena_proto::record::Effects;
 use crate::replica::transaction::io::Rows;
 use crate::replica::write::batch::{RecordContext, change_all, first_failed, read};
 use crate::replica::write::decide::Changed;
-use crate::replica::{KeyState, Mutant, Refusal, Replica};
+use crate::replica::writer::Writer;
+use crate::replica::{KeyState, Mutant, Refusal};
 
 /// The result of a part.
 pub(in crate::replica::transaction) struct Evaluation {
@@ -24,7 +25,7 @@ pub(in crate::replica::transaction) struct Evaluation {
     pub(super) branches: [Changed<Effects>; 2],
 }
 
-impl Replica {
+impl Writer<'_> {
     /// Evaluates a part with the rows that were read for it.
     ///
     /// # Errors
@@ -38,7 +39,7 @@ impl Replica {
         let preread = rows.and_then(|rows| rows.preread.as_ref());
         let current = |key: &Bytes| self.current(key, preread);
         let batch = &part.batch;
-        let failed = match first_failed(&batch.conditions, &self.stamps, current)? {
+        let failed = match first_failed(&batch.conditions, self.stamps, current)? {
             Some((no, actual)) => Some(FailedCondition { no, actual }),
             None => self.first_failed_range(part, rows)?,
         };
@@ -81,7 +82,7 @@ impl Replica {
         }
         // The search saw the engine at `as_of`. Only the overlay shows the keys that were created
         // since.
-        let rows = rows.filter(|rows| self.overlay_covers(rows.as_of));
+        let rows = rows.filter(|rows| self.overlay.covers(rows.as_of));
         let stored = &rows.ok_or(Refusal::ReadAgain)?.other_keys;
         let numbers = part.batch.conditions.len() as u16..;
         for (no, (range, stored)) in numbers.zip(part.ranges.iter().zip(stored)) {
@@ -93,7 +94,7 @@ impl Replica {
                     return Err(Refusal::ReadAgain);
                 }
                 has_other_key |=
-                    exists && !named.contains(&key) && !self.has_mutant(Mutant::RangeIgnoresLog);
+                    exists && !named.contains(&key) && !self.mutant.is(Mutant::RangeIgnoresLog);
             }
             if has_other_key {
                 return Ok(Some(FailedCondition { no, actual: None }));

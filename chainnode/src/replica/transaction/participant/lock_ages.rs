@@ -1,5 +1,5 @@
 //! The ages of the locks in a head's shard, which time its queries (rule T8) and show when a lock
-//! has stalled (Q6). No age decides an outcome.
+//! is stuck (Q6). No age decides an outcome.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::replica::{Mutant, Outputs};
 /// before.
 const QUERY_AFTER: Duration = Duration::from_millis(200);
 /// Age of a lock at which its home is more likely blocked than busy. No prepare waits longer.
-const STALLED_AFTER: Duration = PREPARE_WAIT;
+const STUCK_AFTER: Duration = PREPARE_WAIT;
 
 /// The open prepares that this head has seen at a tick, by their positions.
 #[derive(Clone, Debug, Default)]
@@ -34,7 +34,7 @@ struct LockAge {
 
 impl LockAges {
     /// T8: asks the coordinator of each lock older than [`QUERY_AFTER`] whether its transaction
-    /// committed. Q6: marks each lock older than [`STALLED_AFTER`] as stalled.
+    /// committed. Q6: marks each lock older than [`STUCK_AFTER`] as stuck.
     pub(in crate::replica::transaction) fn poll(
         &mut self,
         now: Mono,
@@ -43,7 +43,7 @@ impl LockAges {
         mutant: ActiveMutant,
         out: &mut Outputs,
     ) {
-        let may_stall = !mutant.is(Mutant::StallSpreads);
+        let may_be_stuck = !mutant.is(Mutant::StallSpreads);
 
         for seq in table.prepares().filter(|seq| table.is_open(*seq)) {
             let Some(prepare) = table.prepare_at(seq) else {
@@ -55,8 +55,8 @@ impl LockAges {
                 since: now,
                 query_at: now.plus(QUERY_AFTER),
             });
-            if now.since(age.since) >= STALLED_AFTER && may_stall {
-                queue.stall(Blocker::Prepare(seq), &prepare.locks);
+            if now.since(age.since) >= STUCK_AFTER && may_be_stuck {
+                queue.mark_stuck(Blocker::Prepare(seq), &prepare.locks);
             }
             // T8: a participant that has voted must not release its locks by a timeout, because the
             // home may have committed. It can only keep asking.

@@ -20,11 +20,11 @@ use super::Transactions;
 use super::coordinator::parts::span_of;
 use super::io::{Rows, Sender};
 use super::queue::{Blocker, RANGE_LOCKS_MAX, Work};
-use super::term_log::TermLog;
+use super::tenure_log::TenureLog;
 use crate::replica::write::batch::RecordContext;
-use crate::replica::write::record_batch::RecordBatch;
 use crate::replica::write::shortage::batch_adds_data;
-use crate::replica::{Mutant, Outputs, Refusal, Replica};
+use crate::replica::writer::Writer;
+use crate::replica::{Mutant, Outputs, Refusal};
 
 /// Time for which a prepare waits for its locks and rows. Its coordinator then releases the locks
 /// that it holds elsewhere, and tries again with the same age.
@@ -44,11 +44,11 @@ pub(super) enum PendingVote {
     Prepared(Bytes, Evaluation),
 }
 
-impl Replica {
+impl Writer<'_> {
     /// Returns true if this head may lock the keys of a part.
     pub(super) fn accepts_prepare(&self, prepare: &PreparePart) -> bool {
         let span = span_of(&prepare.part);
-        let own = self.chain().zip(span.as_ref());
+        let own = self.config.chain().zip(span.as_ref());
         let is_own =
             own.is_some_and(|(chain, span)| chain.range.overlap(span).as_ref() == Some(span));
         // The child of a split may have inherited another part of the same attempt.
@@ -56,18 +56,17 @@ impl Replica {
         // The home's route may be outdated, so the range is checked here. T10: no prepare may fall
         // between a split's epoch and its record. J2: a head that is about to seal takes no new
         // locks.
-        is_own && !is_repeated && !self.has_unlogged_split() && !self.is_draining()
+        is_own && !is_repeated && !self.has_unlogged_split && !self.is_draining
     }
 
     /// T3: evaluates a part whose locks are free, as the next record of `batch`.
     pub(super) fn choose_vote(
         &self,
-        batch: &RecordBatch,
         prepare: &PreparePart,
         locks: &LockSet,
         rows: Option<&Rows>,
     ) -> Result<PendingVote, Refusal> {
-        let shard = self.id.shard;
+        let shard = self.shard;
         self.mutant.require(
             || self.conflicts().held_lock(locks).is_none(),
             "T3: a part is prepared only if its locks are free",
@@ -80,13 +79,13 @@ impl Replica {
         let ranges = self.transactions.table.locks.range_count() + locks.ranges.len();
         // Backpressure: votes pile up while the chain does not commit, and each range lock is
         // compared with every request.
-        if self.transactions.is_outbox_full(self.term()) || ranges > RANGE_LOCKS_MAX {
+        if self.transactions.is_outbox_full(self.tenure) || ranges > RANGE_LOCKS_MAX {
             return Err(Refusal::Overloaded { shard });
         }
         let context = RecordContext {
-            at: batch.at,
-            seq: batch.next,
-            full_value_max: self.full_value_max(),
+            at: self.batch.at,
+            seq: self.batch.next,
+            full_value_max: self.full_value_max,
         };
         let evaluation = self.evaluate(&prepare.part, context, rows)?;
         // The failure holds at this position whatever the other parts find, and changes nothing.
@@ -137,7 +136,7 @@ impl Replica {
             let mut bytes = record.encode();
             if let TransactionRecord::Prepare(prepare) = &record
                 && bytes.len() > RECORD_BYTES_MAX
-                && self.level() >= Level::RELEASE_0_5
+                && self.level >= Level::RELEASE_0_5
             {
                 bytes = prepare.encode_compactly();
             }
@@ -146,7 +145,7 @@ impl Replica {
         if let Some(bytes) = encode(evaluation) {
             return Ok(bytes);
         }
-        let shard = self.id.shard;
+        let shard = self.shard;
         encode(&evaluate_as_suffixes()?).ok_or(Refusal::PartTooLarge { shard })
     }
 }
@@ -155,7 +154,7 @@ impl Transactions {
     /// T3: logs the record of a vote, which is sent after the commit.
     pub(super) fn vote(
         &mut self,
-        log: &mut TermLog<'_>,
+        log: &mut TenureLog<'_>,
         from: Sender,
         prepare: &PreparePart,
         vote: PendingVote,
@@ -193,7 +192,7 @@ impl Transactions {
     /// T7: ends an attempt in this shard, and acknowledges a commit for the shard's keys.
     pub(super) fn on_resolve(
         &mut self,
-        log: &mut TermLog<'_>,
+        log: &mut TenureLog<'_>,
         from: Sender,
         (attempt, verdict): (AttemptId, Verdict),
         out: &mut Outputs,
@@ -206,7 +205,7 @@ impl Transactions {
             // that has ended, and keep them until its first query (T8).
             for work in self.head.queue.cancel_where(is_its_own) {
                 // Q7: without a vote, the home would take this shard for silent.
-                let (shard, awaited) = (log.term.shard, log.term.shard);
+                let (shard, awaited) = (log.tenure.shard, log.tenure.shard);
                 work.refuse(Refusal::Locked { shard, awaited }, out);
             }
         }
@@ -221,15 +220,15 @@ impl Transactions {
         let has_resolved = self.resolve(log, attempt, verdict);
         // Presumed abort: the home keeps nothing for an aborted attempt, so it needs no
         // acknowledgment.
-        if is_aborted || (!has_resolved && self.is_outbox_full(log.term)) {
+        if is_aborted || (!has_resolved && self.is_outbox_full(log.tenure)) {
             return;
         }
         // T7: a head without the prepare may have been replaced, and have missed it. It commits a
         // new record first, which a replaced head cannot do.
         let position = if has_resolved {
             log.position_at(log.last())
-        } else if log.term.mutant.is(Mutant::AckWithoutCommit) {
-            log.position_at(log.term.commit)
+        } else if log.tenure.mutant.is(Mutant::AckWithoutCommit) {
+            log.position_at(log.tenure.commit)
         } else {
             log.prove_epoch_with_new_record()
         };
@@ -247,11 +246,11 @@ impl Transactions {
     /// split that the config shows. The child then resolves its own copy of the prepare.
     pub(super) fn resolve(
         &mut self,
-        log: &mut TermLog<'_>,
+        log: &mut TenureLog<'_>,
         attempt: AttemptId,
         verdict: Verdict,
     ) -> bool {
-        log.term.mutant.require(
+        log.tenure.mutant.require(
             || !log.has_unlogged_split,
             "T10: a resolve follows the record of a split",
         );

@@ -10,9 +10,11 @@ use catena_proto::op::Command;
 use catena_proto::time::Mono;
 
 use super::{Blocker, Queue, Rank, Waiter, Work};
+use crate::replica::epoch::in_force::InForce;
 use crate::replica::mutant::ActiveMutant;
 use crate::replica::transaction::lock_index::locks_of;
 use crate::replica::transaction::table::Table;
+use crate::replica::writer::Writer;
 use crate::replica::{Mutant, Replica};
 
 /// A view of the locks that prepares hold, and of those that waiters request.
@@ -56,11 +58,11 @@ impl<'a> Conflicts<'a> {
         waiter: &Waiter,
     ) -> Option<Blocker> {
         let (queue, locks) = (self.queue, &waiter.locks);
-        // Q6: a stalled blocker comes first. Behind a nearer one, the request would keep claiming
+        // Q6: a stuck blocker comes first. Behind a nearer one, the request would keep claiming
         // its other keys for as long as the outage lasts.
-        let stalled = self.stalled_blocker(waiter).map(|(_, blocker)| blocker);
+        let stuck = self.stuck_blocker(waiter).map(|(_, blocker)| blocker);
         let nearest = || self.nearest_blocker(rank, locks, |other| self.passes_turn(waiter, other));
-        stalled.or_else(|| match waiter.work {
+        stuck.or_else(|| match waiter.work {
             // A batch that only reads takes no lock, so it delays nobody whom it passes. The holder
             // of a turn can thus read, although writes wait for it.
             Work::Write(_) if waiter.only_reads() => self.held_lock(locks),
@@ -88,7 +90,7 @@ impl<'a> Conflicts<'a> {
         // Q8: the turn may have been granted only because this request had given way (Q6).
         passes_all
             || (waiter.since < turn.since
-                && queue.is_stalled(Blocker::Waiter(other))
+                && queue.is_stuck(Blocker::Waiter(other))
                 && !self.mutant.is(Mutant::TurnBlocksOlder))
     }
 
@@ -123,11 +125,11 @@ impl<'a> Conflicts<'a> {
         open.map(Blocker::Prepare)
     }
 
-    /// Q6: returns a stalled lock, or else a stalled turn, that blocks `waiter`, and a key of
+    /// Q6: returns a stuck lock, or else a stuck turn, that blocks `waiter`, and a key of
     /// that conflict.
-    pub(super) fn stalled_blocker(self, waiter: &'a Waiter) -> Option<(&'a Bytes, Blocker)> {
+    pub(super) fn stuck_blocker(self, waiter: &'a Waiter) -> Option<(&'a Bytes, Blocker)> {
         let Self { table, queue, .. } = self;
-        if !queue.has_stalled() {
+        if !queue.has_stuck() {
             return None;
         }
         let prepares = table.locks.conflicts_by_key(&waiter.locks);
@@ -136,25 +138,25 @@ impl<'a> Conflicts<'a> {
         prepares
             .map(|(key, seq)| (key, Blocker::Prepare(seq)))
             .chain(turns.map(|(key, rank)| (key, Blocker::Waiter(rank))))
-            .find(|(_, blocker)| queue.is_stalled(*blocker))
+            .find(|(_, blocker)| queue.is_stuck(*blocker))
     }
 
     /// Returns true if `work` waits for `blocker`, instead of being refused.
     pub(super) fn may_wait(self, work: &Work, blocker: Blocker) -> bool {
-        let is_stalled = self.queue.is_stalled(blocker);
+        let is_stuck = self.queue.is_stuck(blocker);
         match work {
             // T5: an attempt that is not in key order could deadlock.
             Work::Prepare(_, prepare) if prepare.age.is_none() => false,
             // Q6: these may hold keys in other shards. A home of release 0.4 would ask again at
             // once.
-            Work::Prepare(..) => !is_stalled || self.level < Level::RELEASE_0_5,
-            Work::Pause(..) => !is_stalled,
-            // Q6: a request for a turn may wait for a stalled turn, which runs out by itself, as do
-            // the client's turns in other shards. A stalled lock has no such bound.
+            Work::Prepare(..) => !is_stuck || self.level < Level::RELEASE_0_5,
+            Work::Pause(..) => !is_stuck,
+            // Q6: a request for a turn may wait for a stuck turn, which runs out by itself, as do
+            // the client's turns in other shards. A stuck lock has no such bound.
             Work::Turn(turn) => {
-                !is_stalled || (matches!(blocker, Blocker::Waiter(_)) && !turn.is_no_wait())
+                !is_stuck || (matches!(blocker, Blocker::Waiter(_)) && !turn.is_no_wait())
             }
-            Work::Write(write) => !is_stalled || !write.is_no_wait(),
+            Work::Write(write) => !is_stuck || !write.is_no_wait(),
             Work::Expiry { .. } | Work::Held(_) => true,
         }
     }
@@ -171,6 +173,32 @@ impl<'a> Conflicts<'a> {
 }
 
 impl Replica {
+    /// Returns true if a command needs the two-phase commit.
+    #[inline]
+    pub(crate) fn spans_shards(&self, command: &Command) -> bool {
+        self.config.spans_shards(command, self.mutant)
+    }
+}
+
+impl InForce {
+    #[inline]
+    pub(in crate::replica::transaction) fn spans_shards(
+        &self,
+        command: &Command,
+        mutant: ActiveMutant,
+    ) -> bool {
+        let Command::Transaction(transaction) = command else {
+            return false;
+        };
+        !transaction.ranges.is_empty()
+            || transaction
+                .batch
+                .keys()
+                .any(|key| !self.accepts_key(key, mutant))
+    }
+}
+
+impl Writer<'_> {
     #[inline]
     pub(in crate::replica::transaction) const fn conflicts(&self) -> Conflicts<'_> {
         Conflicts {
@@ -181,21 +209,12 @@ impl Replica {
         }
     }
 
-    /// Returns true if a command needs the two-phase commit.
-    #[inline]
-    pub(crate) fn spans_shards(&self, command: &Command) -> bool {
-        let Command::Transaction(transaction) = command else {
-            return false;
-        };
-        !transaction.ranges.is_empty() || transaction.batch.keys().any(|key| !self.accepts_key(key))
-    }
-
     /// Returns true if a request cannot be evaluated at once, and [`Self::queue_or_coordinate`]
     /// must take it.
     #[inline]
     pub(in crate::replica) fn needs_queue_or_coordinator(&self, command: &Command) -> bool {
         concerns_turn(command)
-            || self.spans_shards(command)
+            || self.config.spans_shards(command, self.mutant)
             || self.conflicts().has_conflict(command)
     }
 }

@@ -23,7 +23,7 @@ use super::lock_index::{LockIndex, exclusive_locks};
 use crate::replica::{Refusal, Submission};
 
 /// Maximum waiters of a shard. Those that wait for a lock get half of each limit, and those behind
-/// a stalled one a quarter, so that a blocked key leaves room for the requests of others.
+/// a stuck one a quarter, so that a blocked key leaves room for the requests of others.
 const WAITERS_MAX: usize = 16_384;
 /// Maximum range locks that a shard holds, and that its waiters ask for.
 pub(super) const RANGE_LOCKS_MAX: usize = 1024;
@@ -122,7 +122,7 @@ pub(super) struct Waiter {
     pub(super) has_searched: bool,
     /// `None` while it reads, or is about to run.
     blocker: Option<Blocker>,
-    /// True while its blocker is stalled. It then claims nothing, so that others pass it (Q6).
+    /// True while its blocker is stuck. It then claims nothing, so that others pass it (Q6).
     is_parked: bool,
 }
 
@@ -171,7 +171,7 @@ pub(super) struct Queue {
     turns: BTreeMap<u64, Rank>,
     /// The locks and turns that have been held for so long that their holders count as blocked
     /// (Q6).
-    stalled: BTreeSet<Blocker>,
+    stuck: BTreeSet<Blocker>,
     bytes: usize,
 }
 
@@ -226,7 +226,7 @@ impl Queue {
             .filter(|waiter| matches!(waiter.work, Work::Held(_)))
     }
 
-    /// Returns the stalled turn that a request older than `rank` is parked behind, if that turn
+    /// Returns the stuck turn that a request older than `rank` is parked behind, if that turn
     /// holds a key on which the request conflicts with `locks`.
     pub(super) fn turn_before_parked(&self, rank: Rank, locks: &LockSet) -> Option<Blocker> {
         let conflicts = self.parked.conflicts_by_key(locks);
@@ -241,19 +241,19 @@ impl Queue {
 
     /// Wakes the parked requests for turns. The writer that one has yielded to may have left.
     pub(super) fn wake_parked_turns(&mut self) {
-        if self.has_stalled() {
+        if self.has_stuck() {
             let is_turn = |waiter: &Waiter| matches!(waiter.work, Work::Turn(_));
             let parked = self.find(|waiter| waiter.is_parked && is_turn(waiter));
             self.woken.extend(parked);
         }
     }
 
-    pub(super) fn has_stalled(&self) -> bool {
-        !self.stalled.is_empty()
+    pub(super) fn has_stuck(&self) -> bool {
+        !self.stuck.is_empty()
     }
 
-    pub(super) fn is_stalled(&self, blocker: Blocker) -> bool {
-        self.stalled.contains(&blocker)
+    pub(super) fn is_stuck(&self, blocker: Blocker) -> bool {
+        self.stuck.contains(&blocker)
     }
 
     /// Returns the waiters for which `is_wanted` holds.
@@ -315,7 +315,7 @@ impl Queue {
         self.cancel_where(|work| matches!(work, Work::Pause(by, no) if (*by, *no) == (reader, id)));
     }
 
-    /// Makes a waiter wait for `blocker`, and parks it if that is stalled.
+    /// Makes a waiter wait for `blocker`, and parks it if that is stuck.
     pub(super) fn block(&mut self, rank: Rank, blocker: Blocker) {
         let Some(waiter) = self.waiters.get_mut(&rank) else {
             return;
@@ -329,7 +329,7 @@ impl Queue {
         if let Some(from) = waiter.search_from.take() {
             self.searches.remove(&(from, rank));
         }
-        let is_parked = self.stalled.contains(&blocker);
+        let is_parked = self.stuck.contains(&blocker);
         match (
             std::mem::replace(&mut waiter.is_parked, is_parked),
             is_parked,
@@ -348,10 +348,10 @@ impl Queue {
         }
     }
 
-    /// Marks the holder of `locks` as stalled until it has gone, and wakes all who wait for those.
-    pub(super) fn stall(&mut self, holder: Blocker, locks: &LockSet) {
+    /// Marks the holder of `locks` as stuck until it has gone, and wakes all who wait for those.
+    pub(super) fn mark_stuck(&mut self, holder: Blocker, locks: &LockSet) {
         // Q6: each waiter is examined again, and is then parked or refused.
-        if self.stalled.insert(holder) {
+        if self.stuck.insert(holder) {
             let waiting = self.claims.conflicts(locks);
             self.woken
                 .extend(waiting.filter(|rank| Blocker::Waiter(*rank) != holder));
@@ -360,7 +360,7 @@ impl Queue {
 
     /// Wakes the waiters of a blocker that has gone.
     pub(super) fn wake(&mut self, gone: Blocker) {
-        self.stalled.remove(&gone);
+        self.stuck.remove(&gone);
         let its_own = (gone, Rank::FIRST)..=(gone, Rank::LAST);
         for (_, rank) in self.blocked.extract_if(its_own, |_| true) {
             self.woken.insert(rank);

@@ -21,7 +21,7 @@ const RETRY_WITHIN: Duration = Duration::from_secs(5);
 /// The source of the numbers and ranks of attempts and waiters.
 #[derive(Clone, Debug, Default)]
 pub(in crate::replica::transaction) struct Ranks {
-    /// The last number issued. It outlasts the term, so a late response never matches a newer
+    /// The last number issued. It outlasts the tenure, so a late response never matches a newer
     /// request.
     last_no: u64,
     /// The refused requests, each with the times of its first arrival and of its last refusal.

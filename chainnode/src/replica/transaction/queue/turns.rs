@@ -19,15 +19,16 @@ use catena_proto::time::Mono;
 use super::{Blocker, Held, Holder, Queue, Rank, Waiter, Work};
 use crate::replica::mutant::ActiveMutant;
 use crate::replica::transaction::participant::PREPARE_WAIT;
-use crate::replica::transaction::term::Term;
+use crate::replica::transaction::tenure::Tenure;
 use crate::replica::transaction::{OPERATION_BYTES, TICK};
 use crate::replica::write::batch::read;
-use crate::replica::{Mutant, Outputs, PrereadRows, Refusal, Replica, Reply, Submission};
+use crate::replica::writer::Writer;
+use crate::replica::{Mutant, Outputs, PrereadRows, Refusal, Reply, Submission};
 
 /// Maximum granted turns of a shard. They leave room in its queue for the requests that wait.
 const TURNS_MAX: usize = 4096;
-/// Age at which a turn is stalled. An older prepare must see that before its own wait ends (Q8).
-const TURN_STALLED_AFTER: Duration = PREPARE_WAIT.saturating_sub(TICK);
+/// Age at which a turn is stuck. An older prepare must see that before its own wait ends (Q8).
+const TURN_STUCK_AFTER: Duration = PREPARE_WAIT.saturating_sub(TICK);
 /// A version that no row has.
 const NO_VERSION: Seq = Seq::new(u64::MAX);
 
@@ -81,7 +82,7 @@ impl Queue {
         };
         let bytes = memory_of_locks(&turn.locks);
         let waiter = Waiter::new(held, turn.locks.clone(), since, until, bytes);
-        // From now on it blocks older requests too, until it stalls.
+        // From now on it blocks older requests too, until it is stuck.
         self.insert(Rank::first(no), waiter);
         id
     }
@@ -93,16 +94,18 @@ impl Queue {
     pub(in crate::replica::transaction) fn renew_turn(
         &mut self,
         now: Mono,
-        term: Term,
+        tenure: Tenure,
         token: Token,
         request: &TurnRequest,
     ) -> Result<(), Refusal> {
         let Some((held, until)) = self.held_mut(token.id, &request.locks) else {
-            return Err(Refusal::TurnHasEnded { shard: term.shard });
+            return Err(Refusal::TurnHasEnded {
+                shard: tenure.shard,
+            });
         };
         *until = now.plus(request.hold);
-        if !term.mutant.is(Mutant::TurnRenewedForever) {
-            *until = (*until).min(held.granted_at.plus(RENEWED_HOLD_MAX));
+        if !tenure.mutant.is(Mutant::TurnRenewedForever) {
+            *until = Mono::min(*until, held.granted_at.plus(RENEWED_HOLD_MAX));
         }
         Ok(())
     }
@@ -118,16 +121,16 @@ impl Queue {
         ended.map(|turn| turn.since).min()
     }
 
-    /// Q6: marks each turn older than [`TURN_STALLED_AFTER`] as stalled. Other requests then pass
+    /// Q6: marks each turn older than [`TURN_STUCK_AFTER`] as stuck. Other requests then pass
     /// its waiters, and older ones pass the turn itself (Q8).
-    pub(in crate::replica::transaction) fn stall_long_turns(&mut self, now: Mono) {
+    pub(in crate::replica::transaction) fn mark_stuck_turns(&mut self, now: Mono) {
         let is_long = |waiter: &Waiter| match waiter.work {
-            Work::Held(held) => now.since(held.granted_at) >= TURN_STALLED_AFTER,
+            Work::Held(held) => now.since(held.granted_at) >= TURN_STUCK_AFTER,
             _ => false,
         };
         for rank in self.find(is_long) {
             if let Some(locks) = self.get(rank).map(|waiter| waiter.locks.clone()) {
-                self.stall(Blocker::Waiter(rank), &locks);
+                self.mark_stuck(Blocker::Waiter(rank), &locks);
             }
         }
         self.wake_parked_turns();
@@ -160,14 +163,15 @@ impl Queue {
     }
 }
 
-impl Replica {
+impl Writer<'_> {
     /// Checks that all keys of a turn are in this shard.
     pub(in crate::replica::transaction) fn check_span(
         &self,
         turn: &TurnRequest,
     ) -> Result<(), Refusal> {
-        let shard = self.id.shard;
+        let shard = self.shard;
         match self
+            .config
             .chain()
             .and_then(|chain| chain.range.overlap(&turn.span))
         {
@@ -207,8 +211,8 @@ impl Replica {
             .iter()
             .flat_map(|queueing| &queueing.turns);
         let is_lost =
-            |term| term != self.term().id() && !self.has_mutant(Mutant::TurnTrustsLostRows);
-        let lost = Vec::from_iter(turns.filter(|turn| is_lost(turn.token.term)));
+            |tenure| tenure != self.tenure.id() && !self.mutant.is(Mutant::TurnTrustsLostRows);
+        let lost = Vec::from_iter(turns.filter(|turn| is_lost(turn.token.tenure)));
         // One comparison for each condition: the lowest commit point stands for all turns.
         let own = lost.iter().filter(|turn| self.overlaps(&turn.span));
         let Some(committed) = own.map(|turn| turn.token.committed).min() else {
@@ -224,7 +228,8 @@ impl Replica {
     }
 
     fn overlaps(&self, span: &KeyRange) -> bool {
-        self.chain()
+        self.config
+            .chain()
             .is_some_and(|chain| chain.range.overlap(span).is_some())
     }
 }

@@ -1,6 +1,6 @@
 //! The head's handling of requests that meet a lock or need rows: writes, prepares, expirations,
 //! pauses and turns. None overtakes an older one that it conflicts with (rule Q1), unless that one
-//! waits behind a stalled lock or turn (Q6). In return, a stalled turn delays no older request
+//! waits behind a stuck lock or turn (Q6). In return, a stuck turn delays no older request
 //! (Q8). See `docs/internals/contention.md`.
 //!
 //! This module logs nothing. `handlers` runs the requests that it releases.
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::internal::transaction::{LockMode, LockSet, PreparePart, Vote};
-use catena_proto::internal::turn::{Token, TurnRequest};
+use catena_proto::internal::turn::{GrantRequest, Token, TurnRequest};
 use catena_proto::level::Level;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
@@ -26,9 +26,10 @@ use crate::replica::transaction::lock_index::{exclusive_locks, locks_of, locks_o
 use crate::replica::transaction::participant::PREPARE_WAIT;
 use crate::replica::transaction::status::TransactionCounts;
 use crate::replica::transaction::table::Table;
-use crate::replica::transaction::term::Term;
+use crate::replica::transaction::tenure::Tenure;
 use crate::replica::transaction::{REQUEST_WAIT_MAX, Transactions, give_up_at, memory_of};
-use crate::replica::{Mutant, Outputs, Refusal, Replica, Reply, Submission};
+use crate::replica::writer::Writer;
+use crate::replica::{Mutant, Outputs, Refusal, Reply, Submission};
 
 /// Maximum reads of the engine for one waiter. If its rows are outdated this often, it is refused
 /// as overloaded.
@@ -47,14 +48,14 @@ pub(in crate::replica) struct Waiting<'a> {
     counts: &'a mut TransactionCounts,
     expiry: &'a mut Expiry,
     table: &'a Table,
-    term: Term,
+    tenure: Tenure,
 }
 
 impl Transactions {
     #[inline]
     pub(in crate::replica::transaction) const fn waiting<'a>(
         &'a mut self,
-        term: Term,
+        tenure: Tenure,
         expiry: &'a mut Expiry,
     ) -> Waiting<'a> {
         Waiting {
@@ -63,7 +64,7 @@ impl Transactions {
             counts: &mut self.counts,
             expiry,
             table: &self.table,
-            term,
+            tenure,
         }
     }
 }
@@ -73,8 +74,8 @@ impl Waiting<'_> {
         Conflicts {
             table: self.table,
             queue: self.queue,
-            level: self.term.level,
-            mutant: self.term.mutant,
+            level: self.tenure.level,
+            mutant: self.tenure.mutant,
         }
     }
 
@@ -89,7 +90,7 @@ impl Waiting<'_> {
         let until = give_up_at(now, request.deadline);
         let age = self.ranks.take_age(request.id, now);
         let (age, turn_since) = match &request.command {
-            Command::Turn(turn) => (turn.age.min(REQUEST_WAIT_MAX), None),
+            Command::Turn(GrantRequest::Turn(turn)) => (turn.age.min(REQUEST_WAIT_MAX), None),
             Command::Transaction(transaction) => (age, self.queue.end_turns(transaction)),
             _ => (age, None),
         };
@@ -109,10 +110,10 @@ impl Waiting<'_> {
         prepare: PreparePart,
     ) -> (Rank, Waiter) {
         let mut locks = locks_of_batch(&prepare.part.batch, &prepare.part.ranges);
-        if self.term.mutant.is(Mutant::ReadsNotLocked) {
+        if self.tenure.mutant.is(Mutant::ReadsNotLocked) {
             locks.keys.retain(|(_, mode)| *mode == LockMode::Exclusive);
         }
-        if self.term.mutant.is(Mutant::RangeNotLocked) {
+        if self.tenure.mutant.is(Mutant::RangeNotLocked) {
             locks.ranges.clear();
         }
         // Q2: a reader that has passed the turn may be in the way of a first attempt, which does
@@ -132,7 +133,7 @@ impl Waiting<'_> {
     }
 
     /// T12: returns the rank and the waiter of a reader's pause, which holds back the writes to
-    /// `range`. The pause is refused if the range has a stalled lock.
+    /// `range`. The pause is refused if the range has a stuck lock.
     pub(in crate::replica::transaction) fn rank_pause(
         &mut self,
         now: Mono,
@@ -143,7 +144,7 @@ impl Waiting<'_> {
             keys: Vec::new(),
             ranges: vec![range],
         };
-        let wait = self.term.closing_timeout.clamp(PAUSE_WAIT, PAUSE_MAX);
+        let wait = self.tenure.closing_timeout.clamp(PAUSE_WAIT, PAUSE_MAX);
         let waiter = Waiter::new(pause, locks, now, now.plus(wait), 0);
         (self.ranks.next(now, Duration::ZERO), waiter)
     }
@@ -156,7 +157,7 @@ impl Waiting<'_> {
         as_of: Seq,
         out: &mut Outputs,
     ) -> bool {
-        if !self.conflicts().is_claimed(key) || self.term.mutant.is(Mutant::ExpiryIgnoresLock) {
+        if !self.conflicts().is_claimed(key) || self.tenure.mutant.is(Mutant::ExpiryIgnoresLock) {
             return false;
         }
         let work = Work::Expiry {
@@ -164,7 +165,7 @@ impl Waiting<'_> {
             expires,
             as_of,
         };
-        let wait = EXPIRY_WAIT.max(self.term.closing_timeout);
+        let wait = EXPIRY_WAIT.max(self.tenure.closing_timeout);
         let (locks, until) = (exclusive_locks([key]), now.plus(wait));
         let waiter = Waiter::new(work, locks, now, until, key.len());
         let Some(blocker) = self.conflicts().blocker(Rank::LAST, &waiter) else {
@@ -184,17 +185,17 @@ impl Waiting<'_> {
         blocker: Option<Blocker>,
         out: &mut Outputs,
     ) {
-        let shard = self.term.shard;
+        let shard = self.tenure.shard;
         if blocker.is_some_and(|blocker| !self.conflicts().may_wait(&waiter.work, blocker)) {
             return self.refuse_locked(now, waiter, out);
         }
         // Q6: the longer a request is likely to wait, the less of the queue its kind may fill.
         let share = match blocker {
-            Some(blocker) if self.queue.is_stalled(blocker) => 4,
+            Some(blocker) if self.queue.is_stuck(blocker) => 4,
             Some(_) => 2,
             None => 1,
         };
-        let bytes_max = self.term.pending_bytes_max;
+        let bytes_max = self.tenure.pending_bytes_max;
         if !self.queue.has_room_for(&waiter.locks, bytes_max, share) {
             return self.refuse(waiter.work, Refusal::Overloaded { shard }, out);
         }
@@ -269,14 +270,14 @@ impl Waiting<'_> {
         holder: Holder,
         since: Mono,
     ) -> Token {
-        let (no, term) = (self.ranks.next_no(), self.term);
+        let (no, tenure) = (self.ranks.next_no(), self.tenure);
         self.counts.turns += 1;
         Token {
             id: self
                 .queue
-                .begin_turn(now, no, turn, (holder, since), term.mutant),
-            term: term.id(),
-            committed: term.commit,
+                .begin_turn(now, no, turn, (holder, since), tenure.mutant),
+            tenure: tenure.id(),
+            committed: tenure.commit,
         }
     }
 
@@ -314,7 +315,7 @@ impl Waiting<'_> {
                 Work::Held(held) => {
                     self.counts.expired_turns += 1;
                     self.queue
-                        .refuse_turns_of(held.holder, &waiter.locks, self.term.shard, out);
+                        .refuse_turns_of(held.holder, &waiter.locks, self.tenure.shard, out);
                 }
                 _ => self.refuse_locked(now, waiter, out),
             }
@@ -331,18 +332,18 @@ impl Waiting<'_> {
         let table = self.table;
         let holders = table.locks.conflicts(&waiter.locks);
         let oldest = holders.filter(|seq| table.is_open(*seq)).min();
-        let awaited = table.awaited_shard(oldest, self.term);
+        let awaited = table.awaited_shard(oldest, self.tenure);
         if let Work::Prepare(from, prepare) = &waiter.work
-            && self.term.level >= Level::RELEASE_0_5
-            && let Some((key, _)) = self.conflicts().stalled_blocker(&waiter)
+            && self.tenure.level >= Level::RELEASE_0_5
+            && let Some((key, _)) = self.conflicts().stuck_blocker(&waiter)
         {
             // Q7: with the key, the home holds back only the attempts that need it.
             let key = key.clone();
-            let vote = from.vote(prepare, Vote::Stalled { awaited, key });
+            let vote = from.vote(prepare, Vote::Stuck { awaited, key });
             return out.transactions.push(vote);
         }
-        let shard = self.term.shard;
-        let refusal = match (&waiter.work, self.conflicts().stalled_blocker(&waiter)) {
+        let shard = self.tenure.shard;
+        let refusal = match (&waiter.work, self.conflicts().stuck_blocker(&waiter)) {
             (Work::Write(_) | Work::Turn(_), Some((_, Blocker::Waiter(_)))) => {
                 Refusal::TurnIsTaken { shard }
             }
@@ -360,7 +361,7 @@ impl Waiting<'_> {
         // The schedule counts this deadline as searched, and would not return to it before its
         // sweep.
         if let Work::Expiry { expires, .. } = work {
-            self.expiry.note(self.term.appended, expires, expires);
+            self.expiry.note(self.tenure.appended, expires, expires);
         }
         work.refuse(refusal, out);
     }
@@ -382,7 +383,7 @@ impl Work {
     }
 }
 
-impl Replica {
+impl Writer<'_> {
     /// Returns the read of a waiter's rows; `None` if it has none, or has read too often.
     pub(in crate::replica::transaction) fn row_read(
         &self,
@@ -403,8 +404,8 @@ impl Replica {
             waiter: rank,
             command,
             ranges,
-            as_of: self.applied(),
-            full_value_max: self.full_value_max(),
+            as_of: self.applied,
+            full_value_max: self.full_value_max,
             deadline: waiter.until,
         })
     }

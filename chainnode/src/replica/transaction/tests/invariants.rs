@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
-use catena_proto::ids::{Incarnation, Seq, SessionId, ShardId};
+use catena_proto::ids::{Incarnation, Seq, ShardId};
 use catena_proto::internal::transaction::{LockSet, TransactionPayload, TransactionRecord};
 use catena_proto::time::Mono;
 
@@ -21,7 +21,7 @@ const CASES: [Case; 12] = [
     (
         idle,
         |head| head.transactions.epoch = head.epoch().next(),
-        "T2: a term ends in the step that ends its epoch",
+        "T2: a tenure ends in the step that ends its epoch",
     ),
     (
         coordinating,
@@ -66,7 +66,7 @@ const CASES: [Case; 12] = [
     (
         idle,
         keep_a_turn_while_fenced,
-        "T2: attempts, waiters and their messages end with the head's term",
+        "T2: attempts, waiters and their messages end with the head's tenure",
     ),
     (sealed, append_a_record, "J2: no record follows a seal"),
     (
@@ -135,7 +135,7 @@ fn claim_without_a_waiter(head: &mut Replica) {
 fn wake_without_a_waiter(head: &mut Replica) {
     claim_without_a_waiter(head);
     let queue = &mut head.transactions.head.queue;
-    queue.stall(Blocker::Prepare(Seq::ZERO), &locks());
+    queue.mark_stuck(Blocker::Prepare(Seq::ZERO), &locks());
 }
 
 fn send_after_a_missing_record(head: &mut Replica) {
@@ -160,6 +160,6 @@ fn keep_a_turn_while_fenced(head: &mut Replica) {
 
 fn append_a_record(head: &mut Replica) {
     let mut batch = head.begin_batch(head.log_time());
-    head.appender(&mut batch).close_session(SessionId::new(1));
+    batch.skip_to(batch.next);
     head.append_batch(batch, &mut Outputs::default());
 }

@@ -9,7 +9,7 @@ use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::internal::transaction::{
     AttemptId, PreparePart, TransactionBody, TransactionMessage,
 };
-use catena_proto::internal::turn::Turn;
+use catena_proto::internal::turn::{GrantRequest, Turn};
 use catena_proto::op::{Command, Outcome};
 
 use super::io::TransactionInput;
@@ -173,7 +173,7 @@ fn writes_behind_a_blocked_lock_leave_room_for_other_transactions() {
 }
 
 #[test]
-fn a_pause_does_not_wait_behind_a_stalled_lock() {
+fn a_pause_does_not_wait_behind_a_stuck_lock() {
     let mut world = with_blocked_lock();
     for (id, expected) in [(1, 1), (2, 0)] {
         let range = KeyRange::all();
@@ -264,15 +264,15 @@ fn a_user_who_may_no_longer_write_a_key_cannot_renew_its_turn() {
         panic!("no turn: {:?}", world.replies);
     };
     let words = ["turn", "write", "a", "+", "read", "a", "+", "read", "b"];
-    let Some((_, Command::Turn(mut renewal))) = parse_request(&words) else {
+    let Some((_, Command::Turn(GrantRequest::Turn(mut renewal)))) = parse_request(&words) else {
         panic!("not a turn");
     };
     renewal.renew = Some(token);
-    world.submit(1, None, Command::Turn(renewal.clone()));
+    world.submit(1, None, Command::Turn(GrantRequest::Turn(renewal.clone())));
     assert_eq!(last_reply(&world), Some(&Ok(Outcome::Granted(token))));
     // The node leaves out the keys that the user may not write.
     renewal.locks.keys.pop();
-    world.submit(1, None, Command::Turn(renewal));
+    world.submit(1, None, Command::Turn(GrantRequest::Turn(renewal)));
     let reply = last_reply(&world);
     assert!(matches!(reply, Some(Err(Refusal::TurnHasEnded { .. }))));
 }
@@ -348,11 +348,13 @@ fn a_turn_yields_only_to_a_writer_that_still_waits_for_the_same_turn() {
 #[test]
 fn granted_turns_are_bounded_and_one_without_locks_takes_no_room() {
     let mut world = two_shards();
-    let Some((_, Command::Turn(mut of_reader))) = parse_request(&["turn", "read", "a"]) else {
+    let Some((_, Command::Turn(GrantRequest::Turn(mut of_reader)))) =
+        parse_request(&["turn", "read", "a"])
+    else {
         panic!("not a turn");
     };
     of_reader.locks.keys.clear();
-    world.submit(1, None, Command::Turn(of_reader));
+    world.submit(1, None, Command::Turn(GrantRequest::Turn(of_reader)));
     play(&mut world, "stabilize");
     assert!(matches!(last_reply(&world), Some(Ok(Outcome::Granted(_)))));
     assert_eq!(waiters(&mut world), 0);

@@ -11,7 +11,7 @@ const STEP_MS: u64 = 100;
 /// The steps for which a slow client holds its turn.
 const HOLD_STEPS: u64 = 20;
 /// The steps within which a request must finish: two older turns on a key, and in each of two
-/// shards one younger turn until that stalls.
+/// shards one younger turn until that is stuck.
 const BOUND_STEPS: u64 = 2 * HOLD_STEPS + 2 * 10 + 5;
 /// The keys of the slow clients, with their heads.
 const BUSY: [(u64, &str); 4] = [(1, "a"), (2, "x"), (1, "b"), (2, "y")];

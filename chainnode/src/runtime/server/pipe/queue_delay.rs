@@ -1,6 +1,6 @@
 //! Estimation of a frame's queueing delay, without comparing clocks.
 //!
-//! A request's timeout is relative to the creation of its frame. While this process is stalled,
+//! A request's timeout is relative to the creation of its frame. While this process is paused,
 //! frames wait in its sockets. On resuming, each would get its full timeout again, and the node
 //! would work for clients that have given up, just when it is most overloaded. So a frame carries
 //! its send time relative to the opening of the pipe, and its delay beyond that of the fastest
@@ -75,12 +75,12 @@ mod tests {
     }
 
     #[test]
-    fn frames_queued_during_a_stall_report_the_stall_as_delay() {
+    fn frames_queued_during_a_pause_report_the_pause_as_delay() {
         let mut queue_delay = QueueDelay::default();
         let opened = Mono::from_millis(70_000);
         assert_eq!(queue_delay.observe(opened.plus(ms(3)), ms(0)), ms(0));
         assert_eq!(queue_delay.observe(opened.plus(ms(1001)), ms(1000)), ms(0));
-        // The process stalls for 30 s, longer than both windows.
+        // The process pauses for 30 s, longer than both windows.
         let resumed = opened.plus(ms(31_001));
         assert_eq!(queue_delay.observe(resumed, ms(1100)), ms(29_900));
         assert_eq!(queue_delay.observe(resumed, ms(21_000)), ms(10_000));
@@ -116,7 +116,7 @@ mod tests {
             }
         }
 
-        /// For any sequence of stalls, the estimate never exceeds the frame's real transit time.
+        /// For any sequence of pauses, the estimate never exceeds the frame's real transit time.
         #[test]
         fn delay_never_exceeds_the_transit_time(
             steps in prop::collection::vec((1..3_000_u64, 0..60_000_u64), 1..50),

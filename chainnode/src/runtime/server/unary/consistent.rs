@@ -27,6 +27,7 @@ use super::snapshots::LocalPart;
 use crate::replica;
 use crate::runtime::base::clock;
 use crate::runtime::read::locks::Pause;
+use crate::runtime::server::admit::Admitted;
 use crate::runtime::server::forward::snapshots::RemotePart;
 use crate::runtime::state::routes::Subrange;
 
@@ -83,10 +84,10 @@ fn select_nodes(
 }
 
 impl KvService {
-    /// Starts a consistent scan. The caller has checked the grants for its whole range.
+    /// Starts a consistent scan.
     pub(super) fn begin_consistent_scan(
         &self,
-        call: ScanCall,
+        call: Admitted<ScanCall>,
         by: &Requester,
     ) -> Result<Pages, Status> {
         if call.reverse || call.stale.is_some() {
@@ -105,7 +106,7 @@ impl KvService {
 
     async fn scan_consistently(
         &self,
-        call: &ScanCall,
+        call: &Admitted<ScanCall>,
         by: &Requester,
         pages: &PageSender,
     ) -> Result<(), Status> {
@@ -121,7 +122,7 @@ impl KvService {
             let Err(setback) = attempt.await else {
                 return Ok(());
             };
-            // A quiet range needs no pause, and an unavailable shard must not stall the others.
+            // A quiet range needs no pause, and an unavailable shard must not delay the others.
             busy_tries = match setback {
                 Setback::Busy => busy_tries + 1,
                 Setback::Node(..) | Setback::Final(_) => 0,
@@ -204,7 +205,7 @@ impl KvService {
     /// Makes one attempt at a snapshot of `subranges`, each at its entry of `nodes`.
     async fn take_parts(
         &self,
-        call: &ScanCall,
+        call: &Admitted<ScanCall>,
         subranges: &[Subrange],
         nodes: &[NodeId],
         busy_tries: u32,
@@ -217,7 +218,8 @@ impl KvService {
         };
         let mut ranges = BTreeMap::<NodeId, Vec<(ShardId, KeyRange)>>::new();
         for (Subrange { chain, range }, node) in subranges.iter().zip(nodes) {
-            (ranges.entry(*node).or_default()).push((chain.shard, range.clone()));
+            let served = ranges.entry(*node).or_default();
+            served.push((chain.shard, range.clone()));
         }
         let deadline = deadline.min(clock::now().plus(ATTEMPT_TIMEOUT));
         let takes = ranges.into_iter().map(|(node, ranges)| async move {
@@ -271,7 +273,11 @@ impl KvService {
 
     async fn validate(&self, node: NodeId, part: &mut Part) -> Result<(), Setback> {
         let is_current = match part {
-            Part::Local(part) => (self.ctx.reads.is_current(&part.snapshot)).map_err(Status::from),
+            Part::Local(part) => self
+                .ctx
+                .reads
+                .is_current(&part.snapshot)
+                .map_err(Status::from),
             Part::Remote(part) => part.is_current().await,
         };
         let is_current = is_current.map_err(|status| Setback::Node(node, status))?;
@@ -281,7 +287,7 @@ impl KvService {
     /// Sends the rows in key order. `nodes` has the serving node of each subrange.
     async fn send_parts(
         &self,
-        call: &ScanCall,
+        call: &Admitted<ScanCall>,
         mut parts: BTreeMap<NodeId, Part>,
         nodes: &[NodeId],
         by: &Requester,
@@ -305,7 +311,8 @@ impl KvService {
                         Setback::Node(*node, status)
                     }
                 })?;
-                (page.rows).truncate(usize::try_from(left).unwrap_or(usize::MAX));
+                page.rows
+                    .truncate(usize::try_from(left).unwrap_or(usize::MAX));
                 left -= page.rows.len() as u64;
                 if !by.wants_positions {
                     page.applied_seq = 0;

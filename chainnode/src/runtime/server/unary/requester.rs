@@ -1,22 +1,19 @@
 //! The caller and the deadline of a `Kv` call, which stay with it when it is forwarded.
 
-use catena_proto::access::{Action, SessionOwner};
+use catena_proto::access::SessionOwner;
 use catena_proto::call::ROUTE_EPOCH_METADATA;
 use catena_proto::config::ChainConfig;
-use catena_proto::conversion::write::WriteOrBatch;
-use catena_proto::errors::Refusal;
 use catena_proto::ids::Epoch;
 use catena_proto::internal::POSITIONS_METADATA;
 use catena_proto::internal::turn::NO_WAIT_METADATA;
-use catena_proto::op::Command;
 use catena_proto::time::Mono;
-use catena_security::Caller;
 use tonic::Request;
 use tonic::metadata::MetadataMap;
 
 use crate::runtime::base::clock;
 use crate::runtime::base::grpc::{is_forwarded, mark_forwarded};
 use crate::runtime::base::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
+use crate::runtime::server::admit::Sender;
 
 /// The program that has sent a call, as far as its user agent shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,13 +49,13 @@ impl Agent {
 /// The caller of a call, and the time until which it waits.
 #[derive(Clone, Debug)]
 pub(crate) struct Requester {
-    pub(crate) caller: Caller,
+    pub(crate) sender: Sender,
     /// The owner of the sessions that the caller opens and uses.
     pub(crate) owner: Option<SessionOwner>,
     pub(crate) deadline: Mono,
     /// The chain epoch of the route by which the caller chose this node; zero if it named none.
     pub(in crate::runtime::server) route: Epoch,
-    /// True if a write must not wait for a stalled lock or an unavailable shard.
+    /// True if a write must not wait for a stuck lock or an unavailable shard.
     pub(in crate::runtime::server) is_no_wait: bool,
     /// True if each page of a scan must have a position, and be sent even without rows.
     pub(in crate::runtime::server) wants_positions: bool,
@@ -67,10 +64,10 @@ pub(crate) struct Requester {
 
 impl Requester {
     pub(crate) fn of<T>(request: &Request<T>) -> Self {
-        let caller = Caller::of(request);
+        let sender = Sender::of_call(request);
         Self {
-            owner: caller.session_owner(),
-            caller,
+            owner: sender.session_owner(),
+            sender,
             deadline: deadline(request),
             route: route_epoch(request).unwrap_or_default(),
             is_no_wait: request.metadata().contains_key(NO_WAIT_METADATA),
@@ -85,25 +82,11 @@ impl Requester {
         Epoch::ZERO < self.route && self.route < chain.recovered
     }
 
-    /// Checks the grants for a unary write. One that returns the previous value has been parsed
-    /// into a batch that reads its key.
-    pub(crate) fn authorize_write(&self, call: &WriteOrBatch) -> Result<(), Refusal> {
-        let command = match call {
-            WriteOrBatch::Write(call) => Command::Write {
-                key: call.key.clone(),
-                op: call.op.clone(),
-            },
-            WriteOrBatch::Batch(call) => Command::Batch(call.batch.clone()),
-            WriteOrBatch::Transaction(call) => Command::Transaction(call.transaction.clone()),
-        };
-        self.caller.authorize(Action::Command(&command))
-    }
-
     /// Returns the request that forwards `message` on behalf of the caller.
     pub(crate) fn forwarded<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(clock::until(self.deadline));
-        self.caller.forward(request.metadata_mut());
+        self.sender.forward(request.metadata_mut());
         mark_forwarded(request.metadata_mut());
         if self.route > Epoch::ZERO {
             let epoch = self.route.get().into();

@@ -14,6 +14,7 @@ use super::logs::{WatchedLog, WatchedLogs};
 use super::{ShardWatch, Subscriber, body};
 use crate::replica::{LogCandidate, LogSearch, Replica, Watch, WatchEnd, WatchStep};
 use crate::runtime::base::clock;
+use crate::runtime::server::admit::Admitted;
 use crate::runtime::server::response_size::add_previous;
 use crate::runtime::server::unary::kv::KvService;
 use crate::runtime::state::topology::Shard;
@@ -26,7 +27,7 @@ impl KvService {
     /// the first key of that one now.
     pub(super) async fn watch_local(
         &self,
-        call: &WatchCall,
+        call: &Admitted<WatchCall>,
         holder: &Arc<Shard>,
         part: &mut ShardWatch,
     ) -> Refusal {
@@ -112,13 +113,14 @@ impl KvService {
 
     /// Returns true if `shard` has a chain of its own.
     fn is_running(&self, shard: ShardId) -> bool {
-        (self.ctx.topology.chain(shard)).is_some_and(|chain| chain.shard == shard)
+        let chain = self.ctx.topology.chain(shard);
+        chain.is_some_and(|chain| chain.shard == shard)
     }
 
     /// Sends the changes that one log has for `watch`, and returns why that ends.
     async fn read_log(
         &self,
-        call: &WatchCall,
+        call: &Admitted<WatchCall>,
         log: &WatchedLog,
         watch: &mut Watch,
         subscriber: &mut Subscriber,
@@ -203,9 +205,9 @@ impl KvService {
         let refusal = end.to_client_error(named, shard.replica.read().commit());
         let route = match end {
             WatchEnd::Split { child, .. } => Some((**child).clone()),
-            WatchEnd::Misrouted => {
-                (topology.last_child(shard.id)).or_else(|| topology.chain(named))
-            }
+            WatchEnd::Misrouted => topology
+                .last_child(shard.id)
+                .or_else(|| topology.chain(named)),
             // A bare seq may be from before the shard was split off, and so in its parent's log.
             WatchEnd::Compacted { .. } if at.is_some_and(|at| at.recovered.is_none()) => {
                 let parent = topology
@@ -227,7 +229,8 @@ impl KvService {
         // Records are applied shortly after their commit, but a state transfer may skip them, so
         // the wait is bounded.
         let began = clock::now();
-        let is_applied = |replica: &Replica| replica.applied() >= newest || replica.is_retired();
+        let is_applied =
+            |replica: &Replica| replica.applied() >= newest || !replica.ownership().applies_log();
         while !is_applied(&shard.replica.read())
             && clock::now().since(began) < limits::WATCH_PROGRESS_INTERVAL
         {

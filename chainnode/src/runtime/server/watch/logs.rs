@@ -59,7 +59,10 @@ impl WatchedLog {
             }) => watch.poll_past(&replica, (run.after, end), now),
             past => watch.poll_with_history(&replica, past.as_ref().map(|past| &past.run), now),
         };
-        (step, replica.is_paused_by_merge() && !replica.is_merged())
+        (
+            step,
+            replica.is_paused_by_merge() && !replica.ownership().is_taken_over(),
+        )
     }
 }
 
@@ -152,7 +155,7 @@ impl KvService {
             let member = replica
                 .chain()
                 .and_then(|chain| chain.member(me.node, me.disk));
-            member.is_some() || replica.is_merged() || replica.seal().is_some()
+            member.is_some() || replica.ownership().is_taken_over() || replica.seal().is_some()
         })
     }
 

@@ -50,7 +50,7 @@ impl ApplyThread {
         let starts = shards.values().filter_map(|shard| {
             let replica = shard.replica.read();
             let start = replica.newest_config().map(|c| c.range.start.clone());
-            (!replica.is_void()).then_some(start)
+            replica.ownership().may_have_rows().then_some(start)
         });
         // A replica without a config may have rows anywhere.
         let Some(starts) = starts.collect::<Option<Vec<_>>>() else {

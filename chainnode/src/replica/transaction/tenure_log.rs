@@ -6,23 +6,23 @@ use catena_proto::op::Outcome;
 use catena_proto::record::{Effects, Record, SessionChange};
 
 use super::table::Table;
-use super::term::Term;
+use super::tenure::Tenure;
 use crate::replica::epoch::in_force::InForce;
 use crate::replica::write::appender::Appender;
 use crate::replica::write::record_batch::session_record;
 
 /// The records of one step, and the facts that decide which of them may be logged.
-pub(super) struct TermLog<'a> {
-    pub(super) term: Term,
+pub(super) struct TenureLog<'a> {
+    pub(super) tenure: Tenure,
     pub(super) config: &'a InForce,
     /// True between the epoch of a split and its record (T10).
     pub(super) has_unlogged_split: bool,
     pub(super) records: Appender<'a>,
 }
 
-impl TermLog<'_> {
+impl TenureLog<'_> {
     pub(super) fn accepts_key(&self, key: &[u8]) -> bool {
-        self.config.accepts_key(key, self.term.mutant)
+        self.config.accepts_key(key, self.tenure.mutant)
     }
 
     /// Returns the position of the last record, counting those of this step.
@@ -50,7 +50,7 @@ impl TermLog<'_> {
         closing: &TransactionRecord,
         effects: Effects,
     ) {
-        self.term.mutant.require(
+        self.tenure.mutant.require(
             || table.is_open(opened),
             "T10: a record is closed once, and after it was opened",
         );
@@ -73,7 +73,7 @@ impl TermLog<'_> {
     pub(super) fn prove_epoch(&mut self) -> Seq {
         // Any record of this step will do, because it is newer than the request that needs the
         // proof.
-        if self.last() == self.term.appended {
+        if self.last() == self.tenure.appended {
             self.prove_epoch_with_new_record();
         }
         self.last()
@@ -90,9 +90,9 @@ impl TermLog<'_> {
     pub(super) fn position_at(&self, seq: Seq) -> LogPosition {
         let chain = self.config.chain();
         LogPosition {
-            shard: self.term.shard,
+            shard: self.tenure.shard,
             recovered: chain.map_or(Epoch::ZERO, |chain| chain.recovered),
-            epoch: self.term.origin.epoch,
+            epoch: self.tenure.origin.epoch,
             seq,
         }
     }

@@ -11,7 +11,7 @@ use crate::replica::mutant::ActiveMutant;
 
 /// One process as the head of one shard in one epoch, with its current positions and limits.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Term {
+pub(in crate::replica) struct Tenure {
     pub(super) shard: ShardId,
     pub(super) origin: Origin,
     pub(super) level: Level,
@@ -27,8 +27,8 @@ pub(super) struct Term {
     pub(super) mutant: ActiveMutant,
 }
 
-impl Term {
-    /// Returns the number by which the token of a turn names this term (Q4).
+impl Tenure {
+    /// Returns the number by which the token of a turn names this tenure (Q4).
     pub(super) fn id(self) -> u64 {
         let shard_and_epoch = mix(self.shard.get()) ^ self.origin.epoch.get();
         mix(mix(shard_and_epoch) ^ self.origin.incarnation.get())
@@ -37,8 +37,8 @@ impl Term {
 
 impl Replica {
     #[inline]
-    pub(super) fn term(&self) -> Term {
-        Term {
+    pub(in crate::replica) fn tenure(&self) -> Tenure {
+        Tenure {
             shard: self.id.shard,
             origin: self.origin(),
             level: self.level,
