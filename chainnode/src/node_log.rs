@@ -11,6 +11,7 @@ use std::ops::RangeInclusive;
 use catena_proto::ids::{LogGeneration, Origin, Seq, ShardId};
 use catena_proto::message::{OriginSpan, SessionState};
 use catena_proto::record::Group;
+use catena_wal::internal::Runs;
 use catena_wal::{
     Disk, Entry, Log, LogError, LogOptions, ReadError, Recovered as RecoveredLog, RecoveredShard,
     SpaceLimit, StoredGroup, Tail, Usage,
@@ -296,7 +297,7 @@ impl<D: Disk> NodeLog<D> {
         runs.collect()
     }
 
-    /// Reads from one of [`Self::runs`], as [`Log::read_run`] does.
+    /// Reads from one of [`Self::runs`], as [`Runs::read_run`] does.
     pub(crate) fn read_run(
         &self,
         shard: ShardId,
@@ -538,6 +539,7 @@ mod tests {
             merged: None,
             floor: Default::default(),
             withheld_after: None,
+            detached_at: None,
         };
         let replica = log.recovered(
             &found,

@@ -73,7 +73,7 @@ impl<'a> OperationRecord<'a> {
             end_key: range.end,
             ..request
         };
-        // The head stamps the first change, so its clock is the one that a restore goes by.
+        // The head timestamps the first change, so its clock is the one that a restore goes by.
         let chain = client.shared().topology.chain_for(&request.first_key);
         let head = chain.and_then(|chain| chain.head().cloned());
         let mut record = Self {

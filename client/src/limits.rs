@@ -39,6 +39,9 @@ pub(crate) const PERMIT_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Time after which an attempt is late, and the client asks other nodes whether its node has been
 /// removed. The masters remove a silent node soon after this time.
 pub(crate) const LATE_AFTER: Duration = Duration::from_millis(700);
+/// The same for a write without a session, which ends as unknown if it is abandoned. A head that a
+/// move replaces has already left the newest route while it finishes its writes, for up to 1.5 s.
+pub(crate) const UNREPEATABLE_LATE_AFTER: Duration = Duration::from_secs(2);
 /// Interval between the requests for routes while an attempt is late. It bounds the delay that a
 /// client adds to such a failover.
 pub(crate) const LATE_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
@@ -51,7 +54,7 @@ pub(crate) const UNARY_PER_CHAIN_MAX: usize = 64;
 /// Maximum concurrent unary calls per node. Calls to a blocked chain must leave room for the node's
 /// other chains.
 pub(crate) const UNARY_IN_FLIGHT_MAX: usize = 4 * UNARY_PER_CHAIN_MAX;
-/// Maximum unary writes per node that may wait there for a stalled lock or an unavailable shard.
+/// Maximum unary writes per node that may wait there for a stuck lock or an unavailable shard.
 /// Further ones wait in the client, so that a healthy chain always has permits left.
 pub(crate) const UNARY_WAITING_MAX: usize = UNARY_PER_CHAIN_MAX / 2;
 /// Time that `Client::close` waits for sessions to close. They also expire when idle.
@@ -95,7 +98,7 @@ pub(crate) const TLS_READ_BUFFER_BYTES: usize = 32 << 10;
 pub(crate) const TCP_KEEPALIVE: Duration = Duration::from_secs(10);
 /// Silence after which a connection sends a keepalive ping.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// Time without a ping response after which a connection is closed. A busy machine can stall for a
+/// Time without a ping response after which a connection is closed. A busy machine can pause for a
 /// second.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The keepalive ping timeout of a compaction's connection. Closing the connection stops the

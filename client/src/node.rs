@@ -78,7 +78,7 @@ pub(crate) struct Node {
     connections: Vec<Connection>,
     rotation: Rotation,
     unary: Channel,
-    /// The channel for watches, separate so that a stalled watch cannot block other calls.
+    /// The channel for watches, separate so that a stuck watch cannot block other calls.
     watches: Channel,
     /// Limits concurrent unary calls.
     pub(crate) unary_permits: Semaphore,
@@ -155,7 +155,9 @@ impl Node {
 
     /// Returns true if the client runs in the node's process.
     pub(crate) fn is_local(&self) -> bool {
-        (self.connections.iter()).any(|connection| connection.dial.is_local)
+        self.connections
+            .iter()
+            .any(|connection| connection.dial.is_local)
     }
 
     /// Returns the pipe for the next request, and starts connecting it if necessary.

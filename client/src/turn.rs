@@ -18,7 +18,7 @@ use catena_proto::conversion::frames::CallBodyRef;
 use catena_proto::errors::Reason;
 use catena_proto::internal::backoff::Backoff;
 use catena_proto::internal::turn::{
-    self, Granted, HOLD_MAX, HOLD_MIN, RENEWED_HOLD_MAX, TurnRequest,
+    self, GrantRequest, Granted, HOLD_MAX, HOLD_MIN, RENEWED_HOLD_MAX, TurnRequest,
 };
 use catena_proto::op::{Command, Expect, Row};
 use catena_proto::wire;
@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::call::unary::{chain_call, invalid_response, routed, timed};
 use crate::context::ClientContext;
 use crate::limits::{
-    PAUSE_MAX, PIPE_REQUEST_BYTES_MAX, REQUEST_OVERHEAD_BYTES_MAX, TURN_ATTEMPTS_MAX,
+    LATE_AFTER, PAUSE_MAX, PIPE_REQUEST_BYTES_MAX, REQUEST_OVERHEAD_BYTES_MAX, TURN_ATTEMPTS_MAX,
     TURN_BUSY_SHARD_WAIT, TURN_NEXT_SHARD_WAIT, TURN_RENEWAL_INTERVAL, TURNLESS_PAUSE_MIN,
 };
 use crate::node::Node;
@@ -56,7 +56,7 @@ pub struct Contender {
     hold: Option<Duration>,
     /// The longest pause after its next request that fails.
     pause_max: Backoff,
-    /// True if its requests fail instead of waiting for a stalled turn.
+    /// True if its requests fail instead of waiting for a stuck turn.
     is_no_wait: bool,
     /// True if its last try has waited long for a turn while it held another.
     has_waited_long: bool,
@@ -73,7 +73,7 @@ pub struct Turn {
 }
 
 /// Makes a batch fail with [`Cause::TimedOut`](crate::Cause::TimedOut) as soon as it meets a
-/// stalled lock, or a shard that is known to be unavailable.
+/// stuck lock, or a shard that is known to be unavailable.
 #[must_use]
 pub fn no_wait(mut batch: Batch) -> Batch {
     batch.queueing.no_wait = true;
@@ -93,7 +93,7 @@ impl Contender {
         }
     }
 
-    /// Makes its requests fail instead of waiting for a stalled turn, for a caller that has other
+    /// Makes its requests fail instead of waiting for a stuck turn, for a caller that has other
     /// work waiting behind them.
     #[must_use]
     pub const fn no_wait(mut self) -> Self {
@@ -163,7 +163,8 @@ impl Contender {
                     ..request.clone()
                 };
                 let renewing = renew(client.clone(), Arc::clone(&chain), renewal, hold);
-                (turn.renewals).spawn_on(renewing, &shared.topology.env().runtime);
+                turn.renewals
+                    .spawn_on(renewing, &shared.topology.env().runtime);
             }
             turn.held.push(held);
             let value = |row: Row| Value {
@@ -195,13 +196,15 @@ impl Contender {
                 ..request.clone()
             };
             let span = request.span.clone();
-            let refusal = match send(shared, chain, head, request, deadline).await {
+            let refusal = match send(shared, chain, head, request.into(), deadline).await {
                 Ok(granted) => return Some(granted),
                 Err(AttemptError::Refused(refusal)) => refusal,
                 Err(_) => return None,
             };
             if let Some(route) = refusal.chain.as_deref() {
-                (shared.topology).learn(std::slice::from_ref(route), &refusal.nodes);
+                shared
+                    .topology
+                    .learn(std::slice::from_ref(route), &refusal.nodes);
             }
             match refusal.reason {
                 Reason::NotReady => {}
@@ -239,7 +242,7 @@ async fn renew(client: Client, chain: Arc<ChainHandle>, mut renewal: TurnRequest
         renewal.hold = (end - sent_at).min(HOLD_MAX);
         let next = sent_at + TURN_RENEWAL_INTERVAL;
         // After a failure the next renewal may still be in time, and costs little if it is not.
-        drop(send(client.shared(), &chain, head, renewal.clone(), next).await);
+        drop(send(client.shared(), &chain, head, renewal.clone().into(), next).await);
     }
 }
 
@@ -266,7 +269,10 @@ fn divide(shared: &ClientContext, claim: &Claim) -> Vec<(Arc<ChainHandle>, TurnR
             let from = keys.range::<Bytes, _>(&chain.range.start..);
             Vec::from_iter(from.take_while(|key| chain.range.contains(key)).cloned())
         };
-        let ranges = (claim.ranges.iter()).filter_map(|range| range.overlap(&chain.range));
+        let ranges = claim
+            .ranges
+            .iter()
+            .filter_map(|range| range.overlap(&chain.range));
         let request = TurnRequest::new(
             within(&claim.writes),
             within(&claim.reads),
@@ -283,13 +289,19 @@ pub(crate) async fn send(
     shared: &ClientContext,
     chain: &ChainHandle,
     head: &Node,
-    request: TurnRequest,
+    request: GrantRequest,
     deadline: Instant,
 ) -> Result<Granted, AttemptError> {
-    let bounds =
-        (request.locks.ranges.iter()).flat_map(|range| range.end.iter().chain([&range.start]));
-    let keys = request.writes().chain(&request.reads).chain(bounds);
-    let weight: usize = keys.map(|key| key.len() + REQUEST_OVERHEAD_BYTES_MAX).sum();
+    let weigh = |key: &Bytes| key.len() + REQUEST_OVERHEAD_BYTES_MAX;
+    let weight = match &request {
+        GrantRequest::Turn(turn) => {
+            let ranges = turn.locks.ranges.iter();
+            let bounds = ranges.flat_map(|range| range.end.iter().chain([&range.start]));
+            let keys = turn.writes().chain(&turn.reads).chain(bounds);
+            keys.map(weigh).sum()
+        }
+        GrantRequest::Stamp { key, .. } => weigh(key),
+    };
     if weight > PIPE_REQUEST_BYTES_MAX || !chain.is_head(head.id()) {
         let message = wire::TurnRequest {
             header: Some(shared.header().into()),
@@ -302,10 +314,10 @@ pub(crate) async fn send(
             deadline,
             turns.take(routed(timed(message, deadline), chain)),
         );
-        let response = Box::pin(shared.unless_removed(chain, head, call)).await?;
+        let response = Box::pin(shared.unless_removed(chain, head, LATE_AFTER, call)).await?;
         return Granted::try_from(response).map_err(|why| invalid_response(&why.to_string()));
     }
-    let command = Command::Turn(Box::new(request));
+    let command = Command::Turn(request);
     let (body, span) = (
         CallBodyRef::Command(&command, None),
         Instant::now()..deadline,
@@ -331,7 +343,10 @@ impl Turn {
         // The batch does not reach the heads of the other turns.
         let is_reached = |held: &mut turn::Turn| {
             batch.inner.keys().any(|key| held.span.contains(key))
-                || (batch.ranges.iter()).any(|range| range.overlap(&held.span).is_some())
+                || batch
+                    .ranges
+                    .iter()
+                    .any(|range| range.overlap(&held.span).is_some())
         };
         let reached = self.held.extract_if(.., is_reached).collect();
         batch.queueing.turns = reached;

@@ -41,3 +41,9 @@ pub mod stamp {
 pub mod containment {
     pub use crate::live::containment::*;
 }
+
+/// Returns true if a run has this kind of fault only when `--faults` names it.
+#[must_use]
+pub const fn is_on_request(kind: crate::live::nemesis::Kind) -> bool {
+    kind.is_on_request()
+}

@@ -167,7 +167,7 @@ async fn supervise(
 }
 
 /// Prints the cluster's description from a separate thread, so that a blocked or closed stdout
-/// cannot stall the supervisor.
+/// cannot block the supervisor.
 fn show(ready: Ready, is_temporary: bool, format: Format) {
     let print = move || {
         if let Err(failure) = ready.show(is_temporary, &mut Output::new(format)) {

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use catena_master::internal::{is_removal_confirmed, membership_confirmed};
 use catena_master::raft::Fatal;
 use catena_master::runtime::{
     Master, MasterConfig, MasterOptions, RunningMaster, StartError, StartMode,
@@ -11,7 +12,7 @@ use catena_proto::access::Identity;
 use catena_security::Security;
 
 use super::config::master::MasterStartup;
-use super::rejoin::{Pod, finish_start_over};
+use super::rejoin::{AfterRemoval, Pod, finish_start_over};
 use super::service_manager::notify;
 use super::signals::StopSignals;
 use super::start_failure::{start_failure, unassigned};
@@ -37,7 +38,12 @@ pub(crate) async fn run(start: MasterStartup, security: Security) -> Result<(), 
         Err(why) => return Err(cannot_start_over(&what, &why)),
     };
     let dir = start.common.dir.clone();
-    let pod = start.pod_uid.map(|uid| Pod { uid, dir });
+    let is_surplus = start.pod_count.map(|count| start.master.get() > count);
+    let pod = start.pod_uid.map(|uid| Pod {
+        uid,
+        dir,
+        is_surplus,
+    });
     let config = MasterConfig {
         cluster: start.common.cluster,
         master: start.master,
@@ -70,7 +76,7 @@ pub(crate) async fn run(start: MasterStartup, security: Security) -> Result<(), 
         biased;
         task = catena_daemon::essential::panicked() => return Err(panicked(&what, task)),
         why = until_failure(&master, pod.clone()) => {
-            if let Some(pod) = pod.filter(|_| master.is_removal_confirmed()) {
+            if let Some(pod) = pod.filter(|_| is_removal_confirmed(&master)) {
                 tokio::select! {
                     biased;
                     () = stop.next() => return Ok(()),
@@ -94,7 +100,7 @@ async fn until_failure(master: &RunningMaster, pod: Option<Pod>) -> Fatal {
     if let Some(pod) = pod {
         tokio::select! {
             biased;
-            () = master.membership_confirmed() => {}
+            () = membership_confirmed(master) => {}
             why = master.failed() => return why,
         }
         if let Err(why) = on_disk(move || pod.record()).await {
@@ -106,11 +112,18 @@ async fn until_failure(master: &RunningMaster, pod: Option<Pod>) -> Fatal {
 
 /// Restarts the process of a removed master as a new one. Returns `Ok` if the master stays out.
 async fn start_over(what: &str, pod: Pod) -> io::Result<()> {
-    if on_disk(move || pod.begin_start_over()).await? {
-        tracing::warn!("{what} is in a new pod, so it sets its Raft state aside and joins again");
-        return Err(super::exec_self(&[]));
-    }
-    tracing::warn!("{what} stays out: to bring it back, delete its pod");
+    let remedy = match on_disk(move || pod.on_removal()).await? {
+        AfterRemoval::StartOver => {
+            tracing::warn!(
+                "{what} is in a new pod, so it sets its Raft state aside and joins again"
+            );
+            return Err(super::exec_self(&[]));
+        }
+        AfterRemoval::SamePod => "delete its pod",
+        AfterRemoval::Surplus => "raise --pod-count, as an upgrade of the chart with hooks does",
+        AfterRemoval::Restart => "let its container restart",
+    };
+    tracing::warn!("{what} stays out: to bring it back, {remedy}");
     Ok(())
 }
 

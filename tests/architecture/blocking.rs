@@ -1,4 +1,4 @@
-//! Nothing outside the data path may stall a daemon: async code does not block, nothing writes to
+//! Nothing outside the data path may block a daemon: async code does not block, nothing writes to
 //! stdout or stderr directly, and long-lived tasks are supervised.
 //!
 //! clippy's `disallowed-methods` cannot distinguish async code from a thread, so this check

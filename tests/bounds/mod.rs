@@ -1,11 +1,11 @@
-//! Overload: a stall under load, state transfer under load, thousands of idle connections, and
+//! Overload: a pause under load, state transfer under load, thousands of idle connections, and
 //! clients that exhaust the connection limit.
 //!
 //! By default the assertions do not depend on the machine's speed. Environment variables turn the
 //! same tests into the measurements of `docs/performance.md`:
 //!
 //! ```sh
-//! CATENA_TEST_STALL=30 CATENA_TEST_LOAD=90 \
+//! CATENA_TEST_PAUSE=30 CATENA_TEST_LOAD=90 \
 //!     cargo test --workspace --test main bounds::throughput -- --include-ignored --nocapture
 //! CATENA_TEST_COPIED_ROWS=1500000 \
 //!     cargo test --workspace --test main bounds::state_is_copied -- --include-ignored --nocapture
@@ -57,15 +57,15 @@ async fn client(cluster: &Cluster, timeout: Duration) -> Client {
         .expect("the client connects")
 }
 
-// --- A stall ---------------------------------------------------------------
+// --- A pause ---------------------------------------------------------------
 
 /// The window over which throughput is measured.
 const WINDOW: Duration = Duration::from_secs(1);
 /// The resolution at which acknowledgements are counted.
 const SLOT: Duration = Duration::from_millis(100);
-/// The timeout of each operation of the load; shorter than a stall.
+/// The timeout of each operation of the load; shorter than a pause.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(1);
-/// The target time for throughput to recover after a 30 s stall at 90 % load.
+/// The target time for throughput to recover after a 30 s pause at 90 % load.
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Counts of acknowledged writes, by time slot.
@@ -167,8 +167,8 @@ async fn open_loop(client: Client, rate: u64, served: Arc<Throughput>, stop: Arc
 
 #[test]
 #[ignore = "slow"]
-fn throughput_recovers_after_a_stall_under_load() {
-    let stall = Duration::from_secs(env_or("CATENA_TEST_STALL", 3));
+fn throughput_recovers_after_a_pause_under_load() {
+    let pause = Duration::from_secs(env_or("CATENA_TEST_PAUSE", 3));
     let load = env_or("CATENA_TEST_LOAD", 30);
     let cluster = Cluster::start(&[]);
     let runtime = Runtime::new().expect("a runtime");
@@ -187,12 +187,12 @@ fn throughput_recovers_after_a_stall_under_load() {
     ));
     std::thread::sleep(3 * WINDOW);
     let before = served.before(Instant::now());
-    assert!(before > 0, "no write succeeded before the stall");
+    assert!(before > 0, "no write succeeded before the pause");
 
     let nodes = cluster.node_ids();
     let all = |with| nodes.iter().for_each(|id| signal(cluster.pid(*id), with));
     all(Signal::STOP);
-    std::thread::sleep(stall);
+    std::thread::sleep(pause);
     assert_eq!(
         served.before(Instant::now()),
         0,
@@ -208,9 +208,9 @@ fn throughput_recovers_after_a_stall_under_load() {
     runtime.block_on(loading).expect("the load ends");
     println!(
         "peak {capacity} writes/s; {rate} offered and {before} served in the second before a \
-         stall of {stall:?}; back to 90 % after {back:?}"
+         pause of {pause:?}; back to 90 % after {back:?}"
     );
-    if std::env::var_os("CATENA_TEST_STALL").is_some() {
+    if std::env::var_os("CATENA_TEST_PAUSE").is_some() {
         assert!(back <= RECOVERY_TIME_MAX, "{back:?}");
     }
 }

@@ -293,16 +293,16 @@ async fn fragments(port: &Port) {
 }
 
 /// Opens watches that are owed 50 GiB in all, and reads none of them.
-async fn stalled_watchers(cluster: &Cluster, port: &Port) {
+async fn unresponsive_watchers(cluster: &Cluster, port: &Port) {
     let buffered = || cluster.gauge(1, "catena_etcd_buffered_bytes") as usize;
     let resident = || memory_kib(cluster.pid(1), "VmRSS") as usize * 1024;
     let before = resident();
     let mut reader = port.watch(watch("live/*", 0)).await;
     let connection = Port::of(cluster, 1).await;
-    let mut stalled = Vec::new();
+    let mut unresponsive = Vec::new();
     for _ in 0..800 {
         let stream = connection.stream(watch("large/*", 1)).await;
-        stalled.push(stream.expect("a stream"));
+        unresponsive.push(stream.expect("a stream"));
     }
     eventually("responses wait", async || buffered() > 64 * MIB).await;
     // Writes and reads have memory of their own, so each of them succeeds.
@@ -313,7 +313,7 @@ async fn stalled_watchers(cluster: &Cluster, port: &Port) {
             large_value(number)
         );
     }
-    // The large value needs memory that the stalled streams hold.
+    // The large value needs memory that the unresponsive streams hold.
     for value in [Bytes::new(), large_value(1), Bytes::new()] {
         port.ok(put("live/k", value.clone())).await;
         let event = reader.next().await.events.remove(0);
@@ -322,7 +322,7 @@ async fn stalled_watchers(cluster: &Cluster, port: &Port) {
         let grown = resident().saturating_sub(before) / MIB;
         assert!(grown < 600, "the node has grown by {grown} MiB");
     }
-    drop((stalled, connection, reader));
+    drop((unresponsive, connection, reader));
     eventually("the memory is free", async || buffered() == 0).await;
 }
 
@@ -358,6 +358,6 @@ async fn large_responses_arrive_intact_and_take_bounded_memory() {
     old_values(&port).await;
     large_requests(&port).await;
     fragments(&port).await;
-    stalled_watchers(&cluster, &port).await;
+    unresponsive_watchers(&cluster, &port).await;
     too_many_watches(&cluster, &port).await;
 }

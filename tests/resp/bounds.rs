@@ -65,7 +65,7 @@ fn a_client_may_send_a_whole_pipeline_before_it_reads() {
 
 #[test]
 #[ignore = "slow"]
-fn stalled_clients_hold_bounded_memory_and_lose_it_to_others() {
+fn unresponsive_clients_hold_bounded_memory_and_lose_it_to_others() {
     let cluster = Cluster::start_with_resp(1);
     let open = || Connection::open(cluster.resp_addr(1));
     let (mut connection, value) = (open(), "v".repeat(1 << 20));
@@ -79,7 +79,7 @@ fn stalled_clients_hold_bounded_memory_and_lose_it_to_others() {
     wait_until("the budget fills", || cluster.gauge(1, BUFFERED) > 200e6);
     assert_eq!(connection.run("INCR small"), Value::Integer(1));
     // One is closed about every 3 s, when another has waited for its memory.
-    wait_until("stalled clients are closed", || {
+    wait_until("unresponsive clients are closed", || {
         cluster.gauge(1, "catena_resp_connections") < 16.0
     });
     let grown_mib = (memory_kib(cluster.pid(1), "VmHWM") - before) >> 10;

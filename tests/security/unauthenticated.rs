@@ -40,7 +40,7 @@ async fn unauthenticated_connections_are_bounded_and_disturb_no_chain() {
     let before = epochs(&cluster);
     let addr = cluster.addr(NODES[0]);
 
-    // Number: silent sockets and stalled handshakes displace only each other.
+    // Number: silent sockets and unresponsive handshakes displace only each other.
     let flood: Vec<_> = (0..700)
         .map(|at| {
             let mut stream = socket(&addr).expect("connected");

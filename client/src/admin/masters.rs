@@ -239,7 +239,7 @@ impl Masters {
     ///
     /// # Errors
     /// [`Cause::NoLeader`] if no leader responds within `timeout`, and [`Cause::Unreachable`] if
-    /// the transfer breaks or stalls.
+    /// the transfer breaks or gets stuck.
     pub async fn backup(&self, timeout: Duration) -> Result<Vec<u8>, Error> {
         let request = wire::BackupRequest {
             cluster_id: self.cluster.clone(),
@@ -253,7 +253,7 @@ impl Masters {
         loop {
             let next = tokio::time::timeout(timeout, chunks.message()).await;
             match next {
-                Err(_) => return Err(error_at(&addr, "the backup transfer stalled")),
+                Err(_) => return Err(error_at(&addr, "the backup transfer is stuck")),
                 Ok(Err(status)) => return Err(error_at(&addr, &status_message(&status))),
                 Ok(Ok(Some(chunk))) => bytes.extend_from_slice(&chunk.data),
                 Ok(Ok(None)) => return Ok(bytes),

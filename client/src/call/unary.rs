@@ -82,7 +82,7 @@ impl ClientContext {
 
     /// Sends one attempt of a write as a unary call, because the write or the rows that it reads
     /// may be too large for the pipe. Unless it has or gets a `waiting` permit, the node must not
-    /// let it wait for a stalled lock or an unavailable shard.
+    /// let it wait for a stuck lock or an unavailable shard.
     pub(crate) async fn write_unary(
         &self,
         (chain, node): (&ChainHandle, &Node),

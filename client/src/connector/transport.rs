@@ -6,9 +6,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::call::CallResponse;
 use catena_proto::codec::Frame;
-use catena_proto::conversion::frames::Route;
 use catena_proto::errors::Refusal;
 use catena_proto::ids::NodeId;
 use futures::future::BoxFuture;
@@ -33,19 +31,6 @@ pub trait LocalPipe: Send {
         requests: &mut dyn FnMut(&mut Context<'_>) -> Poll<Option<Bytes>>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame, Refusal>>>;
-
-    /// Serves those linearizable gets that need no wait, and calls `on_response` with the index and
-    /// the response of each. The caller sends the others in a frame.
-    ///
-    /// # Errors
-    /// The reason why the pipe has ended.
-    fn get_directly(
-        &mut self,
-        route: Route,
-        keys: &[&Bytes],
-        on_response: &mut dyn FnMut(usize, CallResponse),
-        context: &mut Context<'_>,
-    ) -> Result<(), Refusal>;
 
     /// Returns true while the node's reads queue up for its disk.
     fn is_disk_busy(&self) -> bool;
@@ -88,12 +73,17 @@ pub trait Transport: Send + Sync {
 impl Connector {
     /// Returns true if the client runs in the process of `node`.
     pub(crate) fn is_local(&self, node: NodeId) -> bool {
-        (self.transport.as_ref()).is_some_and(|transport| transport.local_node() == Some(node))
+        self.transport
+            .as_ref()
+            .is_some_and(|transport| transport.local_node() == Some(node))
     }
 
     /// Returns the connector for the address of `node`.
     pub(crate) fn to_node(&self, node: NodeId) -> Self {
-        let exact = (self.transport.as_ref()).and_then(|transport| transport.to_node(node));
+        let exact = self
+            .transport
+            .as_ref()
+            .and_then(|transport| transport.to_node(node));
         exact.map_or_else(|| self.clone(), Self::with_transport)
     }
 

@@ -24,7 +24,7 @@ use crate::plan::retry::AttemptError;
 const CELL_BITS: u32 = 16;
 
 /// The number of requests at which a frame counts as full. A larger frame saves nothing, and a
-/// stalled connection would delay all of its requests.
+/// stuck connection would delay all of its requests.
 const FRAME_REQUESTS_TARGET: usize = 256;
 
 /// The state of the connection.

@@ -184,7 +184,7 @@ mod tests {
     use crate::plan::retry::AttemptError;
     use crate::{Connector, Options};
 
-    /// Runs a pipe with one request against `node`, which then stalls. Returns how the connection
+    /// Runs a pipe with one request against `node`, which then hangs. Returns how the connection
     /// ends, and whether the request counts as not sent.
     async fn against(
         is_negotiated: bool,
@@ -258,7 +258,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_node_is_kept_while_it_responds_to_pings_and_no_longer() {
-        let stalled = against(false, async |node| {
+        let stuck = against(false, async |node| {
             node.send_open(&HeaderMap::new());
             for _ in 0..20 {
                 flush(node).await;
@@ -268,7 +268,7 @@ mod tests {
             }
         });
         assert!(matches!(
-            stalled.await,
+            stuck.await,
             (Some(ConnectionEnd::Disconnected(_)), false)
         ));
     }

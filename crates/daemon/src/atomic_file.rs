@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use self::temporary::write_temporary;
 use crate::data_dir::create_private;
 
 /// Replaces or creates the file `name` in `dir`. If the contents cannot be written, the temporary
@@ -47,15 +48,18 @@ pub fn commit(dir: &Path, name: &str) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Writes and syncs the new contents of `name` at its [`temporary_path`].
-///
-/// # Errors
-/// The first I/O error.
-#[doc(hidden)]
-pub fn write_temporary(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let mut file = create_private(&temporary_path(dir, name))?;
-    file.write_all(bytes)?;
-    file.sync_all()
+pub(crate) mod temporary {
+    use super::{Path, Write, create_private, io, temporary_path};
+
+    /// Writes and syncs the new contents of `name` at its [`temporary_path`].
+    ///
+    /// # Errors
+    /// The first I/O error.
+    pub fn write_temporary(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let mut file = create_private(&temporary_path(dir, name))?;
+        file.write_all(bytes)?;
+        file.sync_all()
+    }
 }
 
 #[cfg(test)]

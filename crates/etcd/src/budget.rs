@@ -2,10 +2,14 @@
 //!
 //! A client that stops reading could keep its share for ever, and a connection offers no way to take
 //! bytes back. So a large response stays here, and leaves one frame at a time.
+//!
+//! A budget shrinks with the node's memory. So that the largest response still fits, one *oversized*
+//! charge at a time may then grow outside of it.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
@@ -14,7 +18,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::error::{Error, Result};
 use crate::limits::{
-    FRAME_BYTES, RESPONSE_BYTES_MAX, STALL_MAX, STREAM_WINDOW_BYTES, WAIT_TIMEOUT,
+    BUDGET_BYTES_MIN, FRAME_BYTES, RESPONSE_BYTES_MAX, STREAM_WINDOW_BYTES, UNREAD_TIME_MAX,
+    WAIT_TIMEOUT,
 };
 
 /// An amount of memory that all calls share.
@@ -22,6 +27,11 @@ use crate::limits::{
 pub(crate) struct Budget {
     bytes_max: usize,
     free: Arc<Semaphore>,
+    /// The size above which a charge is oversized.
+    share_bytes_max: usize,
+    /// The permit of the oversized charge, and the bytes that its holder has beyond the budget.
+    oversized: Arc<Semaphore>,
+    oversized_bytes: AtomicUsize,
     /// The bytes that connections may buffer for requests that wait for `free`.
     unread: Semaphore,
     unsent: Mutex<Unsent>,
@@ -44,6 +54,7 @@ pub(crate) struct Charge {
     /// True if it waits for memory without a time limit.
     is_patient: bool,
     permit: Option<OwnedSemaphorePermit>,
+    oversized: Option<OwnedSemaphorePermit>,
 }
 
 /// A part of a response, with the charge for it.
@@ -72,9 +83,19 @@ pub(crate) const fn json_bytes(bytes: usize) -> usize {
 }
 
 impl Budget {
-    pub(crate) fn new(bytes_max: usize) -> Arc<Self> {
+    /// Returns the part of a budget of `full_bytes` that the node can afford.
+    pub(crate) fn scaled(full_bytes: usize, scale: fn(usize) -> usize) -> Arc<Self> {
+        let bytes_max = scale(full_bytes).max(BUDGET_BYTES_MIN).min(full_bytes);
+        let is_reduced = bytes_max < full_bytes;
         Arc::new(Self {
             bytes_max,
+            share_bytes_max: if is_reduced {
+                bytes_max / 2
+            } else {
+                usize::MAX
+            },
+            oversized: Arc::new(Semaphore::new(1)),
+            oversized_bytes: AtomicUsize::new(0),
             free: Arc::new(Semaphore::new(bytes_max)),
             unread: Semaphore::new(bytes_max),
             unsent: Mutex::default(),
@@ -88,24 +109,33 @@ impl Budget {
             is_json: false,
             is_patient: false,
             permit: None,
+            oversized: None,
         }
     }
 
     pub(crate) fn used_bytes(&self) -> usize {
+        let holders = 1 - self.oversized.available_permits();
         self.bytes_max - self.free.available_permits()
+            + holders * self.oversized_bytes.load(Ordering::Relaxed)
     }
 
-    async fn acquire(&self, bytes: usize, is_patient: bool) -> Result<OwnedSemaphorePermit> {
-        let bytes = u32::try_from(bytes).map_err(|_| Error::TooManyRequests)?;
+    async fn acquire(
+        &self,
+        from: &Arc<Semaphore>,
+        permits: usize,
+        is_patient: bool,
+    ) -> Result<OwnedSemaphorePermit> {
+        let permits = u32::try_from(permits).map_err(|_| Error::TooManyRequests)?;
         // One future for all rounds, which keeps its place in the queue.
-        let mut acquiring = pin!(Arc::clone(&self.free).acquire_many_owned(bytes));
+        let mut acquiring = pin!(Arc::clone(from).acquire_many_owned(permits));
         let deadline = Instant::now() + WAIT_TIMEOUT;
         while is_patient || Instant::now() < deadline {
-            if let Ok(Ok(permit)) = timeout(STALL_MAX / 8, &mut acquiring).await {
+            if let Ok(Ok(permit)) = timeout(UNREAD_TIME_MAX / 8, &mut acquiring).await {
                 return Ok(permit);
             }
+            // A response that is not read is dropped only here, once another call needs its memory.
             let chunks = &mut self.unsent.lock().chunks;
-            chunks.retain(|_, (_, read_at)| read_at.elapsed() < STALL_MAX);
+            chunks.retain(|_, (_, read_at)| read_at.elapsed() < UNREAD_TIME_MAX);
         }
         Err(Error::TooManyRequests)
     }
@@ -127,8 +157,19 @@ impl Charge {
             .permit
             .as_ref()
             .map_or(0, OwnedSemaphorePermit::num_permits);
-        if needed > FRAME_BYTES && needed > held {
-            let more = Box::pin(self.budget.acquire(needed - held, self.is_patient)).await?;
+        let budget = &self.budget;
+        if needed > budget.share_bytes_max {
+            if self.oversized.is_none() {
+                let acquiring = budget.acquire(&budget.oversized, 1, self.is_patient);
+                self.oversized = Some(Box::pin(acquiring).await?);
+            }
+            budget
+                .oversized_bytes
+                .store(needed - held, Ordering::Relaxed);
+        } else if needed > FRAME_BYTES && needed > held {
+            // Small calls, such as the renewal of a lease, must not queue behind large responses.
+            let more =
+                Box::pin(budget.acquire(&budget.free, needed - held, self.is_patient)).await?;
             match &mut self.permit {
                 Some(permit) => permit.merge(more),
                 None => self.permit = Some(more),
@@ -203,18 +244,23 @@ impl Sending {
             chunk.bytes.advance(frame.len());
             frame
         };
+        // A slice in the connection's buffer would keep the whole response alive after its
+        // eviction.
         Ok((!frame.is_empty()).then(|| Bytes::copy_from_slice(&frame)))
     }
 }
 
 impl Drop for Sending {
     fn drop(&mut self) {
+        // The binding keeps the chunk until the lock is released, so that it is not freed under it.
         let _chunk = self.budget.unsent.lock().chunks.remove(&self.id);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::convert::identity;
+
     use super::*;
 
     const MIB: usize = 1 << 20;
@@ -226,40 +272,40 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stalled_response_makes_room_and_one_that_is_read_stays() {
-        let budget = Budget::new(2 * MIB);
-        let stalled = sending(&budget).await;
+    async fn an_unread_response_makes_room_and_one_that_is_read_stays() {
+        let budget = Budget::scaled(2 * MIB, identity);
+        let unread = sending(&budget).await;
         let slow = sending(&budget).await;
         let reading = async {
             let mut bytes = 0;
             while let Some(frame) = slow.next_frame().expect("kept") {
                 bytes += frame.len();
-                tokio::time::sleep(STALL_MAX / 2).await;
+                tokio::time::sleep(UNREAD_TIME_MAX / 2).await;
             }
             bytes
         };
         let (bytes, _third) = tokio::join!(reading, sending(&budget));
         assert_eq!(bytes, MIB);
-        assert!(stalled.next_frame().is_err());
+        assert!(unread.next_frame().is_err());
         drop(slow);
         assert_eq!(budget.used_bytes(), MIB);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_patient_charge_outlasts_any_number_of_stalled_responses() {
-        let budget = Budget::new(2 * MIB);
-        let stall = async |_| {
+    async fn a_patient_charge_outlasts_any_number_of_unread_responses() {
+        let budget = Budget::scaled(2 * MIB, identity);
+        let leave_unread = async |_| {
             let mut charge = budget.charge().patient();
             charge.add(2 * MIB).await.expect("room");
             charge.holding(vec![7; MIB]).send()
         };
-        let _stalled = futures::future::join_all((0..10).map(stall)).await;
+        let _unread = futures::future::join_all((0..10).map(leave_unread)).await;
         assert_eq!(budget.used_bytes(), MIB);
     }
 
     #[tokio::test(start_paused = true)]
     async fn small_calls_pass_a_full_budget_and_large_ones_are_refused() {
-        let budget = Budget::new(MIB);
+        let budget = Budget::scaled(MIB, identity);
         let mut all = budget.charge();
         all.add(MIB).await.expect("room");
         let mut charge = budget.charge();
@@ -267,5 +313,19 @@ mod tests {
         assert_eq!(charge.add(1).await, Err(Error::TooManyRequests));
         let too_large = Error::ResponseTooLarge(RESPONSE_BYTES_MAX);
         assert_eq!(charge.add(RESPONSE_BYTES_MAX).await, Err(too_large));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_small_budget_admits_one_of_the_largest_responses_at_a_time() {
+        let budget = Budget::scaled(128 * MIB, |full_bytes| full_bytes / 8);
+        let (mut first, mut second) = (budget.charge(), budget.charge());
+        assert_eq!(first.add(8 * MIB).await, Ok(()));
+        assert_eq!(second.add(8 * MIB).await, Ok(()));
+        assert_eq!(budget.charge().add(MIB).await, Err(Error::TooManyRequests));
+        assert_eq!(first.add(RESPONSE_BYTES_MAX - 8 * MIB).await, Ok(()));
+        assert_eq!(second.add(MIB).await, Err(Error::TooManyRequests));
+        drop(first);
+        assert_eq!(second.add(MIB).await, Ok(()));
+        assert_eq!(budget.used_bytes(), 9 * MIB);
     }
 }

@@ -34,6 +34,7 @@ pub(crate) async fn announce(store: &Store) {
     let member = own_row(&store.namespace);
     let contents = Bytes::from(serde_json::to_vec(&member).unwrap_or_default());
     let (state, row) = (&store.rows().state, store.rows().member(member.node));
+    // A listener must not write into a namespace that has been deleted, for example for a restore.
     let put = Batch::new().expect(state.clone(), Expect::Present);
     let put = put.put_with_ttl(row.clone(), contents.clone(), MEMBER_TTL);
     let put = put.within_one_shard();
@@ -64,6 +65,8 @@ pub(crate) async fn member_list(call: &Call, is_tls: bool) -> Result<MemberListR
     call.check_user()?;
     let store = &*call.store;
     if !*store.exists.borrow() {
+        // Listeners announce themselves only in a namespace that exists. Clients replace their
+        // endpoints with this list, so it must not be just this listener.
         store.create().await?;
         sleep(ANNOUNCE_WAIT).await;
     }
@@ -74,6 +77,7 @@ pub(crate) async fn member_list(call: &Call, is_tls: bool) -> Result<MemberListR
         .scan(scan_of(store.rows().all_members()).limited(MEMBERS_MAX));
     while let Some(row) = scan.next().await? {
         let row = serde_json::from_slice::<rows::Member>(&row.value).ok();
+        // A restore brings the members of another cluster, to which no client must be sent.
         let row = row.filter(|row| row.cluster == own.cluster);
         members.extend(row.map(|row| (row.node, member(row, is_tls))));
     }

@@ -50,6 +50,8 @@ impl DeletedValues {
                 let decoded = decode_replaced(contents.clone(), modified, modified);
                 let is_tombstone = matches!(decoded, Some((_, None)));
                 self.rows.extend(is_tombstone.then(|| rows.key(key)));
+                // The deleted value may have been admitted already, so the caller must refuse the
+                // whole input.
                 let follows_keys = self.last_with_keys.as_ref() == Some(&rows.prefix);
                 self.has_missed_tombstones |= is_tombstone && follows_keys;
                 !is_tombstone
@@ -63,6 +65,7 @@ impl DeletedValues {
                 true
             }
             Name::Pending => {
+                // K22: some values are unmoved, and an input without the history cannot show which.
                 self.has_missed_tombstones |= self.last_with_history != Some(rows.prefix);
                 false
             }
@@ -120,6 +123,7 @@ impl Deletions {
 /// Those of a scan, a get or a batch.
 pub async fn finish_deletions(client: &Client, range: &KeyRange) -> Result<(), Error> {
     for rows in namespaces_in(client, range).await? {
+        // Every batch with tombstones puts this row, so without it the history needs no scan.
         if client.get(rows.deferred.clone()).await?.is_none() {
             continue;
         }

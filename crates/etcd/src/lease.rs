@@ -20,7 +20,7 @@ use crate::call::Call;
 use crate::config::Mutant;
 use crate::error::{Error, Result};
 use crate::index::{Key, Record};
-use crate::limits::{LEASE_TTL_MAX, LEASE_TTL_MIN, VISITS_PER_TURN, WRITE_TIMEOUT};
+use crate::limits::{LEASE_TTL_MAX, LEASE_TTL_MIN, VISITS_PER_LOCK, WRITE_TIMEOUT};
 use crate::rows::{Name, scan_of};
 use crate::store::{Changes, Commit, Disk, Footprint, Outcome, Store, foreign_row};
 use crate::wire::{
@@ -106,6 +106,7 @@ pub(crate) async fn grant(call: &Call, request: LeaseGrantRequest) -> Result<Lea
 
 fn random_id() -> Result<i64> {
     let random = getrandom::u64().map_err(|error| Error::Internal(error.to_string()))?;
+    // etcd issues positive IDs, and zero means that a key has no lease.
     Ok((random >> 1).cast_signed().max(1))
 }
 
@@ -118,6 +119,8 @@ pub(crate) async fn revoke(
     let deadline = Instant::now() + WRITE_TIMEOUT;
     while Instant::now() < deadline {
         let lease = Lease::read(store, id).await?.ok_or(Error::LeaseNotFound)?;
+        // The check of rights below finds the keys in the index, which must have all attached so
+        // far.
         store.wait_for(store.current_revision().await?).await?;
         check_holder(call, id).await?;
         let timer = store.rows().timer(id);
@@ -127,11 +130,14 @@ pub(crate) async fn revoke(
             // refuses the first step too, which would end the lease and leave its keys.
             batch = batch.put(store.rows().lease(id), lease.ttl.to_string());
         }
+        // K12: the timer goes first. No key can be attached from then on, and any listener finishes
+        // the work if this one dies.
         match store
             .execute(batch.expect(timer.clone(), Expect::Present).delete(timer))
             .await?
         {
             Outcome::Written(_) => {}
+            // The lease's row has changed, so the rights may have been checked for another lease.
             Outcome::Conflict(0) => continue,
             Outcome::Conflict(_) => {
                 finish(store, id).await?;
@@ -173,6 +179,7 @@ pub(crate) async fn finish(store: &Store, id: i64) -> Result<Option<i64>> {
         let Some(lease) = Lease::read(store, id).await? else {
             return Ok(None);
         };
+        // The lease is alive: the caller only suspected its end, or its ID has been granted again.
         if store.client.get(timer.clone()).await?.is_some() {
             return Ok(None);
         }
@@ -186,6 +193,7 @@ pub(crate) async fn finish(store: &Store, id: i64) -> Result<Option<i64>> {
                 .expect(timer.clone(), Expect::Absent)
         });
         let mut charge = store.namespace.writes.charge();
+        // The part is built twice, so that its records are not held during the wait for memory.
         let bytes = Part::of(store, id, disk)?.footprint.bytes;
         charge.add(bytes).await?;
         let part = Part::of(store, id, disk)?;
@@ -198,6 +206,7 @@ pub(crate) async fn finish(store: &Store, id: i64) -> Result<Option<i64>> {
         }
         for (key, record) in &part.records {
             if !is_large {
+                // The key may have been put again with another lease, and must then stay.
                 changes.require_key(key, Some(record.modified))?;
             }
             changes.delete(key.clone(), record, None)?;
@@ -206,6 +215,8 @@ pub(crate) async fn finish(store: &Store, id: i64) -> Result<Option<i64>> {
             Err(Error::Purged) => continue,
             sealed => sealed?,
         }
+        // The lease's row goes with its last keys. Until then it shows every listener that work
+        // remains.
         if part.is_last {
             changes.with(|batch| batch.delete(store.rows().lease(id)));
         }
@@ -220,6 +231,7 @@ pub(crate) async fn finish(store: &Store, id: i64) -> Result<Option<i64>> {
                 store.namespace.counters.leases_ended.inc();
                 return Ok((!part.records.is_empty()).then_some(revision));
             }
+            // A lease may have any number of keys, so only a lack of progress times out.
             Commit::Done(_) => deadline = Instant::now() + WRITE_TIMEOUT,
             Commit::Conflict | Commit::LeaseEnded(_) => wanted = is_large.then_some(work),
         }
@@ -279,7 +291,7 @@ async fn visit_keys(
         start = {
             let index = store.index()?;
             let mut keys = index.attached(id, &start);
-            for (key, record) in keys.by_ref().take(VISITS_PER_TURN) {
+            for (key, record) in keys.by_ref().take(VISITS_PER_LOCK) {
                 visit(key, record)?;
             }
             match keys.next() {
@@ -332,6 +344,7 @@ async fn renew(store: &Store, id: i64) -> Result<i64> {
     };
     let mut batch = lease.require(store, Batch::new());
     if !store.namespace.has_mutant(Mutant::NoTimer) {
+        // K12: an expired lease must not come back, since some of its keys may be deleted already.
         batch = batch.expect(store.rows().timer(id), Expect::Present);
     }
     match store
@@ -339,6 +352,7 @@ async fn renew(store: &Store, id: i64) -> Result<i64> {
         .await?
     {
         Outcome::Written(_) => Ok(lease.ttl),
+        // K12: the keys are deleted before the client learns of the end.
         Outcome::Conflict(_) => Box::pin(finish(store, id)).await.map(|_| 0),
     }
 }
@@ -409,6 +423,7 @@ pub(crate) async fn list(call: &Call, charge: &mut Charge) -> Result<LeaseLeases
         .scan(scan_of(store.rows().all_leases()).keys_only());
     let mut leases = Vec::new();
     while let Some(page) = scan.next_page().await? {
+        // Half of the rows are timers, which are not listed.
         charge.add(page.len() * LISTED_BYTES / 2).await?;
         leases.extend(
             page.iter()

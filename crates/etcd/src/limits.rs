@@ -48,6 +48,9 @@ pub(crate) const REQUEST_BUDGET_BYTES: usize = 64 << 20;
 /// Memory for values and responses that are larger than a frame. Reads, writes and watches each
 /// have as much.
 pub(crate) const RESPONSE_BUDGET_BYTES: usize = 128 << 20;
+/// The least that remains of each budget on a node with little memory. Half of it holds any request,
+/// page or watch response.
+pub(crate) const BUDGET_BYTES_MIN: usize = 16 << 20;
 /// Maximum size of a watch response that is built in memory. Any single event fits.
 pub(crate) const WATCH_RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of a response that is built in memory. A range in key order is not.
@@ -65,7 +68,7 @@ pub(crate) const PAGE_BYTES: usize = 1 << 20;
 /// Memory for the values of the latest revisions, which most watches need.
 pub(crate) const RECENT_BYTES_MAX: usize = 32 << 20;
 /// Entries of the index that are visited under one lock, so that the feed and other tasks can run.
-pub(crate) const VISITS_PER_TURN: usize = 2048;
+pub(crate) const VISITS_PER_LOCK: usize = 2048;
 
 /// Time limit of a write with all its retries, as in etcd.
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(7);
@@ -74,7 +77,7 @@ pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for receiving a unary request.
 pub(crate) const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time without a read after which a response loses its memory, if other calls need that.
-pub(crate) const STALL_MAX: Duration = Duration::from_secs(2);
+pub(crate) const UNREAD_TIME_MAX: Duration = Duration::from_secs(2);
 /// Silence after which the feed is not current. The SDK replaces a silent member sooner.
 pub(crate) const FEED_SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Interval of `progress_notify`, which is what kubeadm configures for etcd.

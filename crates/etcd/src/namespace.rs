@@ -8,7 +8,8 @@ use tokio::sync::{Mutex, Semaphore};
 use crate::budget::Budget;
 use crate::config::{Config, Mutant};
 use crate::limits::{
-    CALLS_MAX, REQUEST_BUDGET_BYTES, RESPONSE_BUDGET_BYTES, STREAMS_MAX, WAITERS_MAX, WATCHES_MAX,
+    CALLS_MAX, RECENT_BYTES_MAX, REQUEST_BUDGET_BYTES, RESPONSE_BUDGET_BYTES, STREAMS_MAX,
+    WAITERS_MAX, WATCHES_MAX,
 };
 use crate::metrics::Counters;
 use crate::rows::Rows;
@@ -29,6 +30,8 @@ pub(crate) struct Namespace {
     pub(crate) responses: Arc<Budget>,
     pub(crate) writes: Arc<Budget>,
     pub(crate) events: Arc<Budget>,
+    /// The memory for the values of the latest revisions.
+    pub(crate) recent_bytes_max: usize,
     pub(crate) calls: Arc<Semaphore>,
     pub(crate) streams: Arc<Semaphore>,
     pub(crate) watches: Arc<Semaphore>,
@@ -39,13 +42,15 @@ pub(crate) struct Namespace {
 
 impl Namespace {
     pub(crate) fn new(config: Config) -> Self {
+        let scale = config.scale_to_memory;
         Self {
             rows: Rows::new(&config.namespace),
             config,
-            requests: Budget::new(REQUEST_BUDGET_BYTES),
-            responses: Budget::new(RESPONSE_BUDGET_BYTES),
-            writes: Budget::new(RESPONSE_BUDGET_BYTES),
-            events: Budget::new(RESPONSE_BUDGET_BYTES),
+            requests: Budget::scaled(REQUEST_BUDGET_BYTES, scale),
+            responses: Budget::scaled(RESPONSE_BUDGET_BYTES, scale),
+            writes: Budget::scaled(RESPONSE_BUDGET_BYTES, scale),
+            events: Budget::scaled(RESPONSE_BUDGET_BYTES, scale),
+            recent_bytes_max: scale(RECENT_BYTES_MAX),
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
             streams: Arc::new(Semaphore::new(STREAMS_MAX)),
             watches: Arc::new(Semaphore::new(WATCHES_MAX)),
@@ -74,6 +79,7 @@ impl Namespace {
         let cluster = self.config.cluster.get();
         let cluster = (cluster >> 64) as u64 ^ cluster as u64;
         Some(ResponseHeader {
+            // Each namespace has revisions of its own, so clients must see it as another cluster.
             cluster_id: xxhash_rust::xxh3::xxh3_64_with_seed(&self.rows.prefix, cluster),
             member_id: self.config.node.get(),
             revision,

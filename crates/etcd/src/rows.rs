@@ -126,6 +126,7 @@ impl Rows {
     }
 
     pub(crate) fn replaced(&self, modified: i64, key: &[u8]) -> Bytes {
+        // With a fixed width, the key needs no escaping, and the rows sort by revision.
         let revision = format!("{modified:016x}/");
         [&self.prefix[..], REPLACED, revision.as_bytes(), key]
             .concat()
@@ -158,6 +159,7 @@ impl Rows {
         let end = span.end.as_ref().map(|end| self.key(end));
         KeyRange {
             start: self.key(&span.start),
+            // An open range must end with the keys, and not cover the other rows of the namespace.
             end: end.or_else(|| self.all_keys().end),
         }
     }
@@ -236,6 +238,7 @@ pub(crate) fn decode_revision(contents: &[u8], revision: i64) -> i64 {
     let named = str::from_utf8(contents)
         .ok()
         .and_then(|text| text.parse().ok());
+    // Contents that are no number, such as `now`, give the safe result: a read waits for the index.
     named.map_or(revision, |deferred| revision.min(deferred))
 }
 

@@ -154,7 +154,8 @@ impl Server {
     fn enter(&self, phase: Phase) {
         let is_loading = matches!(phase, Phase::Loading);
         self.0.phase.send_replace(phase);
-        (self.0.is_loading)
+        self.0
+            .is_loading
             .send_if_modified(|was| std::mem::replace(was, is_loading) != is_loading);
     }
 
@@ -176,6 +177,8 @@ impl Server {
                         () = upkeep::run(&store) => End::Failed(Error::Stopped),
                         () = store.count_silence() => End::Failed(Error::Stopped),
                     };
+                    // New calls must wait for the next store, and not get the one that is being
+                    // closed.
                     self.enter(Phase::Loading);
                     let index = store.close();
                     // A large index takes seconds to free.
@@ -184,6 +187,8 @@ impl Server {
                     end
                 }
                 Err(end) => {
+                    // A restore makes one load after another fail, and each scans the whole
+                    // namespace.
                     pause = began.elapsed().clamp(RETRY_MIN, FAILURE_GRACE);
                     end
                 }
@@ -195,6 +200,8 @@ impl Server {
                     is_due |= !was_refused;
                     self.enter(Phase::Refused(error.clone()));
                 }
+                // K10: the rows need not show this write, so the next load must be told to reset
+                // the history.
                 End::Foreign(position) => changed_at = *position,
                 End::Cluster(_) | End::Failed(_) => pause = RETRY_MIN,
             }

@@ -46,6 +46,7 @@ pub(crate) async fn is_exceeded(store: &Store) -> bool {
 }
 
 async fn is_disk_full(store: &Store) -> bool {
+    // The lock is held during the probe, so that concurrent callers share its result.
     let mut probe = store.namespace.disk_probe.lock().await;
     let is_recent = |at: Instant| at.elapsed() < PROBE_INTERVAL;
     if probe.ended_at.is_some_and(is_recent) {

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::Result;
 use crate::index::FIRST_REVISION;
-use crate::limits::{PURGE_DELAY, VISITS_PER_TURN};
+use crate::limits::{PURGE_DELAY, VISITS_PER_LOCK};
 use crate::store::{Outcome, Store, Vacate, first_batch};
 use crate::{cluster, lease};
 
@@ -77,6 +77,7 @@ async fn end_leases(store: &Store) {
             .buffer_unordered(EXPIRIES_AT_ONCE);
         let failed: Vec<i64> = ending.filter_map(std::future::ready).collect().await;
         if !failed.is_empty() {
+            // The feed reports the end of a timer only once.
             store.ended_leases.lock().extend(failed);
             sleep(TICK).await;
         }
@@ -119,6 +120,8 @@ async fn clear_pending(store: &Store) {
     loop {
         sleep(TICK).await;
         let index = store.index().ok();
+        // K22: both facts come from one state of the index, so that the condition on `deferred`
+        // catches any later tombstone.
         let finished =
             index.and_then(|index| (index.unmoved_count() == 0).then(|| index.deferred()));
         if let Some(deferred) = finished
@@ -133,6 +136,7 @@ async fn clear_pending(store: &Store) {
 async fn purge_compacted(store: &Store) {
     loop {
         sleep(TICK).await;
+        // The limit is fixed before the delay, so that a later compaction gets its own full delay.
         if let Some(before) = store.index().ok().and_then(|index| index.unpurged()) {
             sleep(PURGE_DELAY + jitter(TICK)).await;
             // After a failure, the next round continues.
@@ -150,7 +154,7 @@ pub(crate) async fn purge(store: &Store, mut before: i64, pause: Duration) -> Re
         before = before.min(pinned);
     }
     loop {
-        let trimmed = store.update(|index| index.trim(before, VISITS_PER_TURN))?;
+        let trimmed = store.update(|index| index.trim(before, VISITS_PER_LOCK))?;
         let (unmoved, garbage): (Vec<_>, Vec<_>) = {
             let index = store.index()?;
             let garbage = index.garbage(before, PURGE_CHANGES_MAX);
@@ -158,6 +162,7 @@ pub(crate) async fn purge(store: &Store, mut before: i64, pause: Duration) -> Re
             let garbage = first_batch(garbage).into_iter();
             garbage.partition(|(key, record)| index.is_unmoved(key, record.modified))
         };
+        // K18: deleting only the tombstone would bring the key back, whose row still has the value.
         if !unmoved.is_empty() {
             if !store.vacate(&unmoved, Vacate::Purge).await? {
                 sleep(pause).await;
@@ -172,6 +177,8 @@ pub(crate) async fn purge(store: &Store, mut before: i64, pause: Duration) -> Re
             continue;
         };
         let rows = store.rows();
+        // The deletions are safe without a condition. It only reveals another listener at the same
+        // work.
         let batch = Batch::new().expect(rows.replaced(first.modified, key), Expect::Present);
         let names = garbage
             .iter()
@@ -179,6 +186,7 @@ pub(crate) async fn purge(store: &Store, mut before: i64, pause: Duration) -> Re
         if store.execute(names.fold(batch, Batch::delete)).await? == Outcome::Conflict(0) {
             sleep(pause).await;
         }
+        // The next round picks its rows from the index, and would otherwise pick these again.
         store
             .wait_until(|index| !index.knows(key, first.modified))
             .await?;
@@ -193,6 +201,8 @@ async fn compact(store: &Store) {
         sleep(TICK).await;
         let is_crowded = store.is_crowded() == Ok(true);
         let Ok((revision, compacted, crowded)) = store.index().map(|index| {
+            // Memory is freed only by the purge. Until then, each tick would halve the history
+            // again.
             let crowded = index
                 .middle_revision()
                 .filter(|_| is_crowded && index.unpurged().is_none());
@@ -201,6 +211,7 @@ async fn compact(store: &Store) {
             continue;
         };
         let mut aged = None;
+        // Revisions have no timestamps, so the listener notes which one was current at what time.
         if let Some(history) = config.history {
             if samples
                 .back()

@@ -9,6 +9,9 @@ pub(crate) const DATABASES: u8 = 16;
 /// Time for which a command is retried before it gets `UNAVAILABLE` or `UNKNOWN`. It outlasts a
 /// failover, and is shorter than the 5 s after which common clients give up and resend.
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time limit of a command that a merge of shards has delayed. Nothing has failed then, so it
+/// uses nearly all of those 5 s.
+pub(crate) const MERGE_TIMEOUT: Duration = Duration::from_millis(4800);
 /// Time for which commands that run together wait for their rows. One of the rows may be locked, so
 /// each command then continues alone.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
@@ -23,15 +26,17 @@ pub(crate) const REPLY_BYTES_MAX: usize = 64 << 20;
 pub(crate) const OUTPUT_BYTES_MAX: usize = 64 << 20;
 /// Memory for the commands, values and replies of all connections together.
 pub(crate) const MEMORY_BYTES_MAX: usize = 256 << 20;
+/// The least that remains of that on a node with little memory: room for one connection's buffers.
+pub(crate) const MEMORY_BYTES_MIN: usize = OUTPUT_BYTES_MAX + COMMAND_BYTES_MAX;
 /// Size up to which a buffer is exempt from that budget, so that small commands always run.
 pub(crate) const MEMORY_EXEMPT_BYTES: usize = 32 << 10;
 /// Time without progress after which a connection loses its memory to others that wait for it. It
 /// is shorter than [`RETRY_TIMEOUT`], so that they succeed.
-pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which the rest of a large command stays unread while the budget has no room for it.
 pub(crate) const INPUT_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which a client at [`OUTPUT_BYTES_MAX`] may read nothing.
-pub(crate) const OUTPUT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const OUTPUT_PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of keys, and of conditions and changes, of a unit that commits alone.
 pub(crate) const UNIT_OPS_MAX: usize = LARGE_BATCH_OPS_MAX;
@@ -55,5 +60,5 @@ pub(crate) const TTL_ERROR_MS_MAX: i64 = LOG_TIME_TICK_MS as i64 + 1500;
 /// Wall-clock limit of a script, for a machine too busy to reach the limit on its work.
 pub(crate) const SCRIPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-const _: () = assert!(STALL_TIMEOUT.as_millis() < RETRY_TIMEOUT.as_millis());
+const _: () = assert!(PROGRESS_TIMEOUT.as_millis() < RETRY_TIMEOUT.as_millis());
 const _: () = assert!(2 * REPLY_BYTES_MAX + OUTPUT_BYTES_MAX < MEMORY_BYTES_MAX);

@@ -1,4 +1,7 @@
 //! The memory budget that all connections of a listener share.
+//!
+//! The budget shrinks with the node's memory. So that the largest reply still fits, one *oversized*
+//! buffer at a time is then kept outside of it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,25 +9,38 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::limits::{MEMORY_BYTES_MAX, MEMORY_EXEMPT_BYTES};
+use crate::limits::{MEMORY_BYTES_MAX, MEMORY_BYTES_MIN, MEMORY_EXEMPT_BYTES};
 
 /// Interval at which a waiter checks the budget. Waiting is rare, so there is no queue.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Budget {
+    bytes_max: usize,
+    /// The size of the oversized buffer, or 0. It is not part of `used`.
+    oversized: AtomicUsize,
     used: AtomicUsize,
     waiters: AtomicUsize,
 }
 
 impl Budget {
+    pub(crate) fn new(scale_to_memory: fn(usize) -> usize) -> Arc<Self> {
+        Arc::new(Self {
+            bytes_max: scale_to_memory(MEMORY_BYTES_MAX).max(MEMORY_BYTES_MIN),
+            oversized: AtomicUsize::new(0),
+            used: AtomicUsize::new(0),
+            waiters: AtomicUsize::new(0),
+        })
+    }
+
     pub(crate) fn used(&self) -> usize {
-        self.used.load(Ordering::Relaxed)
+        self.used.load(Ordering::Relaxed) + self.oversized.load(Ordering::Relaxed)
     }
 
     /// Returns true if the budget is overdrawn, or a command is waiting for memory.
     pub(crate) fn is_short(&self) -> bool {
-        self.used() > MEMORY_BYTES_MAX || self.waiters.load(Ordering::Relaxed) > 0
+        self.used.load(Ordering::Relaxed) > self.bytes_max
+            || self.waiters.load(Ordering::Relaxed) > 0
     }
 }
 
@@ -35,6 +51,7 @@ pub(crate) struct Charge {
     bytes: usize,
     /// The budget's use beyond which this charge cannot grow.
     used_max: usize,
+    is_oversized: bool,
 }
 
 impl Charge {
@@ -42,7 +59,8 @@ impl Charge {
         Self {
             budget: Arc::clone(budget),
             bytes: 0,
-            used_max: MEMORY_BYTES_MAX,
+            used_max: budget.bytes_max,
+            is_oversized: false,
         }
     }
 
@@ -66,7 +84,11 @@ impl Charge {
     /// Records the size of a buffer that exists already, even if that overdraws the budget.
     pub(crate) fn set(&mut self, bytes: usize) {
         let bytes = bytes.saturating_sub(MEMORY_EXEMPT_BYTES);
-        if bytes != self.bytes {
+        if self.is_oversized {
+            self.budget.oversized.store(bytes, Ordering::Relaxed);
+            (self.bytes, self.is_oversized) = (bytes, bytes > 0);
+        } else if bytes != self.bytes {
+            // The wrapped difference makes one atomic addition serve for shrinking too.
             let change = bytes.wrapping_sub(self.bytes);
             self.budget.used.fetch_add(change, Ordering::Relaxed);
             self.bytes = bytes;
@@ -76,7 +98,11 @@ impl Charge {
     /// Sets the size if the budget allows it.
     pub(crate) fn try_set(&mut self, bytes: usize) -> bool {
         let counted = bytes.saturating_sub(MEMORY_EXEMPT_BYTES);
-        if counted <= self.bytes {
+        if counted > MEMORY_BYTES_MAX.max(self.bytes) {
+            return false;
+        }
+        // Shrinking must succeed even while the budget is overdrawn, since that is what ends it.
+        if counted <= self.bytes || self.is_oversized || self.try_oversize(counted) {
             self.set(bytes);
             return true;
         }
@@ -89,8 +115,30 @@ impl Charge {
         added.is_ok()
     }
 
+    /// Makes this the oversized buffer, if it needs more than half of a reduced budget.
+    fn try_oversize(&mut self, bytes: usize) -> bool {
+        let Budget {
+            bytes_max,
+            oversized,
+            used,
+            ..
+        } = &*self.budget;
+        let is_input = self.used_max < *bytes_max;
+        self.is_oversized = !is_input
+            && *bytes_max < MEMORY_BYTES_MAX
+            && bytes > bytes_max / 2
+            && oversized
+                .compare_exchange(0, bytes, Ordering::Relaxed, Ordering::Relaxed)
+                .is_ok();
+        if self.is_oversized {
+            used.fetch_sub(self.bytes, Ordering::Relaxed);
+        }
+        self.is_oversized
+    }
+
     /// Sets the size as soon as the budget allows it. Returns false at the deadline.
     pub(crate) async fn set_before(&mut self, bytes: usize, deadline: Instant) -> bool {
+        // While there is a waiter, connections that hold memory without progress are closed.
         let _waiter = Waiter::new(&self.budget);
         while !self.try_set(bytes) {
             if Instant::now() >= deadline {
@@ -129,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_full_budget_refuses_large_buffers_only_until_one_is_dropped() {
-        let budget = Arc::new(Budget::default());
+        let budget = Budget::new(std::convert::identity);
         let (mut large, mut other) = (Charge::new(&budget), Charge::new(&budget));
         assert!(large.try_set(MEMORY_BYTES_MAX + MEMORY_EXEMPT_BYTES));
         assert!(!other.try_set(MEMORY_EXEMPT_BYTES + 1));
@@ -137,5 +185,19 @@ mod tests {
         drop(large);
         assert!(other.try_set(MEMORY_EXEMPT_BYTES + 1));
         assert_eq!(budget.used(), 1);
+    }
+
+    #[test]
+    fn a_small_budget_admits_one_oversized_buffer_at_a_time() {
+        let budget = Budget::new(|full_bytes| full_bytes / 8);
+        let (mut first, mut second) = (Charge::new(&budget), Charge::new(&budget));
+        assert!(!Charge::for_input(&budget).try_set(100 << 20));
+        assert!(first.try_set(1 << 20) && first.try_set(100 << 20));
+        assert!(!second.try_set(100 << 20));
+        assert!(second.try_set(MEMORY_BYTES_MIN));
+        drop(first);
+        assert!(second.try_set(100 << 20));
+        drop(second);
+        assert_eq!(budget.used(), 0);
     }
 }

@@ -44,7 +44,9 @@ pub use self::stream::Stream;
 /// Items for other crates of the workspace, which the compatibility promises do not cover.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::accept::connection::connection_number;
     pub use crate::dns::connect_within;
+    pub use crate::server::admission::admission_with_bytes_max;
     pub use crate::server::etcd::{Credentials, EtcdLimits, EtcdService, PortState, serve_etcd};
     pub use crate::server::local_pipe::open_local_pipe;
 }

@@ -18,16 +18,11 @@ use crate::read::WINDOW_BYTES;
 /// a few records of one shard can be spread over the whole log.
 const SCAN_BYTES_MAX: u64 = 512 << 10;
 
-#[doc(hidden)]
-impl<D: Disk> Log<D> {
+/// The reads of runs. They are a trait so that they stay outside the public interface of [`Log`].
+pub trait Runs {
     /// Returns for each run of a shard its positions, and its origins with their first positions.
-    pub fn runs(
-        &self,
-        shard: ShardId,
-    ) -> impl Iterator<Item = (RangeInclusive<Seq>, &[(Origin, Seq)])> {
-        self.run_indexes(shard)
-            .map(|run| (run.start.next()..=run.end(), &run.spans[..]))
-    }
+    fn runs(&self, shard: ShardId)
+    -> impl Iterator<Item = (RangeInclusive<Seq>, &[(Origin, Seq)])>;
 
     /// Reads the first groups of `range`, or with `from_end` the last ones, from a run whose record
     /// at that end has `origin`. The groups may extend beyond the range. Also returns the segment
@@ -35,7 +30,29 @@ impl<D: Disk> Log<D> {
     ///
     /// # Errors
     /// As [`Log::read`].
-    pub fn read_run(
+    fn read_run(
+        &self,
+        shard: ShardId,
+        origin: Origin,
+        range: RangeInclusive<Seq>,
+        from_end: bool,
+    ) -> Result<Option<(Vec<StoredGroup>, u32)>, ReadError>;
+
+    /// Returns the numbers of the segments. Only the last one is still written.
+    #[must_use]
+    fn segment_numbers(&self) -> RangeInclusive<u32>;
+}
+
+impl<D: Disk> Runs for Log<D> {
+    fn runs(
+        &self,
+        shard: ShardId,
+    ) -> impl Iterator<Item = (RangeInclusive<Seq>, &[(Origin, Seq)])> {
+        self.run_indexes(shard)
+            .map(|run| (run.start.next()..=run.end(), &run.spans[..]))
+    }
+
+    fn read_run(
         &self,
         shard: ShardId,
         origin: Origin,
@@ -61,12 +78,12 @@ impl<D: Disk> Log<D> {
         Ok(extents.last().map(|newest| (groups, newest.segment)))
     }
 
-    /// Returns the numbers of the segments. Only the last one is still written.
-    #[must_use]
-    pub fn segment_numbers(&self) -> RangeInclusive<u32> {
+    fn segment_numbers(&self) -> RangeInclusive<u32> {
         self.segments.front().map_or(0, |oldest| oldest.number)..=self.next.segment
     }
+}
 
+impl<D: Disk> Log<D> {
     fn run_indexes(&self, shard: ShardId) -> impl Iterator<Item = &ShardIndex> {
         let current = self.index.get(&shard).into_iter();
         current

@@ -213,6 +213,8 @@ impl Alarms {
         };
         let mut ended = Vec::new();
         for ((kind, subject), begun) in &logged.open {
+            // A condition that is already open leaves `wanted`, so that it is not logged a second
+            // time.
             let lasts = self.wanted.remove(&(*kind, begun.subject.clone()));
             let is_over = may_end && wall_distance(wall, begun.at) >= ALARM_DURATION_MIN;
             if lasts.is_none() && is_over && ended.len() < ALARM_CHANGES_MAX {
@@ -220,6 +222,7 @@ impl Alarms {
                 ended.push((cause, note((*subject).to_owned(), kind.end_action())));
             }
         }
+        // Nothing is lost beyond the limit, because the next round finds the same conditions again.
         let begun = self.wanted.into_iter().take(ALARM_CHANGES_MAX);
         let begun =
             begun.map(|((kind, subject), cause)| (cause, note(subject, kind.begin_action())));

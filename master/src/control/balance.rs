@@ -130,6 +130,7 @@ impl Balance {
             work += HEAD_WORK * weight.writes_per_s;
             bytes += weight.bytes * replicas as f64;
         }
+        // A draining node will carry nothing, so it would make the average too low for the others.
         let staying = config
             .nodes
             .keys()
@@ -223,6 +224,7 @@ impl Balance {
         let scarcity = self.scarcity(node);
         let held = self.usage(node).bytes * self.per_byte;
         Gain {
+            // Adding x to a node that has a raises its square by x(2a + x).
             work: -work * (2.0 * self.relative_work(node) + work),
             bytes: -bytes * (2.0 * held + bytes) * scarcity,
             shifted: work.max(0.0) + bytes.max(0.0) * scarcity,
@@ -284,6 +286,7 @@ impl Balance {
 /// Returns the bytes that a node could hold, if it has measured its disk.
 fn capacity(seen: &ObservedNode) -> Option<f64> {
     let load = seen.load().filter(|load| load.disk_total_bytes > 0)?;
+    // Other files may share the disk, so its total size would overstate the room for replicas.
     let held: f64 = load.shards.iter().map(|shard| shard.bytes as f64).sum();
     Some(held + load.disk_free_bytes as f64)
 }

@@ -57,6 +57,8 @@ pub fn forecast(
         if before.len() > desired.replicas_wanted() {
             after.retain(|member| *member != node);
         } else if let Some(joins) = joins {
+            // The next chains must see this choice, or all of them would pick the same emptiest
+            // node.
             budget.add(chain.shard, joins, Lane::Move);
             after.retain(|member| *member != node);
             after.push(joins);

@@ -21,6 +21,7 @@ pub fn compare(desired: &MasterState, observed: &Observed, now: Mono) -> Vec<Dis
     let Some(config) = desired.config() else {
         return Vec::new();
     };
+    // The chains of a restored state may be outdated, so every other comparison could mislead.
     if desired.frozen().is_some() {
         return restore::compare(config, observed, now);
     }
@@ -62,14 +63,19 @@ pub fn act(
     if !desired.is_paused(MEMBERSHIP) {
         membership::run(&mut round);
     }
+    // This follows the removals. A chain changes once per round, and a reissue would put off a
+    // removal that ends the plan's epoch just as well.
     merge::interrupt(&mut round, interrupted);
     membership::raise_alarms(&mut round);
     round.propose_alarms();
+    // The first controller to change a chain has it for the round, so repairs come before balance.
     if !desired.is_paused(PLACEMENT) {
         round.by = Controller::Placement;
         placement::run(&mut round);
     }
     round.by = Controller::Scaling;
+    // The marks are kept while scaling is off, so that they protect their shards as soon as it is
+    // turned on.
     scaling::batch_marks::update(&mut round);
     if desired.is_scaling() {
         scaling::run(&mut round);

@@ -14,12 +14,14 @@ use super::alarms::{Alarms, LoggedAlarms};
 use super::discrepancy::Discrepancy;
 use super::limits::{FULL_TIMES_MAX, NEW_LEADER_GRACE, PUSH_RETRY_AFTER};
 use super::observe::gaps::Gap;
+use super::observe::last_rows::{self, LastRows};
 use super::observe::node_state::NodeState;
-use super::observe::probes::Port;
 use super::observe::reachability::Reachability;
 use super::observe::{DiscrepancyAges, Observed, ObservedNode};
 use crate::state::ledger::Ledger;
-use crate::state::{ChainStep, Change, Command, Controller, MasterState, ShardRecord, WallMs};
+use crate::state::{
+    ChainStep, Change, Command, Controller, MasterState, Mutant, ShardRecord, WallMs,
+};
 
 /// An action for the leader to carry out.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,6 +58,8 @@ pub(super) struct Round<'a> {
     late: BTreeSet<NodeId>,
     /// The nodes with full disks, each with the time for which it has been full.
     pub(super) full: BTreeMap<NodeId, Duration>,
+    /// The joins that would discard the rows of a blocked chain.
+    pub(super) last_rows: LastRows,
 }
 
 /// Returns the nodes that are a member of any chain.
@@ -75,6 +79,8 @@ impl<'a> Round<'a> {
         wall: WallMs,
     ) -> Option<Self> {
         let config = desired.config()?;
+        // Every node is stale for a moment after a change. If that counted, each change would make
+        // all nodes unfit for the next one.
         let is_late = |d: &&Discrepancy| {
             let refuses = matches!(d, Discrepancy::Refusing { .. });
             refuses || (d.lagging_node().is_some() && ages.age(d, now) >= PUSH_RETRY_AFTER)
@@ -89,6 +95,11 @@ impl<'a> Round<'a> {
         Some(Round {
             pending: pending.map(|(shard, record)| (*shard, record)).collect(),
             full: full.collect(),
+            last_rows: if desired.has_mutant(Mutant::JoinerDiscardsLastRows) {
+                LastRows::new()
+            } else {
+                last_rows::find(config, observed, now)
+            },
             desired,
             config,
             serving: in_service(config),
@@ -159,9 +170,9 @@ impl<'a> Round<'a> {
         self.observed.states().get(node).state
     }
 
-    /// Returns true if `node` is healthy, and nothing shows that its port is closed.
-    pub(super) fn is_sound(&self, node: NodeId) -> bool {
-        self.state(node) == NodeState::Healthy && self.observed.probes.port(node) != Port::Closed
+    /// See [`Observed::may_join`].
+    pub(super) fn may_join(&self, node: NodeId) -> bool {
+        self.observed.may_join(node)
     }
 
     /// Makes a node wait before it joins a chain again. During an upgrade from release 0.4, this
@@ -221,6 +232,8 @@ impl<'a> Round<'a> {
             return;
         };
         let is_allowed = self.desired.check_merge_allows(shard, Some(&step)).is_ok();
+        // The first change ends the epoch that a second one would expect, so the state machine
+        // would refuse the second.
         if is_allowed && self.changed.insert(shard) {
             let change = Change::ReconfigureChain {
                 shard,
@@ -264,18 +277,9 @@ impl<'a> Round<'a> {
         !self.is_short_of_space(node) && self.logged_alarms.times_full(node) < FULL_TIMES_MAX
     }
 
-    /// Returns true if a node is reliable: it reports with its registered disk, accepts writes, is
-    /// not shutting down, and has not been stale for longer than a push takes.
-    pub(super) fn is_healthy(&self, node: NodeId) -> bool {
-        let Some(seen) = self.observed.node(node) else {
-            return false;
-        };
-        let registered = self.config.nodes.get(&node);
-        let full = seen.last.as_ref().is_none_or(|r| r.report.read_only);
-        seen.is_reporting(self.now)
-            && registered.is_some_and(|info| info.disk == seen.disk)
-            && !full
-            && !seen.is_leaving()
-            && !self.late.contains(&node)
+    /// See [`Observed::may_stay`].
+    pub(super) fn may_stay(&self, node: NodeId) -> bool {
+        self.observed
+            .may_stay(self.config, &self.late, node, self.now)
     }
 }

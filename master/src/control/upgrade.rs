@@ -67,6 +67,7 @@ fn raisable(desired: &MasterState, masters: Level) -> Option<&ClusterConfig> {
 fn of_nodes(config: &ClusterConfig, observed: &Observed, now: Mono) -> Option<Level> {
     let levels = config.nodes.values().map(|info| {
         let seen = observed.node(info.node)?;
+        // A raise cannot be undone, and would lock out a node that returns with an older release.
         let present = seen.is_reporting(now) && seen.disk == info.disk;
         present.then_some(seen.speaks.newest)
     });

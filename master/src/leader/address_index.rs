@@ -42,7 +42,9 @@ impl RegisteredAddresses {
             return;
         };
         let before = self.indexed.replace(Arc::clone(config));
-        let delta = (before.as_ref()).and_then(|before| state.delta_since(before.position));
+        let delta = before
+            .as_ref()
+            .and_then(|before| state.delta_since(before.position));
         let Some((before, delta)) = before.zip(delta) else {
             self.index = AddressIndex::default();
             for info in config.nodes.values() {

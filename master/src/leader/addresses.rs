@@ -59,6 +59,7 @@ impl Addresses {
         let has_room = self.refused.len() < NODES_MAX || self.refused.contains_key(&node);
         let is_new =
             |last: Option<(AddressTaken, Mono)>| last.is_none_or(|(last, _)| last != taken);
+        // A refused node keeps trying, and must not fill the event log.
         if has_room && is_new(self.refused.insert(node, (taken.clone(), now))) {
             self.unlogged.insert(node, taken.clone());
         }

@@ -69,7 +69,7 @@ impl Leader {
             }
         }
         if !self.has_mutant(Mutant::WaitingNodeBlamed) {
-            (self.observed.backlog).set_waiting(self.push_order.waiting());
+            self.observed.backlog.set_waiting(self.push_order.waiting());
         }
     }
 
@@ -84,6 +84,8 @@ impl Leader {
         let is_overdue = |node, held| observed.node(node).is_some_and(|seen| held < seen.sent);
         self.push_order.fill(due, |(node, due)| match *due {
             _ if are_few || is_unordered => Priority::Concerned,
+            // Such a node will be removed from its chains if it stays stale, which a slow leader
+            // must not cause.
             DuePush::Since(held) if is_overdue(*node, held) => Priority::Overdue,
             DuePush::Since(held) if !observed.backlog.concerns(*node, held) => Priority::Routing,
             DuePush::Since(_) | DuePush::Anew(_) => Priority::Concerned,
@@ -140,6 +142,8 @@ impl Leader {
         match sent {
             Sent::Queued => subscriber.sent_at = now,
             Sent::Throttled => {}
+            // Buffering for a node that does not read would have no bound. It catches up when it
+            // subscribes again.
             Sent::Failed => self.close(now, node, transport),
         }
         sent

@@ -13,7 +13,7 @@ mod push_order;
 pub mod push_tracker;
 mod rest;
 mod rollback;
-mod stops;
+pub(crate) mod stops;
 mod subscribers;
 #[cfg(test)]
 mod tests;
@@ -38,6 +38,7 @@ pub use self::subscribers::{Rejection, SubscriptionId};
 use crate::control::stop::PermitTracker;
 use crate::control::{self, Action, Discrepancy, DiscrepancyAges, Observed, ProbeOutcome};
 use crate::rollout::RolloutController;
+use crate::state::ledger::legacy::creation_cause;
 use crate::state::{Change, Command, Controller, MasterState, WallMs};
 
 /// The interval between leader steps while there is work. It is a tenth of the default
@@ -243,6 +244,7 @@ impl Leader {
                 }
                 self.observed.on_outcome(now, node, outcome);
             }
+            // Restored masters adopt these configs, so one of another cluster must never count.
             NodeFrame::Held(config) if config.cluster == subscriber.open.cluster => {
                 self.observed.on_config_received(now, node, *config);
             }
@@ -265,6 +267,7 @@ impl Leader {
         node: NodeId,
         transport: &mut impl Transport,
     ) {
+        // The end of an old stream may be noticed after the node has opened a new one.
         if self.is_current(node, id) {
             self.close(now, node, transport);
         }
@@ -302,15 +305,22 @@ impl Leader {
         let mut found = control::compare(state, &self.observed, now);
         if self.has_mutant(Mutant::WaitingNodeExcused) {
             let waiting = self.observed.backlog.waiting();
-            found.retain(|one| (one.lagging_node()).is_none_or(|node| !waiting.contains(&node)));
+            found.retain(|one| {
+                one.lagging_node()
+                    .is_none_or(|node| !waiting.contains(&node))
+            });
         }
         self.ages.record_observed(&found, &self.observed, now);
-        (self.observed).record_states(state, (&found, &self.ages), (now, input.wall));
-        (self.observed).record_scaling(state, &found, (now, input.wall));
+        self.observed
+            .record_states(state, (&found, &self.ages), (now, input.wall));
+        self.observed
+            .record_scaling(state, &found, (now, input.wall));
         self.permits.record(state, &self.observed, now);
         // An outdated state leads to no commands, pushes or deletions.
         let is_current = matches!(rollback, Verdict::Current);
         let commands = match rollback {
+            // The state does not show the earlier commands yet, so the same ones would be decided
+            // again, and no budget would count them.
             _ if input.is_proposing => Vec::new(),
             Verdict::Current => self.commands(&input, &found),
             Verdict::Undecided => Vec::new(),
@@ -332,6 +342,7 @@ impl Leader {
             && !input.is_proposing
             && state.rollout().is_none()
             && self.observed.backlog.waiting().is_empty();
+        // Controllers act on the ages of discrepancies, which grow without any input.
         let next_at = if is_idle && found.is_empty() {
             self.idle_until(now)
         } else {
@@ -357,6 +368,7 @@ impl Leader {
             let silent = seen.and_then(control::ObservedNode::silent_at);
             [silent, Some(subscriber.sent_at.plus(IDLE_INTERVAL_MAX))]
         });
+        // A node that is already silent would otherwise make the leader step without a pause.
         let deadlines = deadlines.flatten().filter(|at| *at > now);
         deadlines.fold(now.plus(IDLE_INTERVAL_MAX), Mono::min)
     }
@@ -398,19 +410,9 @@ impl Leader {
             change,
         };
         let Some(config) = state.config() else {
-            let creation = match input.create {
-                Some(Change::CreateWithFloor { creation, .. }) => Some(&**creation),
-                other => other,
-            };
-            let cause = match creation {
-                Some(Change::CreateWithScaling(_)) => {
-                    crate::state::ledger::legacy::CREATED_WITH_MERGES
-                }
-                _ => "the masters were started with --bootstrap",
-            };
             let create = input.create.cloned().into_iter();
             return create
-                .map(|change| by_system(cause.to_owned(), change))
+                .map(|change| by_system(creation_cause(&change).to_owned(), change))
                 .collect();
         };
         let opens = self.subscribers.iter().map(|subscriber| &subscriber.open);

@@ -87,6 +87,7 @@ impl NodeTables {
     pub fn is_behind(&self, state: &MasterState) -> bool {
         let ours = Some(state.access().version);
         let mut all = self.announced.values();
+        // A node that has gone cannot deliver its table, and would hold up changes without end.
         all.any(|node| node.is_connected && node.held > ours)
     }
 

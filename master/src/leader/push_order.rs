@@ -48,6 +48,8 @@ impl PushOrder {
             due, served_last, ..
         } in &mut self.turns
         {
+            // While the config keeps changing, the nodes with the lowest IDs would otherwise use up
+            // the rate limit in every step.
             due.rotate_left(due.partition_point(|(node, _)| node <= served_last));
         }
     }

@@ -74,6 +74,7 @@ impl PushTracker {
                 if d.resend_all {
                     return Some((*node, DuePush::Anew(d.acked)));
                 }
+                // Repeating a refused push at once would only be refused again, in a tight loop.
                 let is_behind = d.acked < newest && d.refused < Some(newest);
                 is_behind.then_some((*node, DuePush::Since(d.acked)))
             })
@@ -141,6 +142,8 @@ impl PushTracker {
 #[must_use]
 pub fn catch_up_delta(state: &MasterState, held: ConfigPosition) -> Option<Delta> {
     let stored = state.snapshot_position();
+    // The store helps only if it has most of what the node lacks. Otherwise the node would come
+    // back for nearly the same delta.
     if stored > held
         && state.has_items_since(held, ITEMS_MAX + 1)
         && state.has_items_since(held, 2 * state.items_since(stored)?)
@@ -190,6 +193,7 @@ pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
         cluster: config.cluster,
         base,
         to: config.position,
+        // Retired shards precede the chains that have taken their keys, so that no ranges overlap.
         items: nodes
             .chain(retired)
             .chain(chains)

@@ -34,7 +34,10 @@ impl Leader {
     /// Starts a rest after a step that had nothing to do, unless what it `found` is pressing.
     pub(super) fn begin_rest(&mut self, found: &[Discrepancy], chains: usize, now: Mono) {
         let length = {
-            let mut reports = (self.observed.nodes()).filter_map(|(_, seen)| seen.last.as_ref());
+            let mut reports = self
+                .observed
+                .nodes()
+                .filter_map(|(_, seen)| seen.last.as_ref());
             if reports.any(|last| has_requests(&last.report)) {
                 REST_LOADED_MAX
             } else {
@@ -61,8 +64,13 @@ impl Leader {
         if now < check_at {
             return Some(check_at.min(until));
         }
+        // Silence is the one kind of news that comes without an input.
         let is_new = |at| since < at && at <= now;
-        if (self.observed.nodes()).any(|(_, seen)| seen.silent_at().is_some_and(is_new)) {
+        if self
+            .observed
+            .nodes()
+            .any(|(_, seen)| seen.silent_at().is_some_and(is_new))
+        {
             return None;
         }
         self.send_heartbeats(BTreeMap::new(), now, transport);
@@ -93,7 +101,9 @@ fn has_failing_link(observed: &Observed) -> bool {
     links.any(|link| {
         !link.alive
             && link.silent.is_some()
-            && (observed.node(link.fellow)).is_some_and(ObservedNode::is_connected)
+            && observed
+                .node(link.fellow)
+                .is_some_and(ObservedNode::is_connected)
     })
 }
 
@@ -111,7 +121,10 @@ pub(super) fn is_routine(seen: &ObservedNode, report: &Report, now: Mono) -> boo
     let node = |report: &Report| {
         let health = report.health.as_ref().map(NodeHealth::urgent_part);
         let positions = (report.acked, report.effective);
-        let may_be_slow = (report.health).is_some_and(|health| health.disk_wait() >= SLOW_LOG_MIN);
+        // Latencies differ in every report, so only the crossing of a threshold is news.
+        let may_be_slow = report
+            .health
+            .is_some_and(|health| health.disk_wait() >= SLOW_LOG_MIN);
         let load = (has_requests(report), may_be_slow);
         (positions, report.read_only, report.leaving, health, load)
     };
@@ -130,6 +143,14 @@ pub(super) fn is_routine(seen: &ObservedNode, report: &Report, now: Mono) -> boo
         && last.settings == report.settings
         && last.forwarded == report.forwarded
         && alarms.eq(report.alarms.iter().map(|(name, _)| name))
-        && (last.links.iter().map(link)).eq(report.links.iter().map(link))
-        && (last.replicas.iter().map(replica)).eq(report.replicas.iter().map(replica))
+        && last
+            .links
+            .iter()
+            .map(link)
+            .eq(report.links.iter().map(link))
+        && last
+            .replicas
+            .iter()
+            .map(replica)
+            .eq(report.replicas.iter().map(replica))
 }

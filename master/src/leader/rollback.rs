@@ -45,6 +45,8 @@ impl Rollback {
             return Verdict::Current;
         };
         if input.state.frozen().is_some() {
+            // The interval counts from a freeze that took effect, so that a lost proposal is
+            // repeated at once.
             if std::mem::take(&mut self.is_freezing) {
                 self.frozen_at = Some(input.now);
             }
@@ -62,7 +64,10 @@ impl Rollback {
         let chains = config.chains.values();
         let mut epochs: BTreeMap<_, _> = chains.map(|chain| (chain.shard, chain.epoch)).collect();
         // J3: nodes derive the merged configs of a pending merge themselves.
-        let merged = (config.merges.keys()).filter_map(|right| input.state.merged_chain(*right));
+        let merged = config
+            .merges
+            .keys()
+            .filter_map(|right| input.state.merged_chain(*right));
         epochs.extend(merged.map(|chain| (chain.shard, chain.epoch)));
         for (node, seen) in observed.nodes().filter(|(_, seen)| seen.is_connected()) {
             let Some(evidence) = evidence(config, &epochs, node, seen) else {
@@ -105,6 +110,7 @@ fn evidence(
             theirs.generation, theirs.version, ours.generation, ours.version
         ));
     }
+    // C3: a replica can learn a newer epoch from its peers, without any config from the masters.
     let mut replicas = seen.last.iter().flat_map(|last| &last.report.replicas);
     replicas.find_map(|replica| {
         let ours = *epochs.get(&replica.shard)?;

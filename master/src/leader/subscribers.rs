@@ -91,6 +91,8 @@ impl Subscribers {
         seen: Option<&ObservedNode>,
     ) -> Result<(), Rejection> {
         let node = open.node;
+        // After the loss of a host, its stream may stay open for long, and must not keep the
+        // restarted node out.
         let seen = seen.filter(|seen| !seen.is_silent(now));
         let Some((holder, seen)) = self.by_node.get_mut(&node).zip(seen) else {
             return Ok(());
@@ -98,6 +100,7 @@ impl Subscribers {
         if holder.open.disk != open.disk {
             return Err(Rejection::OtherDisk(node));
         }
+        // The same process has reconnected before the leader noticed the end of its stream.
         if holder.open.incarnation == open.incarnation {
             return Ok(());
         }
@@ -114,6 +117,7 @@ impl Subscribers {
             challenger.holder_last_seen = seen.last_sign;
             challenger.attempts = challenger.attempts.saturating_add(1);
         }
+        // A duplicate must exit, so a mistake here would stop the only process of this node.
         let is_certain = challenger.attempts >= DUPLICATE_ATTEMPTS
             && seen.last_sign.since(challenger.first_attempt) >= DUPLICATE_AFTER;
         let addr = holder.open.addr.clone();

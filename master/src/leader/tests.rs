@@ -111,7 +111,9 @@ impl Cluster {
             speaks: ProtocolRange::of_this_build("test"),
         };
         let transport = &mut Limited::default();
-        let opened = (self.leader).on_open(self.now, SubscriptionId(node), open, transport);
+        let opened = self
+            .leader
+            .on_open(self.now, SubscriptionId(node), open, transport);
         opened.expect("one process per node");
     }
 
@@ -135,7 +137,8 @@ impl Cluster {
     }
 
     fn send(&mut self, node: u64, frame: NodeFrame) {
-        (self.leader).on_frame(self.now, SubscriptionId(node), NodeId::new(node), frame);
+        self.leader
+            .on_frame(self.now, SubscriptionId(node), NodeId::new(node), frame);
     }
 
     /// Sends the next report of `node`, as changed by `edit`.
@@ -161,6 +164,8 @@ impl Cluster {
                 is_merging: false,
                 is_handing_over: false,
                 last_epoch: Default::default(),
+                data: Default::default(),
+                detached_at: None,
                 copying: false,
                 why: String::new(),
             })
@@ -422,7 +427,9 @@ fn any_news_ends_the_rest() {
     }
     cluster.step(0);
     let transport = &mut Limited::default();
-    (cluster.leader).on_closed(cluster.now, SubscriptionId(7), NodeId::new(7), transport);
+    cluster
+        .leader
+        .on_closed(cluster.now, SubscriptionId(7), NodeId::new(7), transport);
     assert!(!cluster.rests());
 }
 

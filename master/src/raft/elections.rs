@@ -67,6 +67,8 @@ impl Elections {
         let mut disk_wait = writes.began_at.map_or(Duration::ZERO, |at| now.since(at));
         // openraft may also be blocked outside the log, for example by the write of a snapshot.
         if let Some(asked_at) = *self.0.raft_asked_at.lock() {
+            // A completed write is progress, so a series of quick writes does not count as one long
+            // wait.
             let written_at = writes.last.as_ref().map_or(asked_at, |last| last.end);
             let blocked = now.since(asked_at.max(written_at));
             if blocked >= self.0.timing.heartbeat_interval() {

@@ -64,6 +64,8 @@ pub(super) async fn watch(
             return;
         }
         let published = *leadership.borrow();
+        // Another master may have led between two terms of this one, so the old term is withdrawn
+        // before the barrier of the new one.
         if term.is_none() || term != published {
             leadership.send_if_modified(|published| published.take().is_some());
         }

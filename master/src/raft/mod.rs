@@ -36,16 +36,13 @@ mod timing;
 mod transport;
 mod types;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use catena_daemon::essential;
-use catena_proto::config::MasterInfo;
 use catena_proto::ids::{ClusterId, DiskId, MasterId};
-use catena_proto::level::{Level, ProtocolRange};
-use catena_proto::wire;
+use catena_proto::level::ProtocolRange;
 use catena_proto::wire::raft_server::RaftServer;
 use catena_security::Security;
 use futures::future::BoxFuture;
@@ -233,6 +230,8 @@ impl RaftHandle {
             .await;
         let stored = stored.map_err(|error| StartError::Raft(error.to_string()))?;
         let members = stored.effective().membership();
+        // The lock guards only this directory, and not a copy of it. Raft must not start before
+        // this check, since it may vote at once.
         let duplicate = membership::duplicates::find(cluster, me, &addr, members, &security);
         if let Some(other) = duplicate.await {
             tracing::error!("master {me} is already running at {other}");
@@ -304,7 +303,7 @@ impl RaftHandle {
         };
         let standing = timers.standing.subscribe();
         let tasks = vec![
-            essential::spawn("raft stalls", elections.clone().watch_raft()),
+            essential::spawn("raft responsiveness", elections.clone().watch_raft()),
             essential::spawn("raft timers", timers.run()),
             essential::spawn(
                 "raft commands",
@@ -357,6 +356,8 @@ impl RaftHandle {
     /// error it was not.
     pub async fn propose(&self, command: Command) -> Result<Applied, ProposeError> {
         let bytes = serde_json::to_vec(&command).map_or(usize::MAX, |json| json.len());
+        // An entry that fits into no message could never be replicated, and would block all later
+        // ones.
         if bytes > COMMAND_BYTES_MAX {
             return Err(ProposeError::TooLarge { bytes });
         }
@@ -376,13 +377,15 @@ impl RaftHandle {
             return Err(ProposeError::Busy);
         }
         let unavailable = |why: String| ProposeError::Unavailable { why };
-        match self.elections.wait_for_disks(timeout, response).await {
-            Ok(Ok(Ok(applied))) => Ok(applied),
-            Ok(Ok(Err(ProposalFailure::NotLeader))) => Err(self.not_leading()),
-            Ok(Ok(Err(ProposalFailure::Unavailable(why)))) => Err(unavailable(why)),
-            Ok(Err(_)) => Err(unavailable("this master is shutting down".to_owned())),
-            Err(timeout) => Err(unavailable(format!("timed out after {timeout:?}"))),
-        }
+        let received = self.elections.wait_for_disks(timeout, response).await;
+        let received =
+            received.map_err(|waited| unavailable(format!("timed out after {waited:?}")))?;
+        let outcome =
+            received.map_err(|_| unavailable("this master is shutting down".to_owned()))?;
+        outcome.map_err(|failure| match failure {
+            ProposalFailure::NotLeader => self.not_leading(),
+            ProposalFailure::Unavailable(why) => unavailable(why),
+        })
     }
 
     fn not_leading(&self) -> ProposeError {
@@ -423,8 +426,8 @@ impl RaftHandle {
     }
 
     /// Returns true while Raft waits for a disk that does not respond.
-    pub(crate) fn is_stalled(&self) -> bool {
-        self.standing.borrow().is_stalled
+    pub(crate) fn has_stalled_disk(&self) -> bool {
+        self.standing.borrow().has_stalled_disk
     }
 
     /// Returns the current Raft status.
@@ -437,7 +440,7 @@ impl RaftHandle {
         let metrics = metrics.borrow();
         let role = match metrics.state {
             _ if metrics.running_state.is_err() => "stopped",
-            _ if self.is_stalled() => "stalled",
+            _ if self.has_stalled_disk() => "stalled",
             ServerState::Learner => "learner",
             ServerState::Follower if is_leaderless => "candidate",
             ServerState::Follower => "follower",
@@ -448,7 +451,7 @@ impl RaftHandle {
             ServerState::Shutdown => "stopped",
         };
         let members = metrics.membership_config.membership();
-        let leader = leader.filter(|_| !self.is_stalled()).map(|id| {
+        let leader = leader.filter(|_| !self.has_stalled_disk()).map(|id| {
             let node = members.get_node(&id);
             let present = node.map(|node| self.book.resolve(id, node));
             (id, present.map_or_else(String::new, |node| node.addr))
@@ -467,90 +470,6 @@ impl RaftHandle {
         let is_new = metrics.borrow().membership_config.nodes().next().is_none();
         Some(self.bootstrap_obstacle.borrow().clone())
             .filter(|obstacle| is_new && !obstacle.is_empty())
-    }
-
-    /// Returns the masters that do not respond to this leader, each with the length of its silence.
-    /// The list is empty on other masters.
-    #[must_use]
-    pub fn unreachable(&self) -> Vec<(MasterId, Duration)> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
-        if metrics.state != ServerState::Leader {
-            return Vec::new();
-        }
-        let members = metrics.membership_config.nodes();
-        members
-            .filter_map(|(id, _)| Some((*id, self.book.peers.unreachable_for(*id)?)))
-            .collect()
-    }
-
-    /// Returns the voting masters, in the form that nodes and clients get.
-    #[must_use]
-    pub fn voters(&self) -> Vec<MasterInfo> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
-        let members = metrics.membership_config.membership();
-        let voters: BTreeSet<MasterId> = members.voter_ids().collect();
-        let info = |id: MasterId| {
-            let node = members.get_node(&id)?;
-            Some(MasterInfo {
-                master: id,
-                addr: node.addr.clone(),
-                http: node.http.clone(),
-            })
-        };
-        voters.into_iter().filter_map(info).collect()
-    }
-
-    /// Returns the newest protocol level that all masters are known to support. Learners count too,
-    /// since they apply every command.
-    #[must_use]
-    pub fn level(&self) -> Level {
-        self.lowest_level(|_| true)
-    }
-
-    /// Like [`Self::level`], without the masters that have not announced theirs.
-    pub(crate) fn known_level(&self) -> Level {
-        self.lowest_level(|level| *level > Level::default())
-    }
-
-    fn lowest_level(&self, counts: impl Fn(&Level) -> bool) -> Level {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
-        let all = metrics.membership_config.nodes().map(|(id, _)| *id);
-        let levels = all.map(|id| {
-            if id == self.me {
-                self.local.speaks.newest
-            } else {
-                self.book.level(id)
-            }
-        });
-        levels.filter(counts).min().unwrap_or_default()
-    }
-
-    /// Returns all masters, including learners. Before the group exists, returns the configured
-    /// ones.
-    #[must_use]
-    pub fn members(&self) -> Vec<wire::MasterInfo> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
-        let info = |id: &MasterId, addr: &str, http: &str| wire::MasterInfo {
-            master_id: id.get(),
-            addr: addr.to_owned(),
-            http: http.to_owned(),
-        };
-        let members = metrics.membership_config.nodes();
-        let members: Vec<_> = members
-            .map(|(id, node)| info(id, &node.addr, &node.http))
-            .collect();
-        if members.is_empty() {
-            self.listed
-                .iter()
-                .map(|(id, addr)| info(id, addr, ""))
-                .collect()
-        } else {
-            members
-        }
     }
 
     /// Returns the gRPC service that other masters call, with limits on message size.
@@ -594,6 +513,8 @@ impl RaftHandle {
                 task.abort();
                 let _ = task.await;
             }
+            // The lock goes last, so that no other process opens files that are still being
+            // written.
             drop(data_dir);
         }
     }

@@ -84,6 +84,8 @@ fn next_batch(
         if is_full || (!group.is_empty() && bytes + one.bytes > COMMAND_BYTES_MAX) {
             return (group, Some(one));
         }
+        // The proposer has given up and treats the outcome as unknown, so the command need not be
+        // written.
         if !one.done.is_closed() {
             // One more byte for the comma.
             bytes += one.bytes + 1;

@@ -27,7 +27,7 @@ pub(super) struct Standing {
     /// The term in which this master leads with the support of a majority.
     pub(super) leads_in: Option<Term>,
     /// True while this master waits unusually long for its disk.
-    pub(super) is_stalled: bool,
+    pub(super) has_stalled_disk: bool,
 }
 
 /// The task that drives a master's elector.
@@ -57,7 +57,7 @@ impl Timers {
                 let term = Term::new(local.vote.leader_id.term);
                 let standing = Standing {
                     leads_in: elector.leads(local).then_some(term),
-                    is_stalled: elector.is_stalled(local),
+                    has_stalled_disk: elector.has_stalled_disk(local),
                 };
                 (poll_at, standing)
             });
@@ -76,7 +76,7 @@ impl Timers {
 
     fn publish(&self, standing: Standing) {
         self.standing.send_if_modified(|published| {
-            match (published.is_stalled, standing.is_stalled) {
+            match (published.has_stalled_disk, standing.has_stalled_disk) {
                 (false, true) => tracing::warn!("a write has stalled: check this master's disk"),
                 (true, false) => tracing::info!("the disk responds again"),
                 _ => {}
@@ -102,6 +102,7 @@ impl Timers {
                     .with(|elector, _| elector.on_pre_vote_response(to, round, response));
             }
             Action::Vote(to, request) => {
+                // Unlike a pre-vote, a vote waits for the voter's fsync.
                 let timeout = timeout + self.timing.write_timeout();
                 let response = async { self.peer(to)?.collect_vote(&request, timeout).await }.await;
                 self.elections.with(|elector, local| {
@@ -137,6 +138,8 @@ impl Timers {
             self.raft.vote(skip).await.ok()?;
         }
         let term = |state: &openraft::RaftState<_, _, _>| state.vote_ref().leader_id.term;
+        // If the term has moved on, the collected votes are void, and a campaign would only disturb
+        // the next leader.
         if self.raft.with_raft_state(term).await.ok()? == previous {
             tracing::info!(
                 term = vote.leader_id.term,

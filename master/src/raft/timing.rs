@@ -217,7 +217,7 @@ impl Timing {
     }
 
     /// Returns `factor` times the election timeout, or times the default if that is longer. The
-    /// result must also cover process stalls, which a fast network does not shorten.
+    /// result must also cover process pauses, which a fast network does not shorten.
     fn scaled(self, factor: u32) -> Duration {
         self.election_timeout.max(ELECTION_TIMEOUT_DEFAULT) * factor
     }

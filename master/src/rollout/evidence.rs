@@ -57,6 +57,7 @@ fn refusal(
     seen: &ObservedNode,
 ) -> Option<String> {
     let version = candidate.settings.version;
+    // An earlier push did not contain the candidate, so its refusal has another cause.
     if let Some(refusal) = seen.refusal.as_ref().filter(|r| r.to >= rollout.told) {
         return Some(format!(
             "node {node} refuses the new settings: {}",
@@ -81,6 +82,7 @@ fn anomalous_node(
     let hit: Vec<&NodeId> = having.iter().filter(|node| happened(node)).collect();
     let others = rest.iter().filter(|node| happened(node)).count();
     let is_enough = hit.len() * AFFECTED_ONE_IN >= having.len();
+    // A fault that hits the nodes with the old settings as often is not caused by the new ones.
     let is_more = rest.is_empty() || hit.len() * rest.len() > others * having.len();
     hit.first()
         .filter(|_| is_enough && is_more)

@@ -63,6 +63,7 @@ pub fn evaluate(comparison: &Comparison) -> Verdict {
         .as_ref()
         .and_then(|rest| worse(having, rest, &VERSUS_CONTROL))
         .map(|how| format!("the nodes with the new settings {how} on the other nodes"));
+    // A slow member delays its peers too, so the two groups can be equally bad.
     let since = || {
         worse(near, before, &VERSUS_BASELINE).map(|how| {
             format!("the nodes with the new settings, and their chains, {how} before the rollout")
@@ -86,6 +87,8 @@ fn worse(
     if let Some(how) = fails_more(tested, reference, by) {
         return Some(how);
     }
+    // Reads are much faster than writes, so in one histogram a change of the mix would look like a
+    // regression.
     let kinds = [
         ("reads", &tested.reads, &reference.reads),
         ("writes", &tested.writes, &reference.writes),

@@ -28,7 +28,7 @@ pub const LOST_AFTER: Duration = Duration::from_secs(60);
 /// Crashed or lost nodes count only if they are at least one in this many of the nodes with the new
 /// settings. Among a thousand machines, one is always failing.
 pub const AFFECTED_ONE_IN: usize = 10;
-/// The time for which a rollout must be stalled before a hold is logged.
+/// The time for which a rollout must be stuck before a hold is logged.
 pub const HOLD_AFTER: Duration = Duration::from_secs(10);
 
 /// The relative and absolute thresholds that a regression must both exceed. A ratio alone would

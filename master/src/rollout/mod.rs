@@ -35,7 +35,7 @@ pub use crate::compat::rollout::*;
 /// The name under which the rollout controller is paused. No wave starts then, but the health
 /// checks continue.
 pub const ROLLOUT: &str = "rollout";
-/// The action of the event that records why a rollout is stalled.
+/// The action of the event that records why a rollout is stuck.
 pub const HOLD: &str = "rollout-hold";
 
 /// This leader's progress on the current rollout. It is not replicated.
@@ -54,7 +54,7 @@ pub struct RolloutController {
     waits: Option<Wait>,
 }
 
-/// The reason why a rollout is stalled.
+/// The reason why a rollout is stuck.
 #[derive(Clone, Debug)]
 struct Wait {
     since: Mono,
@@ -88,6 +88,7 @@ impl RolloutController {
             return None;
         };
         let about = Some((candidate.settings.version, rollout.wave));
+        // The health of one wave says nothing about the nodes of the next.
         if self.about != about {
             *self = Self {
                 about,
@@ -123,14 +124,14 @@ impl RolloutController {
         self.soak
     }
 
-    /// Returns the reason why the rollout is stalled, or `None` if the wave is healthy and only
+    /// Returns the reason why the rollout is stuck, or `None` if the wave is healthy and only
     /// waits for its soak time.
     #[must_use]
     pub fn waits_for(&self) -> Option<&str> {
         self.waits.as_ref().map(|waits| waits.why.as_str())
     }
 
-    /// Returns the time at which the rollout stalled, once that has lasted long enough to report.
+    /// Returns the time at which the rollout got stuck, once that has lasted long enough to report.
     #[must_use]
     pub fn holds_since(&self, now: Mono) -> Option<Mono> {
         let waits = self.waits.as_ref()?;
@@ -170,6 +171,8 @@ impl RolloutController {
             Verdict::Good => {
                 (self.bad, self.waits) = (0, None);
                 self.soaked += WINDOW;
+                // Before the first wave no node has the settings, so one window for the baseline is
+                // enough.
                 let is_soaked = context.rollout.wave == 0 || self.soaked >= self.soak;
                 is_soaked.then(|| context.advance(next, self.soaked, &seen))?
             }
@@ -181,6 +184,8 @@ impl RolloutController {
                 self.wait(now, error);
                 None
             }
+            // Such a window neither adds to the soak nor ends a series of bad ones: bad settings
+            // may be the reason why there are no requests.
             Verdict::Unknown(error) => {
                 self.wait(now, error);
                 None
@@ -210,7 +215,7 @@ impl RolloutController {
         });
     }
 
-    /// Logs a hold, once, when the rollout has been stalled for long enough.
+    /// Logs a hold, once, when the rollout has been stuck for long enough.
     fn note(&mut self, context: &RolloutContext<'_>) -> Option<(String, Change)> {
         let waits = self.waits.as_mut()?;
         if waits.is_logged || context.now.since(waits.since) < HOLD_AFTER {
@@ -253,6 +258,7 @@ impl RolloutContext<'_> {
         }
         let rest: BTreeSet<NodeId> = self.config.nodes.keys().copied().collect();
         let rest: BTreeSet<NodeId> = rest.difference(having).copied().collect();
+        // Spares serve no requests, so a comparison with only them would never have enough data.
         let is_compared = waves::members(self.config).any(|node| rest.contains(&node));
         evaluate(&Comparison {
             having: seen.of(having),

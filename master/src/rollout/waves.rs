@@ -52,6 +52,7 @@ pub(super) fn next(
         let heads = heads.get(node).copied().unwrap_or(0);
         (!serving.contains(node), heads, *node)
     });
+    // In a small cluster, a percentage may round down to no further node.
     left.truncate(wanted.saturating_sub(had).max(1));
     let is_last = had + left.len() == all;
     (!left.is_empty()).then(|| Wave {

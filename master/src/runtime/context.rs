@@ -52,6 +52,7 @@ impl MasterContext {
     pub(super) fn node_tables<T>(&self, access: impl FnOnce(&mut NodeTables) -> T) -> Option<T> {
         let mut nodes = self.access.nodes.lock();
         let term = (*self.raft.leadership().borrow())?;
+        // The nodes may have received newer tables from another leader since that term.
         nodes.take_if(|(of, _)| *of != term);
         let (_, tables) = nodes.get_or_insert_with(|| (term, NodeTables::new(clock::now())));
         Some(access(tables))

@@ -31,6 +31,7 @@ fn creation(cluster: ClusterId, plan: &Bootstrap, level: Level) -> Change {
     if plan.scaling {
         creation = Change::CreateWithScaling(Box::new(creation));
     }
+    // An older master could not read the command with a floor.
     match default_min_copies(plan.replicas).filter(|_| level >= Level::RELEASE_0_6) {
         Some(min_copies) => Change::CreateWithFloor {
             creation: Box::new(creation),

@@ -25,7 +25,7 @@ use crate::state::MasterState;
 /// Checks whether this master is ready: it votes, and leads with a quorum or follows a leader.
 pub(crate) fn readiness(context: &MasterContext) -> Result<(), String> {
     match context.raft.metrics().leader {
-        _ if context.raft.is_stalled() => Err("the disk does not respond".to_owned()),
+        _ if context.raft.has_stalled_disk() => Err("the disk does not respond".to_owned()),
         None => Err("the masters have no leader".to_owned()),
         // A Raft leader keeps its role even when it loses contact with the majority.
         Some((leader, _)) if leader == context.me && !context.is_leading() => {

@@ -26,6 +26,7 @@ use super::view::{self, LeaderView};
 use super::{Bootstrap, clock, creation, snapshots};
 use crate::control::limits::STALL_EXCLUDED_AFTER;
 use crate::control::{self, Explanation, Target};
+use crate::leader::stops::StopDecisions;
 use crate::leader::{self, StepInput, TICK};
 use crate::state::{Applied, Change, Command, Controller, MasterState};
 
@@ -149,6 +150,8 @@ impl LeaderTask {
                 _ = leading.changed() => continue,
                 () = tokio::time::sleep(step_at.since(clock::now())) => {}
             }
+            // One step serves all reports that have arrived. The limit keeps a steady flow of them
+            // from putting the step off.
             for _ in 0..EVENTS_PER_STEP_MAX {
                 let Ok(event) = self.inbox.try_recv() else {
                     break;
@@ -156,6 +159,8 @@ impl LeaderTask {
                 active.handle(event);
             }
             let began = clock::now();
+            // Events are still handled during the pause, so that no node seems silent because of
+            // it.
             if began < pause_until {
                 step_at = pause_until;
                 continue;
@@ -179,7 +184,10 @@ impl LeaderTask {
             took = ended.since(began);
             let chains = state.config().map_or(0, |config| config.chains.len());
             let excess = push_limiter::step_excess(took, chains);
-            (active.streams.limiter).adjust(active.leader.observed(), excess, ended);
+            active
+                .streams
+                .limiter
+                .adjust(active.leader.observed(), excess, ended);
             pause_until = ended.plus(PAUSE_MAX.min(took * PAUSE_FACTOR));
             rest_until = ended.plus(took * REST_FACTOR);
         }
@@ -210,6 +218,8 @@ impl TermState {
             LeaderEvent::Opened(id, open, out) => {
                 let (node, incarnation, version) =
                     (open.node, open.incarnation, open.position.version);
+                // An admitted subscription leads to a registration, after which peers and clients
+                // would dial the wrong process.
                 if let Err(taken) = self.leader.check_address(&self.context.state(), now, &open) {
                     // The node keeps retrying, so this is logged only once, as an event.
                     let _ = out.try_send(Err(streams::status_of_taken(&taken)));
@@ -282,6 +292,7 @@ impl TermState {
             is_proposing: self.proposing.is_some(),
         };
         let mut output = self.leader.step(input, &mut self.streams);
+        // A thaw with the backup's access table would admit users that were revoked since.
         output.commands.retain(|command| {
             !matches!(command.change, Change::Thaw { .. }) || self.may_thaw(state, now)
         });
@@ -328,6 +339,7 @@ impl TermState {
             at: clock::wall(),
             by: Controller::System,
             cause: "the leader tests its disk".to_owned(),
+            // Masters of every release know this command, and it logs no event.
             change: Change::SnapshotStored(state.snapshot_position()),
         })
     }
@@ -357,6 +369,8 @@ impl TermState {
                 .into_iter()
                 .map(|command| propose(&context, command));
             let mut proposals = futures::stream::iter(proposals).buffered(PROPOSALS_IN_FLIGHT_MAX);
+            // After a failure, the rest are dropped. The next step decides again from the state as
+            // it is then.
             while proposals.next().await == Some(true) {}
         }))
     }
@@ -418,6 +432,7 @@ impl TermState {
             Err(_) if clock::now().since(self.began) < EVIDENCE_WAIT => return Some(request),
             Ok(plan) if !dry_run => {
                 let context = Arc::clone(&self.context);
+                // The leader task must not wait for Raft, or it would send no heartbeats meanwhile.
                 essential::spawn("operator change", async move {
                     let executed = execute(&context, &request.operator, plan).await;
                     let _ = request.reply.send(executed);

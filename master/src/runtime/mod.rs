@@ -201,7 +201,7 @@ pub struct Master;
 
 /// The handle of a running master.
 pub struct RunningMaster {
-    context: Arc<MasterContext>,
+    pub(crate) context: Arc<MasterContext>,
     /// The gRPC address.
     pub addr: SocketAddr,
     /// The HTTP address.
@@ -535,19 +535,6 @@ impl RunningMaster {
     /// Waits for a fatal error, which has already been logged. Cancel-safe.
     pub async fn failed(&self) -> Fatal {
         self.context.raft.failed().await
-    }
-
-    /// Waits until this master leads, or a leader has replicated to it. Cancel-safe.
-    #[doc(hidden)]
-    pub async fn membership_confirmed(&self) {
-        self.context.raft.membership_confirmed().await;
-    }
-
-    /// Returns true if this master has failed, and its own Raft group has confirmed its removal.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_removal_confirmed(&self) -> bool {
-        self.context.raft.is_removal_confirmed()
     }
 
     /// Stops the leader task and Raft, and closes the connections, within a timeout.

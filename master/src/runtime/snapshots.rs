@@ -32,6 +32,8 @@ pub(super) async fn write(context: Arc<MasterContext>, store: SnapshotStore) {
         }
         let state = context.state();
         let due = written.is_none_or(|at| clock::now().since(at) >= SNAPSHOT_INTERVAL);
+        // A frozen state may be older than the config in the store, from which nodes and clients
+        // start.
         if let Some(config) = state.config().filter(|_| state.frozen().is_none())
             && (due || config.position > stored)
         {

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 
 use crate::control::stop::{MasterStanding, STOP_PERMIT_LIFETIME, may_stop};
 use crate::leader::Leader;
+use crate::leader::stops::StopDecisions;
 use crate::runtime::clock;
 use crate::runtime::view::stops::response;
 use crate::state::{Change, MasterState};

@@ -81,6 +81,7 @@ impl MasterState {
     pub(super) fn split_policy_item(&self, level: Level) -> Option<DeltaItem> {
         let policy = self.split_policy();
         let is_published = self.created_config().split_policy.as_ref() == Some(&policy);
+        // Older nodes cannot read this item, and older masters would not publish it.
         (level >= Level::RELEASE_0_4 && !is_published).then_some(DeltaItem::SplitPolicy(policy))
     }
 

@@ -184,6 +184,7 @@ fn spread_over_zones<'a>(ring: &[&'a NodeInfo], at: usize, count: usize) -> Vec<
         }
     }
     for info in round() {
+        // With fewer zones than replicas, a shared zone is better than a missing copy.
         if chosen.len() < count && !chosen.iter().any(|other| other.node == info.node) {
             chosen.push(info);
         }

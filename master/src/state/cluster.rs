@@ -67,6 +67,8 @@ impl MasterState {
                 limits::KEY_BYTES_MAX
             ));
         }
+        // The chains are created only when the last node registers. Invalid keys would then make
+        // that registration fail, again and again.
         bootstrap::ranges(split_keys).map_err(|error| Refused::Invalid(error.to_string()))?;
         check_settings(settings)?;
 
@@ -114,6 +116,7 @@ impl MasterState {
             ..ScalingChange::default()
         };
         let raised = self.raise_level(command, Level::RELEASE_0_4);
+        // A command returns one delta, which must span all the versions that it has published.
         for applied in [raised, self.set_scaling(command, &enable)?] {
             if let Applied::Changed(later) = applied {
                 delta.to = later.to;
@@ -169,6 +172,8 @@ impl MasterState {
                 },
             );
         }
+        // The chains name their members' disks (C4), so they cannot exist before the nodes have
+        // registered.
         let chains = self.first_chains(&info)?;
         items.extend(chains.iter().cloned().map(DeltaItem::Chain));
         items.push(DeltaItem::Node(info));

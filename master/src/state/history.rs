@@ -93,11 +93,14 @@ impl History {
     }
 
     pub(super) fn has_items_since(&self, held: ConfigPosition, count: usize) -> bool {
-        (self.merged(held, count)).is_some_and(|merged| merged.len() >= count)
+        self.merged(held, count)
+            .is_some_and(|merged| merged.len() >= count)
     }
 
     /// Merges the deltas since `held`, newest first, until the result has `items_max` items.
     fn merged(&self, held: ConfigPosition, items_max: usize) -> Option<Merged<'_>> {
+        // After a restore, the same version may stand for another config, so the generation must
+        // match too.
         self.deltas
             .get(&held.version)
             .filter(|first| first.base == held)?;
@@ -146,6 +149,7 @@ struct Merged<'a> {
 
 impl<'a> Merged<'a> {
     fn add(&mut self, item: &'a DeltaItem) {
+        // An older item of a retired shard would bring that shard back on the node.
         let has_ended = |shard: &ShardId| {
             self.retired.contains_key(&shard.get()) || self.forgotten.contains_key(&shard.get())
         };
@@ -200,7 +204,8 @@ impl<'a> Merged<'a> {
 
     /// Returns the items of the kinds that a config has only once.
     fn singletons(&self) -> impl Iterator<Item = &'a DeltaItem> {
-        (self.settings.into_iter())
+        self.settings
+            .into_iter()
             .chain(self.masters)
             .chain(self.candidate)
             .chain(self.level)

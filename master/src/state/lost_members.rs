@@ -34,6 +34,7 @@ impl MasterState {
             return Vec::new();
         }
         let config = self.created_config();
+        // The child of a short chain lacks the same members.
         let parent = || config.chains.get(&parent_in(items, next.shard)?);
         let Some(held) = config.chains.get(&next.shard).or_else(parent) else {
             return Vec::new();

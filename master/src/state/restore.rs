@@ -69,6 +69,8 @@ impl MasterState {
 
     /// Freezes a state that is older than a node's config, if it is still at position `expected`.
     pub(super) fn freeze(&mut self, command: &Command, expected: ConfigPosition) -> Applied {
+        // The leader compared the nodes with an earlier state. They may only have been ahead of
+        // that one.
         if self.position() != expected {
             return Applied::Kept;
         }
@@ -89,6 +91,8 @@ impl MasterState {
         };
         // A learner may be a member by now, or gone.
         config.learners.clear();
+        // M2: a member that was in sync at the backup may have been removed since, so each must be
+        // confirmed again.
         let afresh = |record: &ShardRecord| ShardRecord {
             unwanted: record.unwanted.clone(),
             wanted: record.wanted.clone(),
@@ -99,6 +103,8 @@ impl MasterState {
         };
         let records = self.shards.iter();
         self.shards = records.map(|(s, record)| (*s, afresh(record))).collect();
+        // The nodes may hold other configs under the same versions, to which these deltas do not
+        // apply.
         self.history = History::default();
         self.frozen = Some(Frozen::UntilAllHaveTold);
         // Settings that were being rolled out are not known to be good.
@@ -113,6 +119,7 @@ impl MasterState {
     /// exists.
     #[must_use]
     pub fn from_config(config: ClusterConfig) -> Self {
+        // The config does not have the desired length, and some of its chains may be short.
         let replicas = config.chains.values().map(|c| c.members.len()).max();
         let shards = config.chains.keys();
         let mut state = Self {
@@ -250,6 +257,8 @@ impl MasterState {
             )
             .chain(level.map(DeltaItem::Level))
             .collect();
+        // These configs come from nodes, and `publish` asserts that its items are valid. An invalid
+        // one would stop every master, so they are tried on a copy first.
         let mut trial = (**held).clone();
         for item in &items {
             let taken = trial.apply_item(item);
@@ -301,6 +310,7 @@ impl MasterState {
         if self.frozen.is_none() || epoch <= held.forced_thaw {
             return Applied::Kept;
         }
+        // Only a cluster at level 4 records a forced thaw, so the backup's level is outdated.
         let level = held.level.max(Level::RELEASE_0_4);
         let mut items = vec![DeltaItem::ForcedThaw(epoch)];
         items.extend((level > held.level).then_some(DeltaItem::Level(level)));
@@ -330,6 +340,7 @@ impl MasterState {
             return Ok(Applied::Kept);
         }
         let held = Arc::clone(self.created_config());
+        // No chain would ever serve those keys again.
         if let Some(key) = first_gap(&held) {
             return Err(Refused::Invalid(format!(
                 "no shard has the keys from `{}`: the other half of a split must be adopted first",
@@ -339,6 +350,8 @@ impl MasterState {
         let is_forced = self.frozen.take() == Some(Frozen::UntilNow);
         self.drop_outgrown_splits();
         if held.level >= Level::RELEASE_0_3 {
+            // An absent node may have a shard under the next IDs, from a split that nobody has
+            // reported.
             let highest = self.next_shard_id().get() - 1;
             let skipped = highest.saturating_add(SHARD_IDS_SKIPPED);
             self.shard_ids_skipped_to = Some(ShardId::new(skipped));
@@ -369,7 +382,9 @@ impl MasterState {
         let chains: Vec<ChainConfig> = held.chains.values().map(beyond).collect();
         let forced = chains.iter().map(|chain| chain.epoch).min();
         let forced = forced.filter(|_| is_forced && held.level >= Level::RELEASE_0_4);
-        let items = (chains.into_iter().map(DeltaItem::Chain))
+        let items = chains
+            .into_iter()
+            .map(DeltaItem::Chain)
             .chain(
                 held.merges
                     .keys()

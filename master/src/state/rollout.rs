@@ -239,6 +239,8 @@ impl MasterState {
             RolloutStep::Back { version } => {
                 self.candidate(*version)?;
                 let good = self.created_config().settings.clone();
+                // Nodes accept only newer settings, so the old values need a version above the
+                // candidate's.
                 let good = self.settings.write(command, &good);
                 let (how, action) = match command.by {
                     Controller::Operator => (RolloutEnd::Aborted, "rollout-abort"),
@@ -290,6 +292,8 @@ impl MasterState {
             command.cause,
             changes(&held, &settings, self.created_config().level)
         ));
+        // No node applies the candidate yet, so one that refuses it ends the rollout before any
+        // harm.
         let candidate = Candidate {
             settings,
             nodes: BTreeSet::new(),
@@ -330,12 +334,14 @@ impl MasterState {
         }
         let had = candidate.nodes.len();
         candidate.nodes.extend(nodes);
+        // A command that was proposed twice must not skip a wave.
         if candidate.nodes.len() == had {
             return Ok(Applied::Kept);
         }
         if let Some(rollout) = &mut self.rollouts.present {
             rollout.wave += 1;
             rollout.is_last = is_last;
+            // Later statistics include nodes with the new settings, and could hide a regression.
             if had == 0 {
                 rollout.before = before.copied();
             }

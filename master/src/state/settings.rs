@@ -113,6 +113,8 @@ impl MasterState {
         ));
         let subject = super::rollout::subject(next.version);
         let mut items = vec![DeltaItem::Settings(next)];
+        // The candidate has the earlier values of all settings, so finishing it would undo this
+        // change.
         if rolling {
             items.push(self.end_rollout(command, RolloutEnd::Aborted));
         }

@@ -64,6 +64,7 @@ impl MasterState {
         if permits.held.contains(&permit) {
             return Ok(Applied::Kept);
         }
+        // This decision may have counted on a process that has been allowed to stop since.
         if permit.no != permits.issued {
             let why = "another permit was issued since this one was decided: ask again";
             return Err(Refused::Invalid(why.to_owned()));
@@ -73,6 +74,7 @@ impl MasterState {
         permits.held.retain(|held| held.process != permit.process);
         permits.held.push(permit);
         permits.issued += 1;
+        // A caller that keeps asking would otherwise fill the event log.
         if !is_renewal {
             self.log(command, "permit-stop", &permit.process.to_string());
         }

@@ -10,7 +10,8 @@ use catena_master::state::{
 };
 use catena_proto::config::{ChainConfig, ClusterConfig};
 use catena_proto::ids::{NodeId, ShardId};
-use catena_proto::report::{Deletion, RANGE_CEDED, ReplicaReport, Report};
+use catena_proto::internal::replica_data::ReplicaData;
+use catena_proto::report::{Deletion, ReplicaReport, Report};
 use catena_proto::time::Mono;
 
 use crate::control::copy_rules::{Transfers, assert_floor_kept};
@@ -174,7 +175,9 @@ fn reaches_anyone(observed: &Observed, now: Mono, node: NodeId) -> bool {
 
 /// Returns true if some report shows that `receiver` gets no frames from `sender`.
 fn is_down(observed: &Observed, now: Mono, sender: NodeId, receiver: NodeId) -> bool {
-    let mut reports = (observed.nodes()).filter_map(|(n, _)| Some((n, report(observed, now, n)?)));
+    let mut reports = observed
+        .nodes()
+        .filter_map(|(n, _)| Some((n, report(observed, now, n)?)));
     reports.any(|(n, report)| {
         let mut forwarded = report.forwarded.iter();
         (n == receiver && report.links.iter().any(|l| l.fellow == sender && !l.alive))
@@ -302,10 +305,12 @@ fn assert_justified(
         let is_head = chain.members.first().is_some_and(|m| m.node == node);
         // P5: nor is a member repaired that has ceded keys in a split.
         // J6: nor one whose peers are merging.
-        let mut peers =
-            (chain.members.iter()).filter_map(|m| observed.node(m.node)?.replica(shard));
+        let mut peers = chain
+            .members
+            .iter()
+            .filter_map(|m| observed.node(m.node)?.replica(shard));
         let is_merging = peers.any(|r| r.is_merging);
-        let is_final = |r: &ReplicaReport| is_head || r.why == RANGE_CEDED || is_merging;
+        let is_final = |r: &ReplicaReport| is_head || r.data == ReplicaData::Ceded || is_merging;
         let lost = seen
             .replica(shard)
             .is_some_and(|r| !r.synced && is_final(r));
@@ -320,7 +325,10 @@ fn assert_justified(
             has_broken_link || (about.contains(&false) && !about.contains(&true)),
             "node {node} is excluded without a peer's confirmation: {about:?}"
         );
-        let out_of_contact = (config.nodes.keys()).filter(|n| !reaches_anyone(observed, now, **n));
+        let out_of_contact = config
+            .nodes
+            .keys()
+            .filter(|n| !reaches_anyone(observed, now, **n));
         let out_of_contact = out_of_contact.filter(|n| !state.is_draining(**n));
         assert!(
             copies >= 2

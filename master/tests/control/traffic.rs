@@ -216,7 +216,10 @@ impl Traffic {
             LATENCY_S * self.cost_factor(config)
         });
         let rate: u64 = load.shards.iter().map(|shard| shard.writes_per_s).sum();
-        let (at_ms, counts) = (self.served.entry(node)).or_insert((now_ms, [0; LATENCY_BUCKETS]));
+        let (at_ms, counts) = self
+            .served
+            .entry(node)
+            .or_insert((now_ms, [0; LATENCY_BUCKETS]));
         let requests = rate * (now_ms - std::mem::replace(at_ms, now_ms)) / 1_000;
         for quarters in 3..=6 {
             counts[Latencies::bucket(latency * quarters / 4)] += requests / 4;

@@ -178,7 +178,9 @@ async fn masters_that_have_all_moved_reconnect_through_their_configs() {
     masters.agree_on("two").await;
     eventually("the membership has the new addresses", async || {
         let voters = masters.raft(masters.leader().await).voters();
-        (voters.iter()).all(|info| info.addr == masters.config(info.master, None).addr)
+        voters
+            .iter()
+            .all(|info| info.addr == masters.config(info.master, None).addr)
     })
     .await;
     masters.stop_all().await;

@@ -28,7 +28,7 @@ fn inject(world: &mut World, (kind, n): Draw) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
-    /// Faults and noise may stall or end a rollout, but settings that break every node never get
+    /// Faults and noise may hold up or end a rollout, but settings that break every node never get
     /// past the first.
     #[test]
     fn bad_settings_never_pass_the_first_wave(

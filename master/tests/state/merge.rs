@@ -189,7 +189,10 @@ fn draws() -> impl Strategy<Value = Vec<Draw>> {
 
 fn command(state: &MasterState, (kind, a, b, c): Draw) -> String {
     let config = state.config().expect("created");
-    let chain = (config.chains.values()).nth(usize::from(a) % config.chains.len());
+    let chain = config
+        .chains
+        .values()
+        .nth(usize::from(a) % config.chains.len());
     let chain = chain.expect("a chain");
     let member = |choice: u8| chain.members[usize::from(choice) % chain.members.len()].node;
     let (shard, node) = (chain.shard, 1 + b % 3);

@@ -14,7 +14,7 @@ pub(super) struct Schedule {
     grace: u64,
     /// The end of the grace period, once the stop has begun. A late renewal does not cancel it.
     kill_at: Option<u64>,
-    is_term_sent: bool,
+    is_sigterm_sent: bool,
     /// True if the stop began before the command had ended.
     pub(super) is_interrupted: bool,
 }
@@ -25,7 +25,7 @@ impl Schedule {
             held_until,
             grace,
             kill_at: None,
-            is_term_sent: false,
+            is_sigterm_sent: false,
             is_interrupted: false,
         }
     }
@@ -43,17 +43,17 @@ impl Schedule {
 
     /// Returns the signal that is due for all processes, and the time until the next may be.
     pub(super) fn poll(&mut self, now: u64) -> (Option<Signal>, Duration) {
-        let term_at = self.held_until.saturating_sub(self.grace);
-        if now >= term_at {
+        let sigterm_at = self.held_until.saturating_sub(self.grace);
+        if now >= sigterm_at {
             self.interrupt(now);
         }
         let Some(kill_at) = self.kill_at.map(|at| at.min(self.held_until)) else {
-            return (None, Duration::from_nanos(term_at - now));
+            return (None, Duration::from_nanos(sigterm_at - now));
         };
         if now >= kill_at {
             return (Some(Signal::KILL), KILL_INTERVAL);
         }
-        let is_first = !std::mem::replace(&mut self.is_term_sent, true);
+        let is_first = !std::mem::replace(&mut self.is_sigterm_sent, true);
         let signal = is_first.then_some(Signal::TERM);
         (signal, Duration::from_nanos(kill_at - now))
     }
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn term_comes_one_grace_period_before_the_deadline_and_kill_at_the_deadline() {
+    fn sigterm_comes_one_grace_period_before_the_deadline_and_kill_at_the_deadline() {
         let mut schedule = Schedule::new(100, 20);
         assert_eq!(schedule.poll(10), (None, ns(70)));
         schedule.held_until = 150;

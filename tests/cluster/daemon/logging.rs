@@ -1,4 +1,4 @@
-//! A blocked, closed or full stderr or stdout never stalls or stops a daemon or `dev`. A panic does
+//! A blocked, closed or full stderr or stdout never blocks or stops a daemon or `dev`. A panic does
 //! stop a daemon.
 
 use std::fs::File;

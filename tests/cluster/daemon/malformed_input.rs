@@ -21,7 +21,7 @@ const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
-/// Stalled connections to hold open per node while other clients are served.
+/// Unresponsive connections to hold open per node while other clients are served.
 const HALF_OPEN: usize = 200;
 /// The time to wait for a response to malformed input; none is required.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -317,7 +317,7 @@ fn a_batch_of_empty_changes_is_refused_with_bounded_memory() {
 
 #[test]
 #[ignore = "slow"]
-fn stalled_connections_do_not_block_other_clients() {
+fn unresponsive_connections_do_not_block_other_clients() {
     let cluster = Cluster::start(&[]);
     let contents = Contents::write(&cluster, "h/", 100);
     let half = call(METHODS[1], &message(0, 300, b"only a part of it"));

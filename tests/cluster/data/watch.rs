@@ -253,7 +253,7 @@ fn unavailable_positions_are_errors_and_a_slow_reader_gets_a_resume_position() {
     assert_eq!(foreign["code"], "out_of_range", "{foreign}");
 
     let runtime = Runtime::new().expect("a runtime");
-    let (written, seen) = runtime.block_on(stall(&cluster));
+    let (written, seen) = runtime.block_on(read_slowly(&cluster));
     assert_eq!(seen, written);
     // The log is longer than this by now.
     let set = ["settings", "set", "log_retained_bytes=64MiB", "--at-once"];
@@ -272,7 +272,7 @@ fn watch(cluster: &Cluster, seq: &str) -> Finished {
 
 /// Writes 160 MiB while a gRPC watch is not read, then resumes the watch. Returns the written and
 /// the delivered sequence numbers.
-async fn stall(cluster: &Cluster) -> (Vec<u64>, Vec<u64>) {
+async fn read_slowly(cluster: &Cluster) -> (Vec<u64>, Vec<u64>) {
     let addr = cluster.ready().endpoints[0].clone();
     let node = Endpoint::from_shared(format!("http://{addr}")).expect("an address");
     let kv = wire::kv_client::KvClient::new(node.connect().await.expect("a node"));
@@ -387,4 +387,35 @@ fn a_corrupt_record_ends_a_watch_when_no_member_has_an_intact_copy() {
         .expect("the byte is overwritten");
     let ended = cluster.run(&["watch", "small", "--from-seq", "0", "--output", "json"]);
     assert_eq!(ended.ended(1).error()["code"], "compacted");
+}
+
+#[test]
+fn a_running_watch_warns_when_every_node_is_dead_and_continues_afterwards() {
+    let mut cluster = Cluster::start(&["--nodes", "1", "--masters", "0"]);
+    cluster.json(&["put", "k", "before"]);
+    let dir = tempfile::tempdir().expect("a directory");
+    let create = |name: String| std::fs::File::create(dir.path().join(name)).expect("a file");
+    let _watches = ["table", "json"].map(|format| {
+        let mut watch = cluster.command(&["watch", "k", "--from-seq=0", "--timeout=2s"]);
+        watch.args(["--output", format]);
+        watch.stdout(create(format!("{format}.out")));
+        watch.stderr(create(format!("{format}.err")));
+        WatchProcess(watch.spawn().expect("the binary starts"))
+    });
+    let wait_for = |name: &str, text: &str| {
+        wait_until(&format!("{name} has {text}"), || {
+            let printed = std::fs::read_to_string(dir.path().join(name));
+            printed.is_ok_and(|printed| printed.contains(text))
+        });
+    };
+    wait_for("table.out", "before");
+    wait_for("json.out", "before");
+    cluster.kill(1);
+    wait_for("table.err", "warning: watch: cluster unavailable, retrying");
+    wait_for("json.err", r#""message":"watch: cluster unavailable"#);
+    cluster.restart(1);
+    cluster.wait_healthy();
+    cluster.json(&["put", "k", "after"]);
+    wait_for("table.out", "after");
+    wait_for("json.out", "after");
 }

@@ -101,7 +101,7 @@ fn lock_and_elect_run_commands_and_stop_them_in_time() {
         the_command_gets_the_token_and_stdin_and_sets_the_status,
         the_command_can_use_the_terminal,
         a_taken_lock_is_waited_for_or_refused,
-        a_lost_lock_stops_the_command_with_term_and_then_kill,
+        a_lost_lock_stops_the_command_with_sigterm_and_then_kill,
         |cluster| the_command_is_gone_before_the_next_holder_starts(cluster, Signal::STOP),
         |cluster| the_command_is_gone_before_the_next_holder_starts(cluster, Signal::KILL),
         the_command_does_not_outlive_its_guard,
@@ -190,7 +190,7 @@ fn a_taken_lock_is_waited_for_or_refused(cluster: &Cluster) {
     assert!(waiter.ended(76).contains("lock_lost"));
 }
 
-fn a_lost_lock_stops_the_command_with_term_and_then_kill(cluster: &Cluster) {
+fn a_lost_lock_stops_the_command_with_sigterm_and_then_kill(cluster: &Cluster) {
     let (mut holder, pids, _) = Background::stubborn(cluster, "lost", ["--ttl=1h", "--grace=2s"]);
     cluster.run(&["del", "lost"]).ended(0);
     assert_eq!(holder.line(), "term");

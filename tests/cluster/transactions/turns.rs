@@ -126,7 +126,7 @@ fn unary_writes_behind_a_long_turn_leave_room_for_other_keys() {
         }
         let healthy = async {
             let probe = internal::no_wait(Batch::new().put("m/held", "x"));
-            client.batch(probe).await.expect_err("the turn has stalled");
+            client.batch(probe).await.expect_err("the turn is stuck");
             client.put("m/free", large.clone()).await.unwrap();
             let batch = Batch::new().read("a/free").put("a/free", "x");
             client.batch(batch).await.unwrap();

@@ -6,7 +6,8 @@ use catena_daemon::health::Health;
 use catena_proto::errors::Reason;
 use catena_proto::internal::stop::Process;
 use catena_proto::{limits, wire};
-use catena_transport::{Admission, Callers, Http2Settings, Routes};
+use catena_transport::internal::admission_with_bytes_max;
+use catena_transport::{Callers, Http2Settings, Routes};
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -115,7 +116,7 @@ pub(super) fn serve_grpc(
 ) -> impl Future<Output = ()> + Send + use<> {
     let metrics = Arc::clone(&parts.metrics);
     let name = format!("node {}", parts.identity.node);
-    let admission = Admission::with_bytes_max(name, parts.admission.calls_bytes(), move || {
+    let admission = admission_with_bytes_max(name, parts.admission.calls_bytes(), move || {
         metrics.record_refusal(Reason::Overloaded.as_str());
     });
     let pipe = PipeService(Arc::clone(&ctx));

@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catena_daemon::atomic_file::{replace, temporary_path, write_temporary};
+use catena_daemon::atomic_file::{replace, temporary_path};
+use catena_daemon::internal::write_temporary;
 use catena_proto::ids::{Epoch, ShardId};
 
 use super::reserve::Reserve;
@@ -184,6 +185,7 @@ mod tests {
             merged: None,
             floor: Default::default(),
             withheld_after: None,
+            detached_at: None,
         }
     }
 

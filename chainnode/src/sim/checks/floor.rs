@@ -98,7 +98,7 @@ impl Copies {
 impl World {
     /// Returns the floor that every chain has to keep now.
     #[must_use]
-    pub fn promised_copies(&self) -> usize {
+    pub(crate) fn promised_copies(&self) -> usize {
         self.copies.promised.max(1)
     }
 

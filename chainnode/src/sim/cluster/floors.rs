@@ -38,7 +38,7 @@ fn lowest(floors: &Floors) -> usize {
 impl World {
     /// Returns true if a floor was ever published.
     #[must_use]
-    pub fn has_floor(&self) -> bool {
+    pub(crate) fn has_floor(&self) -> bool {
         !self.floors.newest.is_unset() || !self.floors.held.is_empty()
     }
 

@@ -54,6 +54,7 @@ impl<'a> Commit<'a> {
             let contents = match &event.now {
                 KeyChange::Put(contents) => Some(contents.clone()),
                 KeyChange::Deleted | KeyChange::Expired => None,
+                // No listener appends to a row, so this record is foreign.
                 KeyChange::Longer { .. } => return None,
             };
             match (rows.parse(&event.key), contents) {
@@ -63,6 +64,8 @@ impl<'a> Commit<'a> {
                 }
                 (Name::Replaced { modified, key }, Some(contents)) => {
                     let (record, value) = decode_replaced(contents, modified, position)?;
+                    // K18: a value that ended earlier only replaces its tombstone, and must not
+                    // become a second event.
                     if record.ended == position {
                         commit.values.push((key, record, value));
                     } else {

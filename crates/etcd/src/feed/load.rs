@@ -64,6 +64,7 @@ pub(crate) async fn load(
     let mut loader = Loader {
         client,
         rows: &namespace.rows,
+        // K3: the feed starts before the scans, so that no change falls between them.
         feed: Feed::open(client, &namespace.rows).await?,
         index: Index::default(),
         purged: Vec::new(),
@@ -75,22 +76,24 @@ pub(crate) async fn load(
     let is_raised = loader.check().await?;
     loader.scan_all().await?;
     let mut summary = loader.summary().await?;
-    let is_stale = loader.is_stale(&summary, changed_at, is_raised);
+    let needs_reset = loader.needs_reset(&summary, changed_at, is_raised);
     let mut is_unanchored = false;
     if let Some(known) = &summary.state
-        && (is_stale || summary.anchor.is_none())
+        && (needs_reset || summary.anchor.is_none())
     {
         loader.beside_feed(sleep(QUIET)).await?;
-        if is_stale {
+        if needs_reset {
             loader.end_missing_leases().await?;
         }
         let resetting = reset(client, loader.rows, loader.feed.recovered, known);
         match loader.beside_feed(resetting).await? {
-            Err(Error::NoSpace) if !is_stale => is_unanchored = true,
+            // K11: only the history is in doubt. The listener serves without it, or no client could
+            // delete the keys that fill the disk.
+            Err(Error::NoSpace) if !needs_reset => is_unanchored = true,
             done => done?,
         }
         summary = loader.summary().await?;
-        if loader.is_stale(&summary, changed_at, false) {
+        if loader.needs_reset(&summary, changed_at, false) {
             // Another listener has compacted in between.
             return Err(Error::NoLeader.into());
         }
@@ -120,11 +123,15 @@ impl Loader<'_> {
         };
         let last = summary.revision.unwrap_or(0).max(row.version);
         let anchor = self.client.get(self.rows.anchor.clone()).await?;
+        // A small raise leaves no gap that would show it, so `catena chain raise-versions` records
+        // it here.
         let is_marked =
             anchor.is_some_and(|row| row.value == RAISED && revision_of(row.version) > last);
         let is_raised = self.feed.position - last > (VERSION_MARGIN / 2).cast_signed();
         let is_recovered = row.state.cluster == self.client.cluster().to_string()
             && row.state.recovered != self.feed.recovered.get();
+        // Clients may have seen revisions that the recovery has discarded, and that new writes
+        // would reuse for other states.
         if is_recovered && !is_raised && !is_marked {
             let shard = self.client.locate(&self.rows.prefix);
             let shard = shard.map_or("SHARD".into(), |location| location.shard.to_string());
@@ -151,16 +158,20 @@ impl Loader<'_> {
     }
 
     /// Returns true if clients may have seen something else than these rows at their revisions.
-    fn is_stale(&self, summary: &Summary, changed_at: i64, is_raised: bool) -> bool {
+    fn needs_reset(&self, summary: &Summary, changed_at: i64, is_raised: bool) -> bool {
         summary.state.as_ref().is_some_and(|row| {
             let is_reset_since = |position| row.compaction().watch_from > position;
             (is_raised && !is_reset_since(self.feed.position - (VERSION_MARGIN / 2).cast_signed()))
                 || (changed_at > 0 && !is_reset_since(changed_at))
                 || row.state.cluster != self.client.cluster().to_string()
                 || row.state.recovered != self.feed.recovered.get()
+                // An import gives every row a new version, which no longer matches the one in
+                // `state`.
                 || summary
                     .anchor
                     .is_some_and(|anchor| anchor != row.state.anchor)
+                // K2: a listener puts the row `revision` with every value, so no listener wrote
+                // this one.
                 || self.newest > summary.revision.unwrap_or(0)
         })
     }
@@ -273,6 +284,8 @@ impl Loader<'_> {
                 self.index.insert(key, *record);
             }
             commit.mark_tombstones(&mut self.index);
+            // These are applied only at the end, because a page that was read earlier would undo
+            // them.
             let moved = commit.moved.into_iter();
             self.moved
                 .extend(moved.map(|(key, modified)| (key.into(), modified)));
@@ -283,10 +296,8 @@ impl Loader<'_> {
             if commit.is_revision {
                 self.index.apply(commit.position, std::iter::empty());
             }
-            match commit.state.map(|state| state.compaction) {
-                Some(Some(compaction)) => self.index.compact(compaction),
-                Some(None) => self.index.reset(commit.position),
-                None => {}
+            if let Some(state) = &commit.state {
+                self.index.apply_state(state, commit.position);
             }
         }
         Ok(())
@@ -300,11 +311,14 @@ impl Loader<'_> {
         is_unanchored: bool,
     ) -> Result<(Store, Feed), End> {
         let read = summary.revision.unwrap_or(FIRST_REVISION);
+        // The scans are no snapshot. They may have half of a revision, which only the feed
+        // completes.
         while summary.revision.is_some() && self.feed.position < read {
             self.feed_once().await?;
         }
         let revision = read.max(self.index.revision());
         let compaction = match &summary.state {
+            // K11: an unknown part of the history was purged, so none of it may be served.
             Some(_) if is_unanchored => Compaction::hard(revision),
             Some(row) => row.compaction(),
             None => Compaction::default(),
@@ -313,6 +327,7 @@ impl Loader<'_> {
         if let Some(deferred) = summary.deferred {
             index.mark_deferred(deferred);
         }
+        // Sorting the changes of a large namespace would block an async worker.
         let building = tokio::task::spawn_blocking(move || {
             for (key, modified) in moved {
                 index.mark_moved(&key, modified);

@@ -75,15 +75,18 @@ impl Feed {
             if let Err(end) = applied {
                 return end;
             }
+            // An empty response counts too, since it shows that an idle feed is current.
             store.mark_fed();
         }
     }
 
     fn apply(&self, store: &Store, events: &[WatchEvent]) -> Result<(), End> {
+        // K1: an operator may split the shard at any time, and two logs give no common order.
         check_undivided(&store.client, store.rows())?;
         let commits = parse(store.rows(), events)?;
         for commit in &commits {
             if let Some(state) = &commit.state {
+                // K10: a restore has brought this row, with revisions of another history.
                 let is_own = state.cluster == store.client.cluster().to_string()
                     && state.recovered == self.recovered.get();
                 if !is_own {
@@ -98,6 +101,8 @@ impl Feed {
             }
         }
         {
+            // The values are cached before the index wakes the watches, which would otherwise all
+            // read them.
             let mut recent = store.recent.lock();
             for (key, record, value) in commits.iter().flat_map(|commit| &commit.values) {
                 if let Some(value) = value {
@@ -115,10 +120,8 @@ impl Feed {
                 for (key, modified) in &commit.moved {
                     index.mark_moved(key, *modified);
                 }
-                match commit.state.as_ref().map(|state| state.compaction) {
-                    Some(Some(compaction)) => index.compact(compaction),
-                    Some(None) => index.reset(commit.position),
-                    None => {}
+                if let Some(state) = &commit.state {
+                    index.apply_state(state, commit.position);
                 }
                 for (key, modified) in &commit.purged {
                     index.forget(key, *modified);
@@ -140,6 +143,8 @@ impl Feed {
 }
 
 fn parse<'a>(rows: &Rows, events: &'a [WatchEvent]) -> Result<Vec<Commit<'a>>, End> {
+    // The events of one batch share its position, and only together show whether a listener wrote
+    // it.
     let records = events.chunk_by(|one, other| one.seq == other.seq);
     let commit = |events: &'a [WatchEvent]| {
         Commit::parse(rows, events).ok_or(End::Foreign(revision_of(events[0].seq)))

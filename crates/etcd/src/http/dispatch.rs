@@ -75,6 +75,8 @@ pub(super) async fn dispatch(
     input: Input,
 ) -> Result<(Reply, OwnedSemaphorePermit)> {
     let (namespace, method) = (server.namespace(), head.method);
+    // Waiters and streams last without limit. With shared permits, they could keep out the very
+    // call that releases a lock.
     let permits = match method {
         Method::Lock | Method::Campaign => &namespace.waiters,
         _ if method.is_stream() => &namespace.streams,
@@ -85,6 +87,7 @@ pub(super) async fn dispatch(
         .map_err(|_| Error::TooManyRequests)?;
     let mut request_charge = namespace.requests.charge();
     let mut receive = async |input: Input| {
+        // A client that sends half a request would otherwise keep its permit and its memory.
         let receiving = timeout(RECEIVE_TIMEOUT, input.only(&mut request_charge));
         receiving.await.map_err(|_| Error::TimedOut)?
     };
@@ -177,6 +180,8 @@ async fn unary(method: Method, call: Call, request: Bytes, is_tls: bool) -> Resu
         Method::Put => reply!(kv::put(&call, decode(request)?, &mut charge)),
         Method::DeleteRange => reply!(kv::delete_range(&call, decode(request)?, &mut charge)),
         Method::Txn => {
+            // This precedes the decoding, in which each empty operation grows from two bytes to
+            // over a hundred.
             kv::count_parts(&request, call.store.namespace.config.txn_ops_max)?;
             let request = decode(request)?;
             reply!(kv::txn(&call, &request, &mut charge))
@@ -220,6 +225,8 @@ fn authenticate(
     let namespace = server.namespace();
     let response = AuthenticateResponse {
         header: namespace.header(server.serving().map_or(0, |store| store.newest())),
+        // The password is a Catena token, which every listener can check without any shared
+        // session.
         token: request.password,
     };
     Ok(Reply::of(&response, namespace.responses.charge()))
@@ -231,6 +238,7 @@ fn until_closing(server: &Server, chunks: BoxStream<'static, Result<Chunk>>) -> 
     let mut chunks = chunks.take_until(Box::pin(async move {
         let _ = is_closing.wait_for(|is_closing| *is_closing).await;
     }));
+    // The stream ends with an error, on which a client resumes through another listener.
     let chunks = futures::stream::poll_fn(move |context| {
         let chunk = std::task::ready!(chunks.poll_next_unpin(context));
         chunk

@@ -142,6 +142,7 @@ impl Input {
             STREAM_REQUEST_BYTES_MAX
         };
         let announced = self.body.size_hint().exact();
+        // The memory is reserved in one step, so a body of unknown length counts as the largest.
         let bytes = announced.map_or(bytes_max, |bytes| bytes.try_into().unwrap_or(usize::MAX));
         if bytes > bytes_max {
             return Err(Error::RequestTooLarge);

@@ -132,7 +132,7 @@ async fn other(server: Server, parts: http::request::Parts) -> Response<Body> {
         }
         "/livez" => text(true, "text/plain", "ok\n".into()),
         "/readyz" => {
-            let is_ok = is_healthy(&server, false).await;
+            let is_ok = can_read(&server, false).await;
             text(
                 is_ok,
                 "text/plain",
@@ -149,7 +149,7 @@ async fn other(server: Server, parts: http::request::Parts) -> Response<Body> {
             )
         }
         "/grpc.health.v1.Health/Check" => {
-            let is_ok = is_healthy(&server, false).await;
+            let is_ok = can_read(&server, false).await;
             fixed(
                 &server,
                 if is_ok { SERVING } else { NOT_SERVING }.into(),
@@ -180,10 +180,10 @@ async fn health_problem(server: &Server, query: &str) -> Option<&'static str> {
     if !has("exclude=NOSPACE") && space::is_exceeded(&store).await {
         return Some("ALARM NOSPACE");
     }
-    (!is_healthy(server, has("serializable=true")).await).then_some("RAFT NO LEADER")
+    (!can_read(server, has("serializable=true")).await).then_some("RAFT NO LEADER")
 }
 
-async fn is_healthy(server: &Server, is_local: bool) -> bool {
+async fn can_read(server: &Server, is_local: bool) -> bool {
     let Some(store) = server.serving() else {
         return false;
     };

@@ -131,6 +131,8 @@ impl History {
                 }
             }
         };
+        // A page of a scan may be older than the feed, and must not make an ended value current
+        // again.
         if record.ended != LIVE {
             *known = record;
         }

@@ -14,7 +14,7 @@ use catena_proto::range::KeyRange;
 
 use self::history::History;
 pub(crate) use self::history::{HistoryPoint, LIVE, Record};
-use crate::rows::Compaction;
+use crate::rows::{Compaction, State};
 
 /// The revision of a namespace without writes, as in etcd. No write has so low a position.
 pub(crate) const FIRST_REVISION: i64 = 1;
@@ -116,6 +116,7 @@ impl Index {
         at: HistoryPoint,
     ) -> impl Iterator<Item = (&'a Key, Option<&'a Record>)> + use<'a> {
         let start = &span.start[..];
+        // A client may send an end before the start, for which `BTreeMap::range` would panic.
         let end = span.end.as_deref().map(|end| end.max(start));
         let bounds = (
             Bound::Included(start),
@@ -201,6 +202,8 @@ impl Index {
         for (key, history) in &self.keys {
             let mut last_end = 0;
             for record in history.iter() {
+                // A put that replaced a value is one event, which the end of that value has already
+                // added.
                 if record.modified != last_end && record.modified > self.purged {
                     changes.push(Change::began(key, record));
                 }
@@ -236,8 +239,17 @@ impl Index {
         self.revision = revision;
     }
 
+    /// Applies the row `state`, as the record at `position` has written it.
+    pub(crate) fn apply_state(&mut self, state: &State, position: i64) {
+        match state.compaction {
+            Some(compaction) => self.compact(compaction),
+            None => self.reset(position),
+        }
+    }
+
     /// Raises the limit for new reads and watches.
     pub(crate) fn compact(&mut self, to: Compaction) {
+        // Compactions arrive from the feed and from reads of `state`, in any order.
         self.compaction.revision = self.compaction.revision.max(to.revision);
         self.compaction.watch_from = self.compaction.watch_from.max(to.watch_from);
     }
@@ -253,6 +265,8 @@ impl Index {
         let before = self
             .log
             .partition_point(|change| change.revision < revision);
+        // Revisions have gaps. A client that has seen the previous one resumes right after it, and
+        // must not be told that it has missed events.
         let previous = before.checked_sub(1).map(|at| self.log[at].revision);
         let previous = previous.unwrap_or(FIRST_REVISION).max(self.purged);
         Compaction {
@@ -299,6 +313,7 @@ impl Index {
             .log
             .iter()
             .take_while(|change| change.revision < before);
+        // A purge finds its rows through these changes, so one whose row still exists must stay.
         let done = old.take(count).take_while(|change| !self.has_row(change));
         let dropped = done.count();
         if let Some(last) = self.log.drain(..dropped).next_back() {

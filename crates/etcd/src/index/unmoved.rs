@@ -52,6 +52,8 @@ impl Index {
     /// value that the revision `modified` has written.
     pub(crate) fn has_survived(&self, key: &[u8], modified: i64, deferred: i64) -> bool {
         let current = self.get(key, HistoryPoint::after(self.revision));
+        // A tombstone cannot end a value that was written after it. For an older value, only an
+        // index that has seen the tombstones can tell.
         modified >= deferred
             || (self.revision >= deferred && current.is_some_and(|now| now.modified == modified))
     }

@@ -108,6 +108,7 @@ impl<'s, 'a> Attempt<'s, 'a> {
     /// Completes the batch with the conditions under which the decision holds.
     async fn seal(&mut self) -> Result<()> {
         match self.revision {
+            // K7: conditions on the keys that were found could not detect a new key in the range.
             Some(revision) if self.is_ranged => self.changes.require_revision(revision),
             _ => {
                 for (key, entry) in &self.keys {
@@ -124,6 +125,8 @@ impl<'s, 'a> Attempt<'s, 'a> {
             Some(revision) => revision,
             None => self.store.current_revision().await?,
         };
+        // K6: these reads run after the commit, when an error could no longer undo the writes. So
+        // their revisions are checked now, against the newest compaction.
         self.store.refresh_state().await?;
         let mut named = self.named_revisions.iter();
         named.try_for_each(|named| range::check_revision(self.store, *named, current))
@@ -152,6 +155,7 @@ impl<'s, 'a> Attempt<'s, 'a> {
             };
             let ops = ops.iter().filter_map(|op| op.request.as_ref());
             let written = ops.clone().filter_map(|op| key_to_load(op, needs_all));
+            // One round trip reads all keys of the branch, instead of one for each operation.
             self.load(written.collect()).await?;
             let mut steps = Vec::new();
             for op in ops {
@@ -183,6 +187,8 @@ impl<'s, 'a> Attempt<'s, 'a> {
             .map(|key| store.expected_bytes(key, revision.unwrap_or(i64::MAX)));
         let expected = bytes.sum::<Result<usize>>()?;
         self.loaded_bytes += expected;
+        // The head reads the row of each condition. The caller tries again with a single condition,
+        // on the revision.
         if !self.is_ranged && self.loaded_bytes > REVISION_BYTES_MAX {
             return Err(Error::RequestTooLarge);
         }
@@ -201,6 +207,7 @@ impl<'s, 'a> Attempt<'s, 'a> {
         for part in keys.chunks(READS_PER_CALL) {
             entries.extend(try_join_all(Vec::from_iter(part.iter().copied().map(read))).await?);
         }
+        // The index may be behind, so the values can be larger than what was reserved.
         let actual: usize = entries
             .iter()
             .flatten()
@@ -289,6 +296,7 @@ impl<'s, 'a> Attempt<'s, 'a> {
         response: &mut DeleteRangeResponse,
     ) -> Result<()> {
         let key = Key::from(&entry.key[..]);
+        // The deletions of a transaction may overlap, and each key counts only for the first.
         if self.deleted.insert(key.clone()) {
             self.changes
                 .delete(key, &entry.record, Some(entry.value.clone()))?;
@@ -314,6 +322,8 @@ impl<'s, 'a> Attempt<'s, 'a> {
                 footprint.add_deletion(key, record.value_bytes);
                 records.push((key.clone(), *record));
             }
+            // The records are not charged yet, so the walk must not collect more than a revision
+            // can hold.
             if footprint.fits() {
                 ControlFlow::Continue(())
             } else {
@@ -357,6 +367,8 @@ fn delivered_row<'t>(store: &Store, turn: &'t Turn, key: &Bytes) -> Option<&'t O
 /// Returns the single key whose value an operation needs.
 fn key_to_load(op: &Request, needs_all: bool) -> Option<&Bytes> {
     match op {
+        // Even a plain put needs the old row, to keep its value in the history and to count its
+        // version.
         Request::RequestPut(put) => Some(&put.key),
         Request::RequestDeleteRange(delete) if delete.range_end.is_empty() => {
             (needs_all || delete.prev_kv).then_some(&delete.key)

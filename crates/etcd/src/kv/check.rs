@@ -44,6 +44,7 @@ pub(super) fn check_range(request: &RangeRequest) -> Result<()> {
 pub(super) fn check_txn(request: &TxnRequest, ops_max: usize) -> Result<Reach<'_>> {
     let mut reach = Reach::default();
     check_level(request, ops_max, &mut reach)?;
+    // A single write cannot clash with another, so a plain put is spared this check.
     if reach.keys.len() + usize::from(reach.deletes_ranges) > 1 {
         writes_of(&request.success)?;
         writes_of(&request.failure)?;
@@ -61,6 +62,7 @@ pub(super) fn authorize(call: &Call, request: &TxnRequest) -> Result<()> {
             Some(Request::RequestRange(range)) => call.check_read(&range.key, &range.range_end)?,
             Some(Request::RequestPut(put)) => {
                 call.check_write(&put.key)?;
+                // The previous value would otherwise reveal a key to a user who may only write it.
                 if put.prev_kv {
                     call.check_read(&put.key, &Bytes::new())?;
                 }
@@ -75,6 +77,7 @@ pub(super) fn authorize(call: &Call, request: &TxnRequest) -> Result<()> {
             None => {}
         }
     }
+    // No check above has run, and the response still reveals the revision.
     if request.compare.is_empty() && request.success.is_empty() && request.failure.is_empty() {
         call.check_user()?;
     }
@@ -83,6 +86,7 @@ pub(super) fn authorize(call: &Call, request: &TxnRequest) -> Result<()> {
 
 fn check_level<'a>(request: &'a TxnRequest, ops_max: usize, reach: &mut Reach<'a>) -> Result<()> {
     let branch = request.success.len().max(request.failure.len());
+    // As in etcd, a nested transaction gets only what its parent leaves of the limit.
     let nested_ops_max = ops_max.checked_sub(branch.max(request.compare.len()));
     let nested_ops_max = nested_ops_max.ok_or(Error::TooManyOps)?;
     for compare in &request.compare {
@@ -189,6 +193,7 @@ fn count_in(mut message: &[u8], depth: usize, left: &mut usize) -> Result<()> {
         }
         // The fields `success` and `failure`, and `request_txn`.
         if matches!((is_txn, number), (true, 2 | 3) | (false, 4)) {
+            // The client chooses the nesting, which must not overflow the stack.
             if depth == DEPTH_MAX {
                 return Err(Error::TooManyOps);
             }

@@ -12,6 +12,7 @@ pub(super) fn needs_value(compare: &Compare) -> bool {
 
 /// Evaluates a comparison on a range without keys.
 pub(super) fn holds_without_keys(compare: &Compare) -> bool {
+    // As in etcd, the numbers of a missing key are zero, but no comparison of its value holds.
     !needs_value(compare) && holds(compare, &Record::default(), &[])
 }
 

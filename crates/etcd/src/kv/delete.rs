@@ -23,6 +23,7 @@ pub(crate) async fn delete_range(
     request: DeleteRangeRequest,
     charge: &mut Charge,
 ) -> Result<DeleteRangeResponse> {
+    // Only a single revision is atomic, so parts are the last resort.
     match at_once(call, request.clone(), charge).await {
         Err(Error::RequestTooLarge) => {}
         done => return done,
@@ -31,6 +32,7 @@ pub(crate) async fn delete_range(
     let mut total = DeleteRangeResponse::default();
     match Box::pin(in_parts(call, request, charge, &mut total)).await {
         Ok(()) => Ok(total),
+        // The error must not tell the client that nothing was deleted.
         Err(error) if total.deleted > 0 => Err(error.after_effect()),
         Err(error) => Err(error),
     }

@@ -48,10 +48,12 @@ pub(crate) async fn put(
 }
 
 pub(crate) async fn compact(call: &Call, request: CompactionRequest) -> Result<CompactionResponse> {
+    // A compaction takes the history of every key, and ends other users' watches.
     call.check_owner()?;
     let compacted = call.store.compact(request.revision).await?;
     if request.physical {
         let purging = purge(&call.store, compacted, std::time::Duration::ZERO);
+        // The compaction has committed, even if its purge fails.
         purging.await.map_err(Error::after_effect)?;
     }
     let header = call.store.newest_header();

@@ -54,6 +54,8 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Reply> {
             store.current_revision().await?
         };
         if request.revision > 0 {
+            // A compaction is no revision, so the wait for the index would not cover one that
+            // another listener has just acknowledged.
             if !request.serializable {
                 store.refresh_state().await?;
             }
@@ -69,6 +71,9 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Reply> {
                 let pin = match pin.take() {
                     Some(earlier) => earlier,
                     None => {
+                        // K19: the pin comes before the check, so either a purge sees the pin or
+                        // this read sees the compaction. Once the response has begun, it cannot
+                        // turn into an error.
                         let new = Box::pin(store.pin(at.revision)).await;
                         if Box::pin(is_compacted(store, at.revision)).await? {
                             pin = Some(new);
@@ -79,6 +84,8 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Reply> {
                 };
                 return stream(call, request, at, revision, &selection, pin);
             }
+            // A purge has overtaken the read. A client that named no revision must not be told
+            // "compacted".
             Err(Error::Purged) if attempts < READ_ATTEMPTS_MAX => attempts += 1,
             Err(error) => return Err(error),
         }
@@ -142,6 +149,8 @@ async fn read_first(
     at: HistoryPoint,
     charge: &mut Charge,
 ) -> Result<Found> {
+    // K4: one key can often be read without waiting for the index. Only the index knows a point
+    // within a revision.
     if request.range_end.is_empty() && at == HistoryPoint::after(at.revision) {
         let expected = store.expected_bytes(&request.key, at.revision)?;
         charge.add(expected).await?;
@@ -158,15 +167,15 @@ async fn read_first(
     }
     Box::pin(async move {
         // A page is in memory before it is charged.
-        let turn = timeout(WAIT_TIMEOUT, store.selections.acquire()).await;
-        let turn = turn.map_err(|_| Error::TooManyRequests)?;
+        let permit = timeout(WAIT_TIMEOUT, store.selections.acquire()).await;
+        let permit = permit.map_err(|_| Error::TooManyRequests)?;
         let mut selection = select(store, request, at, request.limit).await?;
         let records = std::mem::take(&mut selection.page);
         if records.len() < selection.keys {
             return Ok(Found::Large(selection));
         }
         charge.add(selection.memory_bytes()).await?;
-        drop(turn);
+        drop(permit);
         Ok(Found::All(
             selection.response(key_values(store, request, records).await?),
         ))
@@ -195,6 +204,7 @@ async fn select(
 ) -> Result<Selection> {
     let mut selection = Selection::default();
     let visit = |key: &Key, record: &Record| {
+        // As in etcd, the count ignores the limit and the filters, so the walk never ends early.
         selection.count += 1;
         if request.count_only || !matches(request, record) {
             return ControlFlow::Continue(());
@@ -293,6 +303,7 @@ impl Pages {
             return Ok(None);
         }
         let (store, request) = (&*self.call.store, &self.request);
+        // A large response can take long, and a revocation must stop the rest of it.
         self.call.check_read(&request.key, &request.range_end)?;
         self.pin.renew().await;
         let mut charge = self.call.charge().patient();
@@ -374,6 +385,7 @@ pub(super) fn compare(request: &RangeRequest, one: Sorted<'_>, other: Sorted<'_>
     } else {
         order
     };
+    // The sorts are unstable, so equal entries would otherwise come in any order.
     order.then_with(|| one.0.cmp(other.0))
 }
 
@@ -415,6 +427,8 @@ async fn key_values(
 /// Returns the size of one element of `kvs`.
 pub(crate) fn encoded_bytes(key: &[u8], record: &Record, keys_only: bool) -> usize {
     let field = |bytes: usize| match bytes {
+        // Protocol Buffers leave out an empty field. The size must be exact, because a response in
+        // pages announces its length first.
         0 => 0,
         _ => 1 + length_delimiter_len(bytes) + bytes,
     };

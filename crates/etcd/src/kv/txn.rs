@@ -36,6 +36,8 @@ pub(crate) async fn txn(
 ) -> Result<TxnResponse> {
     let reach = check_txn(request, call.store.namespace.config.txn_ops_max)?;
     authorize(call, request)?;
+    // A key that its holder may not write would keep that holder from renewing or revoking the
+    // lease.
     for id in &reach.leases {
         Box::pin(lease::check_holder(call, *id)).await?;
     }
@@ -50,6 +52,8 @@ pub(crate) async fn txn(
                 let header = store.header(revision);
                 return Ok(TxnResponse { header, ..response });
             }
+            // The writes have committed, so the transaction must not run again, or seem to have
+            // failed.
             Err(error) if is_written => return Err(Error::Incomplete(error.to_string())),
             Err(Error::Purged) if attempts < READ_ATTEMPTS_MAX => attempts += 1,
             Err(error) => return Err(error),
@@ -79,6 +83,8 @@ async fn decide<'r>(
     let mut disk = Disk::Free;
     let mut ended_leases = BTreeSet::new();
     loop {
+        // This returns the memory of the last attempt before any wait. Writes have their own
+        // budget, so that clients that do not read cannot block them.
         *charge = if may_write {
             call.charge_in(&store.namespace.writes)
         } else {
@@ -87,6 +93,7 @@ async fn decide<'r>(
         let (mut turn, mut gate) = (None, None);
         if let Some((claim, work)) = wanted.take() {
             turn = Box::pin(contender.take_turn(&store.client, &claim, work, deadline)).await;
+            // Any other write makes this one conflict, so without a turn it could starve.
             if is_ranged && turn.is_none() {
                 gate = Box::pin(store.close_gate()).await;
             }
@@ -104,6 +111,7 @@ async fn decide<'r>(
         attempt.changes.gate = gate;
         let decided = attempt.run(request).await;
         let has_puts = attempt.changes.has_puts();
+        // Only puts are refused, because deletions are how a user makes room.
         let is_full = decided.is_ok() && has_puts && (disk == Disk::Full || store.is_full()?);
         let path = match (decided, revision) {
             // It may fit without the values and the conditions of its single keys.
@@ -118,6 +126,8 @@ async fn decide<'r>(
             }
             (Ok(path), _) if attempt.changes.count() > 0 => path,
             (Ok(path), Some(revision)) => return Ok((path, revision, false)),
+            // K5: without a commit, nothing checks that rows which were read one by one fit
+            // together. So the decision is repeated at one revision, as it is after a purge.
             (Err(Error::Purged), _)
             | (Ok(_) | Err(Error::KeyNotFound | Error::Compacted | Error::FutureRevision), None) => {
                 is_at_revision = true;
@@ -134,6 +144,7 @@ async fn decide<'r>(
         // K17: the row of one of the keys may hold a deleted value, which must be moved first. On a
         // full disk the batch neither requires nor changes such a row.
         let step = if disk == Disk::Free && !first_unmoved(store, keys.iter())?.is_empty() {
+            // The move is a write of these rows, and would wait behind this very turn.
             drop((turn, changes, path));
             *charge = call.charge();
             Box::pin(move_all(store, &keys)).await
@@ -152,6 +163,7 @@ async fn decide<'r>(
                     Ok(())
                 }
                 Ok(Commit::LeaseEnded(id)) => {
+                    // K12: no client may learn that a lease has ended while its keys still exist.
                     Box::pin(lease::finish(store, id)).await?;
                     // The decision may have rested on a key of that lease, which is gone now.
                     if !ended_leases.insert(id) {
@@ -163,6 +175,8 @@ async fn decide<'r>(
             }
         };
         match step {
+            // K21: a deletion copies its value into the history, which a full disk refuses.
+            // Tombstones are small enough to pass.
             Err(Error::NoSpace) if !has_puts && disk.has_fallback(store) => {
                 (disk, is_ranged) = (Disk::Full, true);
             }

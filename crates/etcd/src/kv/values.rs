@@ -34,6 +34,7 @@ impl<'a> Values<'a> {
             store,
             rest: span(&request.key, &request.range_end),
             request: RangeRequest {
+                // The values are needed for the order, even if the response has none.
                 keys_only: false,
                 ..request
             },
@@ -108,6 +109,7 @@ pub(super) async fn holds_for_all(
         range_end: comparison.range_end.clone(),
         ..RangeRequest::default()
     };
+    // These values are in no response, so their memory is returned as soon as they are compared.
     let mut charge = store.namespace.responses.charge();
     let mut values = Values::new(store, request, at, &mut charge);
     let mut result = None;

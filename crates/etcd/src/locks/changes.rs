@@ -40,6 +40,7 @@ impl Changes {
 
     /// Fails if the call must end.
     pub(super) fn check(&mut self, call: &Call, candidates: &KeyRange) -> Result<()> {
+        // A wait has no time limit, so it must end for its client to move to another listener.
         if *self.is_closing.borrow() {
             return Err(Error::Stopped);
         }

@@ -14,7 +14,7 @@ use crate::call::Call;
 use crate::error::{Error, Result};
 use crate::index::{HistoryPoint, Key, Record};
 use crate::kv::READ_ATTEMPTS_MAX;
-use crate::limits::VISITS_PER_TURN;
+use crate::limits::VISITS_PER_LOCK;
 use crate::server::Server;
 use crate::store::{Entry, Store};
 use crate::wire::{KeyValue, LeaderRequest, LeaderResponse, put_message};
@@ -131,10 +131,14 @@ impl Observer {
             return Ok(());
         }
         for (visited, change) in index.changes_after(self.cursor).enumerate() {
-            if visited >= VISITS_PER_TURN && change.revision > self.cursor {
+            // The cursor covers whole revisions, so a stop within one would skip the rest of its
+            // changes.
+            if visited >= VISITS_PER_LOCK && change.revision > self.cursor {
                 return Ok(());
             }
             self.cursor = change.revision;
+            // A new candidate is always younger than the leader, so only the leader's own key
+            // matters.
             self.is_due = match &self.leader {
                 Some((key, _)) => *change.key == **key,
                 None => self.candidates.contains(&change.key),

@@ -90,6 +90,7 @@ pub(crate) async fn proclaim(call: &Call, request: ProclaimRequest) -> Result<Pr
 
 pub(crate) async fn resign(call: &Call, request: ResignRequest) -> Result<ResignResponse> {
     let leader = request.leader.ok_or(Error::LeaderKeyMissing)?;
+    // The same lease may have campaigned again since, and a late call must not end that leadership.
     let compare = vec![still_leads(&leader)];
     let header = run_if(call, compare, delete(leader.key)).await?.header;
     Ok(ResignResponse { header })

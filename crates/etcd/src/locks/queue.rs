@@ -81,6 +81,7 @@ impl Waiter {
         // Bounded by the permit.
         tokio::spawn(async move {
             let ticket = Box::pin(enqueue(&self.call, candidate)).await;
+            // A wait may last for hours, and must not keep memory from other requests.
             drop(charge);
             match ticket {
                 Ok(ticket) => self.serve(&ticket, sender).await,
@@ -107,6 +108,7 @@ impl Waiter {
                     leader: ticket.own.clone(),
                     permit,
                 };
+                // The client has gone just as it won, and would hold the lock without knowing.
                 if let Err(_unreceived) = sender.send(Ok(grant)) {
                     withdraw(&server, call, ticket).await;
                 }
@@ -181,6 +183,7 @@ async fn enqueue(call: &Call, Candidate { name, lease, value }: Candidate) -> Re
 async fn wait(server: &Server, call: &Call, ticket: &Ticket) -> Result<i64> {
     let store = &*call.store;
     let mut changes = Changes::new(server, call);
+    // K15: the call's own put was current during the call, so a free lock needs no further read.
     let mut known = Some(ticket.written);
     loop {
         let locating = async {
@@ -198,6 +201,8 @@ async fn wait(server: &Server, call: &Call, ticket: &Ticket) -> Result<i64> {
             Err(Error::NoLeader | Error::TimedOut | Error::TooManyRequests | Error::Purged) => None,
             Err(error) => return Err(error),
         };
+        // A waiter looks only at its own key and the next older one, so that a release does not
+        // make all waiters walk the queue.
         let is_blocked = || match &ahead {
             Some((key, created)) => Ok::<_, Error>(
                 exists(store, key, *created)? && exists(store, &ticket.own.key, ticket.own.rev)?,
@@ -229,6 +234,7 @@ async fn withdraw(server: &Server, mut call: Call, ticket: &Ticket) {
     let deadline = Instant::now() + WITHDRAW_TIMEOUT;
     while Instant::now() < deadline {
         let attempt = async {
+            // The call may have ended because its store was closed.
             call.store = server.store().await?;
             ticket.try_withdraw(&call).await
         };
@@ -273,6 +279,7 @@ impl Ticket {
             target_union: Some(TargetUnion::ModRevision(self.written)),
             ..Compare::default()
         }];
+        // This call has created the key, so no earlier one can hold the lock with it.
         if self.written == self.own.rev {
             run_if(call, compare, delete(key.clone())).await?;
             return Ok(true);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_client::internal::Turn;
+use catena_client::internal::declare_markers;
 use catena_client::{Batch, Expect};
 
 use super::gate::Gate;
@@ -118,6 +119,7 @@ impl<'a> Changes<'a> {
     /// changes no key.
     pub(crate) fn require_revision(&mut self, revision: i64) {
         let expect = match revision {
+            // K2: the row does not exist before the first write.
             FIRST_REVISION => Expect::Absent,
             _ => Expect::Version(version_of(revision)),
         };
@@ -141,11 +143,15 @@ impl<'a> Changes<'a> {
             && !self.store.namespace.has_mutant(Mutant::NoHistory)
         {
             self.footprint.add_op(key, old.value.len());
+            // The old value moves in the same batch, so a read at an earlier revision always finds
+            // it in one of the two rows.
             let record = ended_at(&old.record, position);
             let row = self.store.rows().replaced(record.modified, key);
             self.with(|batch| batch.put(row, encode_value(&record, old.value.clone())));
         }
         let record = Record {
+            // The revision is known only after the commit, so zero stands for the row's own
+            // version.
             created: old.map_or(0, |old| old.record.created),
             version: old.map_or(0, |old| old.record.version) + 1,
             lease,
@@ -181,6 +187,8 @@ impl<'a> Changes<'a> {
                 self.with(|batch| batch.put(row, encode_tombstone(&record)));
                 tokio::task::coop::consume_budget().await;
             }
+            // The rows of the keys do not show this deletion. These two rows warn a listener whose
+            // index is behind (K17), and a program that copies rows (K22).
             self.with(|batch| batch.put(rows.deferred.clone(), Bytes::new()));
             self.with(|batch| batch.put(rows.pending.clone(), Bytes::new()));
             return Ok(());
@@ -206,6 +214,7 @@ impl<'a> Changes<'a> {
     pub(crate) async fn commit(self, turn: Option<Turn>) -> Result<Commit> {
         assert!(self.deletions.is_empty(), "K17: the changes are not sealed");
         let (store, rows) = (self.store, self.store.rows());
+        // Without this wait, a bulk load could leave the feed behind the retained log.
         let lead = store.lead.lock().required_revision();
         store.wait_for(lead).await?;
         let mut deferred = self.deferred;
@@ -224,6 +233,8 @@ impl<'a> Changes<'a> {
         let (mut deferred_condition, mut gate_condition) = (None, None);
         if is_revision {
             deferred_condition = Some(batch.conditions().count());
+            // K17: a tombstone leaves its key's row unchanged, so a condition on that row would
+            // miss it.
             batch = batch.expect(rows.deferred.clone(), written_at(deferred));
             batch = batch.put(rows.revision.clone(), contents.clone());
             // A listener of release 0.4 takes no turns. It puts this row for a write of a range,
@@ -231,12 +242,12 @@ impl<'a> Changes<'a> {
             let heeds_gate = !store.namespace.has_rows_of_0_5() && self.gate.is_none();
             if heeds_gate || self.disk == Disk::Full {
                 gate_condition = Some(batch.conditions().count());
-                batch = batch.expect(rows.gate.clone(), Expect::Absent);
             }
             if self.disk == Disk::Full {
                 assert!(!self.has_puts, "K21: a full disk gets no new value");
-                // With the condition, this declares a batch of markers (D1).
-                batch = batch.delete(rows.gate.clone());
+                batch = declare_markers(batch, rows.gate.clone());
+            } else if heeds_gate {
+                batch = batch.expect(rows.gate.clone(), Expect::Absent);
             }
         }
         let first_lease_condition = batch.conditions().count();
@@ -252,6 +263,7 @@ impl<'a> Changes<'a> {
         match store.execute(batch).await? {
             Outcome::Written(position) => {
                 if is_revision {
+                    // A serializable read through this listener then waits for this write.
                     store.on_revision(position, &contents);
                     let (_, bytes) = self.footprint.batch_size();
                     store.lead.lock().record(position, bytes);

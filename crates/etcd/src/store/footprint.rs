@@ -36,6 +36,7 @@ impl Footprint {
         };
         Self {
             prefix_bytes: namespace.rows.prefix.len(),
+            // A listener of release 0.4 does not know tombstones, and would serve the deleted keys.
             inline_bytes_max: namespace.has_rows_of_0_5().then_some(inline_bytes_max),
             ..Self::default()
         }

@@ -42,6 +42,7 @@ impl Store {
 
 impl Drop for Gate {
     fn drop(&mut self) {
+        // This gate may have expired, and another listener may have put its own.
         let own = Expect::Value(self.token.clone());
         let batch = Batch::new().expect(self.row.clone(), own);
         let (client, batch) = (self.client.clone(), batch.delete(self.row.clone()));

@@ -110,6 +110,7 @@ impl Store {
         index: Index,
     ) -> Self {
         Self {
+            recent: Mutex::new(Recent::new(namespace.recent_bytes_max)),
             namespace,
             client,
             recovered,
@@ -120,7 +121,6 @@ impl Store {
             fed_at: Mutex::new(Instant::now()),
             lead: Mutex::default(),
             silent_seconds: AtomicU64::new(0),
-            recent: Mutex::default(),
             value_reads: Semaphore::new(VALUE_READS_MAX),
             selections: Semaphore::new(SELECTIONS_MAX),
             writers: Writers::default(),
@@ -157,7 +157,8 @@ impl Store {
         let revision = Some(index.revision());
         self.newest.fetch_max(index.revision(), Ordering::Relaxed);
         // Under the lock, so that it cannot undo `close`.
-        (self.applied).send_if_modified(|applied| std::mem::replace(applied, revision) != revision);
+        self.applied
+            .send_if_modified(|applied| std::mem::replace(applied, revision) != revision);
         Ok(changed)
     }
 
@@ -213,6 +214,7 @@ impl Store {
 
     /// Returns the claim for a turn that holds back all changes of keys (K7).
     pub(crate) fn claim_of_namespace(&self) -> Claim {
+        // Every change of a key puts this row, so a turn on it holds them all back.
         Claim {
             writes: [self.rows().revision.clone()].into(),
             ..Claim::default()
@@ -225,6 +227,8 @@ impl Store {
             return Ok(self.index()?.revision());
         }
         let row = self.client.get(self.rows().revision.clone()).await?;
+        // After a recovery, the same position may stand for another state than it does in this
+        // index.
         if !self.has_same_history() {
             return Err(Error::NoLeader);
         }
@@ -239,6 +243,7 @@ impl Store {
     /// Records a state of the row `revision`.
     fn on_revision(&self, revision: i64, contents: &[u8]) {
         let deferred = decode_revision(contents, revision);
+        // This comes first, so that a reader who sees the revision also knows of its tombstones.
         self.deferred.fetch_max(deferred, Ordering::Relaxed);
         self.newest.fetch_max(revision, Ordering::Release);
     }
@@ -285,8 +290,11 @@ impl Store {
 
     /// Commits a batch, at most once.
     pub(crate) async fn execute(&self, batch: Batch) -> Result<Outcome> {
+        // K1: a batch across shards has no single position that could be its revision.
         let response = self.client.batch(batch.within_one_shard()).await?;
         if !self.has_same_history() {
+            // The batch may have taken effect, but its position is no revision of this index. This
+            // error tells the client that the outcome is unknown (K13).
             return Err(Error::TimedOut);
         }
         Ok(match response.done {

@@ -41,6 +41,7 @@ impl Vacate {
             return batch.expect(tombstone.clone(), unchanged).delete(tombstone);
         };
         let row = rows.key(key);
+        // Another listener may have moved the value, and a client may have put the key again.
         let unchanged = Expect::Version(version_of(record.modified));
         let batch = batch.expect(row.clone(), unchanged).delete(row);
         match self {
@@ -54,6 +55,7 @@ impl Vacate {
 pub(crate) fn first_batch(values: impl Iterator<Item = (Key, Record)>) -> Vec<(Key, Record)> {
     let mut bytes = 0;
     let fits = |(key, record): &(Key, Record)| {
+        // The check precedes the addition, so that even the largest value gets into a batch.
         let has_room = bytes < BATCH_BYTES_MAX;
         bytes += bytes_of(key, record);
         has_room
@@ -94,12 +96,14 @@ impl Store {
             let found = entry.map(|entry| (entry.record, entry.value));
             batch = fate.add_to(batch, self.rows(), key, record, found);
         }
+        // Each value has exactly one condition, so the failed one names a value that is gone.
         let (gone, is_own) = match self.execute(batch).await? {
             Outcome::Written(_) => (0, true),
             Outcome::Conflict(condition) => (condition, false),
         };
         drop(charge);
         let (key, record) = &unmoved[gone];
+        // The caller picks its next values from the index, and would otherwise pick these again.
         self.wait_until(|index| !index.is_unmoved(key, record.modified))
             .await?;
         Ok(is_own)

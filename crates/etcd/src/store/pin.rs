@@ -24,6 +24,8 @@ pub(crate) struct Pin {
 impl Store {
     /// Keeps the state and the events of `revision`, except from a purge that has already begun.
     pub(crate) async fn pin(&self, revision: i64) -> Pin {
+        // An older listener would purge in spite of a pin. Without a feed, the put would probably
+        // only delay the read.
         let may_write = self.namespace.has_rows_of_0_5() && self.is_fed();
         let nonce = getrandom::u64().unwrap_or_default();
         let mut pin = Pin {
@@ -37,6 +39,7 @@ impl Store {
 
     /// Returns the oldest revision that any listener has pinned.
     pub(crate) async fn oldest_pin(&self) -> Result<Option<i64>> {
+        // The names of pins begin with their revision, so the first is the oldest.
         let first = scan_of(self.rows().all_pins()).keys_only().limited(1);
         let first = self.client.scan(first).next().await?;
         Ok(first.and_then(|row| match self.rows().parse(&row.key) {

@@ -11,7 +11,7 @@ use futures::{StreamExt, TryStreamExt};
 use super::{Store, revision_of};
 use crate::error::{Error, Result};
 use crate::index::{HistoryPoint, Key, LIVE, Record};
-use crate::limits::{KEY_BYTES_MAX, VISITS_PER_TURN};
+use crate::limits::{KEY_BYTES_MAX, VISITS_PER_LOCK};
 use crate::rows::{decode_current, decode_replaced};
 use crate::wire::KeyValue;
 
@@ -34,6 +34,13 @@ impl Entry {
     }
 }
 
+/// The rows that can hold a value.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Holder {
+    KeyRow,
+    History,
+}
+
 impl Store {
     /// Returns the size that the index has for a key's value, to reserve memory before a read. The
     /// value may be newer than the index, and larger.
@@ -45,6 +52,7 @@ impl Store {
 
     /// Reads a key's row, linearizably. Its value may have a tombstone (K17).
     pub(crate) async fn latest(&self, key: &Bytes) -> Result<Option<Entry>> {
+        // No such key can have been put, and a read of it is no error in etcd.
         if key.len() > KEY_BYTES_MAX {
             return Ok(None);
         }
@@ -82,6 +90,8 @@ impl Store {
             };
             match latest {
                 Some(entry) if is_current(&entry)? => return Ok(Some(entry)),
+                // A missing row has no version. The key may have been deleted after the revision,
+                // unless nothing at all has changed since.
                 None if self.current_revision().await? == revision => return Ok(None),
                 _ => {}
             }
@@ -89,6 +99,7 @@ impl Store {
         self.wait_for(revision).await?;
         let record = {
             let index = self.index()?;
+            // The index would report a purged value as a key that did not exist.
             if revision < index.purged() {
                 return Err(Error::Purged);
             }
@@ -117,11 +128,13 @@ impl Store {
         loop {
             span.start = {
                 let index = self.index()?;
+                // The lock is released between two parts of the walk, so a purge can overtake it at
+                // any of them.
                 if at.complete_revision() < index.purged() {
                     return Err(Error::Purged);
                 }
                 let mut keys = index.range(&span, at);
-                for (key, record) in keys.by_ref().take(VISITS_PER_TURN) {
+                for (key, record) in keys.by_ref().take(VISITS_PER_LOCK) {
                     if record.is_some_and(|record| visit(key, record).is_break()) {
                         return Ok(());
                     }
@@ -150,10 +163,10 @@ impl Store {
     async fn values(&self, records: &[(Key, Record)]) -> Result<(Vec<Bytes>, Vec<usize>)> {
         let mut values = Vec::with_capacity(records.len());
         let mut missing = Vec::new();
-        for turn in records.chunks(VISITS_PER_TURN) {
+        for part in records.chunks(VISITS_PER_LOCK) {
             {
                 let recent = self.recent.lock();
-                for (key, record) in turn {
+                for (key, record) in part {
                     let cached = recent.get(key, record);
                     if cached.is_none() && record.value_bytes > 0 {
                         missing.push(values.len());
@@ -201,18 +214,22 @@ impl Store {
     /// Reads a value from the row that holds it. It moves once, when it is replaced, so the rows are
     /// tried in that order (K3).
     async fn read_value(&self, key: &[u8], record: &Record) -> Result<Bytes> {
-        let (current, replaced) = (true, false);
+        use Holder::{History, KeyRow};
+
         let may_be_current = record.ended == LIVE || self.index()?.is_unmoved(key, record.modified);
+        // A member that is behind may lack the row, so only a linearizable read shows that it is
+        // gone.
         let attempts: &[_] = if may_be_current {
             &[
-                (current, ANY_STATE),
-                (current, Consistency::Linearizable),
-                (replaced, Consistency::Linearizable),
+                (KeyRow, ANY_STATE),
+                (KeyRow, Consistency::Linearizable),
+                (History, Consistency::Linearizable),
             ]
         } else {
-            &[(replaced, ANY_STATE), (replaced, Consistency::Linearizable)]
+            &[(History, ANY_STATE), (History, Consistency::Linearizable)]
         };
-        for &(is_current, consistency) in attempts {
+        for &(holder, consistency) in attempts {
+            let is_current = holder == KeyRow;
             let name = if is_current {
                 self.rows().key(key)
             } else {
@@ -229,6 +246,7 @@ impl Store {
             } else {
                 decode_replaced(row.value, record.modified, revision_of(row.version))
             };
+            // A response may already have announced its length from the size in the index.
             let decoded = decoded.filter(|(found, _)| found.value_bytes == record.value_bytes);
             // A member that is behind may still have the tombstone.
             if let (_, Some(value)) = decoded.ok_or_else(|| foreign_row(&name))? {

@@ -51,6 +51,7 @@ async fn adopt(
     recovered: Epoch,
     compaction: Option<Compaction>,
 ) -> Result<State> {
+    // The anchor needs a write of its own, because `state` must record the version that it gets.
     let created = client.compare_and_swap(rows.anchor.clone(), Expect::Absent, Bytes::new());
     let anchor = match created.await? {
         Swap::Swapped(written) => Some(written.version),
@@ -75,6 +76,7 @@ pub(crate) async fn reset(
 ) -> Result<()> {
     let state = adopt(client, rows, recovered, None).await?;
     let batch = known.require(rows).put(rows.state.clone(), state.encode());
+    // K17: empty contents tell a reader that there are no tombstones, so they need a condition.
     let batch = if client.get(rows.deferred.clone()).await?.is_some() {
         batch.put(rows.revision.clone(), DEFERRED_NOW)
     } else {
@@ -119,6 +121,7 @@ pub(crate) async fn namespaces_in(
         };
         let mut next = Some(key_after(&first.key));
         if let Some(rows) = Rows::containing(&first.key) {
+            // One row shows that a namespace exists, so the scan skips all its others.
             next = KeyRange::prefix(rows.prefix.clone()).end;
             namespaces.push(rows);
         }
@@ -143,6 +146,7 @@ impl Store {
             if self.was_deleted {
                 batch = batch.put(rows.revision.clone(), Bytes::new());
             }
+            // A conflict is no error: another listener has created the namespace.
             self.execute(batch).await
         };
         Box::pin(creating).await?;
@@ -169,6 +173,8 @@ impl Store {
             return Err(Error::FutureRevision);
         }
         self.create().await?;
+        // The start of the remaining watches depends on the previous revision, which only the index
+        // has.
         self.wait_for(revision).await?;
         for _ in 0..ATTEMPTS_MAX {
             let known = self.refresh_state().await?.ok_or(Error::NoLeader)?;
@@ -189,6 +195,8 @@ impl Store {
             };
             let batch = known.require(rows).put(rows.state.clone(), state.encode());
             match self.execute(batch).await {
+                // Another listener may have compacted further, and a compaction must never move
+                // back.
                 Ok(Outcome::Conflict(_)) => continue,
                 Ok(Outcome::Written(_)) => {}
                 // A full disk accepts only deletions. Without the anchor, a listener that starts
@@ -202,6 +210,7 @@ impl Store {
                 }
                 Err(error) => return Err(error),
             }
+            // The feed shows the compaction only later, and on a full disk not at all.
             self.update(|index| index.compact(compaction))?;
             return Ok(compaction.revision);
         }
@@ -227,6 +236,8 @@ impl Store {
         let (client, rows) = (&self.client, self.rows());
         if let Some(known) = self.refresh_state().await? {
             let anchor = client.get(rows.anchor.clone()).await?;
+            // If another listener has done this already, a second reset would make all clients list
+            // again.
             if anchor.is_none_or(|row| revision_of(row.version) != known.state.anchor) {
                 reset(client, rows, self.recovered, &known).await?;
             }

@@ -23,6 +23,7 @@ impl Writers {
     pub(crate) fn begin(&self, keys: &[&[u8]]) -> Writing<'_> {
         let hashes = Vec::from_iter(keys.iter().map(|key| xxh3_64(key)));
         let mut counts = self.0.lock();
+        // This precedes the counting, because a transaction may name one key in both branches.
         let has_rival = hashes.iter().any(|hash| counts.contains_key(hash));
         for hash in &hashes {
             *counts.entry(*hash).or_default() += 1;

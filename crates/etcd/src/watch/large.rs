@@ -42,6 +42,7 @@ pub(super) fn needs_pages(events: &[&Event], wants: Wants) -> bool {
     let bytes = events
         .iter()
         .map(|event| memory_bytes(event, wants.previous));
+    // A single event cannot be divided.
     events.len() > 1 && bytes.sum::<usize>() > bytes_max
 }
 
@@ -58,6 +59,7 @@ impl Large {
     ) -> Result<Self> {
         let first = events[0].revision;
         let pin = store.pin(first).await;
+        // This is the last point at which a purge can be reported as a compaction of the watch.
         if store.index()?.purged() >= first {
             return Err(Error::Purged);
         }
@@ -86,6 +88,7 @@ impl Large {
 
     /// Returns the next page. After an error, the stream must end.
     pub(super) async fn next_page(&mut self, call: &Call, charge: &mut Charge) -> Result<Vec<u8>> {
+        // A large response can take long, and a revocation must stop the rest of it.
         call.check_span(&self.span)?;
         self.pin.renew().await;
         // One event may exceed a page, with two of the largest values.

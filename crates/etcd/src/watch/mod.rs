@@ -104,6 +104,8 @@ impl Stream {
                 return Ok(charge.holding(page));
             }
             self.check()?;
+            // Requests wait for the end of a round, whose range of keys would not cover a new
+            // watch.
             if self.round.is_none() {
                 if let Some(Some(requests)) = self.requests.next().now_or_never() {
                     Box::pin(self.handle(requests)).await?;
@@ -120,6 +122,7 @@ impl Stream {
             if !self.out.is_empty() {
                 return Ok(charge.holding(std::mem::take(&mut self.out)));
             }
+            // An idle stream must hold nothing of the budget.
             drop(charge);
             if is_busy {
                 tokio::task::coop::consume_budget().await;
@@ -140,6 +143,7 @@ impl Stream {
             return Err(Error::NoLeader);
         }
         let version = self.call.grants_version();
+        // A stream may have thousands of watches, so they are checked only when the grants change.
         if std::mem::replace(&mut self.grants_version, version) == version {
             return Ok(());
         }
@@ -172,6 +176,9 @@ impl Stream {
                     let revision = match current {
                         Some(revision) => revision,
                         None => {
+                            // The index may be behind. A watch from its revision could report
+                            // writes that ended before the watch began, or start at a revision that
+                            // is already compacted.
                             store.refresh_state().await?;
                             *current.insert(store.current_revision().await?)
                         }
@@ -186,6 +193,8 @@ impl Stream {
                     if store.namespace.has_mutant(Mutant::EarlyProgress) {
                         self.send(self.response(revision));
                     } else {
+                        // K9: a client resumes after a reported revision, so the report must wait
+                        // for its events.
                         self.progress_from.get_or_insert(revision);
                     }
                 }
@@ -213,6 +222,8 @@ impl Stream {
         self.send(response);
         let store = Arc::clone(&self.call.store);
         let index = store.index()?;
+        // As in etcd, such a watch is first created and then canceled, so that its client knows its
+        // ID.
         if let Some(id) = id
             && request.start_revision != 0
             && request.start_revision < index.compaction().watch_from
@@ -242,6 +253,7 @@ impl Stream {
         if span.is_empty() {
             return Err("mvcc: watcher range is empty".into());
         }
+        // A watch keeps its keys in memory, so a limit on the number alone would not bound that.
         let weight = 1 + (key.len() + span.end.as_ref().map_or(0, Bytes::len)) / WATCH_KEY_BYTES;
         let watches = Arc::clone(&self.call.store.namespace.watches);
         let permit = watches.try_acquire_many_owned(weight as u32);
@@ -267,6 +279,8 @@ impl Stream {
     }
 
     fn begin_round(&mut self) -> Result<()> {
+        // This precedes the read of the index, so that a revision in between still wakes the
+        // stream.
         self.applied.mark_unchanged();
         let store = Arc::clone(&self.call.store);
         let index = store.index()?;
@@ -281,6 +295,8 @@ impl Stream {
         let store = Arc::clone(&self.call.store);
         let window = {
             let index = store.index()?;
+            // A purge may have run since the round was planned, and no watch may silently skip
+            // events.
             self.cancel_purged(&index);
             round.window(&index)
         };
@@ -307,12 +323,16 @@ impl Stream {
             };
             match sent {
                 Err(Error::Purged) => {
+                    // The purge may be ahead of the feed, and the client needs the revision from
+                    // which to start again.
                     store.refresh_state().await?;
                     self.watchers.remove(id);
                     self.send_compacted(id, &*store.index()?);
                 }
                 sent => sent?,
             }
+            // Many watches may want the same events, so the responses of a whole round could exceed
+            // its charge.
             if self.large.is_some() || self.out.len() >= FRAME_BYTES / 2 {
                 return Ok(Some(round));
             }
@@ -330,6 +350,7 @@ impl Stream {
                 put_message(&self.response(revision), &mut self.out);
             }
         }
+        // A listener whose feed is silent must not assure its clients that nothing has happened.
         if self.notified_at.elapsed() < PROGRESS_INTERVAL || !store.is_fed() {
             return Ok(());
         }
@@ -337,6 +358,7 @@ impl Stream {
         let current = store.index()?.revision();
         for (id, watcher) in self.watchers.iter_mut() {
             let is_quiet = std::mem::replace(&mut watcher.options.is_quiet, true);
+            // A watch that starts in the future has a cursor that is no revision yet.
             if watcher.options.wants.progress && is_quiet && (1..=current).contains(&watcher.cursor)
             {
                 let response = WatchResponse {

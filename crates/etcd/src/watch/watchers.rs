@@ -9,7 +9,7 @@ use std::ops::Bound;
 use catena_proto::range::KeyRange;
 
 use crate::index::{Event, Index};
-use crate::limits::{VISITS_PER_TURN, WATCH_RESPONSE_BYTES_MAX};
+use crate::limits::{VISITS_PER_LOCK, WATCH_RESPONSE_BYTES_MAX};
 
 /// A round ends with the revision that takes its events beyond this size.
 const ROUND_BYTES: usize = 256 << 10;
@@ -152,8 +152,10 @@ impl<T> Watchers<T> {
         let mut events = 0;
         let mut is_partial = false;
         for (visited, change) in index.changes_after(from).enumerate() {
+            // K8: a round never ends within a revision, because a client that resumed there would
+            // lose the rest of its events.
             is_partial =
-                change.revision > end && (visited >= VISITS_PER_TURN || bytes >= ROUND_BYTES);
+                change.revision > end && (visited >= VISITS_PER_LOCK || bytes >= ROUND_BYTES);
             if is_partial {
                 break;
             }
@@ -165,6 +167,7 @@ impl<T> Watchers<T> {
         }
         Some(Round {
             from,
+            // A revision may have no changes, and the cursors must still pass it.
             end: if is_partial { end } else { current },
             bytes: bytes.min(events * WINDOW_EVENT_BYTES + WATCH_RESPONSE_BYTES_MAX),
             hull,
@@ -190,6 +193,7 @@ impl<T> Watchers<T> {
                 return Some((*id, watcher, events));
             }
         }
+        // A round for the newest watches has left the older ones where they were.
         if round.from <= self.cursor_min {
             self.cursor_min = round.end;
         }
@@ -207,6 +211,7 @@ impl Round {
             let watched = changes.filter(|change| self.hull.contains(&change.key));
             events.extend(watched.map(|change| index.event(change)));
         }
+        // Each watch then finds its events by a binary search, instead of visiting all of them.
         let mut by_key: Vec<usize> = (0..events.len()).collect();
         by_key.sort_unstable_by_key(|at| &events[*at].key);
         Window { events, by_key }
@@ -223,6 +228,7 @@ impl Window {
         let mut found: Vec<usize> = within
             .filter(|at| self.events[*at].revision > after)
             .collect();
+        // This restores the order of the revisions, in which a client must get its events.
         found.sort_unstable();
         found.into_iter().map(|at| &self.events[at]).collect()
     }

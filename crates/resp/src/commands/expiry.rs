@@ -47,9 +47,12 @@ impl Conditions {
     }
 
     fn hold(&self, buffer: &mut Buffer<'_>, key: &Bytes, deadline: i64) -> bool {
+        // Each option reads only what it needs, because an exact deadline may cost a commit at the
+        // head.
         buffer.contains(key)
             && (!self.nx || !buffer.has_ttl(key))
             && (!self.xx || buffer.has_ttl(key))
+            // As in Redis, a key without a TTL counts as one that expires infinitely late.
             && (!self.gt || buffer.deadline(key).is_some_and(|old| deadline > old))
             && (!self.lt || buffer.deadline(key).is_none_or(|old| deadline < old))
     }

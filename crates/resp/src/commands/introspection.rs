@@ -96,7 +96,11 @@ fn keys_of(args: &[Bytes]) -> Outcome {
         _ if spec.keys == Keys::None => {
             return Err(Reply::error("ERR The command has no key arguments"));
         }
-        _ => (spec.keys.positions(args.len()).map(|at| args[at].clone())).collect(),
+        _ => spec
+            .keys
+            .positions(args.len())
+            .map(|at| args[at].clone())
+            .collect(),
     };
     Ok(Reply::Array(keys.into_iter().map(Reply::Bulk).collect()))
 }
@@ -129,7 +133,9 @@ pub(crate) fn config(args: &[Bytes]) -> Outcome {
         ("get", patterns @ [_, ..]) if patterns.len() <= NAMES_MAX => {
             let patterns: Vec<_> = patterns.iter().map(|pattern| word(pattern)).collect();
             let is_wanted = |name: &str| {
-                (patterns.iter()).any(|pattern| glob::matches(pattern.as_bytes(), name.as_bytes()))
+                patterns
+                    .iter()
+                    .any(|pattern| glob::matches(pattern.as_bytes(), name.as_bytes()))
             };
             let wanted = settings().into_iter().filter(|(name, _)| is_wanted(name));
             let pairs = wanted.map(|(name, value)| (Reply::text(name), Reply::text(value)));

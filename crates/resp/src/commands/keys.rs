@@ -64,6 +64,7 @@ fn move_key(buffer: &mut Buffer<'_>, args: &[Bytes], replace: bool) -> Result<bo
     if !buffer.contains(from) {
         return Err(Reply::error("ERR no such key"));
     }
+    // A key that is renamed to itself would otherwise be copied and then deleted.
     let is_moved = from != to && duplicate(buffer, from, to, replace);
     if is_moved {
         buffer.delete(from);

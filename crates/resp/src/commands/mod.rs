@@ -190,6 +190,7 @@ impl Call {
 
     fn of_args(spec: &'static Spec, args: Vec<Bytes>) -> Self {
         let effect = match spec.handler {
+            // A plain `SET` needs no read and no condition, so it cannot conflict.
             _ if spec.name == "set" && !strings::set_reads(&args) => Effect::Overwrite,
             Handler::Data(effect, _) => effect,
             _ => Effect::Update,
@@ -259,7 +260,7 @@ fn unknown_command(args: &[Bytes]) -> Reply {
         b"', with args beginning with: ",
         &shown,
     ];
-    Reply::Error(parts.concat().into())
+    Reply::raw_error(parts.concat())
 }
 
 /// Returns the start of `text`, up to a zero byte.

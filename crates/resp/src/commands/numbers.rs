@@ -22,6 +22,7 @@ pub(crate) fn parse_integer(text: &[u8]) -> Option<i64> {
     }
     digits.iter().try_fold(0_i64, |sum, digit| {
         let digit = digit.is_ascii_digit().then(|| i64::from(digit - b'0'))?;
+        // The sign goes with each digit, because the lowest integer has no positive counterpart.
         sum.checked_mul(10)?.checked_add(sign * digit)
     })
 }

@@ -100,6 +100,8 @@ pub(super) fn set(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     let (key, options) = (&args[1], Options::parse(&args[3..], true)?);
     let expiry = options.expiry.unwrap_or(Expiry::Persist);
     let ttl = expiry.ttl(options.time, buffer.now_ms(), &args[0])?;
+    // The row is read only for the options that `set_reads` lists. Any other read would give a
+    // plain `SET` a condition, and with it conflicts.
     let previous = options.get.then(|| buffer.value(key).into());
     if options
         .must_exist
@@ -164,6 +166,7 @@ pub(super) fn getex(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     let expiry = options.expiry.unwrap_or(Expiry::Keep);
     match expiry.ttl(options.time, buffer.now_ms(), &args[0])? {
         Ttl::Kept => {}
+        // A write without effect would cost a commit, and break the `WATCH` of other clients.
         Ttl::Never if !buffer.has_ttl(key) => {}
         ttl => buffer.set_ttl(key, ttl),
     }
@@ -228,9 +231,11 @@ pub(super) fn append(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
 pub(super) fn setrange(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     let start = usize::try_from(integer(&args[2])?);
     let start = start.map_err(|_| Reply::error("ERR offset is out of range"))?;
+    // As in Redis, an empty value neither creates the key nor pads it.
     if args[3].is_empty() {
         return strlen(buffer, args);
     }
+    // This precedes the edit, because a short command can name an offset of gigabytes.
     let end = check_length(start.saturating_add(args[3].len()))?;
     Ok(Reply::count(buffer.edit(&args[1], |value| {
         value.resize(value.len().max(end), 0);

@@ -19,6 +19,17 @@ pub(super) fn is_flush_mode(options: &[Bytes]) -> bool {
     }
 }
 
+fn parse_protocol(version: &[u8]) -> Result<Protocol, Reply> {
+    match parse_integer(version) {
+        Some(2) => Ok(Protocol::Resp2),
+        Some(3) => Ok(Protocol::Resp3),
+        Some(_) => Err(Reply::error("NOPROTO unsupported protocol version")),
+        None => Err(Reply::error(
+            "ERR Protocol version is not an integer or out of range",
+        )),
+    }
+}
+
 impl Connection {
     pub(super) async fn run_local(&mut self, spec: &Spec, args: &[Bytes]) -> Outcome {
         let local = match spec.handler {
@@ -79,6 +90,7 @@ impl Connection {
                 .map(|database| database.range(b""))
                 .collect(),
         };
+        // A flush takes many batches, so a refusal by the nodes could leave it half done.
         flushed
             .iter()
             .try_for_each(|range| self.access.check_delete(range))?;
@@ -101,16 +113,9 @@ impl Connection {
     }
 
     fn hello(&mut self, args: &[Bytes]) -> Outcome {
-        let protocol = match args.first().map(|version| parse_integer(version)) {
+        let protocol = match args.first() {
+            Some(version) => parse_protocol(version)?,
             None => self.session.protocol,
-            Some(Some(2)) => Protocol::Resp2,
-            Some(Some(3)) => Protocol::Resp3,
-            Some(Some(_)) => return Err(Reply::error("NOPROTO unsupported protocol version")),
-            Some(None) => {
-                return Err(Reply::error(
-                    "ERR Protocol version is not an integer or out of range",
-                ));
-            }
         };
         let (mut options, mut name) = (args.get(1..).unwrap_or_default(), None);
         while let [option, rest @ ..] = options {
@@ -131,6 +136,7 @@ impl Connection {
         }
         self.executor()?;
         name.map(|name| self.session.set_name(name)).transpose()?;
+        // This comes last, because a client whose `HELLO` fails continues in its old protocol.
         self.session.protocol = protocol;
         Ok(self.session.greeting())
     }

@@ -127,6 +127,7 @@ impl Connection {
             self.authorize();
             let arrived = Instant::now();
             while !self.is_closing {
+                // A client without credentials must not make the node buffer large commands.
                 let limits = if self.is_denied() {
                     &Limits::UNAUTHENTICATED
                 } else {
@@ -140,17 +141,21 @@ impl Connection {
                     }
                     Err(why) => {
                         self.is_closing = why.is_fatal();
+                        // A pipelined `EXEC` may follow, and must not commit without the check that
+                        // its client wanted.
                         if self.parser.skipped_name().eq_ignore_ascii_case(b"watch") {
                             self.multi.lose_watch();
                         }
                         self.reject(Reply::error(why.to_string()));
                     }
                 }
+                // More would not fit into one commit, and would only hold memory.
                 if self.pending.len() >= GROUP_OPS_MAX || self.pending_bytes >= GROUP_BYTES_MAX {
                     self.execute_pending().await?;
                 }
             }
             self.execute_pending().await?;
+            // Later commands may have been sent after a `SCRIPT FLUSH` on another connection.
             self.recent_script = None;
             self.session.publish(self.multi.is_open());
             let held_bytes = self.parser.held_bytes() + self.multi.bytes();
@@ -177,6 +182,8 @@ impl Connection {
             if self.parser.held_bytes() > MEMORY_EXEMPT_BYTES {
                 self.parser.skip(ProtocolError::NoMemory);
             }
+            // This frees the queued commands. The block stays open, so that the rest of them do not
+            // run outside it.
             self.multi.fail();
             charge.set(self.parser.held_bytes() + self.multi.bytes());
         }
@@ -198,7 +205,7 @@ impl Connection {
     fn is_denied(&self) -> bool {
         self.executor
             .as_ref()
-            .is_err_and(|why| !why.0.starts_with("UNAVAILABLE"))
+            .is_err_and(|why| !why.kind().is_retryable())
     }
 
     fn executor(&self) -> Result<&Executor, Reply> {
@@ -238,6 +245,8 @@ impl Connection {
                 Box::pin(self.execute_pending()).await?;
                 return Box::pin(self.change_subscriptions(spec, topic, &args[1..])).await;
             }
+            // Such a command may change the user or the protocol, or scan keys, so the commands
+            // before it must have taken effect.
             Handler::Range(_) | Handler::Local(_) => {
                 Box::pin(self.execute_pending()).await?;
                 let mut outcome = Box::pin(self.run_local(spec, &args)).await;
@@ -268,7 +277,10 @@ impl Connection {
             {
                 Ok(spec)
             }
-            _ => (self.executor().map(|_| spec)).inspect_err(|_| self.access.record_refusal()),
+            _ => self
+                .executor()
+                .map(|_| spec)
+                .inspect_err(|_| self.access.record_refusal()),
         }
     }
 
@@ -276,11 +288,13 @@ impl Connection {
         match (commands::word(name).as_str(), error) {
             // A web page can make a browser send an HTTP request whose body holds commands.
             ("post" | "host:", _) => self.is_closing = true,
-            ("exec", Reply::Error(why)) => {
+            // A client takes any reply to `EXEC` for the end of its block, so the block must end
+            // here too.
+            ("exec", Reply::Error(why, _)) => {
                 self.multi.reset();
                 let why = why.strip_prefix(b"ERR ").unwrap_or(&why);
                 let text = [b"EXECABORT Transaction discarded because of: ", why].concat();
-                self.push(Unit::Ready(Reply::Error(text.into())));
+                self.push(Unit::Ready(Reply::raw_error(text)));
             }
             (_, error) => self.reject(error),
         }
@@ -289,6 +303,8 @@ impl Connection {
     /// Replies with an error that also makes an open `MULTI` block fail.
     fn reject(&mut self, error: Reply) {
         self.multi.fail();
+        // Clients match replies to commands by their order, so even an error waits for those before
+        // it.
         self.push(Unit::Ready(error));
     }
 
@@ -326,6 +342,8 @@ impl Connection {
                 self.wire.send(reply, self.session.protocol);
                 self.pending.pop_front();
             }
+            // The next commit may take long, so the client gets the replies so far. One that reads
+            // none is stopped here before it causes more.
             if has_waited || self.wire.has_backlog() {
                 self.wire.make_room().await?;
             }

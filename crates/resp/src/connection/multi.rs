@@ -11,7 +11,7 @@ use crate::commands::numbers::integer;
 use crate::commands::{self, Control, Handler, Local, Outcome, Spec};
 use crate::keyspace::Database;
 use crate::limits::{COMMAND_BYTES_MAX, WATCHED_KEYS_MAX};
-use crate::reply::Reply;
+use crate::reply::{ErrorKind, Reply};
 use crate::request::ARGUMENT_OVERHEAD_BYTES;
 use crate::transaction::{Exec, Unit};
 
@@ -83,6 +83,8 @@ impl Multi {
                  bytes: split it"
             )),
             _ => {
+                // A failed block never runs, so its commands need no memory. Redis still reports
+                // them as queued.
                 if !block.has_failed {
                     block.bytes += bytes;
                     block.commands.push((spec, args));
@@ -112,6 +114,7 @@ impl Connection {
                 self.multi.reset();
                 Reply::OK
             }
+            // The connection's own earlier writes must commit first, or they would break the watch.
             (Control::Watch, false) => {
                 self.execute_pending().await?;
                 let watched = self.watch(&args[1..]).await;
@@ -122,6 +125,8 @@ impl Connection {
                 self.is_closing = true;
                 Reply::OK
             }
+            // The earlier commands must run as the user who sent them, and get replies in that
+            // protocol.
             (Control::Reset, _) => {
                 self.execute_pending().await?;
                 self.multi.reset();
@@ -139,6 +144,8 @@ impl Connection {
         let mut new = BTreeSet::new();
         for key in keys {
             let row = self.session.database.row(key)?;
+            // A key keeps its first version, or a second `WATCH` would hide a change since the
+            // first.
             if !self.multi.watched.contains_key(&row) {
                 new.insert(row);
             }
@@ -178,7 +185,7 @@ impl Connection {
                     self.push(Unit::Ready(replies.swap_remove(0)));
                     return Ok(());
                 }
-                Ok(error) if error.has_code("UNKNOWN") || error.has_code("UNAVAILABLE") => {
+                Ok(error @ Reply::Error(_, kind)) if kind != ErrorKind::Rejected => {
                     self.push(Unit::Ready(error));
                     return Ok(());
                 }
@@ -191,6 +198,7 @@ impl Connection {
     }
 
     async fn exec(&mut self) -> io::Result<()> {
+        // `EXEC` ends the block and all watches, whatever its outcome.
         let multi = std::mem::take(&mut self.multi);
         let block = multi.block.unwrap_or_default();
         if block.has_failed || multi.is_watch_lost {
@@ -207,6 +215,8 @@ impl Connection {
         };
         let watched = multi.watched.into_iter().collect();
         let unit = Unit::Exec(Box::new(Exec { units, watched }));
+        // Such a block changes nothing in the connection, so it can share a commit with its
+        // neighbors.
         if locals.is_empty() {
             self.push(unit);
             return Ok(());
@@ -228,6 +238,8 @@ impl Connection {
         for (spec, args) in commands {
             let unit = match spec.handler {
                 Handler::Local(local) => {
+                    // `SELECT` itself runs only after the commit, but decides the rows of the
+                    // commands after it.
                     if local == Local::Select {
                         database = integer(&args[1])
                             .and_then(Database::new)
@@ -238,7 +250,7 @@ impl Connection {
                 }
                 _ => match self.unit(spec, args, database).await {
                     // The rest must not take effect without this command.
-                    Err(error) if error.has_code("UNAVAILABLE") => return Err(error),
+                    Err(error) if error.is_retryable() => return Err(error),
                     unit => unit.unwrap_or_else(Unit::Ready),
                 },
             };
@@ -261,6 +273,8 @@ impl Connection {
             .run(&mut VecDeque::from([unit]), &mut self.pipeline)
             .await
             .swap_remove(0);
+        // Any other reply means that the block was aborted or has failed, and a local command
+        // cannot be undone.
         if let Reply::Array(replies) = &mut reply {
             let mut bytes = 0;
             for (position, (spec, args)) in locals {

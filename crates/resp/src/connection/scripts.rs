@@ -67,6 +67,8 @@ impl Connection {
     }
 
     async fn find_script(&mut self, hash: &[u8]) -> Result<Option<Arc<Script>>, Reply> {
+        // The hash becomes the prefix of a scan with the node's rights, so it must be nothing but a
+        // hash.
         if hash.len() != 40 || !hash.iter().all(u8::is_ascii_hexdigit) {
             return Ok(None);
         }

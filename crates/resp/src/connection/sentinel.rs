@@ -8,7 +8,7 @@ use super::Connection;
 use crate::INTERNAL_PREFIX;
 use crate::commands::{Outcome, bad_subcommand, quoted, word};
 use crate::info::DATABASE_ROWS;
-use crate::reply::Reply;
+use crate::reply::{ErrorKind, Reply};
 use crate::sentinel::{Address, SERVICE_NAME, View};
 use crate::store::Executor;
 
@@ -110,6 +110,8 @@ pub(super) fn role() -> Reply {
 impl Connection {
     pub(super) async fn sentinel(&mut self, args: &[Bytes]) -> Outcome {
         let query = Query::parse(args)?;
+        // Clients ask right after their node has failed, when the last probe may still show it as
+        // up.
         self.listener.sentinel.refresh().await;
         // A node that is cut off finds every other node down, and must not name itself.
         let nodes = self.check_reading().await?;
@@ -187,10 +189,9 @@ impl Connection {
             };
             read.boxed()
         });
-        let failure = Reply::error(
-            "UNAVAILABLE this node cannot read from its cluster: use another node, and see \
-             `catena status`",
-        );
+        let why = "UNAVAILABLE this node cannot read from its cluster: use another node, and see \
+             `catena status`";
+        let failure = Reply::Error(why.into(), ErrorKind::Unavailable);
         let (nodes, _) = select_ok(reads).await.map_err(|()| failure)?;
         Ok(nodes)
     }

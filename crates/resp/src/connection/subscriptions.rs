@@ -54,6 +54,7 @@ impl Subscriptions {
 
     /// Records the view behind a reply, so that a change before the subscription is not lost.
     pub(super) fn on_query(&mut self, view: &Arc<View>) {
+        // A subscriber is still owed the events since its older view.
         if self.count() == 0 {
             self.seen = Some(Arc::clone(view));
         }
@@ -74,6 +75,7 @@ impl Subscriptions {
                  PSUBSCRIBE *"
             ))
         };
+        // This bounds the matching below, which compares each name with every channel.
         if names.len() > SUBSCRIPTIONS_MAX {
             return Err(too_many());
         }
@@ -192,6 +194,7 @@ impl Connection {
         self.tally.on_reply(&Reply::OK, Instant::now());
         let subscribed = Vec::from_iter(self.session.subscriptions.of(topic).iter().cloned());
         let names = if names.is_empty() { &subscribed } else { names };
+        // The client waits for a reply even if there was nothing to unsubscribe from.
         if names.is_empty() {
             self.confirm(command, Reply::Null);
         }

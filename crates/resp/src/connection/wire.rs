@@ -1,7 +1,7 @@
 //! A connection's socket and buffers, with their bounds.
 //!
 //! The connection keeps reading while replies are unsent, because some clients read nothing until
-//! they have written a whole pipeline. It is closed only if it holds much memory and stalls.
+//! they have written a whole pipeline. It is closed only if it holds much memory and is stuck.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use crate::limits::{OUTPUT_BYTES_MAX, OUTPUT_STALL_TIMEOUT, STALL_TIMEOUT};
+use crate::limits::{OUTPUT_BYTES_MAX, OUTPUT_PROGRESS_TIMEOUT, PROGRESS_TIMEOUT};
 use crate::memory::{Budget, Charge};
 use crate::reply::{Protocol, Reply, encode_push};
 
@@ -51,7 +51,7 @@ pub(super) struct Wire {
     output: BytesMut,
     is_flushed: bool,
     /// The time since which the connection has waited with little progress.
-    stall: Option<Instant>,
+    waiting_since: Option<Instant>,
     /// Bytes read and written since then.
     progress_bytes: usize,
     output_charge: Charge,
@@ -78,7 +78,7 @@ impl Wire {
             chunk_bytes: 0,
             output: BytesMut::new(),
             is_flushed: true,
-            stall: None,
+            waiting_since: None,
             progress_bytes: 0,
             output_charge: Charge::new(budget),
             input_charge: Charge::for_input(budget),
@@ -120,7 +120,7 @@ impl Wire {
     pub(super) async fn make_room(&mut self) -> io::Result<()> {
         let is_full =
             |wire: &Self| wire.unsent_bytes() > OUTPUT_BYTES_MAX || wire.output_charge.is_needed();
-        self.wait(OUTPUT_STALL_TIMEOUT, |wire, context| {
+        self.wait(OUTPUT_PROGRESS_TIMEOUT, |wire, context| {
             match wire.poll_send(context)? {
                 Poll::Pending if is_full(wire) => Poll::Pending,
                 _ => Poll::Ready(Ok(())),
@@ -131,11 +131,15 @@ impl Wire {
 
     /// Sends replies until more input has arrived. Returns false if none will.
     pub(super) async fn receive(&mut self) -> io::Result<bool> {
+        // A connection would otherwise keep the buffer of its largest burst for as long as it is
+        // open.
         if self.input.is_empty() && self.input.capacity() > 2 * self.read_bytes {
             self.input = BytesMut::new();
         }
         self.input.reserve(self.read_bytes);
         self.wait(Duration::MAX, |wire, context| {
+            // Waiting for the replies to be sent would deadlock with a client that writes its whole
+            // pipeline before it reads.
             let _ = wire.poll_send(context)?;
             if wire.draining.poll_unpin(context).is_ready() {
                 return Poll::Ready(Ok(false));
@@ -150,7 +154,7 @@ impl Wire {
 
     /// Sends the remaining replies, and closes the connection.
     pub(super) async fn close(mut self) -> io::Result<()> {
-        self.wait(OUTPUT_STALL_TIMEOUT, Self::poll_send).await?;
+        self.wait(OUTPUT_PROGRESS_TIMEOUT, Self::poll_send).await?;
         let linger = async {
             self.socket.shutdown().await?;
             tokio::io::copy(&mut self.socket, &mut tokio::io::sink()).await
@@ -177,23 +181,26 @@ impl Wire {
         {
             return result;
         }
+        // Connection pools keep idle connections open for good, and those cost nothing of the
+        // budget.
         if is_unlimited(self) {
-            self.stall = None;
+            self.waiting_since = None;
             return poll_fn(|context| poll(self, context)).await;
         }
         loop {
             let now = Instant::now();
-            if self.progress_bytes >= PROGRESS_BYTES_MIN || self.stall.is_none() {
-                (self.stall, self.progress_bytes) = (Some(now), 0);
+            if self.progress_bytes >= PROGRESS_BYTES_MIN || self.waiting_since.is_none() {
+                (self.waiting_since, self.progress_bytes) = (Some(now), 0);
             }
-            let stalled = now - self.stall.unwrap_or(now);
+            let waited = now - self.waiting_since.unwrap_or(now);
             let is_needed = self.output_charge.is_needed() || self.input_charge.is_needed();
-            if stalled >= patience || (is_needed && stalled >= STALL_TIMEOUT) {
+            if waited >= patience || (is_needed && waited >= PROGRESS_TIMEOUT) {
                 let why = "the client holds much memory, and neither sends nor reads";
                 return Err(io::Error::new(io::ErrorKind::TimedOut, why));
             }
+            // Nothing wakes this task when another one runs short of memory, so it must look again.
             let polling = poll_fn(|context| poll(self, context));
-            if let Ok(result) = timeout(STALL_TIMEOUT / 8, polling).await {
+            if let Ok(result) = timeout(PROGRESS_TIMEOUT / 8, polling).await {
                 return result;
             }
         }
@@ -218,6 +225,7 @@ impl Wire {
                 self.output_charge.set(self.chunk_bytes);
             }
         }
+        // TLS may keep written bytes in a buffer of its own.
         if !self.is_flushed {
             ready!(Pin::new(&mut self.socket).poll_flush(context))?;
             self.is_flushed = true;

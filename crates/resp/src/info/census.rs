@@ -155,6 +155,8 @@ impl Census {
         let running_since = progress.borrow().running_since;
         if let Some(since) = running_since {
             let ended = progress.wait_for(|now| now.is_slow || now.running_since != running_since);
+            // The time counts from the start of the scan, so that one which hangs does not delay
+            // every `INFO`.
             let _ = timeout_at(since + WAIT_TIMEOUT, ended).await;
         }
         progress.borrow().count.clone()
@@ -208,6 +210,8 @@ async fn scan(store: Store, mut ranges: Vec<KeyRange>, progress: Arc<watch::Send
             Err(why) => tracing::debug!(%why, "cannot count the keys for INFO"),
         }
         progress.send_modify(|progress| {
+            // A partial count is better than none, but in place of a complete one it would look
+            // like a loss of keys.
             if progress.count.as_of.is_none() {
                 progress.count = count.clone();
             }

@@ -75,8 +75,11 @@ impl Listener {
 
     /// Returns the reply to `INFO` with the arguments `wanted`.
     pub(crate) async fn info(&self, wanted: &[Bytes], viewer: Viewer) -> Reply {
-        let is_named =
-            |name: &str| (wanted.iter()).any(|arg| arg.eq_ignore_ascii_case(name.as_bytes()));
+        let is_named = |name: &str| {
+            wanted
+                .iter()
+                .any(|arg| arg.eq_ignore_ascii_case(name.as_bytes()))
+        };
         let is_all = is_named("all") || is_named("everything");
         let is_default = is_all || wanted.is_empty() || is_named("default");
         let is_wanted =

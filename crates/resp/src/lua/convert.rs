@@ -39,9 +39,11 @@ pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Val
     };
     match reply {
         Reply::Status(text) => tagged_text(lua, "ok", text),
-        Reply::Error(text) => tagged_text(lua, "err", text),
+        Reply::Error(text, _) => tagged_text(lua, "err", text),
+        // Scripts are written for Lua 5.1, in which every number is a float.
         Reply::Integer(value) => Ok(Value::Number(*value as f64)),
         Reply::Null | Reply::NullArray if resp3 => Ok(Value::Nil),
+        // As in Redis, a null becomes `false`, because `nil` would end a list.
         Reply::Null | Reply::NullArray => Ok(Value::Boolean(false)),
         Reply::Map(pairs) if resp3 => {
             let map = lua.create_table()?;
@@ -98,6 +100,7 @@ impl Builder<'_> {
             Value::String(text) => Reply::Bulk(self.bytes(text)?),
             Value::Boolean(value) if self.protocol == Protocol::Resp3 => Reply::Boolean(*value),
             Value::Boolean(true) => Reply::Integer(1),
+            // A table may contain itself.
             Value::Table(_) if depth >= REPLY_DEPTH_MAX => {
                 let text = "ERR reached lua stack limit";
                 self.grow(text.len())?;
@@ -125,7 +128,7 @@ impl Builder<'_> {
 
     fn tagged(&mut self, table: &Table, depth: usize) -> Result<Option<Reply>> {
         if let Value::String(text) = table.raw_get("err")? {
-            return Ok(Some(Reply::Error(self.bytes(&text)?)));
+            return Ok(Some(Reply::raw_error(self.bytes(&text)?)));
         }
         if let Value::String(text) = table.raw_get("ok")? {
             return Ok(Some(Reply::Status(self.bytes(&text)?)));
@@ -135,6 +138,8 @@ impl Builder<'_> {
         }
         if let Value::String(digits) = table.raw_get("big_number")? {
             let digits = self.bytes(&digits)?;
+            // This type has no length on the wire, so a line break would let a script forge further
+            // replies.
             let on_one_line = |byte: &u8| if b"\r\n".contains(byte) { b' ' } else { *byte };
             let digits = digits.iter().map(on_one_line).collect();
             return Ok(Some(Reply::BigNumber(digits)));

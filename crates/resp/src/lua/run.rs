@@ -76,6 +76,7 @@ impl Run {
     }
 
     pub(super) fn begin(&self, bridge: Function) {
+        // The last script may have been another user's, and must not influence this one.
         self.settings.take();
         self.work.set(0);
         self.poll_at.set(POLL_WORK);
@@ -105,6 +106,7 @@ impl Run {
         if work >= self.poll_at.get() && work <= self.limits.work {
             self.poll();
         }
+        // `pcall` can catch this error, so every later charge must raise it again.
         if work > self.limits.work || self.is_aborted() {
             return Err(self.abort(Aborted::Instructions));
         }
@@ -149,6 +151,7 @@ impl Run {
         self.command.take();
         let reply = self.reply.take();
         crossed?;
+        // The host may have asked to stop, and the script must not continue with this reply.
         self.charge(0)?;
         reply.ok_or_else(|| Error::runtime("no script is running"))
     }

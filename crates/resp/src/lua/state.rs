@@ -43,6 +43,8 @@ pub(super) struct State {
 
 impl State {
     pub(super) fn new(limits: Limits) -> mlua::Result<Self> {
+        // The other libraries would give a script the node's files, its process, or the hook that
+        // limits it.
         let libraries = StdLib::COROUTINE | StdLib::MATH | StdLib::STRING | StdLib::TABLE;
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         let run = Rc::new(Run::new(limits));
@@ -109,6 +111,8 @@ impl State {
                 run.serve(host);
                 Ok(())
             })?);
+            // The cached scripts of others are in the same heap, and must not count against this
+            // one.
             lua.set_memory_limit(lua.used_memory() + run.limits.memory_bytes)?;
             let arguments = (&script.function, self.list(keys)?, self.list(argv)?);
             match self.execute.call::<(bool, Value)>(arguments)? {

@@ -154,6 +154,8 @@ impl Parser {
         }
         self.held_bytes = 0;
         let args = std::mem::take(&mut self.args);
+        // The error waits for the end of the command, so that its rest is not parsed as new
+        // commands.
         self.skipped.take().map_or(Ok(Some(args)), Err)
     }
 
@@ -186,6 +188,7 @@ impl Parser {
 
     fn begin_command(&mut self, count: i64) {
         self.args_left = usize::try_from(count).unwrap_or(0);
+        // The count is only the client's claim, and must not decide the size of an allocation.
         self.args = Vec::with_capacity(self.args_left.min(16));
     }
 
@@ -199,6 +202,7 @@ impl Parser {
             return false;
         }
         (self.held_bytes, self.searched) = (held_bytes, 0);
+        // A slice would keep the whole input buffer alive for as long as the argument.
         self.args.push(Bytes::copy_from_slice(argument));
         input.advance(input.len() - rest.len());
         true
@@ -280,6 +284,7 @@ impl Parser {
     /// Returns the position of the first line feed.
     fn line_end(&mut self, input: &[u8], too_long: &str) -> Result<Option<usize>, ProtocolError> {
         let window = &input[..input.len().min(LINE_BYTES_MAX + 1)];
+        // A line that arrives byte by byte would otherwise take quadratic time.
         let from = std::mem::take(&mut self.searched).min(window.len());
         match memchr::memchr(b'\n', &window[from..]) {
             Some(offset) => Ok(Some(from + offset)),
@@ -298,7 +303,8 @@ fn split_small_argument(input: &[u8]) -> Option<(&[u8], &[u8])> {
         return None;
     };
     let digits = input[1..].iter().take(4);
-    let (count, length) = (digits.take_while(|byte| byte.is_ascii_digit()))
+    let (count, length) = digits
+        .take_while(|byte| byte.is_ascii_digit())
         .fold((0, 0), |(count, length), digit| {
             (count + 1, 10 * length + usize::from(digit - b'0'))
         });

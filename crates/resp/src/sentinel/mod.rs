@@ -153,6 +153,8 @@ impl Sentinel {
         let mut monitor = self.monitor.lock();
         let due = monitor.step(now(), nodes);
         if let Some(view) = monitor.view() {
+            // The view is published before its confirmation, so that a query that wakes up finds
+            // it.
             if **self.view.borrow() != *view {
                 self.publish(view);
             }

@@ -111,6 +111,7 @@ impl Monitor {
     /// Returns true if at least half of the nodes are down, as they seem to one that is cut off.
     pub(super) fn lacks_majority(&self) -> bool {
         let is_down = |peer: &&Peer| matches!(peer.health, Health::Down(_));
+        // The peers do not include this node, so more than half of them is at least half of all.
         2 * self.peers.values().filter(is_down).count() > self.peers.len()
     }
 
@@ -123,6 +124,8 @@ impl Monitor {
         let before = self.running_at.replace(now.instant);
         if before.is_some_and(|before| now.instant - before >= PROBE_TIMEOUT) {
             self.resumed_at = Some(now.instant);
+            // With its old time, this listener would become the master again, and move all clients
+            // back.
             self.serving_since_us = self.serving_since_us.and(Some(now.unix_us));
         }
     }
@@ -194,11 +197,15 @@ impl Monitor {
         for (node, peer) in &mut self.peers {
             let is_due = match &peer.health {
                 Health::Unknown => true,
+                // A query causes no probe of a peer that is down, or each query could wait for a
+                // timeout.
                 Health::Down(last) => age(last) >= interval,
                 Health::Up(last, report) => {
                     age(last) >= interval
                         || age(last) >= PROBE_INTERVAL && Some(&report.address) == master
                         || Some(last.sent_at) < self.wanted_since
+                        // The peers must know where this sentinel sends its clients, to call them
+                        // away if both fail.
                         || last.master.as_ref() != master
                 }
             };
@@ -217,6 +224,8 @@ impl Monitor {
         let mut reports = Vec::from_iter(self.report());
         for peer in self.peers.values() {
             match &peer.health {
+                // That peer may be the oldest, and a view without it would send clients to the
+                // wrong master.
                 Health::Unknown if self.view.is_none() => return,
                 Health::Unknown | Health::Down(_) => {}
                 Health::Up(_, report) => reports.push(report.clone()),

@@ -63,6 +63,7 @@ impl Executor {
             Ok(client.get(row(cursor)).await?.map(|last| last.value))
         };
         match read.await.map_err(|error| self.fail_cursor(error))? {
+            // A position in another database would silently skip or repeat all keys of this one.
             Some(last) if last.starts_with(database.prefix()) => Ok(Some(last)),
             _ => Err(Reply::error(
                 "ERR invalid cursor: SCAN did not return it for this database in the last hour, or \
@@ -76,12 +77,15 @@ impl Executor {
             let random = ring::rand::generate(&SystemRandom::new());
             let random =
                 random.map_err(|_| Error::Failed(Cause::Internal("no random numbers".into())))?;
+            // Nodes issue cursors without coordination, so they are random. Zero would end the
+            // scan.
             let cursor = (u64::from_le_bytes(random.expose()) >> (64 - CURSOR_BITS)).max(1);
             let client = self.resources.internal.client().await?;
             match client
                 .put_with_ttl(row(cursor), last.clone(), CURSOR_TTL)
                 .await
             {
+                // `SCAN` must work on a full disk, since it is how a user finds the keys to delete.
                 Err(Error::Failed(Cause::ReadOnly(_))) => {
                     self.store.0.cursors.insert(cursor, &last)
                 }

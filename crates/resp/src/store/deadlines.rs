@@ -34,6 +34,7 @@ impl Deadlines {
     pub(super) fn insert(&self, key: &[u8], version: Seq, deadline_ms: i64) {
         let hash = self.hasher.hash_one(key);
         let mut generations = self.generations.lock();
+        // Dropping the older half bounds the cache without any bookkeeping for each entry.
         if generations[0].len() >= GENERATION_ENTRIES_MAX {
             generations.swap(0, 1);
             generations[0].clear();
@@ -45,6 +46,7 @@ impl Deadlines {
         let hash = self.hasher.hash_one(key);
         let generations = self.generations.lock();
         let (cached, deadline) = generations.iter().find_map(|entries| entries.get(&hash))?;
+        // Any later write, also through another node, may have changed the TTL.
         (*cached == version).then_some(*deadline)
     }
 
@@ -62,6 +64,8 @@ impl Deadlines {
         match self.get(key, version) {
             _ if ttl_ms == 0 => Expiry::Passed,
             Some(deadline) if plausible.contains(&(deadline - now_ms)) => Expiry::At(deadline),
+            // Even with the replica's largest error the key is alive, which is all that most
+            // commands need.
             _ if ttl_ms > TTL_ERROR_MS_MAX => Expiry::Later,
             _ => Expiry::Soon,
         }
@@ -69,6 +73,7 @@ impl Deadlines {
 
     /// Interprets the exact TTL that the head returned for a request that was sent at `sent_ms`.
     pub(super) fn of_head(&self, key: &[u8], version: Seq, ttl: Duration, sent_ms: i64) -> Expiry {
+        // Counting from the request, and not from the response, errs toward an earlier deadline.
         let measured = sent_ms + ttl.as_millis() as i64;
         match self.get(key, version) {
             _ if ttl.is_zero() => Expiry::Passed,

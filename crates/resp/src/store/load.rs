@@ -89,6 +89,8 @@ impl<'a> Loader<'a> {
         }
         let changes = range_changes(client);
         let shards = self.store.shards_of(keys.iter());
+        // These versions must be taken before the first read. A later one could cover a row that
+        // was written after another had been read.
         if self.rows.is_empty() {
             self.range_changes = changes;
             let committed = shards
@@ -104,6 +106,7 @@ impl<'a> Loader<'a> {
             && let Some((value, key)) = reads.next().await
         {
             let value = value?;
+            // A missing row has no version that could show since when it has been missing.
             let mut was_current = false;
             if let Some(Value { shard, version, .. }) = &value {
                 let newest = newest.entry(*shard).or_default();
@@ -118,6 +121,8 @@ impl<'a> Loader<'a> {
             };
             self.insert(key, value, read_time, None)?;
         }
+        // Gets return only committed rows, so the next read of these needs no commit to be a
+        // snapshot.
         for (shard, version) in newest {
             if let Some(at) = shards.get(&shard) {
                 self.store.note_committed(*at, version);
@@ -149,6 +154,8 @@ impl<'a> Loader<'a> {
             let batch = part.iter().cloned().fold(Batch::new(), Batch::read);
             let sent_ms = now_us() / 1000;
             let response = self.client.batch(batch).await;
+            // This batch changes nothing, so the client must not be told that its outcome is
+            // unknown.
             let response = response.map_err(|error| Failure::from(error).of_read())?;
             self.insert_from_head(part, response.rows.unwrap_or_default(), sent_ms)?;
             keys = rest;
@@ -164,7 +171,7 @@ impl<'a> Loader<'a> {
         self.clear();
         for (key, value) in turn.rows() {
             let version = value.as_ref().map(|value| value.version);
-            has_rival |= (known.get(key)).is_some_and(|row| row.map(|row| row.version) != version);
+            has_rival |= known.has_read(key) && known.get(key).map(|row| row.version) != version;
             let row = value.as_ref().map(|value| Row {
                 // The TTL is exact, but of an unknown time. It enters no cache, as it may be lost.
                 expiry: match value.ttl {
@@ -187,6 +194,7 @@ impl<'a> Loader<'a> {
         values: Vec<Option<Value>>,
         sent_ms: i64,
     ) -> Result<(), Failure> {
+        // One batch reads its rows atomically, so they share one time and count as a snapshot.
         let read_time = self.rows.next_read_time();
         let mut read = keys.iter().zip(values);
         read.try_for_each(|(key, value)| self.insert(key.clone(), value, read_time, Some(sent_ms)))
@@ -226,6 +234,7 @@ pub(super) fn charge_rows(
     extra_bytes: usize,
 ) -> Result<(), Failure> {
     let bytes = row_bytes + extra_bytes;
+    // Unlike a lack of memory, this is final, and neither a wait nor a retry would help.
     if row_bytes > REPLY_BYTES_MAX {
         Err(Failure::TooLarge)
     } else if charge.try_set(bytes) {

@@ -17,6 +17,7 @@ mod ranges;
 mod scripts;
 mod shards;
 mod split;
+mod time_limit;
 mod workers;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -25,7 +26,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use catena_client::internal::stamp;
+use catena_client::internal::{MergeTimeout, stamp};
 use catena_client::{Cause, Client, Error, Location, Options, Seq, ShardId};
 use catena_proto::ids::Epoch;
 use futures::future::BoxFuture;
@@ -49,7 +50,7 @@ use crate::commands::{Call, Outcome, VERSION};
 use crate::keyspace::Database;
 use crate::limits::{
     CONCURRENT_READS_MAX, GROUP_BYTES_MAX, GROUP_OPS_MAX, LARGE_TRANSACTION_WAIT,
-    LARGE_TRANSACTIONS_MAX, RETRY_TIMEOUT,
+    LARGE_TRANSACTIONS_MAX, MERGE_TIMEOUT, RETRY_TIMEOUT,
 };
 use crate::memory::Budget;
 use crate::reply::Reply;
@@ -119,9 +120,10 @@ impl Store {
         // Callers take turns, so each needs its own time limit.
         let connecting = Box::pin(self.0.client.get_or_try_init(&self.0.connect));
         let late = || Error::Failed(Cause::Unreachable("this node is not serving yet".into()));
-        tokio::time::timeout(RETRY_TIMEOUT, connecting)
-            .await
-            .map_err(|_| late())?
+        let connected = tokio::time::timeout(RETRY_TIMEOUT, connecting).await;
+        let client = connected.map_err(|_| late())??;
+        MergeTimeout::of(client).set(MERGE_TIMEOUT);
+        Ok(client)
     }
 
     /// Waits for a permit if a transaction or a batch of `ops` operations is larger than a group.
@@ -146,6 +148,7 @@ impl Store {
     /// Returns a version that the shard had committed before this call.
     fn committed(&self, at: Location) -> Seq {
         match self.0.committed.lock().get(&at.shard) {
+            // A recovery reuses log positions, so an earlier version would make new rows look old.
             Some((recovered, version)) if *recovered == at.recovered => *version,
             _ => Seq::ZERO,
         }
@@ -173,9 +176,9 @@ pub(crate) struct Resources {
 }
 
 impl Resources {
-    pub(crate) fn new(internal: Store) -> Self {
+    pub(crate) fn new(internal: Store, scale_to_memory: fn(usize) -> usize) -> Self {
         Self {
-            budget: Arc::default(),
+            budget: Budget::new(scale_to_memory),
             counters: Counters::default(),
             internal,
             workers: Workers::default(),
@@ -216,7 +219,10 @@ impl Pipeline {
         command: (Database, &[Bytes]),
         scan: impl Future<Output = Outcome>,
     ) -> Outcome {
-        if (self.current_outage()).is_some_and(|outage| outage.has_scan(command)) {
+        if self
+            .current_outage()
+            .is_some_and(|outage| outage.has_scan(command))
+        {
             return Err(Failure::EarlierTimeout.reply(&executor.resources.counters));
         }
         let began = Instant::now();
@@ -248,6 +254,7 @@ impl Executor {
         let first =
             (units.len() > 1 || pipeline.has_more).then(|| (Instant::now(), units[0].rows()));
         let replies = self.run_together(units, count, &mut pipeline.window).await;
+        // Finding the cause costs a probe, which pays only if more commands wait behind this one.
         if let Some((began, rows)) = first.filter(|_| !units.is_empty() || pipeline.has_more)
             && outage::has_timed_out(&replies[0], began)
         {
@@ -297,6 +304,7 @@ impl Executor {
             if !replies.is_empty() {
                 return replies;
             }
+            // One of the rows is blocked. Alone, the first unit waits only if that row is its own.
             units = &mut units[..1];
         }
     }
@@ -328,7 +336,7 @@ impl Executor {
                 .await
             {
                 Reply::Integer(version) => Ok(Some(Seq::new(version.cast_unsigned()))),
-                error @ Reply::Error(_) => Err(error),
+                error @ Reply::Error(..) => Err(error),
                 _ => Ok(None),
             }
         };
@@ -362,6 +370,8 @@ impl Executor {
         let or_stamp = |(row, version): (Bytes, Option<Seq>)| async move {
             match version {
                 Some(_) => Ok(version),
+                // With only a condition on absence, `EXEC` would miss a key that was created and
+                // deleted again, as a lock is.
                 None => stamp(self.store.client().await?, &row).await,
             }
         };

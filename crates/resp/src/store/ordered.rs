@@ -57,10 +57,13 @@ impl Executor {
         let reading = self.read_twice(started, &mut replies, &mut bytes);
         // One locked row must not fail the reads of the others.
         match patiently(is_shared, reading).await {
+            // The shard is unavailable, and each of these reads would otherwise wait for its own
+            // timeout.
             Err(failure @ Failure::Sdk(_)) if !failure.is_specific() => {
                 let failed = &started[replies.len()..];
                 replies.extend(failed.iter().map(|unit| self.fail(unit, &failure)));
             }
+            // One read may be the cause. Taken one by one, only that one gets the error.
             Err(_) => *window = Window(1),
             Ok(()) if replies.is_empty() => {}
             Ok(()) => window.adapt(started.len(), replies.len(), bytes),
@@ -100,6 +103,8 @@ impl Executor {
         let location = (keys.len() > 1)
             .then(|| self.store.locate(keys[0]))
             .flatten();
+        // This version must be taken before the reads begin, or it would prove nothing about that
+        // time.
         let start = location.map(|at| (at.shard, self.store.committed(at)));
         let mut pass = Pass {
             reads: vec![Read::default(); keys.len()],
@@ -112,6 +117,7 @@ impl Executor {
             pass.bytes += key.len();
             if let Some((shard, committed)) = start
                 && let Some((found_in, since)) = found.unchanged_since
+                // The route may have changed, and the positions of two shards cannot be compared.
                 && found_in == shard
             {
                 read.was_current = since <= committed;
@@ -160,6 +166,8 @@ fn keys_of(units: &[Unit]) -> impl Iterator<Item = &Bytes> {
 /// Returns the number of leading reads that can be given times in their order.
 fn count_ordered(reads: &[Read]) -> usize {
     let changed = reads.iter().position(|read| !read.was_current);
+    // The first newer row can take effect after the others. A row behind it may have been read
+    // earlier, and have changed since.
     changed.map_or(reads.len(), |index| index + 1)
 }
 

@@ -11,10 +11,10 @@ use catena_client::{Batch, Expect, ShardId};
 use futures::StreamExt;
 use tokio::time::{Instant, timeout};
 
-use super::{Store, failure};
+use super::Store;
 use crate::keyspace::Database;
 use crate::limits::{CONCURRENT_READS_MAX, PATIENCE};
-use crate::reply::Reply;
+use crate::reply::{ErrorKind, Reply};
 
 /// Time for which commands fail at once, after which one waits again. A command that fails sooner
 /// than this has not waited.
@@ -38,9 +38,10 @@ pub(super) struct Outage {
 
 /// Returns true if `reply` ends a wait for a shard or a key that began at `began`.
 pub(super) fn has_timed_out(reply: &Reply, began: Instant) -> bool {
-    (reply.has_code("UNAVAILABLE") || reply.has_code("UNKNOWN"))
-        && began.elapsed() >= MEMORY
-        && !failure::is_local(reply)
+    matches!(
+        reply,
+        Reply::Error(_, ErrorKind::Unavailable | ErrorKind::Unknown)
+    ) && began.elapsed() >= MEMORY
 }
 
 impl Outage {
@@ -62,11 +63,15 @@ impl Outage {
         let rows = BTreeSet::from_iter(rows);
         let mut shards = store.shards_of(rows.iter()).into_keys();
         shards.any(|shard| self.shards.contains(&shard))
+            // It is unknown which of the rows is locked, so only a command with all of them must
+            // wait.
             || self.locked.iter().any(|failed| failed.is_subset(&rows))
     }
 
     pub(super) fn has_scan(&self, command: (Database, &[Bytes])) -> bool {
-        (self.scans.iter()).any(|(database, args)| (*database, &args[..]) == command)
+        self.scans
+            .iter()
+            .any(|(database, args)| (*database, &args[..]) == command)
     }
 
     pub(super) fn add_scan(&mut self, (database, args): (Database, &[Bytes])) {
@@ -88,6 +93,7 @@ impl Outage {
             .buffer_unordered(CONCURRENT_READS_MAX)
             .collect()
             .await;
+        // An empty set is a subset of any other, and would fail every command.
         if blocked.iter().all(Option::is_none) && !rows.is_empty() {
             self.locked.truncate(UNITS_MAX - 1);
             self.locked.insert(0, BTreeSet::from_iter(rows));
@@ -99,6 +105,7 @@ impl Outage {
 
 /// Returns true if the shard of `row` does not commit a batch that no lock delays.
 pub(crate) async fn is_blocked(store: &Store, row: Bytes) -> bool {
+    // A read would not do, since a chain that cannot commit may still serve reads.
     let batch = Batch::new().expect([&row, PROBE_SUFFIX].concat(), Expect::Absent);
     let committing = async { store.client().await?.batch(batch).await };
     match timeout(PATIENCE, committing).await {

@@ -80,10 +80,13 @@ impl Executor {
         let count = count.min(COUNT_MAX);
         let listing = Listing {
             database,
+            // Every key is a string, so no other type can match.
             readable: if wants_strings { readable } else { &[] },
             pattern,
             after: self.read_cursor(cursor, database).await?,
             found_max: count,
+            // Each cursor costs a commit, which a rare pattern would otherwise pay for many empty
+            // pages.
             examined_max: if pattern == b"*" {
                 count
             } else {
@@ -158,6 +161,7 @@ impl Executor {
                     .await
             };
             deleted += flushed.await.map_err(|error| match error {
+                // A definite failure would tell the client that nothing was deleted.
                 Error::Failed(cause) if deleted > 0 => self.fail_with(Error::Unknown(cause)),
                 error => self.fail_with(error),
             })?;
@@ -219,6 +223,8 @@ impl Executor {
                 }
                 examined += 1;
                 steps += pattern.len() * row.key.len();
+                // The rows of a page are ready at once, so nothing else would let other connections
+                // run.
                 if steps > MATCH_STEPS_MAX {
                     steps = 0;
                     tokio::task::yield_now().await;
@@ -239,6 +245,7 @@ impl Executor {
                 last = Some(row.key);
             }
         }
+        // A replica's TTL can be too high, so only the head knows whether these keys still exist.
         let doubtful = found.iter().filter(|(_, is_doubtful)| *is_doubtful);
         let doubtful = doubtful.map(|(row, _)| row.clone()).collect();
         let mut versions = self.versions(doubtful).await?.into_iter();

@@ -43,6 +43,12 @@ const LOCAL_SCRIPTS_MAX: usize = 64;
 const LOCAL_SOURCE_BYTES_MAX: usize = 1 << 20;
 const SHA_BYTES: usize = 40;
 
+/// The compiler's verdict on a script.
+enum Source {
+    Valid,
+    Invalid(Reply),
+}
+
 /// The reason why a script was not stored, with the reply for the client.
 #[derive(Debug)]
 pub(crate) enum StoreScriptError {
@@ -150,6 +156,8 @@ impl Executor {
     }
 
     async fn find(&self, sha: &str, owner: Option<&str>) -> Result<Option<Found>, Failure> {
+        // The cache entry ages from before the read, or a slow read could outlast the wait of a
+        // flush.
         let (scripts, began) = (&self.store.0.scripts, Instant::now());
         if let Some(found) = scripts.cached(sha) {
             return Ok(Some(found));
@@ -158,6 +166,7 @@ impl Executor {
         let (key, source, version, ttl) = match client.get(own.clone()).await? {
             Some(stored) => (own.clone(), stored.value, stored.version, stored.ttl),
             None => {
+                // As in Redis, any user may call a script that another one has loaded.
                 let mut copies = ScanRange::prefix(row(sha, None));
                 copies.limit = Some(1);
                 let Some(stored) = client.scan(copies).next().await? else {
@@ -166,6 +175,7 @@ impl Executor {
                 (stored.key, stored.value, stored.version, stored.ttl)
             }
         };
+        // A script in use must not expire, but a renewal at each call would cost a commit.
         if ttl.is_some_and(|ttl| ttl < EVAL_TTL / 2) {
             renew(client, key.clone(), version).await;
         }
@@ -175,6 +185,8 @@ impl Executor {
             is_own: key == own,
             is_permanent: ttl.is_none(),
         };
+        // The row may have been written by other means, and a caller must never run another script
+        // than the one that it names.
         if found.script.sha != sha {
             return Ok(None);
         }
@@ -190,6 +202,7 @@ impl Executor {
         is_permanent: bool,
     ) -> Result<(), StoreScriptError> {
         let stored = async {
+            // Another user's copy does not count, because that user may flush it.
             let is_kept = |found: Found| {
                 found.is_own
                     && found.script.source == script.source
@@ -200,14 +213,17 @@ impl Executor {
                 self.store.0.scripts.cache.lock().clear();
             }
             if self.find(&script.sha, owner).await?.is_some_and(is_kept) {
-                return Ok(Ok(()));
+                return Ok(Source::Valid);
             }
             let (compiled, allowance) = (Arc::clone(script), &self.store.0.script_threads);
-            let compiled = (self.resources.workers).run(allowance, move |interpreter, _| {
-                interpreter.compile(&compiled)
-            });
+            let compiled = self
+                .resources
+                .workers
+                .run(allowance, move |interpreter, _| {
+                    interpreter.compile(&compiled)
+                });
             if let Err(error) = compiled.await? {
-                return Ok(Err(error));
+                return Ok(Source::Invalid(error));
             }
             let client = self.resources.internal.client().await?;
             let (row, source) = (row(&script.sha, owner), script.source.clone());
@@ -216,6 +232,8 @@ impl Executor {
                 self.charge_quota(client, owner, bytes, is_permanent)
                     .await?;
             }
+            // The condition keeps an `EVAL` from giving a TTL to a script that `SCRIPT LOAD` has
+            // just stored.
             let batch = if is_permanent {
                 Batch::new().put(row, source)
             } else {
@@ -230,10 +248,11 @@ impl Executor {
                 written => drop(written?),
             }
             self.store.0.scripts.cache.lock().clear();
-            Ok(Ok(()))
+            Ok(Source::Valid)
         };
         match stored.await {
-            Ok(compiled) => compiled.map_err(StoreScriptError::Invalid),
+            Ok(Source::Valid) => Ok(()),
+            Ok(Source::Invalid(reply)) => Err(StoreScriptError::Invalid(reply)),
             Err(failure) => Err(StoreScriptError::Failed(self.fail_script(&failure))),
         }
     }
@@ -299,6 +318,8 @@ impl Executor {
             error => error,
         });
         *self.store.0.scripts.usage.lock().await = None;
+        // Other nodes cannot be told to drop their caches, so the reply waits until those have
+        // expired.
         tokio::time::sleep(CACHE_TTL + CACHE_TTL / 10).await;
         flushed.map_err(|error| Failure::from(error).reply(&self.resources.counters))
     }
@@ -321,6 +342,7 @@ async fn count_usage(client: &Client, owner: &str) -> Result<usize, Failure> {
 
 /// Restarts the TTL of a script's row. After a failure, the next use tries again.
 async fn renew(client: &Client, row: Bytes, version: Seq) {
+    // `SCRIPT LOAD` may have made the script permanent since it was read.
     let batch = Batch::new().expect(row.clone(), Expect::Version(version));
     let _ = client.batch(batch.set_ttl(row, Some(EVAL_TTL))).await;
 }

@@ -17,6 +17,7 @@ impl Store {
     pub(super) fn shards_of<'a>(&self, rows: impl Iterator<Item = &'a Bytes> + Clone) -> Shards {
         let locate = |row: &Bytes| self.locate(row).map(|at| (at.shard, at));
         let first = rows.clone().min().and_then(locate);
+        // A shard is a range, so if it has the lowest and the highest row, it has them all.
         match first.filter(|_| first == rows.clone().max().and_then(locate)) {
             Some(only) => Shards::from([only]),
             None => rows.filter_map(locate).collect(),

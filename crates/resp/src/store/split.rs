@@ -18,6 +18,7 @@ use crate::transaction::Unit;
 
 /// Returns the number of keys of this command that fit one batch.
 fn keys_max(call: &Call) -> usize {
+    // A deleted key needs a condition and a change.
     UNIT_OPS_MAX / if call.effect() == Effect::Read { 1 } else { 2 }
 }
 
@@ -36,7 +37,8 @@ impl Executor {
         let mut count = 0;
         let result = self.run_parts(call, &mut count).await;
         result.unwrap_or_else(|error| match error {
-            Reply::Error(why) if call.effect() != Effect::Read && count > 0 => {
+            // The part's own error would tell the client that nothing has changed.
+            Reply::Error(why, _) if call.effect() != Effect::Read && count > 0 => {
                 let why = String::from_utf8_lossy(&why);
                 let why = format!("{count} keys were deleted, and then: {why}");
                 Failure::Sdk(Error::Unknown(Cause::Interrupted(why)))
@@ -54,6 +56,8 @@ impl Executor {
         let mut charge = Charge::new(&self.resources.budget);
         let shards = self.by_shard(rows).await.map_err(fail)?;
         let keys_max = match shards.len() {
+            // The values may be what was too large, so each part must be smaller than the whole, or
+            // the splitting would never end.
             1 => keys_max(call).min(rows.len().div_ceil(2)),
             _ => keys_max(call),
         };

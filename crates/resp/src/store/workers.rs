@@ -1,4 +1,4 @@
-//! The threads that run scripts, so that a slow script stalls no async worker.
+//! The threads that run scripts, so that a slow script blocks no async worker.
 //!
 //! One Lua instruction cannot be interrupted, and colliding table keys can make it take minutes. A
 //! thread that outlasts the time limit is therefore replaced, and ends when its instruction does.
@@ -26,13 +26,13 @@ const STUCK_THREADS_MAX: usize = 2 * THREADS_PER_USER;
 /// Lua limits its own recursion, but its C frames are large in an unoptimized build.
 const STACK_BYTES: usize = 8 << 20;
 /// Time after which no further script joins a commit.
-const TURN_TIME: Duration = Duration::from_millis(100);
+const TIME_SLICE: Duration = Duration::from_millis(100);
 /// Time that a script gets to unwind after its time limit.
 const UNWIND_TIME: Duration = Duration::from_millis(500);
 
 struct Task {
     work: Box<dyn FnOnce(&mut Interpreter) + Send>,
-    tenure: Arc<Mutex<Tenure>>,
+    occupancy: Arc<Mutex<Occupancy>>,
     /// The thread's own channel, which it puts back among the idle ones.
     thread: Sender<Task>,
 }
@@ -42,7 +42,7 @@ type IdleThreads = Mutex<Vec<Sender<Task>>>;
 
 /// The permits that a task holds until it ends.
 #[derive(Default)]
-struct Tenure {
+struct Occupancy {
     permits: Vec<OwnedSemaphorePermit>,
     is_replaced: bool,
 }
@@ -90,8 +90,8 @@ impl Default for Workers {
 struct Clock(Instant);
 
 impl ScriptClock for Clock {
-    fn is_turn_over(&mut self) -> bool {
-        self.0.elapsed() > TURN_TIME
+    fn is_slice_over(&mut self) -> bool {
+        self.0.elapsed() > TIME_SLICE
     }
 
     fn is_timed_out(&mut self) -> bool {
@@ -107,6 +107,8 @@ impl Workers {
         work: impl FnOnce(&mut Interpreter, &mut dyn ScriptClock) -> T + Send + 'static,
     ) -> Result<T, Failure> {
         let permits = tokio::time::timeout(RETRY_TIMEOUT, async {
+            // The user's own permit comes first, so that its backlog is never ahead of another
+            // user's script.
             let share = Arc::clone(&allowance.running).acquire_owned().await.ok()?;
             let thread = Arc::clone(&self.idle).acquire_owned().await.ok()?;
             Some(vec![thread, share])
@@ -117,7 +119,7 @@ impl Workers {
         let idle = self.threads.lock().pop();
         let thread = idle.unwrap_or_else(|| self.start_thread());
         let (sender, result) = oneshot::channel();
-        let tenure = Arc::new(Mutex::new(Tenure {
+        let occupancy = Arc::new(Mutex::new(Occupancy {
             permits,
             is_replaced: false,
         }));
@@ -127,28 +129,31 @@ impl Workers {
                 // The connection may have closed.
                 let _ = sender.send(work(interpreter, &mut Clock(Instant::now())));
             }),
-            tenure: Arc::clone(&tenure),
+            occupancy: Arc::clone(&occupancy),
             thread,
         });
         match tokio::time::timeout(self.stuck_after, result).await {
             Ok(result) => result.map_err(|_| Failure::ScriptsBusy),
             Err(_) => {
-                self.replace(&mut tenure.lock(), allowance);
+                self.replace(&mut occupancy.lock(), allowance);
                 Err(Failure::ScriptStuck)
             }
         }
     }
 
-    fn replace(&self, tenure: &mut Tenure, allowance: &Allowance) {
-        if tenure.permits.is_empty() {
+    fn replace(&self, occupancy: &mut Occupancy, allowance: &Allowance) {
+        // The task has ended just after the timeout.
+        if occupancy.permits.is_empty() {
             return;
         }
         let take = |permits: &Arc<Semaphore>| Arc::clone(permits).try_acquire_owned().ok();
+        // Dropping the task's permits lets a new thread start. Without a replacement, it keeps
+        // them, so that the number of threads stays bounded.
         if let Some(replacement) = take(&self.replacements) {
-            (tenure.permits, tenure.is_replaced) = (vec![replacement], true);
+            (occupancy.permits, occupancy.is_replaced) = (vec![replacement], true);
         }
-        tenure.permits.extend(take(&allowance.stuck));
-        let is_replaced = tenure.is_replaced;
+        occupancy.permits.extend(take(&allowance.stuck));
+        let is_replaced = occupancy.is_replaced;
         tracing::warn!(is_replaced, "a script holds its thread past the time limit");
     }
 
@@ -168,7 +173,7 @@ fn run_tasks(tasks: &Receiver<Task>, idle: &Weak<IdleThreads>) {
     let mut interpreter = Interpreter::new();
     for Task {
         work,
-        tenure,
+        occupancy,
         thread,
     } in tasks
     {
@@ -177,9 +182,9 @@ fn run_tasks(tasks: &Receiver<Task>, idle: &Weak<IdleThreads>) {
             interpreter = Interpreter::new();
         }
         // The permits are released only when the thread can be found again.
-        let tenure = std::mem::take(&mut *tenure.lock());
+        let occupancy = std::mem::take(&mut *occupancy.lock());
         match idle.upgrade() {
-            Some(idle) if !tenure.is_replaced => idle.lock().push(thread),
+            Some(idle) if !occupancy.is_replaced => idle.lock().push(thread),
             _ => return,
         }
     }

@@ -134,6 +134,7 @@ impl<'a> Buffer<'a> {
     pub(crate) fn contains(&mut self, key: &Bytes) -> bool {
         match self.written(key) {
             Some(write) => matches!(write, Write::Set { .. }),
+            // With the weaker condition, a concurrent change of the value causes no conflict.
             None => self.stored(key, Observed::Existence).is_some(),
         }
     }
@@ -169,6 +170,7 @@ impl<'a> Buffer<'a> {
                 Expiry::At(deadline) => Some(deadline),
                 Expiry::Later | Expiry::Soon | Expiry::Passed => {
                     self.needs.ttls.insert(key.clone());
+                    // This is a guess that no client sees, because the need makes the run void.
                     Some(i64::MAX)
                 }
             },
@@ -199,6 +201,7 @@ impl<'a> Buffer<'a> {
         };
         let (prefix, pattern) = (pattern.0.prefix(), pattern.1);
         let mut rows = BTreeSet::from_iter(listed);
+        // The listing comes from the cluster, which does not have this transaction's writes yet.
         for (row, entry) in &self.entries {
             self.work_bytes += row.len() * pattern.len();
             let is_match = |key| self.work_bytes <= REPLY_BYTES_MAX && glob::matches(&pattern, key);
@@ -263,8 +266,11 @@ impl<'a> Buffer<'a> {
     fn set(&mut self, key: &Bytes, value: Option<Bytes>, ttl: Ttl) {
         let latest = self.now_ms() + TTL_MAX.as_millis() as i64;
         let ttl = match ttl {
+            // As in Redis, a deadline in the past deletes the key.
             Ttl::At(deadline) if deadline <= self.now_ms() => return self.delete(key),
             Ttl::At(deadline) => Ttl::At(deadline.min(latest)),
+            // The TTL to keep may be one that an earlier command of this run has set, and not the
+            // row's.
             Ttl::Kept if self.has_ttl(key) => self.written_ttl(key),
             Ttl::Kept | Ttl::Never => Ttl::Never,
         };
@@ -293,15 +299,19 @@ impl<'a> Buffer<'a> {
     fn stored(&mut self, key: &Bytes, observed: Observed) -> Option<&Row> {
         let entry = self.entries.entry(key.clone()).or_default();
         entry.observed = entry.observed.max(observed);
-        let Some(row) = self.rows.get(key) else {
+        let row = self.rows.get(key);
+        if row.is_none() && !self.rows.has_read(key) {
             self.needs.rows.insert(key.clone());
-            return None;
-        };
+        }
         match row?.expiry {
             Expiry::Passed => {
+                // The commit deletes this row, and must not delete one that another client has
+                // written since.
                 entry.observed = Observed::Version;
                 return None;
             }
+            // The replica's TTL may be too high, so only the head can tell whether the key is
+            // alive.
             Expiry::Soon => drop(self.needs.ttls.insert(key.clone())),
             Expiry::Never | Expiry::At(_) | Expiry::Later => {}
         }

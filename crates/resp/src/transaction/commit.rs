@@ -80,6 +80,7 @@ impl Buffer<'_> {
         for (key, entry) in std::mem::take(&mut self.entries) {
             self.add(&mut commit, key, entry);
         }
+        // This follows the loop, because a change that keeps a TTL can add a need of its own.
         if !self.needs.is_empty() {
             return Err(Void::Needs(self.needs));
         }
@@ -92,7 +93,7 @@ impl Buffer<'_> {
     }
 
     fn add(&mut self, commit: &mut Commit, key: Bytes, Entry { observed, write }: Entry) {
-        let row = self.rows.get(&key).flatten().cloned();
+        let row = self.rows.get(&key).cloned();
         let row = row.as_ref();
         let expect = match (observed, row) {
             (Observed::Nothing, _) => None,
@@ -104,6 +105,7 @@ impl Buffer<'_> {
             Some(Write::Delete) => Some(ChangeOp::Delete),
             Some(Write::Set { value, ttl }) => {
                 let (op, deadline) = self.change(&key, row, value.clone(), ttl);
+                // A key that may expire before the next group runs must be read again.
                 let expiry = match deadline {
                     None => (ttl == Ttl::Never).then_some(Expiry::Never),
                     Some(at) => (at - self.now_ms() > TTL_ERROR_MS_MAX).then_some(Expiry::At(at)),
@@ -119,6 +121,8 @@ impl Buffer<'_> {
                     .extend(deadline.map(|at| (key.clone(), at)));
                 Some(op)
             }
+            // A reply has treated this key as missing. Unless its row goes in the same commit,
+            // another client could still read it afterwards.
             None if self.rows.has_expired(&key) => {
                 commit.expired += 1;
                 Some(ChangeOp::Delete)
@@ -154,6 +158,8 @@ impl Buffer<'_> {
             return (ChangeOp::SetTtl { ttl: left }, deadline);
         };
         if ttl == Ttl::Kept {
+            // Such an operation leaves the deadline as it is, and saves the commit that would read
+            // it.
             if let Some(op) = row.and_then(|row| difference(&row.value, &value)) {
                 return (op, deadline);
             }

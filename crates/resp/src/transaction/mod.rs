@@ -94,7 +94,8 @@ pub(crate) fn run(
         });
         let is_slow = scripting
             .as_mut()
-            .is_some_and(|scripting| scripting.clock.is_turn_over());
+            .is_some_and(|scripting| scripting.clock.is_slice_over());
+        // The units so far commit now, so that their clients do not wait for all the rest.
         if is_slow || bytes + buffer.work_bytes > GROUP_BYTES_MAX {
             break;
         }
@@ -169,6 +170,8 @@ fn run_unit(
 fn is_unchanged(watched: &[(Bytes, Option<Seq>)], buffer: &mut Buffer<'_>) -> bool {
     let mut watched = watched.iter();
     watched.all(|(key, version)| match *version {
+        // An earlier unit of this group has changed the key. Both share one batch, so no condition
+        // would notice that.
         _ if buffer.is_written(key) => false,
         Some(stamp) if is_stamp(stamp) => buffer.expect_stamp(key, stamp),
         version => buffer.version(key) == version,

@@ -58,9 +58,14 @@ pub(crate) struct Rows {
 }
 
 impl Rows {
-    /// Returns `None` if the row has not been read.
-    pub(crate) fn get(&self, key: &[u8]) -> Option<Option<&Row>> {
-        self.read.get(key).map(|(row, _)| row.as_ref())
+    pub(crate) fn has_read(&self, key: &[u8]) -> bool {
+        self.read.contains_key(key)
+    }
+
+    /// Returns the row, if it has been read and exists.
+    pub(crate) fn get(&self, key: &[u8]) -> Option<&Row> {
+        let (row, _) = self.read.get(key)?;
+        row.as_ref()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -85,7 +90,6 @@ impl Rows {
 
     pub(crate) fn has_expired(&self, key: &[u8]) -> bool {
         self.get(key)
-            .flatten()
             .is_some_and(|row| row.expiry == Expiry::Passed)
     }
 
@@ -143,9 +147,7 @@ impl Rows {
         let mut listings = self.listings.values();
         let rest = listings.find_map(|rows| Some(&rows[rows.binary_search(key).ok()? + 1..]));
         let next = rest.unwrap_or_default().iter().take(count);
-        next.filter(|row| self.get(row).is_none())
-            .cloned()
-            .collect()
+        next.filter(|row| !self.has_read(row)).cloned().collect()
     }
 
     pub(super) fn listing(&self, pattern: &Pattern) -> Option<&[Bytes]> {
@@ -168,6 +170,6 @@ impl Rows {
 
     /// Returns the size of one key and its value.
     pub(crate) fn bytes_of(&self, key: &[u8]) -> usize {
-        key.len() + self.get(key).flatten().map_or(0, |row| row.value.len())
+        key.len() + self.get(key).map_or(0, |row| row.value.len())
     }
 }

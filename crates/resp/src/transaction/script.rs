@@ -27,7 +27,7 @@ pub(crate) trait RowSource {
 /// The time that the scripts of a run have taken.
 pub(crate) trait ScriptClock {
     /// Returns true if further units should wait for the next commit.
-    fn is_turn_over(&mut self) -> bool;
+    fn is_slice_over(&mut self) -> bool;
     /// Returns true if the running script must be stopped.
     fn is_timed_out(&mut self) -> bool;
 }
@@ -49,7 +49,8 @@ impl Scripting<'_> {
             guesses: 0,
             polls_after_guess: 0,
         };
-        (self.interpreter).run(&eval.script, &eval.keys, &eval.args, &mut host)
+        self.interpreter
+            .run(&eval.script, &eval.keys, &eval.args, &mut host)
     }
 }
 
@@ -82,6 +83,7 @@ impl ScriptHost<'_, '_> {
                 self.fetch_rows(&call);
                 Ok(call.run(self.buffer))
             }
+            // As in Redis, this lasts only for the script, and the connection keeps its database.
             Handler::Local(Local::Select) => {
                 self.database = Database::new(integer(&args[1])?)?;
                 Ok(Reply::OK)
@@ -107,7 +109,7 @@ impl ScriptHost<'_, '_> {
     /// Suspends the script for the rows of a command that have not been read.
     fn fetch_rows(&mut self, call: &Call) {
         let buffer = &*self.buffer;
-        let is_missing = |row: &&Bytes| buffer.rows.get(row).is_none() && !buffer.is_written(row);
+        let is_missing = |row: &&Bytes| !buffer.rows.has_read(row) && !buffer.is_written(row);
         let mut needs = Needs::default();
         if call.effect() != Effect::Overwrite {
             let missing = call.rows().filter(is_missing).take(UNIT_OPS_MAX);

@@ -224,7 +224,7 @@ fn a_row_that_is_assumed_after_a_commit_needs_a_condition() {
     let shard = Shard::with(&[("n", "1", None), ("soon", "1", Some(NOW_MS + 1000))]);
     let commit = shard.plan(&[unit("incr n"), unit("incr soon")]).commit;
     let rows = commit.assumed_rows(Seq::new(2));
-    assert_eq!(rows.get(&row("soon")), None);
+    assert!(!rows.has_read(&row("soon")));
     let read = run(&[unit("get n")], &rows, NOW_MS * 1000, None).expect("a run");
     assert_eq!(read.replies, [Reply::Bulk("2".into())]);
     assert_eq!(

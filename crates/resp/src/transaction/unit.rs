@@ -46,6 +46,8 @@ impl Unit {
     pub(crate) fn visit_rows<'a>(&'a self, visit: &mut impl FnMut(&'a Bytes, Effect)) {
         match self {
             Self::Call(call) => call.rows().for_each(|row| visit(row, call.effect())),
+            // Only a run shows what a script does with its keys, so it is assumed to read and write
+            // them.
             Self::Eval(eval) => eval.rows.iter().for_each(|row| visit(row, Effect::Update)),
             Self::Exec(exec) => {
                 exec.units.iter().for_each(|unit| unit.visit_rows(visit));
@@ -77,6 +79,7 @@ impl Unit {
     pub(crate) fn ops(&self) -> usize {
         let mut ops = 0;
         self.visit_rows(&mut |_, effect| ops += 1 + usize::from(effect == Effect::Update));
+        // A unit without rows counts too, or a group could have any number of them.
         ops.max(1)
     }
 

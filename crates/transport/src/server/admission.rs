@@ -126,26 +126,25 @@ where
     }
 }
 
+/// Like [`Admission::new`], with another limit on the unary requests that await a response.
+pub fn admission_with_bytes_max(
+    name: String,
+    waiting_bytes_max: usize,
+    on_refusal: impl Fn() + Send + Sync + 'static,
+) -> Arc<Admission> {
+    Arc::new(Admission {
+        name,
+        waiting_bytes_max,
+        on_refusal: Box::new(on_refusal),
+        waiting_bytes: AtomicUsize::new(0),
+        subscriptions: AtomicUsize::new(0),
+    })
+}
+
 impl Admission {
     /// Creates the limits of the server called `name`. `on_refusal` runs for each refused call.
     pub fn new(name: String, on_refusal: impl Fn() + Send + Sync + 'static) -> Arc<Self> {
-        Self::with_bytes_max(name, limits::CALLS_BYTES_MAX, on_refusal)
-    }
-
-    /// Like [`Admission::new`], with another limit on the unary requests that await a response.
-    #[doc(hidden)]
-    pub fn with_bytes_max(
-        name: String,
-        waiting_bytes_max: usize,
-        on_refusal: impl Fn() + Send + Sync + 'static,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            name,
-            waiting_bytes_max,
-            on_refusal: Box::new(on_refusal),
-            waiting_bytes: AtomicUsize::new(0),
-            subscriptions: AtomicUsize::new(0),
-        })
+        admission_with_bytes_max(name, limits::CALLS_BYTES_MAX, on_refusal)
     }
 
     /// Puts `service` behind these limits.

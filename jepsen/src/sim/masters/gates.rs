@@ -3,7 +3,7 @@
 
 use catena_chainnode::internal::{ReadinessFacts, ReplicaFacts, StartPhase, readiness};
 use catena_chainnode::sim::World;
-use catena_master::internal::{StopVerdict, may_stop};
+use catena_master::internal::{StopDecisions, StopVerdict, may_stop};
 use catena_proto::ids::NodeId;
 use catena_proto::internal::stop::Process;
 

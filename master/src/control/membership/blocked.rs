@@ -15,6 +15,7 @@ use crate::control::round::Round;
 
 /// Raises an alarm for each chain that is blocked, and for each node whose port is closed.
 pub(super) fn raise_alarms(round: &mut Round<'_>) {
+    // To a leader that is new or cut off, working chains seem to have no running member.
     let has_judgment = !round.awaits_nodes() && !round.is_isolated();
     for discrepancy in round.found {
         let is_due = round.age(discrepancy) >= ALARM_AFTER;
@@ -80,6 +81,7 @@ pub(in crate::control) fn diagnose(round: &Round<'_>, shard: ShardId) -> (String
     for (a, b) in members().zip(members().skip(1)) {
         if round.reachability.is_broken(a, b) {
             causes.push(round.reachability.describe(a, b));
+            // Removing one end takes the chain off a link, so the advice must not cost both copies.
             if !culprits.contains(&a) && !culprits.contains(&b) {
                 culprits.push(b);
             }
@@ -88,6 +90,7 @@ pub(in crate::control) fn diagnose(round: &Round<'_>, shard: ShardId) -> (String
     let Some((last, others)) = culprits.split_last() else {
         return (describe_wait(round, chain), None);
     };
+    // M2: without such a member, the suggested removals would be refused.
     let is_usable = |node: NodeId| record.in_sync().contains(&node) && !culprits.contains(&node);
     let command = if round.desired.is_paused(MEMBERSHIP) {
         Some(format!("`catena controller resume {MEMBERSHIP}`"))
@@ -106,6 +109,7 @@ pub(in crate::control) fn diagnose(round: &Round<'_>, shard: ShardId) -> (String
 fn member_fault(round: &Round<'_>, chain: &ChainConfig, node: NodeId) -> Option<String> {
     let seen = round.observed.node(node);
     let replica = seen.and_then(|seen| seen.replica(chain.shard));
+    // Such a node also looks dead, but its operator must look at the disk.
     let fault = if round.left_with_stalled_disk(node) {
         "has stopped reporting since its disk stalled".to_owned()
     } else if !round.reachability.reaches_anyone(node) {

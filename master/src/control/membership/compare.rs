@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, Learner, Member};
 use catena_proto::ids::{DiskId, Epoch, NodeId};
+use catena_proto::internal::replica_data::ReplicaData;
 use catena_proto::limits::{LEASE_MAX, VALUE_BYTES_MAX};
-use catena_proto::report::{RANGE_CEDED, ReplicaReport, ReplicaRole};
+use catena_proto::report::{ReplicaReport, ReplicaRole};
 use catena_proto::time::Mono;
 
 use super::admission::candidates::is_kept_out;
@@ -48,6 +49,8 @@ pub(crate) fn compare(
     for (chain, record) in &chains {
         comparison.members(chain, record, &mut found);
     }
+    // A node can lag in any of its chains, so this set is complete only after all members have been
+    // compared.
     let behind: BTreeSet<NodeId> = found.iter().filter_map(Discrepancy::lagging_node).collect();
     for (chain, record) in chains {
         comparison.length(chain, record, &behind, &mut found);
@@ -79,6 +82,7 @@ impl Comparison<'_> {
             {
                 found.push(Discrepancy::SeemsDead { node, sign });
             }
+            // The checks below read the node's own report, and would blame it for having none yet.
             let Some(seen) = seen.filter(|s| s.is_connected() && s.last.is_some()) else {
                 continue;
             };
@@ -116,6 +120,7 @@ impl Comparison<'_> {
         serves: bool,
         found: &mut Vec<Discrepancy>,
     ) {
+        // Pushes are rate limited, and a node that only waits for its turn is not stale.
         let wanted = self.observed.position_due(node, self.desired.position());
         let serves = serves && !self.desired.has_mutant(Mutant::AckedIsEffective);
         if seen.acked < wanted || (serves && seen.effective < wanted) {
@@ -143,7 +148,9 @@ impl Comparison<'_> {
         }
         let held = replica.map_or(Epoch::ZERO, |replica| replica.epoch);
         let is_due = || {
-            let due = (self.observed).position_due(member.node, self.desired.position());
+            let due = self
+                .observed
+                .position_due(member.node, self.desired.position());
             !self.observed.backlog.has_changed(chain.shard, due)
         };
         (held < chain.epoch && is_due()).then_some(Discrepancy::ReplicaStale {
@@ -193,6 +200,8 @@ impl Comparison<'_> {
             .members
             .iter()
             .all(|m| record.in_sync().contains(&m.node));
+        // C4: only members of a `creating` chain may start empty, so the phase lasts until each of
+        // them has its replica.
         if chain.phase == ChainPhase::Creating && all_in_sync {
             found.push(Discrepancy::Created {
                 shard,
@@ -219,13 +228,17 @@ impl Comparison<'_> {
         let lost = is_news && replica.epoch == chain.epoch && !replica.synced;
         let counted = record.in_sync().contains(&node);
         let shard = chain.shard;
+        // M2: a removal needs another member with the data. A member that still counts as in sync
+        // first has its loss recorded.
         if !others || !lost || counted {
             return None;
         }
+        // Commits flow up from the tail, so the head of a new shard forks last, and is briefly
+        // empty without any fault.
         if is_head && !split::is_before_fork(self.desired, self.observed, shard, node) {
             return Some(Discrepancy::HeadUnsynced { shard, node });
         }
-        if replica.why == RANGE_CEDED {
+        if replica.data == ReplicaData::Ceded {
             return Some(Discrepancy::Ceded { shard, node });
         }
         let merging = split::merging_member(self.observed, chain, self.now);
@@ -294,6 +307,8 @@ impl Comparison<'_> {
                 wanted,
             });
         }
+        // Every child starts without an in-sync member, and must not be reported as blocked for
+        // that.
         if record.pending_split().is_some()
             && split::expects_fork(self.desired, self.observed, shard, self.now)
         {
@@ -317,7 +332,10 @@ impl Comparison<'_> {
     /// Returns the time for which the chain has been unable to commit, as far as its first reporting
     /// member shows.
     fn standstill(&self, chain: &ChainConfig) -> Duration {
-        let mut members = (chain.members.iter()).filter_map(|m| self.observed.node(m.node));
+        let mut members = chain
+            .members
+            .iter()
+            .filter_map(|m| self.observed.node(m.node));
         let first = members.find(|seen| seen.is_reporting(self.now));
         first.map_or(Duration::ZERO, |s| s.standstill(chain.shard, self.now))
     }
@@ -358,6 +376,7 @@ impl Comparison<'_> {
                     && seen.is_none_or(|seen| Some(seen.disk) == registered)
             };
             let all_in_sync = chain.members.iter().all(|member| is_in_sync(member.node));
+            // M1: the state machine refuses an append while a member is not in sync.
             let in_time = all_in_sync || self.desired.has_mutant(Mutant::AppendBeforeInSync);
             if in_time && chain.phase == ChainPhase::Serving {
                 found.extend(self.progress(chain, learner));
@@ -407,6 +426,8 @@ impl Comparison<'_> {
 
     fn is_long_gone(&self, node: NodeId) -> bool {
         let gone_since = match self.observed.node(node).map(|seen| seen.subscription) {
+            // The node may have reported to the previous leader, so its absence counts only from
+            // here.
             None => self.observed.leader_since(),
             Some(Subscription::Broken { since }) => since,
             Some(Subscription::Connected { .. }) => return false,
@@ -427,6 +448,8 @@ impl Comparison<'_> {
         if self.desired.has_mutant(Mutant::LearnerAppendedEarly) {
             return Some(0);
         }
+        // Writes wait for a new tail until it is in sync, so a replica that cannot get there at
+        // once would block the chain, whatever position it reports.
         if replica.standing != ReplicaRole::Learner
             || replica.fenced
             || replica.copying
@@ -452,6 +475,7 @@ impl Comparison<'_> {
             .plus(ahead)
             .since(replica.durable)
             .saturating_sub(beyond);
+        // Under heavy load, a learner would never come within a fixed number of records.
         let allowed = LEARNER_LAG_RECORDS_MAX.max(moved(LEARNER_LAG_TIME_MAX.as_millis()));
         (lag <= allowed).then_some(lag)
     }

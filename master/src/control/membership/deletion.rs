@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, ChainPhase, ClusterConfig, Member};
 use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::internal::replica_data::ReplicaData;
 use catena_proto::level::Level;
 use catena_proto::report::{
-    BACKUP_GAP, Deletion, ReplicaReport, ReplicaRole, STATE_INCOMPLETE, is_disk_alarm,
-    is_security_alarm,
+    BACKUP_GAP, Deletion, ReplicaReport, ReplicaRole, is_disk_alarm, is_security_alarm,
 };
 use catena_proto::time::Mono;
 
@@ -79,7 +79,11 @@ impl WeakDescendants {
         let Some(config) = desired.config() else {
             return weak;
         };
-        for child in (config.parents.keys()).filter(|shard| config.chains.contains_key(shard)) {
+        for child in config
+            .parents
+            .keys()
+            .filter(|shard| config.chains.contains_key(shard))
+        {
             let in_sync = desired
                 .shard(*child)
                 .into_iter()
@@ -106,8 +110,9 @@ impl WeakDescendants {
     ) -> Result<(), KeepReason> {
         let has_data = |shard| {
             let replica = observed.node(node).and_then(|seen| seen.replica(shard));
-            replica
-                .is_some_and(|replica| replica.last > Seq::ZERO && replica.why != STATE_INCOMPLETE)
+            replica.is_some_and(|replica| {
+                replica.last > Seq::ZERO && replica.data != ReplicaData::Incomplete
+            })
         };
         let covered = removed.data_range.iter().flat_map(|rows| {
             let later = self.by_first_key.range(rows.start.clone()..);
@@ -169,6 +174,7 @@ fn check_chain(
     if is_joining {
         return Err(KeepReason::Joining);
     }
+    // L2: its log differs from its peers', and only an operator can decide which one to keep.
     if replica.fenced {
         return Err(KeepReason::Fenced);
     }
@@ -212,6 +218,8 @@ fn check_member(
     if replica.is_merging {
         return Err(KeepReason::Merging);
     }
+    // A member with corrupt data may lack rows that the removed replica still has. Unknown alarms
+    // count as corruption, because a deletion cannot be undone.
     let mut alarms = seen.last.iter().flat_map(|last| &last.report.alarms);
     let is_harmless = |name| is_disk_alarm(name) || is_security_alarm(name) || name == BACKUP_GAP;
     if alarms.any(|(name, _)| !is_harmless(name)) {

@@ -21,6 +21,8 @@ pub(crate) fn run(round: &mut Round<'_>) {
     if leaving.is_empty() {
         return;
     }
+    // The ledger counts a removal by the membership controller as a failure, and a few restarts
+    // would then penalize the node.
     let by = std::mem::replace(&mut round.by, Controller::System);
     for node in &leaving {
         let chains = round.config.chains.values();

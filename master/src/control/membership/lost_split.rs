@@ -45,6 +45,7 @@ pub fn recovery_changes(
     if !lost.is_empty() {
         changes.extend(recovery.end_joins());
         changes.push(recovery.adopt(&lost));
+        // The adoption is applied first, and gives all these chains a new epoch.
         expected_epoch = desired.recovery_epoch(chain);
     }
     let children = lost
@@ -85,8 +86,11 @@ impl Recovery<'_> {
 
     /// Returns true if a retired shard began at `key`.
     pub(crate) fn is_merged_at(&self, key: &Bytes) -> bool {
-        let mut retired =
-            (self.desired.config().into_iter()).flat_map(|config| config.retired.values());
+        let mut retired = self
+            .desired
+            .config()
+            .into_iter()
+            .flat_map(|config| config.retired.values());
         retired.any(|retired| retired.start == *key)
     }
 
@@ -101,6 +105,8 @@ impl Recovery<'_> {
         let mut next = remnants.boundary_after(&self.chain.range.start, remnants.first_on(node));
         while let Some(start) = next.filter(|start| self.chain.range.contains(start)) {
             let source = remnants.newest_at(start);
+            // A replica that begins at this key can continue under its own ID. Other rows must be
+            // split off into a new shard.
             let shard = match source {
                 Some(orphan) if orphan.rows.start == *start => orphan.replica.shard,
                 _ => {
@@ -124,7 +130,10 @@ impl Recovery<'_> {
         };
         let (to, order) = (None, Vec::new());
         let learners = config.learners_of(shard).iter().map(|learner| learner.node);
-        let moves = (record.moves().keys()).map(|&from| Change::MoveMember { shard, from, to });
+        let moves = record
+            .moves()
+            .keys()
+            .map(|&from| Change::MoveMember { shard, from, to });
         let order = (!record.order().is_empty()).then_some(Change::OrderChain { shard, order });
         let drops = learners.map(|node| Change::DropLearner { shard, node });
         moves.chain(order).chain(drops).collect()
@@ -150,8 +159,10 @@ impl Recovery<'_> {
             // The shards between a parent and its child are younger than the child.
             let parent = starts[..no].iter().rfind(|(older, _)| *older < shard);
             // A retired shard has kept its parent, if it had one.
-            let is_new =
-                (self.desired.config()).is_none_or(|config| !config.retired.contains_key(&shard));
+            let is_new = self
+                .desired
+                .config()
+                .is_none_or(|config| !config.retired.contains_key(&shard));
             parents.extend(
                 parent
                     .filter(|_| is_new)

@@ -27,6 +27,8 @@ pub const MEMBERSHIP: &str = "membership";
 /// Runs the controller for one round. The mildest remedies come first.
 pub(super) fn run(round: &mut Round<'_>) {
     stale::retry_pushes(round);
+    // A chain changes once per round. A stopping node goes first so that it is not counted as
+    // failed, and a removal, which may unblock the chain, goes before an append.
     leave::run(round);
     exclusion::run(round);
     stale::reissue(round);

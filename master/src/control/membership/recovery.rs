@@ -7,8 +7,9 @@ use std::cmp::Reverse;
 
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
+use catena_proto::internal::replica_data::ReplicaData;
 use catena_proto::level::Level;
-use catena_proto::report::{ReplicaReport, ReplicaRole, STATE_INCOMPLETE};
+use catena_proto::report::{ReplicaReport, ReplicaRole};
 use catena_proto::time::Mono;
 
 use super::deletion::lacks_replica;
@@ -178,7 +179,7 @@ impl Recovery<'_> {
         if let Some((node, last)) = self.best_data()
             && remnants
                 .first_on(node)
-                .is_none_or(|own| own.forked_from.is_none())
+                .is_none_or(|own| self.detached_at(own.replica).is_none())
         {
             return Some((node, RemainingData::Data(last)));
         }
@@ -258,20 +259,18 @@ impl Recovery<'_> {
         let level = self.level();
         let is_reported = level >= Some(Level::RELEASE_0_6)
             && !self.desired.has_mutant(Mutant::RecoveryOnLongestLog);
-        let epoch = if is_reported {
-            replica.last_epoch
-        } else {
-            Epoch::ZERO
-        };
-        (epoch, replica.last)
+        if !is_reported {
+            return (Epoch::ZERO, replica.last);
+        }
+        self.detached_at(replica)
+            .unwrap_or((replica.last_epoch, replica.last))
     }
 
-    /// Returns the epoch in the [recency](Self::recency) of a node's replica.
-    fn last_epoch(&self, node: NodeId) -> Epoch {
-        let replica = self
-            .reporting(node)
-            .and_then(|seen| seen.replica(self.chain.shard));
-        replica.map_or(Epoch::ZERO, |replica| self.recency(replica).0)
+    /// P8: returns the age of a replica's rows of this chain, if a recovery has detached them. A synced
+    /// replica reports that age only for its rows of other chains.
+    fn detached_at(&self, replica: &ReplicaReport) -> Option<(Epoch, Seq)> {
+        let is_current = replica.shard == self.chain.shard && replica.synced;
+        replica.detached_at.filter(|_| !is_current)
     }
 
     /// Returns the node with the best surviving replica, and the end of its log. Members are
@@ -280,20 +279,23 @@ impl Recovery<'_> {
     fn best_data(&self) -> Option<(NodeId, Seq)> {
         let nodes = self.observed.nodes();
         let holders = nodes.filter_map(|(node, _)| Some((node, self.data(node)?)));
-        holders.max_by_key(|(node, last)| {
+        holders.max_by_key(|(node, _)| {
             // Only a node that has completed a lost split has the later writes of its upper half.
             // One whose rows end where a shard was merged has missed that merge instead.
-            let has_forked =
-                (self.lost_split_key(*node)).is_some_and(|key| !self.is_merged_at(key));
-            let (is_member, epoch) = (self.is_member(*node), self.last_epoch(*node));
-            let mut replicas = self.replicas(*node);
-            let is_synced = replicas.any(|of| of.shard == self.chain.shard && of.synced);
+            let has_forked = self
+                .lost_split_key(*node)
+                .is_some_and(|key| !self.is_merged_at(key));
+            let own = self
+                .reporting(*node)
+                .and_then(|seen| seen.replica(self.chain.shard));
+            let (epoch, last) = own.map(|own| self.recency(own)).unwrap_or_default();
+            let (is_member, is_synced) = (self.is_member(*node), own.is_some_and(|own| own.synced));
             let is_complete = is_member && (is_synced || epoch == Epoch::ZERO);
             (
                 is_complete,
                 has_forked,
                 epoch,
-                *last,
+                last,
                 is_member,
                 Reverse(*node),
             )
@@ -305,7 +307,7 @@ impl Recovery<'_> {
         let shard = self.chain.shard;
         let replica = self.reporting(node)?.replica(shard)?;
         let is_usable = replica.last > Seq::ZERO
-            && (replica.why != STATE_INCOMPLETE || self.lost_split_key(node).is_some())
+            && (replica.data != ReplicaData::Incomplete || self.lost_split_key(node).is_some())
             && !lacks_replica(self.desired, self.observed, (node, shard), self.now);
         is_usable.then_some(replica.last)
     }

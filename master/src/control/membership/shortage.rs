@@ -152,6 +152,7 @@ impl Findings {
 ///
 /// Beyond [`SHORTAGE_ALARMS_MAX`] chains, one alarm covers all others with the same shortage.
 pub(super) fn raise_alarms(round: &mut Round<'_>) {
+    // Both are built on demand, because most rounds have no shortage.
     let (mut findings, mut budget) = (None, None);
     let mut open: BTreeMap<Shortage, usize> = BTreeMap::new();
     let mut due: BTreeMap<Shortage, Vec<(&ChainConfig, &ShardRecord)>> = BTreeMap::new();
@@ -161,6 +162,7 @@ pub(super) fn raise_alarms(round: &mut Round<'_>) {
             let findings = findings.get_or_insert_with(|| Findings::of(round));
             if round.logged_alarms.is_raised(subject) {
                 *open.entry(shortage).or_default() += 1;
+                // Only the start of an alarm logs a cause, so an open one needs no new diagnosis.
                 round.alarms.alarm(subject, String::new());
             } else if rank == 0 && findings.is_due(round, chain, shortage) {
                 due.entry(shortage).or_default().push((chain, record));
@@ -252,7 +254,7 @@ pub(in crate::control) fn remedies(
 ) -> Vec<String> {
     let is_short = chain.members.len() < round.desired.replicas_wanted();
     let nodes = round.config.nodes.keys().copied();
-    let commands = nodes.filter(|n| round.is_healthy(*n)).filter_map(|node| {
+    let commands = nodes.filter(|n| round.may_stay(*n)).filter_map(|node| {
         Some(match ineligibility(round, chain, record, budget, node)? {
             Ineligible::Unwanted => add_back(chain.shard, node),
             Ineligible::ToLeave if is_short && round.desired.is_draining(node) => {

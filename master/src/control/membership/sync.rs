@@ -12,6 +12,8 @@ use crate::state::Change;
 pub(crate) fn run(round: &mut Round<'_>) {
     let updates_max = sync_updates_max(round.config.chains.len());
     for discrepancy in round.found {
+        // The next round waits until these commands are applied, and may have to carry out a
+        // failover. It finds the remaining changes again.
         if round.action_count() >= updates_max {
             return;
         }
@@ -46,6 +48,7 @@ pub(crate) fn run(round: &mut Round<'_>) {
             },
             _ => continue,
         };
+        // This command ends the epoch that any other change in this round would expect.
         if let Discrepancy::Created { shard, .. } = discrepancy {
             round.mark_changed(*shard);
         }

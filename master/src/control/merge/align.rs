@@ -109,6 +109,7 @@ impl<'a> Pair<'a> {
         }
         let mut ways = [(self.right, self.left), (self.left, self.right)];
         for (chain, _) in ways {
+            // Its refill will change its members, so aligning with them now could be wasted.
             if chain.members.len() < self.desired.replicas_wanted() {
                 return Err(format!(
                     "shard {} has yet to replace a lost member",
@@ -133,6 +134,7 @@ impl<'a> Pair<'a> {
             )
         });
         let [first, second] = ways.map(|(moving, target)| self.align(moving, target));
+        // If both ways fail, the operator should remove the obstacle of the better one.
         first.or_else(|why| second.map_err(|_| why)).map(Some)
     }
 
@@ -152,7 +154,10 @@ impl<'a> Pair<'a> {
     }
 
     fn zones(&self, chain: &ChainConfig) -> usize {
-        let nodes = (chain.members.iter()).filter_map(|member| self.config.nodes.get(&member.node));
+        let nodes = chain
+            .members
+            .iter()
+            .filter_map(|member| self.config.nodes.get(&member.node));
         let zones: BTreeSet<&str> = nodes.map(|info| info.zone.as_str()).collect();
         zones.len()
     }
@@ -186,14 +191,18 @@ impl<'a> Pair<'a> {
         let leaving = member_nodes(moving)
             .into_iter()
             .find(|node| !order.contains(node));
-        let is_automatic = (self.desired.merge_request(shard))
+        let is_automatic = self
+            .desired
+            .merge_request(shard)
             .is_some_and(|request| request.by != Controller::Operator);
         let step = match (leaving, joining.first().copied()) {
+            // A move adds the new member before the old one leaves.
             (Some(_), Some(_)) if moving.members.len() == CHAIN_MEMBERS_MAX => {
                 return Err(format!("shard {shard} has too many members to move one"));
             }
             (Some(from), Some(to)) => Step::Move { from, to },
             (None, Some(node)) => Step::Add(node),
+            // New members join at the tail, so the order can be corrected only after the last one.
             (_, None) => Step::Order(order),
         };
         let alignment = Alignment {
@@ -202,6 +211,7 @@ impl<'a> Pair<'a> {
             joining,
             step,
         };
+        // An automatic merge only tidies up, which is not worth a time with fewer copies.
         if is_automatic && let Some(why) = alignment.drawback(self.desired) {
             return Err(why);
         }

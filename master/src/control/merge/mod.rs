@@ -60,10 +60,14 @@ impl Next {
         let desired = pair.desired;
         let paused = Pair::paused_controller(desired);
         if let Some((shard, why)) = pair.obstacle() {
-            let has_moves = (desired.shard(shard))
+            let has_moves = desired
+                .shard(shard)
                 .is_some_and(|record| !(record.moves().is_empty() && record.order().is_empty()));
-            let has_learner =
-                (desired.config()).is_some_and(|config| !config.learners_of(shard).is_empty());
+            let has_learner = desired
+                .config()
+                .is_some_and(|config| !config.learners_of(shard).is_empty());
+            // A state transfer may take hours, so a merge whose members are moving gets far more
+            // time than one that can only wait.
             return match paused.filter(|_| has_moves || has_learner) {
                 Some(paused) => Self::Wait(format!("{why}, but {paused}")),
                 None if has_moves || has_learner => Self::AwaitMembers(why),
@@ -82,7 +86,10 @@ impl Next {
                     Some(format!("node {node} of shard {} {why}", chain.shard))
                 });
                 let handover = || Self::unfinished_handover(pair).map(Self::AwaitMembers);
-                (unready.map(Self::Wait).or_else(handover)).unwrap_or(Self::Plan)
+                unready
+                    .map(Self::Wait)
+                    .or_else(handover)
+                    .unwrap_or(Self::Plan)
             }
         }
     }
@@ -108,6 +115,8 @@ impl Next {
         let newest = plan
             .merged_under(right)
             .map_or(Epoch::ZERO, |merged| merged.epoch);
+        // The masters issue no epoch of the left chain meanwhile, so only the committed seal can
+        // have produced such an epoch. The report of any node therefore proves the merge.
         let merged = observed.nodes().find_map(|(node, seen)| {
             let epoch = seen.replica(request.left)?.epoch;
             let is_merged = (plan.merged.epoch..=newest).contains(&epoch);
@@ -116,6 +125,8 @@ impl Next {
         if let Some(complete) = merged {
             return complete;
         }
+        // J7: the head can still log the seal in this epoch, so the plan cannot simply be canceled.
+        // Its epoch must end first.
         if right.epoch == plan.right_epoch {
             return match pair.obstacle() {
                 _ if request.is_withdrawn => Self::Interrupt("it was withdrawn".to_owned()),
@@ -226,6 +237,8 @@ fn advance(round: &mut Round<'_>, found: &Discrepancy) -> Option<(ShardId, Strin
     let desired = round.desired;
     let request = desired.merge_request(right)?;
     let pair = Pair::of(desired, round.observed, (left, right), round.now)?;
+    // Once the plan is published, the nodes decide the outcome, and the masters can no longer give
+    // the merge up on their own.
     if stage >= MergeStage::Planned {
         if !desired.has_mutant(Mutant::LeftNotFrozen) {
             round.mark_changed(left);
@@ -254,6 +267,7 @@ fn advance(round: &mut Round<'_>, found: &Discrepancy) -> Option<(ShardId, Strin
         Next::Complete(_, reported) => Change::CompleteMerge { right, reported },
         _ => return None,
     };
+    // The controllers run next, on a state that does not show this step yet.
     round.mark_changed(left);
     round.mark_changed(right);
     if stage == MergeStage::Waiting {
@@ -287,6 +301,8 @@ fn reason_to_give_up(
         return None;
     };
     let chains = [pair.left, pair.right];
+    // Aligning takes time, in which the load may return. An operator's merge does not depend on the
+    // load.
     if request.by == Controller::Scaling
         && let Some(why) = quiet::lapse(round.desired, round.observed, chains, round.now)
     {

@@ -48,7 +48,10 @@ struct Entry {
 
 impl Discrepancy {
     fn key(&self) -> Key {
+        // The key leaves out measurements and positions, which change with each report and would
+        // restart the age.
         let detail = match self {
+            // M5 is a fact about one epoch, so the wait begins again in the next one.
             Self::RedundantReplica { epoch, .. } => Detail::Epoch(*epoch),
             Self::LinkBroken { high, .. } => Detail::Peer(*high),
             Self::UselessLearner { why, .. } => Detail::Reason(*why),
@@ -114,6 +117,8 @@ impl DiscrepancyAges {
         let current = found.iter().map(|discrepancy| {
             let key = discrepancy.key();
             let (held, goal) = discrepancy.stages().unzip();
+            // While the config keeps changing, a working node may be a little behind in every
+            // comparison. Reaching its earlier goal shows that it is not stuck.
             let kept = before
                 .get(&key)
                 .filter(|e| e.goal.is_none() || held < e.goal);

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use catena_proto::config::{ChainConfig, ClusterConfig, Learner};
 use catena_proto::ids::{NodeId, Seq, ShardId};
-use catena_proto::report::{ReplicaRole, STATE_INCOMPLETE};
+use catena_proto::internal::replica_data::ReplicaData;
+use catena_proto::report::ReplicaRole;
 
 use super::Observed;
 use crate::state::ledger::Ledger;
@@ -29,17 +30,22 @@ impl Gap {
         node: NodeId,
     ) -> Self {
         let replica = |node| observed.node(node)?.replica(chain.shard);
-        let Some(own) = replica(node).filter(|own| !own.fenced && own.why != STATE_INCOMPLETE)
+        let Some(own) =
+            replica(node).filter(|own| !own.fenced && own.data != ReplicaData::Incomplete)
         else {
             return Self::Everything;
         };
         let members = chain.members.iter().filter_map(|m| replica(m.node));
+        // The reports have different ages, so the highest commit point is the nearest to the truth.
         let commit = members.map(|member| member.commit).max();
         let records = commit.map_or(0, |commit| commit.since(own.durable));
         let is_empty = own.durable == Seq::ZERO && records > 0;
         // J6: the log cannot give a replica the rows of a merge that it has missed.
-        let lacks_keys = (own.data_range.as_ref())
+        let lacks_keys = own
+            .data_range
+            .as_ref()
             .is_some_and(|rows| rows.overlap(&chain.range).as_ref() != Some(&chain.range));
+        // Not even records of the smallest size would fit into the retained log beyond this number.
         if is_empty || lacks_keys || records > config.settings.log_retained_bytes / RECORD_BYTES_MIN
         {
             Self::Everything

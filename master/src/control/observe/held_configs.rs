@@ -65,6 +65,7 @@ impl HeldConfigs {
         if config.floors.changed_at > self.floors.changed_at {
             self.floors.clone_from(&config.floors);
         }
+        // A rollout has used up its version too, and the thaw must not issue that one again.
         let candidate = config
             .candidate
             .as_ref()

@@ -51,6 +51,8 @@ impl LinkHistory {
     ) {
         self.0.retain(|(a, b), entry| {
             let works = |(from, to)| hears(observed, to, from, entry.at);
+            // Returns are counted, and not failures, because one long outage shows in many
+            // comparisons.
             if entry.is_failed && [(*a, *b), (*b, *a)].into_iter().all(works) {
                 entry.returns = entry.returns.saturating_add(1);
                 (entry.is_failed, entry.at) = (false, now);
@@ -126,6 +128,8 @@ impl LinkHistory {
             let mut neighbors = members.windows(2);
             neighbors.all(|pair| !self.is_unreliable(pair[0], pair[1]) || is_old(pair))
         };
+        // M1: a chain gets there by appends and removals, and takes writes in each order on the
+        // way.
         let mut members = before.to_vec();
         members.extend(after.iter().filter(|node| !before.contains(node)));
         if !is_allowed(&members) {

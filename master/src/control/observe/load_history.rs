@@ -208,6 +208,8 @@ impl ShardHistory {
         if !self.ignores_rates(now) {
             self.readings = READINGS_AVERAGED.min(self.readings + 1);
             self.averaged = READINGS_AVERAGED.min(self.averaged + 1);
+            // The divisor grows with the first readings, so that a new shard's average does not
+            // have to climb from zero.
             let readings = f64::from(self.averaged);
             let average = |held: &mut f64, rate: u64| {
                 *held += (rate as f64 - *held) / readings;
@@ -221,12 +223,18 @@ impl ShardHistory {
         }
         let mut by_size = load.size_samples.clone();
         by_size.retain(|key| self.range.contains(key));
+        // Size samples describe all the data, so newer ones replace older ones. Request samples are
+        // pooled instead, because one report has too few.
         if !by_size.is_empty() {
             by_size.sort();
             (self.size_samples, self.sized_at) = (by_size, now);
         }
         let spans = load.request_spans.iter().cloned().map(Some);
-        let requested = (load.request_samples.iter().cloned()).zip(spans.chain(repeat(None)));
+        let requested = load
+            .request_samples
+            .iter()
+            .cloned()
+            .zip(spans.chain(repeat(None)));
         let requested = Vec::from_iter(requested.filter(|(key, _)| self.range.contains(key)));
         if !requested.is_empty() {
             self.request_samples.add(requested);
@@ -261,7 +269,11 @@ impl LoadHistory {
         now: Mono,
         load_of: impl Fn(&ChainConfig) -> Option<ShardLoad>,
     ) {
-        let is_due = (self.read_at).is_none_or(|at| now.since(at) >= READING_INTERVAL);
+        let is_due = self
+            .read_at
+            .is_none_or(|at| now.since(at) >= READING_INTERVAL);
+        // Without this, the parent of a split would keep the weight of both halves until the next
+        // reading.
         if !is_due && self.shards.len() == config.chains.len() {
             return;
         }

@@ -1,16 +1,23 @@
 //! The state of each node, which decides whether it stays in its chains and may join others.
 //!
 //! Two inputs drive it: the node's current symptom, and its penalty in the replicated ledger.
-//! [`Condition::next`] is the only transition function; `docs/internals/membership.md` has its
+//! [`Assessment::next`] is the only transition function; `docs/internals/membership.md` has its
 //! table. A new leader rebuilds the states from the ledger and the next reports.
+//!
+//! The controllers ask two separate questions about a node. [`Observed::may_stay`] judges its
+//! latest report, and [`Observed::may_join`] its state. A dead node has no symptom, so it can be
+//! [`NodeState::Healthy`]; a slow one reports well. A new member should therefore pass both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
+use catena_proto::config::ClusterConfig;
 use catena_proto::ids::NodeId;
 use catena_proto::time::Mono;
 
+use super::Observed;
+use super::probes::Port;
 use super::slow::Symptom;
 use crate::control::limits::{SLOW_EVICTED_AFTER, SLOW_TRUSTED_AFTER};
 use crate::state::WallMs;
@@ -19,7 +26,7 @@ use crate::state::ledger::{Ledger, Penalty, wall_distance};
 /// The masters' trust in a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum NodeState {
-    /// The node may join any chain.
+    /// The node has neither a symptom nor a penalty.
     #[default]
     Healthy,
     /// The node's disk or link is far slower than its peers'. Once `is_due`, the node is evicted
@@ -47,9 +54,44 @@ impl fmt::Display for NodeState {
     }
 }
 
+impl Observed {
+    /// Returns true if nothing in its reports is a reason for `node` to leave a chain: it reports
+    /// with its registered disk, accepts writes, is not shutting down, and is not among the nodes
+    /// that are `late` with a config. Slowness is no such reason, since it shows only in the state.
+    pub(crate) fn may_stay(
+        &self,
+        config: &ClusterConfig,
+        late: &BTreeSet<NodeId>,
+        node: NodeId,
+        now: Mono,
+    ) -> bool {
+        let Some((seen, registered)) = self.node(node).zip(config.nodes.get(&node)) else {
+            return false;
+        };
+        seen.is_reporting(now)
+            && seen.disk == registered.disk
+            && !seen.is_full()
+            && !seen.is_leaving()
+            && !late.contains(&node)
+    }
+
+    /// Returns true if the masters trust `node` to join any chain. Other nodes are a last resort
+    /// for a chain that lacks copies.
+    pub(crate) fn may_join(&self, node: NodeId) -> bool {
+        match self.states().get(node).state {
+            // A node behind a firewall reports as usual, but neither peers nor clients reach it.
+            NodeState::Healthy => self.probes.port(node) != Port::Closed,
+            NodeState::Slow { .. }
+            | NodeState::Stalled
+            | NodeState::Evicted { .. }
+            | NodeState::OnProbation { .. } => false,
+        }
+    }
+}
+
 /// A node's state, and the history on which the next transition depends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Condition {
+pub(crate) struct Assessment {
     pub(crate) state: NodeState,
     /// True until the node's probation has ended, also while a symptom decides its state.
     pub(crate) is_penalized: bool,
@@ -58,8 +100,8 @@ pub(crate) struct Condition {
     relapsed_at: Option<Mono>,
 }
 
-impl Condition {
-    /// Returns the condition after an observation. `penalty` comes with the time since the failure.
+impl Assessment {
+    /// Returns the assessment after an observation. `penalty` comes with the time since the failure.
     fn next(self, symptom: Symptom, penalty: Option<(Penalty, Duration)>, now: Mono) -> Self {
         let left = |length: Duration, from: Option<Mono>| {
             from.map_or(Duration::ZERO, |at| length.saturating_sub(now.since(at)))
@@ -75,6 +117,7 @@ impl Condition {
         let state = match symptom {
             Symptom::Stalled => NodeState::Stalled,
             Symptom::Paused | Symptom::Slow | Symptom::Suspect => {
+                // An inconclusive symptom keeps the time running, but only a conclusive one evicts.
                 let since = match self.state {
                     NodeState::Slow { since, .. } => since,
                     _ => now,
@@ -94,6 +137,8 @@ impl Condition {
                 ..Self::default()
             };
         }
+        // Any symptom delays the return by seconds. Only a severe one restarts the probation, which
+        // may last for hours.
         let is_relapse = matches!(symptom, Symptom::Stalled | Symptom::Paused)
             || matches!(state, NodeState::Slow { is_due: true, .. });
         let now_if = |is_now: bool| is_now.then_some(now);
@@ -106,12 +151,12 @@ impl Condition {
     }
 }
 
-/// The conditions of the nodes that are not healthy.
+/// The assessments of the nodes that are not healthy.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct NodeStates(BTreeMap<NodeId, Condition>);
+pub(crate) struct NodeStates(BTreeMap<NodeId, Assessment>);
 
 impl NodeStates {
-    pub(crate) fn get(&self, node: NodeId) -> Condition {
+    pub(crate) fn get(&self, node: NodeId) -> Assessment {
         self.0.get(&node).copied().unwrap_or_default()
     }
 
@@ -132,7 +177,9 @@ impl NodeStates {
                 entry.and_then(|e| Some((e.penalty()?, wall_distance(wall, e.failed_at))));
             (node, self.get(node).next(symptom, penalty, now))
         });
-        self.0 = (next.filter(|(_, next)| next.state != NodeState::Healthy)).collect();
+        self.0 = next
+            .filter(|(_, next)| next.state != NodeState::Healthy)
+            .collect();
     }
 }
 
@@ -147,11 +194,11 @@ mod tests {
 
     /// Returns the state after each `(second, symptom)`, for a node that failed at second 0.
     fn states(penalty: Option<Penalty>, observations: &[(u64, Symptom)]) -> Vec<String> {
-        let mut condition = Condition::default();
+        let mut assessment = Assessment::default();
         let states = observations.iter().map(|(second, symptom)| {
             let penalty = penalty.map(|penalty| (penalty, Duration::from_secs(*second)));
-            condition = condition.next(*symptom, penalty, Mono::from_millis(second * 1_000));
-            match condition.state {
+            assessment = assessment.next(*symptom, penalty, Mono::from_millis(second * 1_000));
+            match assessment.state {
                 NodeState::Slow { is_due: true, .. } => "due".to_owned(),
                 state => state.to_string(),
             }

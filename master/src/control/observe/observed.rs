@@ -182,6 +182,7 @@ impl ObservedNode {
         let Subscription::Connected { since } = self.subscription else {
             return None;
         };
+        // A node that has just subscribed again gets the full time for its first report.
         let last_report = self.last.as_ref().map_or(since, |seen| seen.at.max(since));
         Some(last_report.plus(SILENT_AFTER))
     }
@@ -342,6 +343,7 @@ impl Observed {
         }
         self.held_configs.forget(open.node);
         let before = self.nodes.remove(&open.node);
+        // C4: with another disk, the node has nothing of what it acknowledged before.
         let before = before.filter(|seen| seen.disk == open.disk);
         let mut seen = ObservedNode {
             subscription: Subscription::Connected { since: now },
@@ -367,6 +369,8 @@ impl Observed {
             // Restart the retry timer, so that the new subscription's regular push precedes any
             // retry.
             seen.sent_at = before.sent_at.map(|_| now);
+            // If each subscription restarted this deadline, a node that cannot persist configs and
+            // keeps reconnecting would never be removed.
             (seen.unanswered_since, seen.awaited) = (before.unanswered_since, before.awaited);
             seen.accepted(now, open.position);
             seen.resubscribed = before
@@ -394,6 +398,8 @@ impl Observed {
             if report.no <= held.report.no {
                 return;
             }
+            // A node also reports on each change, and two reports in quick succession give no
+            // usable rate.
             let kept_for = |(at, _): &(Mono, _)| held.at.since(*at);
             let renew = seen
                 .commits_before
@@ -429,6 +435,7 @@ impl Observed {
                 seen.accepted(now, seen.acked.max(outcome.to));
                 seen.refusal = None;
             }
+            // A refusal is no acknowledgment, so the node's deadline keeps running.
             Some(item) => {
                 seen.refusal = Some(PushRefusal {
                     at: now,
@@ -554,6 +561,8 @@ impl Observed {
         if let Some(seen) = self.nodes.get_mut(&node) {
             seen.sent = seen.sent.max(to);
             seen.sent_at = Some(now);
+            // Later pushes do not restart the time, or a config that keeps changing would hide a
+            // node that accepts none.
             if seen.sent > seen.acked && seen.unanswered_since.is_none() {
                 seen.unanswered_since = Some(now);
                 seen.awaited = seen.sent;

@@ -68,6 +68,8 @@ pub(crate) struct Probes {
 impl Probes {
     pub(crate) fn port(&self, node: NodeId) -> Port {
         let has_failed = |control: &Probe| control.port == Port::Closed;
+        // If the masters cannot even dial a node that its peers can, a firewall keeps them from all
+        // nodes, and a failed probe proves nothing.
         match self.suspects.get(&node) {
             Some(probe) if self.has_connected || !self.controls.values().any(has_failed) => {
                 probe.port
@@ -105,6 +107,8 @@ impl Probes {
             if report.is_some() && !has_live_link && is_suspect {
                 self.suspects.entry(*node).or_insert(Probe::NEW);
             } else if self.suspects.get(node).is_some_and(Probe::is_idle) {
+                // A probe in flight stays, so that its outcomes are not taken for those of a later
+                // one.
                 self.suspects.remove(node);
             } else if has_live_link && self.needs_control(*node) {
                 let control = self.controls.entry(*node).or_insert(Probe::NEW);
@@ -117,13 +121,17 @@ impl Probes {
             .filter(|probe| !probe.is_idle())
             .count();
         let is_due = |probe: &Probe| {
-            probe.is_idle() && (probe.ended_at).is_none_or(|at| now.since(at) >= PROBE_INTERVAL)
+            probe.is_idle()
+                && probe
+                    .ended_at
+                    .is_none_or(|at| now.since(at) >= PROBE_INTERVAL)
         };
         let mut due: Vec<_> = self
             .suspects
             .iter_mut()
             .filter(|(_, p)| is_due(p))
             .collect();
+        // Those that have waited longest go first, so that the limit starves none.
         due.sort_by_key(|(_, probe)| probe.ended_at);
         for (node, probe) in due.into_iter().take(PROBES_MAX.saturating_sub(in_flight)) {
             probe.begin(start(*node), now);
@@ -148,6 +156,8 @@ impl Probes {
         if outcome != ProbeOutcome::Inconclusive && probe.best != ProbeOutcome::Connected {
             probe.best = outcome;
         }
+        // One connection proves that the port is open. A failure may be that master's own, so it
+        // counts only once all have responded.
         if probe.is_idle() || probe.best == ProbeOutcome::Connected {
             probe.end(now);
         }

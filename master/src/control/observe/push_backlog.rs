@@ -36,7 +36,10 @@ impl PushBacklog {
         };
         let at = config.position;
         let before = self.recorded.replace(Arc::clone(config));
-        let delta = (before.as_ref()).and_then(|before| state.delta_since(before.position));
+        let delta = before
+            .as_ref()
+            .and_then(|before| state.delta_since(before.position));
+        // A new leader cannot tell what has changed, so it assumes that everything has.
         let Some((before, delta)) = before.zip(delta) else {
             (self.all_nodes, self.all_chains) = (at, at);
             self.nodes.clear();
@@ -68,6 +71,7 @@ impl PushBacklog {
                     continue;
                 }
             };
+            // A member that was removed must learn of that as soon as those that stay.
             let concerned = replica_nodes(&before, shard).chain(replica_nodes(config, shard));
             self.nodes.extend(concerned.map(|node| (node, at)));
         }
@@ -97,5 +101,7 @@ fn replica_nodes(config: &ClusterConfig, shard: ShardId) -> impl Iterator<Item =
     let chain = config.chains.get(&shard).into_iter();
     let members = chain.flat_map(|chain| &chain.members);
     let learners = config.learners_of(shard).iter();
-    (members.map(|member| member.node)).chain(learners.map(|learner| learner.node))
+    members
+        .map(|member| member.node)
+        .chain(learners.map(|learner| learner.node))
 }

@@ -87,6 +87,8 @@ impl Reachability {
                 let is_too_early = is_new_leader
                     && observed.node(link.fellow).is_none()
                     && (awaits_lost || !link.is_lost(link_silence(config)));
+                // A report from before the node's last contact cannot explain why the node fell
+                // silent.
                 if last.at > observed.last_sign(link.fellow) && (link.alive || !is_too_early) {
                     *known = known.with_report(reporter, link.alive);
                 }
@@ -122,6 +124,8 @@ impl Reachability {
                 .filter(|seen| seen.is_reporting(now))?;
             let mut forwarded = seen.last.as_ref()?.report.forwarded.iter();
             let lost = forwarded.find(|links| links.peer == peer);
+            // A full list may be truncated, so it proves nothing about a node that it does not
+            // name.
             let may_be_lost =
                 |lost: &[NodeId]| lost.contains(&node) || lost.len() >= LOST_PEERS_MAX;
             (!lost.is_some_and(|links| may_be_lost(&links.lost)))
@@ -262,9 +266,12 @@ pub(super) fn lost_nodes(config: &ClusterConfig, observed: &Observed, now: Mono)
     };
     let suspects = links().filter(|(at, link)| {
         link.is_lost(link_silence)
-            && (observed.node(link.fellow)).is_some_and(|seen| fell_silent(*at, link, seen))
+            && observed
+                .node(link.fellow)
+                .is_some_and(|seen| fell_silent(*at, link, seen))
     });
     let mut suspects: BTreeSet<NodeId> = suspects.map(|(_, link)| link.fellow).collect();
+    // The shorter timeout is safe only if all peers agree.
     if !suspects.is_empty() {
         for (_, link) in links().filter(|(_, link)| !link.is_lost(link_silence)) {
             suspects.remove(&link.fellow);

@@ -28,6 +28,8 @@ impl Observed {
             .iter()
             .filter_map(|member| self.member_load(chain, member))
         {
+            // All members have the same rows and take the same writes, but each serves its own
+            // reads.
             total.bytes = total.bytes.max(load.bytes);
             total.reads_per_s = total.reads_per_s.saturating_add(load.reads_per_s);
         }
@@ -119,6 +121,8 @@ mod tests {
             is_merging: false,
             is_handing_over: false,
             last_epoch: Default::default(),
+            data: Default::default(),
+            detached_at: None,
             copying: false,
             why: String::new(),
         };

@@ -78,6 +78,7 @@ pub(crate) fn compare(config: &ClusterConfig, observed: &Observed, now: Mono) ->
         let mut measured = PeerMeasurements::new();
         for (by, of, took) in links() {
             let (least, reporters) = measured.entry(of).or_insert((took, Vec::new()));
+            // One peer that measures a low latency shows that the fault is not this node's.
             *least = took.min(*least);
             reporters.push(by);
         }
@@ -207,8 +208,10 @@ fn symptom(slow: &Discrepancy, seen: &ObservedNode, is_evicted: bool) -> Option<
     // In an idle chain, the other members have no recent measurement to compare with.
     let has_writes = replicas()
         .any(|replica| replica.last > replica.commit || seen.commits_per_second(replica.shard) > 0);
+    // This latency is a median of several writes, so one long call evicts nobody.
     let is_sustained =
         health.disk_latency >= EVICTED_DISK_MIN.max(others.saturating_mul(SLOW_FACTOR));
+    // A round trip includes the time in queues, so load alone makes a good link look slow.
     let is_busy = health.is_overloaded || health.has_bulk_traffic;
     Some(match part {
         SlowComponent::Log if health.disk_stall >= STALL_EXCLUDED_AFTER => Symptom::Stalled,

@@ -66,10 +66,12 @@ impl Soundness {
             }
             let since_fault = match entry.unsound_at {
                 Some(at) => now.since(at),
+                // This leader has seen no fault, so the time under earlier leaders counts too.
                 None => wall_distance(wall, entry.failed_at),
             };
             let last = observed.node(*node).and_then(|seen| seen.last.as_ref());
             let uptime = last.map_or(Duration::ZERO, |l| l.report.uptime + now.since(l.at));
+            // The node may have restarted unnoticed, so no time before its start counts.
             entry.left = entry.needed.saturating_sub(since_fault.min(uptime));
             (*node, entry)
         });

@@ -44,6 +44,8 @@ impl Window {
     pub(crate) fn close(&self, observed: &Observed, now: Mono) -> WindowStats {
         let seen = samples(observed, now).filter_map(|(node, last)| {
             let first = self.samples.get(&node)?;
+            // A restart resets the counters, and a window with two versions of the settings says
+            // nothing about either.
             let same = (first.incarnation, first.settings) == (last.incarnation, last.settings);
             same.then(|| (node, last.stats.since(&first.stats)))
         });

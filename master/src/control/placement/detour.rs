@@ -42,6 +42,7 @@ pub(super) fn begin(round: &mut Round<'_>, in_flight: usize) -> usize {
         if !is_settled(round, chain, record) {
             continue;
         }
+        // A reordering needs no full copy, so it is preferred even if it must wait.
         let step = if let Some(order) = order(round, chain, &members) {
             if !can_reach(round, &members, &order) {
                 continue;
@@ -148,7 +149,7 @@ fn can_reach(round: &Round<'_>, members: &[NodeId], order: &[NodeId]) -> bool {
     };
     let is_cut_off = |a: &NodeId| members.iter().any(|b| round.reachability.is_down(*a, *b));
     rejoining(members, order).iter().all(may_rejoin)
-        && members.iter().all(|node| round.is_healthy(*node))
+        && members.iter().all(|node| round.may_stay(*node))
         && !members.iter().any(is_cut_off)
 }
 
@@ -170,7 +171,7 @@ fn replacement(
             links.is_avoided_by(&members) || order(round, chain, &members).is_some()
         };
         let nodes = round.config.nodes.keys().copied();
-        let spares = nodes.filter(|to| chain.position(*to).is_none() && round.is_sound(*to));
+        let spares = nodes.filter(|to| chain.position(*to).is_none() && round.may_join(*to));
         let (to, _) = choose_among(round, chain, record, budget, spares.filter(helps))?;
         Some((from, to))
     })

@@ -15,8 +15,6 @@ use super::search::Search;
 use super::{all_in_sync_except, returning_nodes};
 use crate::control::balance::{Balance, member_nodes};
 use crate::control::discrepancy::{BalanceStep, Discrepancy, RebalanceStep};
-use crate::control::observe::node_state::NodeState;
-use crate::control::observe::probes::Port;
 use crate::control::observe::{Observed, ObservedNode, ShardHistory};
 use crate::state::{MasterState, ShardRecord};
 
@@ -93,6 +91,8 @@ impl<'a> LoadModel<'a> {
                 && !followed.contains(&chain.shard);
             match (wanted, is_full_length) {
                 (false, true) => model.settled.push(chain),
+                // A repair will change the load, so steps that were planned now might have to be
+                // undone.
                 (false, false) => model.stable = false,
                 (true, _) => {}
             }
@@ -106,11 +106,8 @@ impl<'a> LoadModel<'a> {
             seen.is_some_and(reports) && !desired.is_draining(info.node)
         });
         model.able = able.map(|info| info.node).collect();
-        let is_healthy = |node: &NodeId| {
-            observed.states().get(*node).state == NodeState::Healthy
-                && observed.probes.port(*node) != Port::Closed
-        };
-        model.available = model.able.iter().copied().filter(is_healthy).collect();
+        let may_join = |node: &NodeId| observed.may_join(*node);
+        model.available = model.able.iter().copied().filter(may_join).collect();
         let loads = &model.loads;
         let carried = |node: &NodeId| loads.get(node).map_or(0, |load| load.chains);
         model.available.sort_by_key(|node| (carried(node), *node));
@@ -123,6 +120,8 @@ impl<'a> LoadModel<'a> {
         if !record.order().is_empty() {
             members = record.order().to_vec();
         }
+        // Otherwise each round would plan another move for an imbalance that is already being
+        // corrected.
         let joined = record.moves().values().copied();
         members.extend(joined.filter(|to| chain.position(*to).is_none()));
         members
@@ -238,7 +237,7 @@ impl<'a> LoadModel<'a> {
             let other = self.zone(*node).is_some_and(|zone| !zones.contains(&zone));
             let members = member_nodes(chain);
             let after = || replaced(&members, from, *node);
-            other && self.may_join(chain, *node) && self.keeps_links(&members, &after())
+            other && self.accepts_target(chain, *node) && self.keeps_links(&members, &after())
         });
         let cost = |node: &NodeId| self.balance.cost_of_replica(chain.shard, *node);
         let to = if self.balance.is_weightless() {
@@ -254,7 +253,7 @@ impl<'a> LoadModel<'a> {
         })
     }
 
-    pub(crate) fn may_join(&self, chain: &ChainConfig, node: NodeId) -> bool {
+    pub(crate) fn accepts_target(&self, chain: &ChainConfig, node: NodeId) -> bool {
         let record = self.desired.shard(chain.shard);
         let unwanted = record.is_some_and(|r| r.unwanted().contains(&node));
         let seen = self.observed.node(node);
@@ -301,6 +300,7 @@ impl<'a> LoadModel<'a> {
         }
         let least = self.available.len().min(TARGETS_MAX);
         let better = self.balancing_move(&self.available[..least]);
+        // A move changes heads and tails too, so orders are balanced last.
         let better = better.or_else(|| self.best_order())?;
         Some(Discrepancy::Uneven { better, at_once })
     }
@@ -310,7 +310,9 @@ impl<'a> LoadModel<'a> {
             return None;
         }
         let search = Search::new(self, &self.balance, &self.available);
-        (search.best_move(|_| true)).or_else(|| search.best_rotation())
+        search
+            .best_move(|_| true)
+            .or_else(|| search.best_rotation())
     }
 
     /// Returns true if giving `chain` the members that `change` makes of them does not raise the
@@ -347,14 +349,17 @@ impl<'a> LoadModel<'a> {
         let most = self.loads.values().map(|load| load.chains).max()?;
         targets.iter().copied().find_map(|to| {
             let carried = self.load(to).chains;
+            // With a difference of one, the two nodes would only swap roles, and the move would be
+            // reversed.
             if most < carried + 2 || !self.available.contains(&to) {
                 return None;
             }
             let from = self.settled.iter().flat_map(|chain| {
                 let members = chain.members.iter().map(|m| m.node);
                 let enough = members.filter(|from| self.load(*from).chains >= carried + 2);
-                let sources = enough
-                    .filter(|from| self.may_join(chain, to) && self.may_replace(chain, *from, to));
+                let sources = enough.filter(|from| {
+                    self.accepts_target(chain, to) && self.may_replace(chain, *from, to)
+                });
                 sources.map(|from| (self.load(from).chains, chain.shard, from))
             });
             let (_, shard, from) =
@@ -373,6 +378,7 @@ impl<'a> LoadModel<'a> {
         let Some(zone) = self.zone(to) else {
             return true;
         };
+        // A replacement from the same zone is no worse, even if the chain already shares that zone.
         let mut others = members.filter(|member| *member != from);
         self.zone(from) == Some(zone) || others.all(|member| self.zone(member) != Some(zone))
     }

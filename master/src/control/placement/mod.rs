@@ -68,8 +68,8 @@ pub(super) fn run(round: &mut Round<'_>) {
 /// Removes a leaving member once the chain has its desired length without it, all in sync.
 fn remove_replaced(round: &mut Round<'_>) {
     for chain in round.config.chains.values() {
-        let is_full_length = chain.members.len() > round.desired.replicas_wanted();
-        if !is_full_length && !round.desired.has_mutant(Mutant::DrainRemovesFirst) {
+        let has_surplus = chain.members.len() > round.desired.replicas_wanted();
+        if !has_surplus && !round.desired.has_mutant(Mutant::DrainRemovesFirst) {
             continue;
         }
         let Some(record) = round.desired.shard(chain.shard) else {
@@ -105,6 +105,7 @@ fn remove(round: &mut Round<'_>, chain: &ChainConfig, node: NodeId, cause: Strin
         return;
     };
     let others_in_sync = all_in_sync_except(chain, record, Some(node));
+    // A replacement is a copy only once it is in sync. Until then, the chain needs the old member.
     if round.is_changed(shard) || chain.phase == ChainPhase::Creating || !others_in_sync {
         return;
     }
@@ -175,7 +176,8 @@ fn reorder(round: &mut Round<'_>) {
         let length = round.desired.length_wanted(chain, record);
         let is_full_length = chain.members.len() >= length;
         if let Some(away) = order.iter().find(|n| chain.position(**n).is_none()) {
-            let returns = record.wanted().contains(away) && round.is_healthy(*away);
+            let returns = record.wanted().contains(away) && round.may_stay(*away);
+            // Another node has taken its position, so this order can never be reached.
             if is_full_length && !returns {
                 let cause = format!("node {away} is no longer a member of shard {shard}");
                 let order = Vec::new();
@@ -193,6 +195,7 @@ fn reorder(round: &mut Round<'_>) {
             && !round.full.contains_key(&node)
             && all_in_sync_except(chain, record, None)
             && (is_detour || round.config.learners.len() < moves_max(round.config.nodes.len()))
+            // The permit was given on the condition that the other members stay.
             && !round.desired.has_stop_permit(chain)
         {
             let picture = &round.reachability;
@@ -221,9 +224,11 @@ fn begin(round: &mut Round<'_>) {
     let placed =
         placed.filter(|(_, record)| !record.moves().is_empty() || !record.order().is_empty());
     let followed = round.config.learners.iter().map(|learner| learner.shard);
+    // A requested move counts before it has a learner, or each round would start as many again.
     let busy: BTreeSet<ShardId> = placed.map(|(shard, _)| *shard).chain(followed).collect();
     let mut in_flight = busy.len();
     let capacity = moves_max(round.config.nodes.len()).saturating_sub(in_flight);
+    // Full disks and unreliable links stop writes, so they get the budget before any balancing.
     for (cause, step) in full_disk::moves(round, capacity) {
         round.mark_changed(step.shard());
         in_flight += 1;
@@ -298,7 +303,9 @@ pub(super) fn can_complete(round: &Round<'_>, step: &RebalanceStep) -> bool {
         RebalanceStep::Move { to, .. } => std::slice::from_ref(to),
         RebalanceStep::Order { order, .. } => order,
     };
-    (joining.iter()).all(|node| round.state(*node) == NodeState::Healthy)
+    joining
+        .iter()
+        .all(|node| round.state(*node) == NodeState::Healthy)
         && !members().any(|a| members().any(|b| round.reachability.is_down(a, b)))
 }
 

@@ -135,6 +135,7 @@ impl<'a> Search<'a> {
             let (members, weight) = (member_nodes(chain), balance.weight(chain.shard));
             let of_member = |node: &NodeId| balance.promise((weight, &members), *node, lowest);
             let promise = members.iter().map(of_member).fold(0.0, f64::max);
+            // The weight of a new half is only an estimate, which is not worth a state transfer.
             (promise > 0.0 && self.model.is_measured(chain)).then_some((promise, *chain))
         });
         let mut promises: Vec<(f64, &ChainConfig)> = promises.collect();
@@ -153,7 +154,7 @@ impl<'a> Search<'a> {
     ) -> Option<Relocation> {
         let members = member_nodes(chain);
         let fits = |node: &NodeId| {
-            self.model.may_join(chain, *node) && self.balance.has_space(*node, weight)
+            self.model.accepts_target(chain, *node) && self.balance.has_space(*node, weight)
         };
         let mut targets: Vec<NodeId> = self.targets.iter().copied().filter(fits).collect();
         let burden = |node| self.balance.relative_work(node) + self.balance.relative_bytes(node);

@@ -40,7 +40,10 @@ impl Layout {
             }
         }
         let ids = newest.keys().chain(config.retired.keys());
-        let highest = (ids.chain(held.retired.keys()).max()).map_or(0, |shard| shard.get());
+        let highest = ids
+            .chain(held.retired.keys())
+            .max()
+            .map_or(0, |shard| shard.get());
         let retired = remove_merged(&mut newest, config, held);
         let is_new = |chain: &ChainConfig| !config.chains.contains_key(&chain.shard);
         let mut by_key: Vec<&ChainConfig> = newest.into_values().collect();
@@ -66,6 +69,7 @@ impl Layout {
                     continue;
                 }
                 left.range.end = Some(start.clone());
+                // C2: a config with another range must not have the same epoch.
                 left.epoch = left.epoch.next();
                 is_inferred = true;
             }

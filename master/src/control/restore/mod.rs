@@ -71,9 +71,13 @@ pub(super) fn compare(config: &ClusterConfig, observed: &Observed, now: Mono) ->
     let members = chains
         .values()
         .flat_map(|chain| chain.members.iter().map(|member| (chain.shard, member)));
-    let is_fenced = |node| now.since(observed.last_sign(node)) < RESTORE_FENCE_DURATION / 2;
+    // The fence expires on the node's own clock. Half of its duration leaves time for the thaw to
+    // commit while it still holds.
+    let has_restore_fence = |node| now.since(observed.last_sign(node)) < RESTORE_FENCE_DURATION / 2;
     members
-        .filter(|(_, m)| held_configs.by.get(&m.node) != Some(&m.disk) || !is_fenced(m.node))
+        .filter(|(_, m)| {
+            held_configs.by.get(&m.node) != Some(&m.disk) || !has_restore_fence(m.node)
+        })
         .map(|(shard, member)| Discrepancy::Untold {
             shard,
             node: member.node,
@@ -89,6 +93,8 @@ pub(super) fn act(round: &mut Round<'_>, frozen: Frozen) {
     let skips_wait = round.desired.has_mutant(Mutant::RestoredAtOnce);
     let is_young = round.now.since(round.observed.leader_since()) < NEW_LEADER_GRACE;
     let mut known = round.config.nodes.keys();
+    // A spare may be the only node that knows the epochs of an earlier restore, which would then be
+    // issued twice (C2).
     let awaits_others = is_young && known.any(|node| !held_configs.by.contains_key(node));
     let mut layout = Layout::of(round.config, held_configs);
     layout.remove_absent_heads(held_configs);
@@ -101,6 +107,7 @@ pub(super) fn act(round: &mut Round<'_>, frozen: Frozen) {
     } else {
         is_final || (layout.parents.is_empty() && layout.retired.is_empty())
     };
+    // The thaw continues from the state's epochs, so it waits until the state has the newest ones.
     if adopt(round, is_settled.then_some(&layout)) {
         return;
     }
@@ -113,6 +120,7 @@ pub(super) fn act(round: &mut Round<'_>, frozen: Frozen) {
                 named(&missing)
             )
         };
+        // A fenced node accepts only a generation above the one that was announced to it.
         let seen = ConfigPosition {
             generation: held_configs
                 .newest

@@ -72,7 +72,7 @@ impl Finding {
             Ok(_) if desired.scaling().enabled => {
                 format!("run `catena controller resume {SCALING}`, or {manual}")
             }
-            Ok(_) if (desired.config()).is_some_and(|config| config.level >= Level::RELEASE_0_4) => {
+            Ok(_) if desired.config().is_some_and(|config| config.level >= Level::RELEASE_0_4) => {
                 format!("turn on automatic splitting with `catena scaling enable`, or run {manual}")
             }
             Ok(_) => format!(

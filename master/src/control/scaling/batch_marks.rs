@@ -25,7 +25,9 @@ const CHANGES_MAX: usize = 64;
 
 /// Returns true if the scaling controller must leave `shard` alone.
 pub(super) fn is_marked(desired: &MasterState, shard: ShardId) -> bool {
-    (desired.shard(shard)).is_some_and(|record| record.single_shard_batch_at().is_some())
+    desired
+        .shard(shard)
+        .is_some_and(|record| record.single_shard_batch_at().is_some())
 }
 
 /// Sets, renews and removes marks. No shard whose mark is out of date is split in this round.
@@ -45,6 +47,8 @@ pub(in crate::control) fn update(round: &mut Round<'_>) {
         (next != held).then_some((*shard, next))
     });
     for (no, (shard, at)) in changes.enumerate() {
+        // This includes the shards beyond the limit, which must not be split before their mark is
+        // stored.
         round.mark_changed(shard);
         if no < CHANGES_MAX {
             let cause = match at {

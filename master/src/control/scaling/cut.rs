@@ -149,6 +149,8 @@ pub(super) fn by_requests(
     };
     let cut = cuts.iter().find(pays);
     let cut = cut.ok_or_else(|| Obstacle::SpanningBatches(cuts[0].key.clone()))?;
+    // With ascending keys, all future requests would go to one half, which would be as hot as
+    // before.
     if !is_steady(requests.by_age(), &cut.key) {
         return Err(Obstacle::SequentialKeys);
     }
@@ -217,6 +219,8 @@ impl Samples<'_> {
     fn nearest_cut(&self, side_min: usize) -> Option<Cut> {
         let (sorted, len) = (self.sorted, self.sorted.len());
         let gaps = self.targets.iter().flat_map(|target| {
+            // No cut can separate samples of the same key, so only the two ends of their run
+            // qualify.
             let run = run_of(sorted, &sorted[(*target).min(len - 1)]);
             [run.start, run.end]
         });
@@ -254,7 +258,9 @@ impl Samples<'_> {
                 && self.range.contains(key)
                 && self.groups.group_of(key).is_none()
         });
-        (keys.into_iter().filter_map(|key| self.rate(key, side_min))).collect()
+        keys.into_iter()
+            .filter_map(|key| self.rate(key, side_min))
+            .collect()
     }
 
     /// Returns the cut at `key`, if it leaves at least `side_min` samples on each side.

@@ -97,6 +97,7 @@ pub(super) fn too_large(desired: &MasterState, observed: &Observed) -> Vec<Findi
         Some((bytes, finding))
     });
     let mut found: Vec<(u64, Finding)> = found.collect();
+    // Shards that cannot be split stay too large, and would otherwise fill the list for good.
     found.sort_by_key(|(bytes, finding)| (finding.cut.is_err(), std::cmp::Reverse(*bytes)));
     found.truncate(FINDINGS_MAX);
     found.into_iter().map(|(_, finding)| finding).collect()
@@ -145,10 +146,10 @@ pub(super) fn hot(
         return Vec::new();
     }
     let nodes = model.available();
-    let total: f64 = (nodes
+    let total: f64 = nodes
         .iter()
-        .map(|node| model.balance().work_as_member(*node)))
-    .sum();
+        .map(|node| model.balance().work_as_member(*node))
+        .sum();
     let mut planner = Planner {
         desired,
         observed,
@@ -205,20 +206,25 @@ impl Planner<'_> {
         let members = member_nodes(chain);
         let work = |node: &NodeId| self.balance.work_as_member(*node);
         // Of equally busy members, name the head.
-        let node = (members.iter().rev()).max_by(|a, b| work(a).total_cmp(&work(b)))?;
+        let node = members
+            .iter()
+            .rev()
+            .max_by(|a, b| work(a).total_cmp(&work(b)))?;
         let excess = work(node) - self.average;
         let excess_percent = (100.0 * excess / self.average).round() as u64;
         if excess_percent < self.desired.scaling().hot_excess_percent {
             return None;
         }
         let targets = self.model.available().iter().filter(|to| {
-            self.model.may_join(chain, **to)
+            self.model.accepts_target(chain, **to)
                 && self.model.keeps_zones(members.iter().copied(), *node, **to)
         });
         let room = self.average - targets.map(work).min_by(f64::total_cmp)?;
+        // A split helps only if a part can move, and a move alone makes no batch span shards.
         if room <= 0.0 || self.can_move_a_shard_off(*node) {
             return None;
         }
+        // A larger part would only make its new node the busy one.
         let share = self.share(member_work(history.weight, members.len()), excess.min(room));
         let (rate, groups) = (
             history.weight.requests_per_s(),
@@ -232,6 +238,7 @@ impl Planner<'_> {
         });
         if let Ok(key) = &cut {
             let (weight, after) = self.move_of_a_half(chain, history, key)?;
+            // Otherwise every hot shard would be split for the same idle node.
             self.balance.shift(weight, &members, &after);
         }
         Some(Finding {

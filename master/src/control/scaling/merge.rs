@@ -32,7 +32,11 @@ pub(super) fn run(round: &mut Round<'_>) {
         .iter()
         .filter(|trial| trial.has_failed())
     {
-        if let Some(how) = (trial.regression.as_ref()).filter(|_| trial.is_open(round.desired)) {
+        if let Some(how) = trial
+            .regression
+            .as_ref()
+            .filter(|_| trial.is_open(round.desired))
+        {
             let cause = format!("the split that made shard {} is undone: {how}", trial.shard);
             let range = trial.range.clone();
             round.propose(cause, Change::Scale(ScalingStep::Reject { range }));
@@ -57,6 +61,8 @@ pub(super) fn run(round: &mut Round<'_>) {
         in_flight += 1;
         round.mark_changed(left);
         round.mark_changed(right);
+        // Undoing a split says nothing about the pauses of the load, so it must cause no backoff of
+        // later merges.
         let is_quiet = candidate.reason != MergeReason::Regression;
         let step = ScalingStep::Merge {
             left,
@@ -100,6 +106,7 @@ pub(in crate::control) fn delay(
         return Some(why.to_string());
     }
     let pair = Pair::of(round.desired, round.observed, (left, right), round.now)?;
+    // A split or a merge since then would have changed the keys that were measured.
     if [pair.left.epoch, pair.right.epoch] != candidate.epochs {
         return Some("their chains have changed since the last measurement".to_owned());
     }

@@ -126,6 +126,7 @@ fn split(round: &mut Round<'_>) {
         allowed -= 1;
         round.mark_changed(*shard);
         let (shard, epoch, key) = (*shard, chain.epoch, key.clone());
+        // Older masters cannot read the command that also records the reason for the boundary.
         let change = if round.config.level >= Level::RELEASE_0_5 {
             Change::Scale(ScalingStep::Split {
                 shard,
@@ -173,6 +174,7 @@ pub(super) fn delay(round: &Round<'_>, due: &Discrepancy) -> Option<String> {
                 "no half could move while the {name} controller is paused"
             ));
         }
+        // The other nodes carry the lost member's load for now, and only seem hot.
         if is_within(round.ledger.member_lost_at, REBALANCE_AFTER, round.wall) {
             return Some("a chain has lost a member within the last minute".to_owned());
         }

@@ -179,6 +179,7 @@ fn node_verdict(
     let Some(config) = state.config() else {
         return StopVerdict::No(StopObstacle::NoCluster);
     };
+    // This comes before any passing obstacle, or a caller would wait for a yes that cannot come.
     if let Some(limit) = chains
         .iter()
         .find_map(|chain| size_limit(state, config, chain))
@@ -210,6 +211,7 @@ fn node_verdict(
 
 /// Returns the number of copies that `chain` must keep.
 fn copies_needed(state: &MasterState, config: &ClusterConfig, chain: &ChainConfig) -> usize {
+    // A chain of two cannot keep two copies, and would otherwise allow no stop at all.
     let others = state.replicas_wanted().saturating_sub(1);
     others
         .min(COPIES_KEPT)
@@ -274,6 +276,7 @@ fn check_chain(
         let link = facts.observed.node(*to).and_then(|seen| seen.link(*from));
         link.is_some_and(|link| !link.alive)
     };
+    // The stop makes new neighbors. A broken link between them blocks nothing yet, but then would.
     let neighbors = kept.windows(2);
     let mut links = neighbors.flat_map(|pair| [(pair[0], pair[1]), (pair[1], pair[0])]);
     match links.find(is_broken) {
@@ -288,9 +291,10 @@ fn running_copy<'a>(
     chain: &ChainConfig,
     member: &Member,
 ) -> Result<&'a ReplicaReport, Shortfall> {
-    let is_stalled = facts.observed.states().get(member.node).state == NodeState::Stalled;
+    // A node with a stalled disk still reports, but could not take the chain over.
+    let has_stalled_disk = facts.observed.states().get(member.node).state == NodeState::Stalled;
     let seen = facts.observed.node(member.node);
-    let seen = seen.filter(|seen| seen.is_reporting(facts.now) && !is_stalled);
+    let seen = seen.filter(|seen| seen.is_reporting(facts.now) && !has_stalled_disk);
     let seen = seen.ok_or(Shortfall::NotRunning)?;
     let record = facts.state.shard(chain.shard);
     let is_confirmed =
@@ -347,6 +351,7 @@ fn master_verdict(facts: &StopFacts<'_>, master: MasterId) -> StopVerdict {
     let missing = others().find_map(|other| Some((other.master, shortfall(other)?)));
     let voters = voters().count();
     match missing {
+        // A stopped master remains a voter, so the majority is that of all voters.
         Some((master, why)) if kept * 2 <= voters => StopVerdict::No(StopObstacle::NoMajority {
             kept,
             voters,

@@ -93,6 +93,8 @@ impl PermitTracker {
         }
         let left = self.facts(state, observed, now).permits.remove(&process);
         let is_fresh = left.is_some_and(|left| left + RENEWED_AFTER > STOP_PERMIT_LIFETIME);
+        // The state machine refuses this number if another permit comes in between, so two
+        // decisions cannot each count on the other's process.
         let no = state.stop_permits().issued;
         (!is_fresh).then_some(Change::PermitStop {
             no,
@@ -125,6 +127,7 @@ impl PermitTracker {
         observed: &Observed,
         now: Mono,
     ) -> Vec<(String, Change)> {
+        // A frozen state refuses these commands.
         if state.frozen().is_some() {
             return Vec::new();
         }
@@ -147,6 +150,7 @@ impl PermitTracker {
         now: Mono,
     ) -> Result<Duration, End> {
         let running = self.running(process, observed, now);
+        // Silence does not end a permit: the process may only be cut off, and still about to stop.
         if running.is_some() && running != incarnation {
             return Err(End::Restarted);
         }

@@ -56,7 +56,9 @@ pub(super) fn explain(
         {
             explanation.waits_for.push(with_age(round, found));
             let line = format!("to give the merge up: `catena chain merge {shard} --cancel`");
-            (explanation.to_do).extend((stage == MergeStage::Waiting).then_some(line));
+            explanation
+                .to_do
+                .extend((stage == MergeStage::Waiting).then_some(line));
         }
     }
     if let Some(node) = split::merging_member(round.observed, chain, round.now) {

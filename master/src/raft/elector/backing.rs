@@ -42,6 +42,8 @@ impl Backing {
             // True if it started after the backed master's write did.
             self.received_at.since(write.start) <= self.disk_wait
         });
+        // If this master's own write hangs too, the disks may share a fault, and an election would
+        // gain nothing.
         if is_comparable && !local.is_writing() {
             BackedDisk::Stalled
         } else {

@@ -12,6 +12,7 @@ use crate::raft::types::Vote;
 
 impl Elector {
     pub(super) fn start_campaign(&mut self, local: &Local, random: u32, actions: &mut Vec<Action>) {
+        // The voters still have a leader, so they would refuse a pre-vote.
         if matches!(self.phase, Phase::Nominated) {
             return self.request_votes(local, self.others(local).collect(), actions);
         }
@@ -25,6 +26,7 @@ impl Elector {
         }
         self.round += 1;
         self.is_leaderless = true;
+        // Two masters whose campaigns have collided must not keep the same delays.
         self.election_delay = self.timing.election_delay(random);
         self.postpone_campaign(local);
         self.phase = Phase::PreVoting {
@@ -47,6 +49,7 @@ impl Elector {
         if let Some(response) = response {
             self.record_vote(response.vote);
         }
+        // A verdict of an earlier round may come from a voter that has found a leader since.
         if let Phase::PreVoting { verdicts } = &mut self.phase
             && round == self.round
         {
@@ -66,6 +69,7 @@ impl Elector {
             let supporters = self.others(local).filter(|id| grants(*id)).collect();
             return self.request_votes(local, supporters, actions);
         }
+        // A majority needs no further response, but a failure is certain only after all of them.
         if self.others(local).any(|id| !verdicts.contains_key(&id)) {
             return;
         }
@@ -104,6 +108,7 @@ impl Elector {
         actions: &mut Vec<Action>,
     ) {
         let mut vote = Vote::new(local.vote.leader_id.term.saturating_add(1), self.me);
+        // A voter that has already cast a higher vote would refuse this one.
         if self.highest_vote > vote {
             vote = Vote::new(self.highest_vote.leader_id.term.saturating_add(1), self.me);
         }
@@ -148,6 +153,8 @@ impl Elector {
                 let has_voted = |voter| is_granted.get(&voter) == Some(&true);
                 let may_vote = |voter| match is_granted.get(&voter) {
                     Some(is_granted) => *is_granted,
+                    // The voter may only be waiting for the fsync of its vote, which its responses
+                    // to pings show.
                     None => self.contacts.supports(local, voter),
                 };
                 if local.voters.is_majority(self.me, has_voted) {
@@ -161,6 +168,8 @@ impl Elector {
                 }
             }
             Phase::Electing { since, .. } => {
+                // openraft must store the vote first, so the time in which it writes does not
+                // count.
                 let written_at = local.last_write.as_ref().map_or(*since, |write| write.end);
                 let idle = local.now.since(written_at.max(*since));
                 if !local.is_writing() && idle > self.timing.election_timeout() {

@@ -71,6 +71,8 @@ impl Contacts {
     pub(super) fn start_ping(&mut self, local: &Local, voter: MasterId) -> bool {
         let contact = self.voters.entry(voter).or_default();
         let replicates = is_within(local, contact.replicated_at, self.timing.ping_after());
+        // openraft sends nothing during an fsync, so a writing master pings before any heartbeat is
+        // missed.
         let is_due = !contact.has_ping_in_flight && (local.is_writing() || !replicates);
         contact.has_ping_in_flight |= is_due;
         is_due

@@ -74,6 +74,7 @@ impl Voters {
             let counted = set.iter().filter(|id| **id == me || counts(**id));
             counted.count() > set.len() / 2
         };
+        // `all` holds for no sets, and a master without a membership would elect itself.
         !self.0.is_empty() && self.0.iter().all(is_majority_of)
     }
 }

@@ -129,6 +129,7 @@ impl Elector {
             is_behind: false,
             is_leaderless: false,
             election_delay: timing.election_delay(random),
+            // A restarted master gives the present leader time to reconnect.
             campaign_at: now.plus(timing.start_delay()),
             heartbeat_at: now,
             probe_at: now,
@@ -172,7 +173,7 @@ impl Elector {
     }
 
     /// Returns true if this master's write takes unusually long, unless it leads nevertheless.
-    pub(super) fn is_stalled(&self, local: &Local) -> bool {
+    pub(super) fn has_stalled_disk(&self, local: &Local) -> bool {
         local.disk_wait >= local.write_patience(self.timing) && !self.leads(local)
     }
 
@@ -183,9 +184,10 @@ impl Elector {
 
     /// Returns this master's verdict on a candidate.
     pub(super) fn pre_vote(&self, local: &Local, request: &PreVoteRequest) -> PreVoteResponse {
+        // This refusal keeps a master that returns from a partition from deposing a working leader.
         let is_taken = self.is_led(local) || self.candidacy().is_some();
         let verdict = match local.last_log_id {
-            _ if is_taken || self.is_stalled(local) => Verdict::Refused,
+            _ if is_taken || self.has_stalled_disk(local) => Verdict::Refused,
             Some(own) if Some(own) > request.last_log_id => Verdict::LongerLog(own),
             _ => Verdict::Granted,
         };
@@ -207,6 +209,8 @@ impl Elector {
         let is_refused = (self.leads(local) && !is_successor)
             || self.backed(local).is_some_and(|vote| vote.committed)
             || self.candidacy().is_some_and(|own| own > request.vote);
+        // openraft grants such a vote only after an fsync, during which this master must not start
+        // a campaign of its own.
         if !is_refused && request.vote >= local.vote && request.last_log_id >= local.last_log_id {
             if self.candidacy().is_some() {
                 self.phase = Phase::Following;
@@ -218,6 +222,7 @@ impl Elector {
 
     /// Handles the arrival of an append or a snapshot chunk from the leader with this vote.
     pub(super) fn on_leader_message(&mut self, local: &Local, vote: Vote) {
+        // A deposed leader must not put off the next election.
         if vote >= local.vote {
             self.back(local, vote, Duration::ZERO);
         }
@@ -316,6 +321,8 @@ impl Elector {
             received_at: local.now,
             disk_wait,
         };
+        // The pings of a leader that this master has given up on would otherwise keep postponing
+        // the campaign against it.
         let is_continued = self.backing.is_some_and(|backing| backing.vote == vote);
         if !is_continued && backing.disk(local, self.timing) == BackedDisk::Stalled {
             return;
@@ -337,6 +344,8 @@ impl Elector {
             return;
         }
         match backing.disk(local, self.timing) {
+            // A leader that waits for its disk sends no entries, so this master has no write of its
+            // own to compare with.
             BackedDisk::Suspect if !local.is_writing() && local.now >= self.probe_at => {
                 self.probe_at = local.now.plus(self.timing.election_timeout());
                 actions.push(Action::ProbeDisk);
@@ -344,6 +353,8 @@ impl Elector {
             BackedDisk::Acceptable | BackedDisk::Suspect => {}
             BackedDisk::Stalled => {
                 self.backing = None;
+                // The followers have waited long enough, but give up together, and must not all
+                // campaign at once.
                 let jitter = self.timing.jitter_of(self.election_delay);
                 self.campaign_at = local.now.plus(jitter);
             }

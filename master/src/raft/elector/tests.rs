@@ -324,7 +324,7 @@ fn a_writing_leader_leads_until_it_is_superseded_or_its_write_times_out() {
         let mut master = Master::new(1, 3);
         master.begin_write();
         for _ in 0..ticks {
-            assert!(master.leads() && !master.elector.is_stalled(&master.local));
+            assert!(master.leads() && !master.elector.has_stalled_disk(&master.local));
             assert!(!master.after(200).contains(&Action::Heartbeat));
             master.pong(2, leader(), false);
         }
@@ -333,7 +333,7 @@ fn a_writing_leader_leads_until_it_is_superseded_or_its_write_times_out() {
     assert!(!writing_for(25).leads());
     let mut master = writing_for(6);
     master.pong(3, Vote::new(2, id(3)), false);
-    assert!(!master.leads() && master.elector.is_stalled(&master.local));
+    assert!(!master.leads() && master.elector.has_stalled_disk(&master.local));
 }
 
 #[test]

@@ -47,6 +47,7 @@ impl RaftHandle {
         check_address(&nodes, id, addr)?;
         let mut admitted = Admitted::Added;
         if let Some(former) = former {
+            // A second process with a wrong ID must not displace a working voter.
             if membership.responsive.contains(&id) {
                 return Err(MembershipError::Refused(format!(
                     "master {id} is running at {}: give the master at {addr} another ID",

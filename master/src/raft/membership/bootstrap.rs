@@ -68,6 +68,8 @@ impl BootstrapTask {
             } else {
                 HANDSHAKE_INTERVAL
             };
+            // Raft sends nothing to a master that it has removed, so only a handshake can reveal
+            // that.
             if !self.is_known(&me) {
                 let handshakes = self.exchange_handshakes(&me).await;
                 let others: Vec<Handshake> = handshakes.values().flatten().cloned().collect();
@@ -150,6 +152,7 @@ impl BootstrapTask {
         handshakes: &BTreeMap<String, Result<Handshake, String>>,
     ) -> Result<(), String> {
         let responses = || handshakes.values().flatten();
+        // A group exists already. A second one would issue other configs for the same cluster.
         if responses().any(|other| !other.is_new()) {
             return Err(format!(
                 "master {0} is waiting to be added to the existing cluster: run `catena master add \
@@ -163,6 +166,7 @@ impl BootstrapTask {
                 me.master
             ));
         }
+        // Whichever master leads first creates the cluster, so the result must not depend on which.
         let options = responses().chain([me]);
         let options = options.map(|one| (one.master, &one.bootstrap)).collect();
         disagreement(&options).map_or(Ok(()), Err)?;
@@ -252,6 +256,11 @@ fn not_a_member(me: MasterId, membership_status: MembershipStatus) -> Fatal {
             "master {me} is a member with another data directory, which holds its Raft votes: \
              restore that directory; if it is lost, run `catena master remove {me}`, start \
              this master with --join, and add it again"
+        ),
+        MembershipStatus::Superseded => format!(
+            "master {me} has a data directory from before the other masters were restored or \
+             replaced: to bring it back, start it on an empty directory, with `auto_join` or with \
+             --join and `catena master add`"
         ),
         _ => format!(
             "master {me} was removed from the cluster: delete its data directory; to bring it \

@@ -130,6 +130,7 @@ impl RaftMembership {
 
     /// Previews removing `master`. An error explains the obstacle and its remedy.
     pub(crate) fn remove(&self, master: MasterId) -> Result<ChangePreview, String> {
+        // This comes before the check for pending changes, because it is how an operator ends one.
         if self.learners.contains(&master) {
             let effect = format!("adding master {master} is canceled; it never voted");
             return Ok(self.preview(self.voters.clone(), effect));
@@ -146,6 +147,7 @@ impl RaftMembership {
             voters,
             ..self.clone()
         };
+        // Without a majority, the masters could not commit any change that repairs this.
         if after.spare().is_none() {
             let silent = after.voters.difference(&after.responsive);
             let silent: Vec<String> = silent.map(ToString::to_string).collect();
@@ -178,6 +180,7 @@ fn next_step(metrics: &Metrics, book: &AddressBook) -> Option<Change> {
     }
     let matched = metrics.replication.as_ref()?;
     let last = metrics.last_log_index?;
+    // A voter counts toward the majority, so one that is far behind could hold up every commit.
     let caught_up = |id: &MasterId| {
         let matched = matched.get(id).copied().flatten();
         matched.is_some_and(|at| at.index + LEARNER_LAG_MAX >= last)

@@ -48,6 +48,7 @@ pub(crate) async fn find(
         .map(|master| master.addr)
         .collect();
     addrs.insert(stored.clone());
+    // That address leads to this process.
     addrs.remove(advertised);
     for addr in addrs {
         let status = status(cluster, me, &addr, security, MOVE_QUERY_TIMEOUT).await;

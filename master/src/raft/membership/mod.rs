@@ -6,4 +6,5 @@ pub(super) mod bootstrap;
 pub(super) mod changes;
 pub(super) mod duplicates;
 pub(super) mod operator;
+mod roster;
 mod standings;

@@ -142,6 +142,8 @@ impl RaftHandle {
             }
             async move {
                 let response = caller.introduce(&node.addr, Some(*id), me).await.ok()?;
+                // A process with another directory lacks this member's votes, and cannot stand in
+                // for it.
                 (response.master == *id && response.node.folder == node.folder).then_some(*id)
             }
         });
@@ -198,6 +200,7 @@ impl RaftHandle {
                  `catena master remove {id}` first"
             ));
         }
+        // Its log and votes belong to another membership, and Raft would take them for this one's.
         if known.is_none() && !joiner.is_new() {
             return refused(format!(
                 "master {id} has belonged to a cluster before: empty its data directory, and \

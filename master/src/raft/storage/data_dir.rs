@@ -71,6 +71,8 @@ impl DataDir {
                 cluster: found.cluster_id,
             });
         }
+        // A first start that was killed before its log existed has cast no vote, and may begin
+        // again.
         let used = found.as_ref().is_some_and(|found| found.log_used);
         if !used && !may_initialize {
             return Err(StartError::EmptyFolder {

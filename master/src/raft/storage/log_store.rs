@@ -282,6 +282,8 @@ fn recover<D: Disk>(log: &Log<D>, recovered: &Recovered, dir: &Path) -> Result<V
             "truncated a torn, unacknowledged write at the end of the Raft log"
         );
     }
+    // Unlike a torn tail, this data was durable, and a leader may have counted it toward a
+    // majority.
     if let Some(hole) = &recovered.hole {
         return Err(StartError::corrupt(dir, hole));
     }
@@ -503,6 +505,7 @@ impl RaftLogStorage<MasterRaft> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
+        // A crash between the purge and the snapshot would leave these entries in neither.
         if let Some(snapshots) = &mut self.snapshots {
             let covered = |durable: &Durable| durable.covers >= Some(log_id);
             let settled = snapshots.wait_for(|durable| durable.failed || covered(durable));

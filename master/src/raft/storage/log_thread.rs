@@ -100,6 +100,7 @@ fn run<D: Disk>(
                 continue;
             }
             Job::Stop(done) => {
+                // The caller may open the directory again as soon as it has the response.
                 drop(log);
                 let _ = done.send(());
                 return;

@@ -62,6 +62,7 @@ fn read(
 ) -> Result<(DataDir, LogStore, StateMachine), StartError> {
     let data_dir = DataDir::open(dir, cluster, me, may_initialize)?;
     let mut log = LogStore::open(&data_dir.log_dir(), data_dir.disk(), fatal_signal)?;
+    // A master that has forgotten its vote could vote twice in one term, and elect two leaders.
     if data_dir.is_log_used() && !log.is_used() {
         let error = "it is empty, but has held votes before";
         return Err(StartError::corrupt(&data_dir.log_dir(), &error));

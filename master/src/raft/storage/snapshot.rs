@@ -113,6 +113,7 @@ pub(crate) fn adopt_unrenamed(
     if !decode(cluster, &bytes).is_ok_and(|found| found.meta.last_log_id >= purged) {
         return Ok(false);
     }
+    // The crashed process may have left the contents only in the page cache.
     std::fs::File::open(&path)?.sync_all()?;
     atomic_file::commit(dir, FILE)?;
     Ok(true)

@@ -176,6 +176,7 @@ impl RaftStateMachine<MasterRaft> for StateMachine {
     ) -> Result<(), StorageError> {
         let (wanted, snapshots) = (meta.clone(), Arc::clone(&self.snapshots));
         let installed = blocking(move || snapshots.install(&wanted, snapshot.into_inner())).await;
+        // A purge may be waiting for this snapshot, and would otherwise wait forever.
         let durable = &self.snapshots.durable;
         let state =
             installed.inspect_err(|_| durable.send_modify(|durable| durable.failed = true))?;

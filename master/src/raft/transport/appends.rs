@@ -7,7 +7,7 @@ use futures::StreamExt;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 /// The state of the stream, which determines how the next request is sent.
 #[derive(Debug, Default)]
@@ -17,8 +17,6 @@ pub(crate) enum Appends {
     Closed,
     /// The stream is open, and every request on it has had its response.
     Open(mpsc::Sender<RaftRequest>, Box<Streaming<RaftReply>>),
-    /// The peer's release has no such stream, so requests use unary calls.
-    Calls,
 }
 
 impl Appends {
@@ -33,7 +31,6 @@ impl Appends {
     ) -> Result<RaftReply, Status> {
         let ended = || Status::unavailable("the peer closed the stream");
         let (requests, mut replies) = match std::mem::take(self) {
-            Self::Calls => return self.call_unary(client, request).await,
             Self::Open(requests, replies) => {
                 requests.send(request).await.map_err(|_| ended())?;
                 (requests, replies)
@@ -41,27 +38,13 @@ impl Appends {
             Self::Closed => {
                 let (requests, later) = mpsc::channel(1);
                 let all = tokio_stream::once(request.clone()).chain(ReceiverStream::new(later));
-                match client.append_stream(all).await {
-                    Err(status) if status.code() == Code::Unimplemented => {
-                        return self.call_unary(client, request).await;
-                    }
-                    opened => (requests, Box::new(opened?.into_inner())),
-                }
+                let replies = client.append_stream(all).await?.into_inner();
+                (requests, Box::new(replies))
             }
         };
         let reply = replies.message().await?.ok_or_else(ended)?;
         *self = Self::Open(requests, replies);
         Ok(reply)
-    }
-
-    async fn call_unary(
-        &mut self,
-        client: &mut RaftClient<Channel>,
-        request: RaftRequest,
-    ) -> Result<RaftReply, Status> {
-        let reply = client.append(request).await?;
-        *self = Self::Calls;
-        Ok(reply.into_inner())
     }
 }
 
@@ -81,7 +64,6 @@ mod tests {
 
     /// A server that echoes the payload of each request.
     struct Echo {
-        has_streams: bool,
         streams_opened: AtomicUsize,
     }
 
@@ -109,14 +91,10 @@ mod tests {
             all: Request<Streaming<RaftRequest>>,
         ) -> Reply<Self::AppendStreamStream> {
             self.streams_opened.fetch_add(1, Ordering::Relaxed);
-            if self.has_streams {
-                Ok(Response::new(all.into_inner().map_ok(echo).boxed()))
-            } else {
-                unknown()
-            }
+            Ok(Response::new(all.into_inner().map_ok(echo).boxed()))
         }
-        async fn append(&self, request: Request<RaftRequest>) -> Reply {
-            Ok(Response::new(echo(request.into_inner())))
+        async fn append(&self, _: Request<RaftRequest>) -> Reply {
+            unknown()
         }
         async fn vote(&self, _: Request<RaftRequest>) -> Reply {
             unknown()
@@ -142,34 +120,31 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn responses_match_requests_after_a_canceled_call_with_or_without_streams() {
-        for has_streams in [true, false] {
-            let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).expect("a port");
-            let addr = format!("http://{}", incoming.local_addr().expect("an address"));
-            let other = Arc::new(Echo {
-                has_streams,
-                streams_opened: 0.into(),
-            });
-            let server = Server::builder().add_service(RaftServer::from_arc(Arc::clone(&other)));
-            tokio::spawn(server.serve_with_incoming(incoming));
-            let mut client = RaftClient::new(
-                Endpoint::from_shared(addr)
-                    .expect("an address")
-                    .connect_lazy(),
-            );
-            let mut appends = Appends::default();
-            for no in 0..7 {
-                let request = RaftRequest {
-                    payload: vec![no].into(),
-                    ..RaftRequest::default()
-                };
-                let call = appends.call(&mut client, request);
-                match no {
-                    3 => assert!(call.now_or_never().is_none()),
-                    _ => assert_eq!(call.await.expect("a response").payload, vec![no]),
-                }
+    async fn responses_match_requests_after_a_canceled_call() {
+        let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).expect("a port");
+        let addr = format!("http://{}", incoming.local_addr().expect("an address"));
+        let other = Arc::new(Echo {
+            streams_opened: 0.into(),
+        });
+        let server = Server::builder().add_service(RaftServer::from_arc(Arc::clone(&other)));
+        tokio::spawn(server.serve_with_incoming(incoming));
+        let mut client = RaftClient::new(
+            Endpoint::from_shared(addr)
+                .expect("an address")
+                .connect_lazy(),
+        );
+        let mut appends = Appends::default();
+        for no in 0..7 {
+            let request = RaftRequest {
+                payload: vec![no].into(),
+                ..RaftRequest::default()
+            };
+            let call = appends.call(&mut client, request);
+            match no {
+                3 => assert!(call.now_or_never().is_none()),
+                _ => assert_eq!(call.await.expect("a response").payload, vec![no]),
             }
-            assert_eq!(other.streams_opened.load(Ordering::Relaxed), 2);
         }
+        assert_eq!(other.streams_opened.load(Ordering::Relaxed), 2);
     }
 }

@@ -104,6 +104,7 @@ pub(super) async fn read(
         base = stored.meta.last_log_id;
         snapshot = Some((stored.meta, stored.snapshot.into_inner()));
     }
+    // The snapshot was read after the entries, so the two may not fit together.
     if base < purged || base > last_log_id {
         return Err(FetchError::LogChanged);
     }
@@ -170,12 +171,14 @@ async fn adopt(
     if !voted.vote_granted {
         return Err(FetchError::Overtaken);
     }
+    // openraft takes entries only from a leader, whose vote is committed.
     vote.commit();
 
     let mut batch = AppendEntriesRequest {
         vote,
         prev_log_id: committed,
         entries: Vec::new(),
+        // The source is no leader, so only a later leader can commit these entries.
         leader_commit: None,
     };
     let mut received = committed;

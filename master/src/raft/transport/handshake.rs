@@ -48,15 +48,41 @@ impl Handshake {
     /// A newer membership is not enough. A leftover directory of an earlier group with the same
     /// cluster ID may have any age, but two groups never have a directory in common.
     pub(crate) fn confirms_removal_of(&self, other: &Self) -> bool {
-        let is_member = |node: &MasterNode| {
-            let mut members = self.members.nodes();
-            members.any(|(_, member)| member.folder == node.folder)
-        };
-        let is_same_group = other.members.nodes().any(|(_, node)| is_member(node));
-        is_same_group
+        self.shares_group_with(other)
             && self.age() >= other.age()
-            && is_member(&self.node)
-            && !is_member(&other.node)
+            && self.has_member(&self.node)
+            && !self.has_member(&other.node)
+    }
+
+    fn has_member(&self, node: &MasterNode) -> bool {
+        self.members
+            .nodes()
+            .any(|(_, member)| member.folder == node.folder)
+    }
+
+    /// Returns true if a common directory shows that both masters are from one Raft group.
+    fn shares_group_with(&self, other: &Self) -> bool {
+        self.has_member(&other.node)
+            || other.has_member(&self.node)
+            || other.members.nodes().any(|(_, node)| self.has_member(node))
+    }
+
+    /// Returns true if a majority of this master's voters is among those that have responded.
+    fn has_quorum_in(&self, responses: &[Self]) -> bool {
+        let members = self.members.membership();
+        let responds = |id: &MasterId| {
+            responses
+                .iter()
+                .any(|peer| peer.master == *id && self.has_member(&peer.node))
+        };
+        2 * members.voter_ids().filter(responds).count() > members.voter_ids().count()
+    }
+
+    /// Returns true if this master, which is of another group, shows that `other`'s group is over:
+    /// it runs in place of one of that group's members, or has a newer membership with other IDs.
+    fn supersedes(&self, other: &Self) -> bool {
+        let lists = |one: &Self, id| one.members.membership().get_node(&id).is_some();
+        lists(other, self.master) || (self.age() > other.age() && !lists(self, other.master))
     }
 
     fn age(&self) -> (Generation, Option<LogId>) {
@@ -75,11 +101,29 @@ pub(crate) enum MembershipStatus {
     VotesLost,
     /// The master was removed.
     Removed,
+    /// The master's directory is left over from a group that another one has replaced.
+    Superseded,
 }
 
 /// Returns the status of `me` in the newest membership among its own and its peers' handshakes.
+///
+/// The ages of two groups cannot be compared, so another group counts only while it has a quorum.
 pub(crate) fn membership_status(me: &Handshake, handshakes: &[Handshake]) -> MembershipStatus {
-    let all = handshakes.iter().chain([me]).filter(|one| !one.is_new());
+    let mut running = handshakes
+        .iter()
+        .filter(|peer| peer.has_quorum_in(handshakes));
+    let group = if me.is_new() {
+        running.next()
+    } else if !running.clone().any(|peer| peer.has_member(&me.node))
+        && running.any(|peer| !peer.shares_group_with(me) && peer.supersedes(me))
+    {
+        return MembershipStatus::Superseded;
+    } else {
+        Some(me)
+    };
+    let counts =
+        |one: &&Handshake| !one.is_new() && group.is_none_or(|group| one.shares_group_with(group));
+    let all = handshakes.iter().chain([me]).filter(counts);
     let Some(newest) = all.max_by_key(|one| one.age()) else {
         return MembershipStatus::NotYetAdded;
     };
@@ -120,6 +164,8 @@ impl LocalMaster {
     /// Returns this master's current handshake, or `None` once Raft has stopped.
     pub(crate) async fn handshake(&self) -> Option<Handshake> {
         let agreed = self.raft.with_raft_state(|state| {
+            // A master exits when it learns of its removal, and an uncommitted membership may still
+            // be undone.
             let members = state.membership_state.committed();
             Membership::new(*members.log_id(), members.membership().clone())
         });
@@ -216,7 +262,7 @@ mod tests {
         let restored = [handshake(1, 11, (2, 0), &[(1, 11)])];
         assert_eq!(
             membership_status(&added_since, &restored),
-            MembershipStatus::Removed
+            MembershipStatus::Superseded
         );
     }
 
@@ -245,5 +291,33 @@ mod tests {
         moved.node.folder = DiskId::new(99);
         book.record(&moved);
         assert_eq!(book.resolve(MasterId::new(2), &member), member);
+    }
+
+    #[test]
+    fn a_leftover_of_an_earlier_group_stops_only_itself() {
+        let earlier = [(1, 10), (2, 20), (3, 30), (4, 40), (5, 50)];
+        let current = [(1, 11), (2, 21), (3, 31)];
+        let live = current.map(|(id, disk)| handshake(id, disk, (2, 4), &current));
+        for age in [(1, 1), (2, 90), (7, 1)] {
+            let left = earlier.map(|(id, disk)| handshake(id, disk, age, &earlier));
+            for peers in [&left[3..], &left[1..2]] {
+                assert_eq!(membership_status(&live[0], peers), MembershipStatus::Member);
+            }
+            let peers = [&live[..], &left[4..]].concat();
+            assert_eq!(
+                membership_status(&left[3], &peers),
+                MembershipStatus::Superseded
+            );
+            let joining = handshake(4, 41, (0, 0), &[]);
+            assert_eq!(
+                membership_status(&joining, &peers),
+                MembershipStatus::NotYetAdded
+            );
+            let single = handshake(1, 11, (2, 4), &current[..1]);
+            assert_eq!(
+                membership_status(&single, &left[1..]),
+                MembershipStatus::Member
+            );
+        }
     }
 }

@@ -253,6 +253,8 @@ impl Peer {
                 timeout,
             }
             .into(),
+            // This error makes openraft send fewer entries. After any other, it would repeat the
+            // same message.
             Failure::TooLarge(_) if entries > 1 => {
                 PayloadTooLarge::new_entries_hint(entries as u64 / 2).into()
             }
@@ -361,6 +363,7 @@ impl RaftNetwork<MasterRaft> for Peer {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<MasterId>, RPCError<MasterId, MasterNode, RaftError<MasterId>>>
     {
+        // No heartbeat overtakes a large message, but a single entry cannot be divided.
         let bytes_max = match rpc.entries.len() {
             0 | 1 => PAYLOAD_BYTES_MAX,
             _ => ENTRIES_BYTES_TARGET,
@@ -369,6 +372,7 @@ impl RaftNetwork<MasterRaft> for Peer {
             .call(RPCTypes::AppendEntries, &rpc, bytes_max, option.hard_ttl())
             .await;
         let response = called.map_err(|failure| self.failed(failure, rpc.entries.len()))?;
+        // A follower that reports a conflict in its log still accepts this leader.
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.book.peers.record_replicated(self.target, rpc.vote);
         }

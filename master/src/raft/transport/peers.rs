@@ -119,6 +119,7 @@ impl Peers {
 
     pub(crate) fn record_request(&self, to: MasterId) {
         let waiting_since = &mut self.state.lock().waiting_since;
+        // The oldest request counts, or each heartbeat would restart the silence.
         waiting_since.entry(to).or_insert_with(Instant::now);
     }
 

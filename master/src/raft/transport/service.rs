@@ -75,6 +75,7 @@ impl RaftService {
         request: &wire::RaftRequest,
     ) -> Result<Response<wire::RaftReply>, Status> {
         let message: AppendEntriesRequest<MasterRaft> = self.open(caller, request)?;
+        // The append may wait for this master's own disk, which must not look like a silent leader.
         self.record_leader_message(message.vote);
         // A new leader's commit point is outdated until it has committed an entry of its own.
         let term = message.vote.leader_id.term;
@@ -325,6 +326,8 @@ impl wire::raft_server::Raft for RaftService {
     ) -> Result<Response<wire::RaftReply>, Status> {
         let (caller, request) = (Caller::of(&request), request.into_inner());
         check_sender(&caller, MasterId::new(request.from_master_id))?;
+        // The addressee is not checked, because a handshake is how the sender finds out who is
+        // here.
         self.check_cluster(&request)?;
         self.check_level(&request)?;
         self.check_able()?;

@@ -52,6 +52,8 @@ pub(super) fn follow(context: Arc<MasterContext>) -> impl Future<Output = ()> {
                 )
             });
             let (is_settled, is_behind, grace) = leading.unwrap_or_default();
+            // This never becomes false again, so that users can still monitor a master that has
+            // lost the quorum.
             has_caught_up |= is_settled;
             let is_doubtful = !has_caught_up || is_behind || state.frozen().is_some();
             context.security.suspend_users(is_doubtful);

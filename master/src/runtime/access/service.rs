@@ -120,6 +120,8 @@ async fn wait_until_changeable(
              and revocations: start the missing nodes, or run `catena master thaw`",
         ));
     }
+    // The greater version wins as a whole, so a change to an outdated table could undo a
+    // revocation.
     let mut is_settled = context.access.is_settled.subscribe();
     let is_settled = timeout_at(deadline, is_settled.wait_for(|is_settled| *is_settled))
         .await

@@ -89,6 +89,7 @@ impl wire::access_sync_server::AccessSync for SyncService {
         let shared = Arc::clone(&self.0);
         let no = shared.count.fetch_add(1, Ordering::Relaxed);
         let (current, replaced) = oneshot::channel();
+        // This drops the sender of the node's earlier stream, which ends that stream.
         shared.streams.lock().insert(node, (no, current));
         let stream = NodeStream { shared, node, no };
         let (outbound, frames) = mpsc::channel(1);
@@ -161,9 +162,11 @@ impl NodeStream {
     async fn propose(&self, table: &AccessTable) -> Result<(), String> {
         let context = &self.shared.context;
         let state = context.state();
+        // Another node may have delivered the same table while this one waited.
         if state.access().version >= table.version {
             return Ok(());
         }
+        // An older master could not read this command from the log.
         if !state.supports_access() && context.raft.level() < Level::RELEASE_0_3 {
             return Err("not every master is known to support users: upgrade and start all".into());
         }
@@ -258,6 +261,7 @@ impl TableStore for NodeStream {
 impl Drop for NodeStream {
     fn drop(&mut self) {
         let mut streams = self.shared.streams.lock();
+        // A replaced stream ends after its successor has begun, and must not mark the node as gone.
         if streams
             .get(&self.node)
             .is_some_and(|(no, _)| *no == self.no)

@@ -63,7 +63,10 @@ impl wire::audit_log_server::AuditLog for AuditLogService {
             operation.id >> 32
         );
         let (cause, state) = (truncate(&cause).to_owned(), context.state());
-        let is_known = (state.events()).any(|event| event.at == at && event.cause == cause);
+        // A node repeats a record whose response was lost, which must not use up the rate limit.
+        let is_known = state
+            .events()
+            .any(|event| event.at == at && event.cause == cause);
         if is_known {
             return Ok(Response::new(wire::AppendOperationResponse {}));
         }
@@ -75,6 +78,7 @@ impl wire::audit_log_server::AuditLog for AuditLogService {
             subject: truncate(&operation.range).to_owned(),
             what: action.to_owned(),
         };
+        // Masters below that level cannot read a command with an actor.
         if !operation.actor.is_empty() && state.supports_access() {
             change = Change::Audited {
                 actor: truncate(&operation.actor).to_owned(),

@@ -91,6 +91,7 @@ pub(crate) async fn change(
         error @ MembershipError::NoSuch(_) => no_such(error.to_string()),
         MembershipError::Propose(error) => context.propose_error_status(&error),
     };
+    // A real change is previewed too, because its risk must be accepted before anything happens.
     let mut preview = context.raft.change_membership(&change, true).await;
     if let (MembershipChange::Remove(_), Ok(planned)) = (&change, &mut preview)
         && let Some(risk) = permit_risk(&context.state(), planned.voters.iter().copied())
@@ -165,6 +166,7 @@ pub(crate) async fn backup(context: &MasterContext) -> Result<Vec<wire::BackupPi
         taken_at: clock::wall(),
         state: (*context.state()).clone(),
     };
+    // Encoding the state of a large cluster would block an async worker, on which Raft runs too.
     let written = tokio::task::spawn_blocking(move || backup.to_bytes()).await;
     let bytes = written.map_err(|error| Status::internal(error.to_string()))?;
     let bytes = Bytes::from(bytes.map_err(|error| change_refused(error.to_string()))?);

@@ -66,12 +66,16 @@ impl StopsService {
         }
         context.check_leading()?;
         self.check_rate(&request)?;
+        // The heartbeats would still count a master that was stopped a moment ago.
         let silent = match process {
             Process::Master(id) if masters.iter().any(|it| it.master == id) => {
                 context.raft.probe_silent().await
             }
             Process::Node(id)
-                if (context.state().config()).is_some_and(|c| c.nodes.contains_key(&id)) =>
+                if context
+                    .state()
+                    .config()
+                    .is_some_and(|c| c.nodes.contains_key(&id)) =>
             {
                 BTreeSet::new()
             }
@@ -128,6 +132,8 @@ impl StopsService {
             Process::Master(master) => Identity::Master(master),
         };
         let caller = Caller::of(request);
+        // A process that could take or release the permits of others could block their stops, or
+        // let too many stop at once.
         let other = caller
             .identity()
             .filter(|it| it.is_process() && **it != own);

@@ -40,6 +40,8 @@ pub(crate) fn plan(
     }
     let before = find_chain(state, shard)?;
     let expected = Epoch::new(request.expected_epoch);
+    // The operator has confirmed the change for the chain as it was then. After a failover, the
+    // same removal could cost more copies.
     if expected != Epoch::ZERO && expected != before.epoch {
         let reason = format!(
             "shard {shard} is at epoch {}, but the request expects epoch {expected}: check \
@@ -68,6 +70,8 @@ pub(crate) fn plan(
             change,
         })
         .collect();
+    // The commands are proposed one by one, so a refusal of a later one would leave the earlier
+    // ones in effect.
     let mut trial = state.clone();
     for command in &commands {
         if let Applied::Refused(reason) = trial.apply(command) {
@@ -79,6 +83,8 @@ pub(crate) fn plan(
         .and_then(|c| c.chains.get(&shard))
         .cloned()
         .unwrap_or_else(|| before.clone());
+    // These commands only record a request, so the trial does not show the chain that the
+    // controllers will make.
     match wanted {
         Wanted::AddNodeId(node) => after = appended(state, after, NodeId::new(*node)),
         Wanted::Move(wanted) => {
@@ -145,6 +151,8 @@ fn removal(
             left.saturating_sub(1)
         ),
     ];
+    // In the other order, the membership controller could add the node again between the two
+    // commands.
     Ok((vec![(cause.clone(), unwanted), (cause, removal)], effects))
 }
 
@@ -240,6 +248,7 @@ fn recovery(
         ));
     }
     effects.extend(orphans);
+    // Only running nodes were compared, and one that is down may have the last acknowledged writes.
     effects.extend(recovery.absent_warnings(node));
     effects.extend(lost_shards.iter().map(|child| {
         let reason = if recovery.is_merged_at(&child.start) {
@@ -280,4 +289,90 @@ fn appended(state: &MasterState, mut chain: ChainConfig, node: NodeId) -> ChainC
         });
     }
     chain
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use catena_proto::config::{KeyRange, Settings};
+    use catena_proto::ids::{ClusterId, DiskId, Seq};
+    use catena_proto::report::ReplicaReport;
+
+    use super::*;
+    use crate::internal::NodeModel;
+
+    /// Returns the effects of recovering shard 1 on node 2, which has its rows in an orphan.
+    fn effects_at(level: Level) -> String {
+        let (cluster, now) = (ClusterId::new(7), Mono::ZERO);
+        let model = |id: u64| {
+            NodeModel::new(
+                cluster,
+                NodeId::new(id),
+                DiskId::new(id.into()),
+                format!("n{id}:1"),
+            )
+        };
+        let register = |node: NodeModel| Change::RegisterNode {
+            node: node.id,
+            disk: node.disk,
+            addr: node.addr,
+            http: String::new(),
+            zone: node.zone,
+        };
+        let create = Change::CreateCluster {
+            cluster,
+            split_keys: Vec::new(),
+            replicas: 1,
+            nodes: 1,
+            settings: Settings::default(),
+        };
+        let mut state = MasterState::new();
+        for change in [
+            create,
+            register(model(1)),
+            register(model(2)),
+            Change::RaiseLevel { level },
+        ] {
+            state.apply(&Command {
+                at: WallMs(1),
+                by: Controller::System,
+                cause: String::new(),
+                change,
+            });
+        }
+        let chain = &state.config().expect("a cluster").chains[&ShardId::new(1)];
+        let (mut stale, mut observed) = (model(2), Observed::new(now));
+        let mut report = stale.next_report(Duration::ZERO);
+        report.replicas.push(ReplicaReport {
+            shard: ShardId::new(9),
+            data_range: Some(KeyRange::all()),
+            ..stale.replica(chain, Seq::new(5))
+        });
+        observed.on_open(now, &stale.open());
+        observed.on_report(now, stale.id, report);
+        let request = wire::Recover {
+            node_id: 2,
+            accept_data_loss: true,
+        };
+        let (_, effects) = recovery(&state, &observed, chain, &request, now).expect("a plan");
+        effects.join("\n")
+    }
+
+    #[test]
+    fn a_recovery_below_level_6_warns_that_it_discards_the_rows_of_an_orphan() {
+        let [before, after] = [Level::RELEASE_0_5, Level::RELEASE_0_6].map(effects_at);
+        for warning in [
+            "starts EMPTY on node 2, although a running node has some of its data",
+            "former shard 9, and will discard them",
+            "bring the cluster to level 6 first",
+        ] {
+            assert!(before.contains(warning), "{before}");
+            assert!(!after.contains(warning), "{after}");
+        }
+        assert!(
+            after.contains("continues with the data of node 2"),
+            "{after}"
+        );
+    }
 }

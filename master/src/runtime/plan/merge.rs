@@ -85,7 +85,8 @@ fn choose_sides(
     let chain = find_chain(state, shard)?;
     let other = match (neighbor, state.wanted_merge(shard)) {
         (0, Some(sides)) => return Ok(sides),
-        (0, None) => (state.config())
+        (0, None) => state
+            .config()
             .and_then(|config| default_neighbor(config, chain))
             .ok_or_else(|| {
                 change_refused(format!(

@@ -37,6 +37,7 @@ pub(crate) fn plan_move(
             "node {to} is not registered: start it with this cluster's masters"
         )));
     };
+    // Placement would cancel this move a few seconds after the operator was told of its success.
     if !observed.is_reporting(to, now) {
         return Err(change_refused(format!(
             "node {to} does not report: start it, or see `catena why node/{to}`"
@@ -95,6 +96,7 @@ fn ids(order: &wire::MemberOrder) -> Vec<NodeId> {
 fn rejoin_count(chain: &ChainConfig, order: &[NodeId]) -> usize {
     let mut members: Vec<NodeId> = chain.members.iter().map(|m| m.node).collect();
     let mut rejoin_count = 0;
+    // The order has not been validated yet, and one that names a node twice could never be reached.
     while let Some(node) = next_to_rejoin(&members, order).filter(|_| rejoin_count < order.len()) {
         members.retain(|member| *member != node);
         members.push(node);

@@ -39,6 +39,7 @@ pub(crate) fn plan(
     let cheaper = control::cheaper_cut(state, observed, &before, &request.size_samples, &key);
     let key = cheaper.unwrap_or(key);
     let spanning_percent = control::spanning_percent(observed, shard, &key);
+    // Only automatic splits must keep a group together. An operator who names a key may divide one.
     let warnings = state.keep_together().group_of(&key).map(|group| {
         format!(
             "the split divides the keys with the prefix `{}`, which are kept together: a batch \

@@ -60,6 +60,8 @@ impl TunnelSlot {
         let can_relay = tunnel.leader == leader
             && !tunnel.inbox.is_closed()
             && tunnel.subscriptions.lock().len() < RELAYED_MAX;
+        // Any other node is redirected, since a relay carries no access table and depends on a
+        // second master.
         (can_relay && is_unreachable(metadata, &addr)).then(|| tunnel.inbox.clone())
     }
 }
@@ -95,7 +97,12 @@ impl wire::relay_server::Relay for RelayService {
         let subscriptions = Subscriptions::default();
         {
             let mut slot = self.tunnel.0.lock();
-            if (slot.as_ref()).is_some_and(|t| t.term > open.term && !t.inbox.is_closed()) {
+            // A deposed leader may keep dialing, and must not take the nodes away from its
+            // successor.
+            if slot
+                .as_ref()
+                .is_some_and(|t| t.term > open.term && !t.inbox.is_closed())
+            {
                 return Err(Status::unavailable("a later leader has a tunnel"));
             }
             *slot = Some(Tunnel {

@@ -97,7 +97,9 @@ impl Relays {
     /// Keeps a tunnel open to each of the other `voters`, and to no other master.
     pub(in crate::runtime) fn follow(&mut self, voters: &[MasterInfo]) {
         self.followers.retain(|id, follower| {
-            (voters.iter()).any(|voter| voter.master == *id && voter.addr == follower.addr)
+            voters
+                .iter()
+                .any(|voter| voter.master == *id && voter.addr == follower.addr)
         });
         let context = &self.link.context;
         for voter in voters.iter().filter(|voter| voter.master != context.me) {
@@ -114,7 +116,10 @@ impl Relays {
                 .max_decoding_message_size(FRAME_BYTES_MAX)
                 .max_encoding_message_size(FRAME_BYTES_MAX);
             let has_tunnel = Arc::<AtomicBool>::default();
-            let task = (self.link.clone()).keep_open(client.clone(), Arc::clone(&has_tunnel));
+            let task = self
+                .link
+                .clone()
+                .keep_open(client.clone(), Arc::clone(&has_tunnel));
             let follower = Follower {
                 addr: voter.addr.clone(),
                 client,
@@ -140,6 +145,7 @@ impl Relays {
             let attempt = async move {
                 match timeout(PROBE_TIMEOUT, client.probe(request)).await {
                     Ok(Ok(response)) => response.get_ref().outcome().into(),
+                    // A follower that does not respond shows nothing about the node.
                     _ => ProbeOutcome::Inconclusive,
                 }
             };
@@ -183,6 +189,7 @@ impl Link {
                     let mut relayed = Relayed::default();
                     self.carry(response.into_inner(), out, &mut relayed).await;
                     has_tunnel.store(false, Ordering::Relaxed);
+                    // The follower can no longer report the end of these subscriptions.
                     for (id, node) in relayed.ids.into_values() {
                         let _ = self.inbox.send(LeaderEvent::Closed(id, node)).await;
                     }

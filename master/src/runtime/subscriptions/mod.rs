@@ -100,6 +100,7 @@ impl wire::control_server::Control for ControlService {
                 .to_status()
         })?;
         let (caller, mut frames) = (Caller::of(&request), request.into_inner());
+        // A caller that sends nothing would otherwise hold its permit forever.
         let first = tokio::time::timeout(OPEN_TIMEOUT, frames.message()).await;
         let first = first
             .map_err(|_| Status::deadline_exceeded("timed out waiting for the first frame"))??;
@@ -108,6 +109,7 @@ impl wire::control_server::Control for ControlService {
             let error = "the first frame of a subscription must be `open`";
             return Err(Status::invalid_argument(error));
         };
+        // Reports are the evidence for removals, so no node may report in the name of another.
         check_sender(&caller, open.node)?;
         self.context.check_cluster(open.cluster)?;
         self.check_level(&open)?;
@@ -139,7 +141,10 @@ impl wire::control_server::Control for ControlService {
         let frames: Self::SubscribeStream = Box::pin(ReceiverStream::new(incoming));
         let mut response = Response::new(frames);
         if is_relayed {
-            (response.metadata_mut()).insert(RELAYED, MetadataValue::from_static("1"));
+            // This makes the node try the leader itself again from time to time.
+            response
+                .metadata_mut()
+                .insert(RELAYED, MetadataValue::from_static("1"));
         }
         Ok(response)
     }
@@ -153,6 +158,7 @@ impl wire::control_server::Control for ControlService {
         self.context
             .check_cluster_bytes(&request.get_ref().cluster_id)?;
         let state = self.context.state();
+        // The backup's chains may list members that have been removed since.
         if state.frozen().is_some() {
             let reason = "the masters were restored and are waiting for the nodes: keep the current \
              config, and retry later";

@@ -81,6 +81,7 @@ impl ByteBudget {
     pub(crate) fn allows(&self, bytes: usize) -> bool {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let weight = NonZeroU32::new(bytes).unwrap_or(NonZeroU32::MIN);
+        // The limiter would never allow a message that exceeds its burst size.
         let weight = weight.min(BYTES_PER_SECOND);
         matches!(self.0.check_n(weight), Ok(Ok(())))
     }
@@ -113,6 +114,7 @@ impl PushLimiter {
 
     /// Returns true, and consumes the budget, if a push of `bytes` may be sent now.
     pub(crate) fn allows(&self, bytes: usize) -> bool {
+        // The quota of a limiter is fixed, so a backoff makes each push cost more instead.
         let times = self.backoff.times;
         let bytes = bytes.saturating_mul(usize::try_from(times.get()).unwrap_or(1));
         matches!(self.pushes.check_n(times), Ok(Ok(()))) && self.bytes.allows(bytes)

@@ -45,6 +45,7 @@ impl Streams {
 
 impl Transport for Streams {
     fn send(&mut self, to: SubscriptionId, frame: &MasterFrame) -> Sent {
+        // Nodes that miss their heartbeats subscribe again, which would add to the overload.
         let is_heartbeat = matches!(frame, MasterFrame::Alive | MasterFrame::Delete(_));
         let frame = wire::MasterFrame::from(frame.clone());
         if !is_heartbeat && !self.limiter.allows(frame.encoded_len()) {

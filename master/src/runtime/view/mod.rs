@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use catena_proto::config::{ChainConfig, ClusterConfig};
 use catena_proto::ids::{NodeId, ShardId};
-use catena_proto::report::STATE_INCOMPLETE;
+use catena_proto::internal::replica_data::ReplicaData;
 use catena_proto::time::Mono;
 use catena_proto::wire;
 
@@ -28,7 +28,7 @@ pub(crate) struct LeaderView {
     pub(crate) master_stops: Vec<wire::MasterStop>,
     /// The current or most recent rollout.
     pub(crate) rollout: Option<wire::Rollout>,
-    /// The alarm for a stalled rollout.
+    /// The alarm for a stuck rollout.
     pub(crate) rollout_hold: Option<wire::Alarm>,
     pub(crate) scaling: Option<wire::ScalingStatus>,
 }
@@ -97,14 +97,17 @@ impl LeaderView {
                 shard_id: shard.get(),
                 in_sync_node_ids: in_sync.unwrap_or_default(),
                 learners: learners(config, observed, chain),
-                why: (blocked.get(shard).cloned())
+                why: blocked
+                    .get(shard)
+                    .cloned()
                     .or_else(|| most_severe.get(shard).map(ToString::to_string))
                     .unwrap_or_default(),
                 is_blocked: blocked.contains_key(shard),
-                splitting_from_shard_id: (state.pending_split(*shard))
+                splitting_from_shard_id: state
+                    .pending_split(*shard)
                     .filter(|split| split.child == *shard)
                     .map_or(0, |split| split.parent.get()),
-                merging_with_shard_id: (state.wanted_merge(*shard)).map_or(0, |(left, right)| {
+                merging_with_shard_id: state.wanted_merge(*shard).map_or(0, |(left, right)| {
                     if left == *shard { right } else { left }.get()
                 }),
                 merge_why: match merges.get(shard) {
@@ -246,7 +249,7 @@ fn learners(
             .node(learner.node)
             .and_then(|seen| seen.replica(shard))
             // A state transfer has the newest position from its first chunk on.
-            .filter(|replica| replica.why != STATE_INCOMPLETE)
+            .filter(|replica| replica.data != ReplicaData::Incomplete)
             .map_or(0, |r| r.durable.get());
         let progress = match commit {
             0 => 1.0,

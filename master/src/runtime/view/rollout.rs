@@ -108,7 +108,7 @@ fn to_wire(rollout: &Rollout, candidate: &Candidate, before: &Settings) -> wire:
     }
 }
 
-/// Returns the alarm for a rollout that has been stalled for long enough.
+/// Returns the alarm for a rollout that has been stuck for long enough.
 pub(crate) fn hold(
     state: &MasterState,
     progress: &RolloutController,

@@ -4,18 +4,29 @@
 use catena_proto::ids::{NodeId, ShardId};
 
 use super::{Fact, Ledger};
-use crate::state::{Controller, Event, Origin};
+use crate::state::{Change, Controller, Event, Origin};
 
 /// The cause of the creation of a cluster that gets automatic merges once it reaches level 5. Such
 /// a cluster starts at level 4, where only a cause is stored alike by the masters of catena 0.4.
-pub(crate) const CREATED_WITH_MERGES: &str =
+const CREATED_WITH_MERGES: &str =
     "the masters were started with --bootstrap, for automatic splits and merges";
+
+/// Returns the cause of the command that creates a cluster.
+pub(crate) fn creation_cause(creation: &Change) -> &'static str {
+    match creation {
+        Change::CreateWithFloor { creation, .. } => creation_cause(creation),
+        Change::CreateWithScaling(_) => CREATED_WITH_MERGES,
+        _ => "the masters were started with --bootstrap",
+    }
+}
 
 /// Returns true if the first of `events` has the cause [`CREATED_WITH_MERGES`].
 pub(in crate::state) fn was_created_with_merges<'a>(
     mut events: impl Iterator<Item = &'a Event>,
 ) -> bool {
-    (events.next()).is_some_and(|event| event.cause == CREATED_WITH_MERGES)
+    events
+        .next()
+        .is_some_and(|event| event.cause == CREATED_WITH_MERGES)
 }
 
 /// Returns the shards that the scaling controller has split off, each with the reason.

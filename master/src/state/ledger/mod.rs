@@ -99,6 +99,7 @@ impl NodeEntry {
 
     fn count_failure(&mut self, at: WallMs) {
         let elapsed = wall_distance(at, self.failed_at);
+        // A node that has rejoined in between has failed anew, however soon that was.
         if self.is_out && elapsed < ONE_FAILURE_WITHIN {
             return;
         }
@@ -165,6 +166,7 @@ impl Ledger {
                 entry.count_failure(at);
                 entry.failures = entry.failures.max(PENALIZED_FROM);
             }
+            // An undrain is how an operator declares a node repaired.
             Fact::Undrained(node) | Fact::Forgotten(node) => drop(self.nodes.remove(&node)),
             Fact::Reissued(shard) => entry(&mut self.shards, shard).reissued_at = Some(at),
             Fact::MoveRequested(shard) => {
@@ -177,6 +179,7 @@ impl Ledger {
                     self.splits.pop_first();
                 }
             }
+            // An operator's splits do not use up the controller's budget.
             Fact::Split => {}
             Fact::Merged { left, right } => self.record_merge(left, right),
         }
@@ -200,6 +203,7 @@ impl Ledger {
     }
 
     fn record_removal(&mut self, by: &Controller, at: WallMs, shard: ShardId, node: NodeId) {
+        // A shutdown, a move or an operator's removal is no fault of the node.
         let is_exclusion = *by == Controller::Membership;
         let of_node = entry(&mut self.nodes, node);
         of_node.removed_by = Some(by.clone());
@@ -272,6 +276,8 @@ impl MasterState {
     /// Starts to keep the ledger if the cluster has reached level 5, by an upgrade or a restore.
     pub(super) fn open_ledger(&mut self) {
         let level = self.config().map(|config| config.level);
+        // Older masters would drop the ledger from their snapshots, and the states would then
+        // differ.
         if self.ledger.is_none() && level >= Some(Level::RELEASE_0_5) {
             self.ledger = Some(self.ledger().into_owned());
         }

@@ -132,7 +132,7 @@ impl ScalingMemory {
         // Time-ordered keys add entries without end, each of which covers the earlier ones. They
         // must not displace those of a load that returns.
         if self.merged.len() >= ENTRIES_MAX {
-            let covered = (self.merged.iter()).find(|(no, old)| {
+            let covered = self.merged.iter().find(|(no, old)| {
                 let mut newer = self.merged.after(no);
                 newer.any(|(_, new)| covers(&new.range, &old.range))
             });
@@ -273,6 +273,7 @@ impl MasterState {
             start: self.chain(left)?.range.start.clone(),
             end: self.chain(right)?.range.end.clone(),
         };
+        // A repeated request must not count as a second merge of these keys.
         let is_new = self.wanted_merge(right).is_none();
         let applied = self.merge_shards(command, left, right)?;
         if let Some(quiet_s) = quiet_s.filter(|_| is_new) {
@@ -285,6 +286,8 @@ impl MasterState {
     fn reject_splits(&mut self, command: &Command, range: &KeyRange) -> Applied {
         let inside = self.created_config().chains.values().filter(|chain| {
             let (start, boundary) = (&chain.range.start, self.automatic_boundary(chain.shard));
+            // The first key was a boundary before the split, and a boundary for size is needed
+            // whatever the throughput.
             *start > range.start
                 && range.contains(start)
                 && boundary.is_some_and(|boundary| boundary.origin == Origin::Load)
@@ -293,7 +296,9 @@ impl MasterState {
         if shards.is_empty() {
             return Applied::Kept;
         }
-        let barred = (self.scaling_memory).record_regression(range.clone(), command.at);
+        let barred = self
+            .scaling_memory
+            .record_regression(range.clone(), command.at);
         let annotated = command.with_cause(&format!(
             "{} (these keys are not split for load for {} min)",
             command.cause,

@@ -57,6 +57,8 @@ impl MasterState {
         let is_current_period = |entry: &catena_proto::config::Member| {
             entry.node == node && (entry.disk, entry.joined_epoch) == period
         };
+        // C4: the member entry outlives a replaced disk. A confirmation that was in flight must not
+        // vouch for data that is gone.
         let disk = self.created_config().nodes.get(&node).map(|info| info.disk);
         if !chain.members.iter().any(is_current_period) || disk != Some(period.0) {
             return Err(reconfigure::rule(
@@ -93,6 +95,8 @@ impl MasterState {
         node: NodeId,
         (disk, joined_epoch): (DiskId, Epoch),
     ) -> Result<Applied, Refused> {
+        // Unlike a confirmation, a loss counts from any epoch of the membership period. Ignoring it
+        // would let M2 rely on a corrupt replica.
         let member = self.chain(shard)?.member(node, disk);
         let is_current_period = member.is_some_and(|m| m.joined_epoch == joined_epoch);
         if is_current_period && self.record_mut(shard)?.in_sync.remove(&node) {
@@ -110,6 +114,7 @@ impl MasterState {
         expected: Epoch,
         step: &ChainStep,
     ) -> Result<Applied, Refused> {
+        // The step and its evidence were decided for this epoch, and may be wrong for any other.
         let chain = self.chain_at(shard, expected)?;
         self.check_merge_allows(shard, Some(step))?;
         if let ChainStep::Append { node, .. } = step {
@@ -124,6 +129,7 @@ impl MasterState {
             self.check_placement_removal(command, chain)?;
             self.check_voluntary_removal(command, shard, removals)?;
         }
+        // This depends on the chain's length before the append.
         let is_stand_in =
             matches!(step, ChainStep::Append { node, .. } if self.joins_as_stand_in(chain, *node));
         let config = self.created_config();
@@ -156,6 +162,8 @@ impl MasterState {
         };
         let mut items = Vec::new();
         if let ChainStep::Append { node, .. } | ChainStep::Recover { node } = step {
+            // Both changes go into one delta, so that no config has the node as a member and as a
+            // learner.
             items.push(self.learners_without(shard, *node));
         }
         if let ChainStep::Recover { .. } = step {
@@ -286,6 +294,7 @@ impl MasterState {
         let record = self.record_mut(shard)?;
         record.wanted.remove(&node);
         if record.unwanted.insert(node) {
+            // No controller may add the node any more, so a move to it could never end.
             record.moves.retain(|_, to| *to != node);
             self.log_member(command, "unwant-member", shard, node);
         }

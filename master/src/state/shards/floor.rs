@@ -39,6 +39,7 @@ impl MasterState {
             change: creation.clone(),
             ..command.clone()
         })?;
+        // A repeated creation must leave the existing cluster as it is.
         if matches!(applied, Applied::Changed(_)) {
             self.plan.min_copies = Some(min_copies);
         }
@@ -105,6 +106,7 @@ impl MasterState {
         }
         let checked = floors.check();
         checked.map_err(|error| Refused::Invalid(error.to_string()))?;
+        // Floors exist only from level 6, so the backup's level is outdated.
         let level = held.level.max(Level::RELEASE_0_6);
         let mut items = vec![DeltaItem::Floors(floors.clone())];
         items.extend((level > held.level).then_some(DeltaItem::Level(level)));
@@ -169,6 +171,7 @@ impl MasterState {
                 ..Floors::default()
             });
         }
+        // A confirmation changes no config, but may give a short split the last copy that it needs.
         if delta.is_none() && held.short_splits.is_empty() {
             return None;
         }
@@ -178,6 +181,7 @@ impl MasterState {
             match item {
                 DeltaItem::Chain(chain) => drop(changed.insert(chain.shard)),
                 DeltaItem::Floors(_) => changed.extend(config.chains.keys()),
+                // A split must not change the number of copies that a key is promised.
                 DeltaItem::Parent { child, parent } => {
                     floors.shards.insert(*child, floors.min_copies_of(*parent));
                 }
@@ -249,6 +253,8 @@ impl MasterState {
 
     fn publish_floors(&mut self, floors: Floors) -> Delta {
         let position = self.position();
+        // A floor changes without a new epoch, so replicas and restored masters tell the newer one
+        // by this position.
         let changed_at = ConfigPosition {
             version: position.version.next(),
             ..position

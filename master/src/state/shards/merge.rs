@@ -67,7 +67,10 @@ impl MasterState {
     /// Returns the newest config that nodes may have derived for the left chain of a pending merge.
     pub(crate) fn merged_chain(&self, right: ShardId) -> Option<ChainConfig> {
         let config = self.config.as_ref()?;
-        (config.merges.get(&right)?).merged_under(config.chains.get(&right)?)
+        config
+            .merges
+            .get(&right)?
+            .merged_under(config.chains.get(&right)?)
     }
 
     /// Checks that a merge of two shards may be requested. Their members need not be alike yet.
@@ -144,14 +147,19 @@ impl MasterState {
         let left = plan.left();
         let remedy = match step {
             _ if shard == left && self.has_mutant(Mutant::LeftNotFrozen) => return Ok(()),
+            // J7: this recovery voids the seal and ends the plan, which frees the left chain too.
             Some(ChainStep::Recover { .. }) if shard == right => return Ok(()),
             Some(ChainStep::Recover { .. }) => format!("recover shard {right} first"),
+            // The plan has reserved epochs for one reissue only, which is enough to end its own
+            // epoch.
             Some(ChainStep::Reissue)
                 if shard == right && self.chain(right)?.epoch == plan.right_epoch =>
             {
                 return Ok(());
             }
             Some(ChainStep::Remove(removals)) if shard == right => {
+                // M2: if the seal has committed, this removal applies to the merged chain, which
+                // needs a member with the data of both shards.
                 let (of_left, of_right) = (self.record(left)?, self.record(right)?);
                 let mut in_both = of_left.in_sync.intersection(&of_right.in_sync);
                 if in_both.any(|node| removals.iter().all(|removal| removal.node != *node)) {
@@ -213,6 +221,8 @@ impl MasterState {
         right: ShardId,
     ) -> Result<Applied, Refused> {
         self.check_merge(left, right)?;
+        // An operator's request replaces a controller's, which would be withdrawn if the load
+        // returned.
         let is_covered = |held: &MergeRequest| {
             !held.is_withdrawn && (held.by == command.by || held.by == Controller::Operator)
         };
@@ -275,6 +285,7 @@ impl MasterState {
                 .iter()
                 .map(|member| (member.node, member.disk))
         });
+        // A merge copies no rows between nodes, so each member needs both replicas on its own disk.
         if !ours.eq(theirs) {
             let why = format!("shards {left} and {right} differ in their members or their order");
             return Err(rule("J1", why));
@@ -351,7 +362,10 @@ impl MasterState {
     /// Returns the epoch of a recovery of `shard`. It lies above all merged configs of a pending
     /// merge, which makes the seal void (J7).
     pub(crate) fn recovery_epoch(&self, chain: &ChainConfig) -> Epoch {
-        let plan = (self.config.as_ref()).and_then(|config| config.merges.get(&chain.shard));
+        let plan = self
+            .config
+            .as_ref()
+            .and_then(|config| config.merges.get(&chain.shard));
         plan.map_or(chain.epoch.next(), MergePlan::epoch_after)
     }
 
@@ -392,6 +406,8 @@ impl MasterState {
     /// Stores a request in both records. One that is withdrawn and has no pending plan ends.
     fn set_merge_request(&mut self, request: MergeRequest) {
         let is_pending = self.created_config().merges.contains_key(&request.right);
+        // The nodes may complete a published plan at any time, so the leader must keep following
+        // it.
         let stays = !request.is_withdrawn || is_pending;
         for shard in [request.left, request.right] {
             if let Some(record) = self.shards.get_mut(&shard) {

@@ -92,6 +92,8 @@ impl MasterState {
     /// does one whose replacement has joined.
     #[must_use]
     pub fn is_staying(&self, chain: &ChainConfig, record: &ShardRecord, member: NodeId) -> bool {
+        // The source of a move counts until then, or the chain would seem short and get another
+        // node besides the target.
         let to = record.moves.get(&member);
         let followed = to.is_some_and(|to| chain.position(*to).is_some());
         !followed && !self.is_draining(member)
@@ -147,6 +149,7 @@ impl MasterState {
             Some(state) => self.desired_states.insert(node, state),
             None => self.desired_states.remove(&node),
         };
+        // A draining node may not join, so these requests could never complete.
         if self.is_draining(node) {
             let names = |record: &ShardRecord| {
                 record.wanted.contains(&node) || record.moves.values().any(|to| *to == node)
@@ -233,6 +236,7 @@ impl MasterState {
         if chain.position(from).is_none() {
             return Err(reconfigure::no_member(&chain, from));
         }
+        // A move adds its target before the old member leaves.
         if chain.members.len() >= catena_proto::limits::CHAIN_MEMBERS_MAX {
             return Err(reconfigure::full(&chain));
         }
@@ -245,6 +249,7 @@ impl MasterState {
             )));
         }
         record.unwanted.remove(&to);
+        // A pending order names the member that now leaves.
         record.order.clear();
         record.moves.insert(from, to);
         let annotated =
@@ -330,6 +335,7 @@ impl MasterState {
             .filter(|chain| chain.position(node).is_some())
             .map(|chain| chain.shard.to_string())
             .collect();
+        // Forgetting a member would remove it without the evidence that M2 requires.
         if !held.is_empty() {
             return Err(Refused::Invalid(format!(
                 "node {node} is a member of shard {}: run `catena node decommission {node}` first",

@@ -1,7 +1,7 @@
 //! The reconfiguration rules: a chain's next config as a pure function of the chain and the step.
 //!
-//! This module implements rules M1 to M4 and C4, as tabulated in `docs/internals/protocol.md`.
-//! `master/tests/state/table.rs` evaluates every cell of that table. The expected epoch and the
+//! This module implements rules M1 to M4 and C4, which `docs/internals/reconfiguration.md`
+//! explains. `master/tests/state/table.md` tabulates every case. The expected epoch and the
 //! operators' requests are checked earlier, in `chains.rs`.
 
 use std::collections::BTreeSet;
@@ -132,6 +132,7 @@ fn remove(
             ),
         ));
     }
+    // Only an in-sync member is known to have every committed write.
     if !stay.iter().any(|m| context.in_sync.contains(&m.node)) {
         return Err(rule(
             "M2",
@@ -143,6 +144,8 @@ fn remove(
     }
     let stays_in_sync =
         |node: &NodeId| context.in_sync.contains(node) && stay.iter().any(|m| m.node == *node);
+    // The leader has checked this too, but a member may have lost its sync status while the command
+    // was in flight, and a bug in a controller must not lose data.
     for removal in removals {
         check_evidence(chain, removal, context.in_sync, stays_in_sync)?;
     }
@@ -250,6 +253,8 @@ fn append(
             ),
         ));
     }
+    // Writes wait for a new tail, so a node that had not caught up first would block the chain for
+    // a whole state transfer.
     let follows = |l: &Learner| (l.shard, l.node, l.disk) == (chain.shard, node, disk);
     if !context.learners.iter().any(follows) {
         return Err(rule(
@@ -258,6 +263,8 @@ fn append(
         ));
     }
     let mut members = chain.members.clone();
+    // A new membership period keeps a returning node from counting as in sync with its old log
+    // (S1).
     members.push(Member {
         node,
         disk,

@@ -56,6 +56,8 @@ impl MasterState {
             self.drop_merge_request(*shard);
             self.drop_split(*shard);
             self.shards.remove(shard);
+            // The config will forget this shard, but an absent node may keep a replica under its
+            // ID.
             self.shard_ids_skipped_to = self.shard_ids_skipped_to.max(Some(*shard));
             items.push(DeltaItem::Retired(*shard, Some(retired.clone())));
         }
@@ -77,7 +79,9 @@ impl MasterState {
             )));
         }
         let held = self.created_config();
-        let unknown = (retired.iter()).filter(|(shard, _)| !held.retired.contains_key(shard));
+        let unknown = retired
+            .iter()
+            .filter(|(shard, _)| !held.retired.contains_key(shard));
         let mut unknown: Vec<_> = unknown.cloned().collect();
         if unknown.is_empty() {
             return Ok(Applied::Kept);
@@ -86,6 +90,7 @@ impl MasterState {
         for (_, retired) in &mut unknown {
             retired.version = retired.version.min(held.position.version.next());
         }
+        // A merge proves that the cluster has reached level 5 since the backup.
         let level = held.level.max(Level::RELEASE_0_5);
         let mut rest = Vec::from_iter((level > held.level).then_some(DeltaItem::Level(level)));
         rest.extend(self.split_policy_item(level));

@@ -140,7 +140,8 @@ impl MasterState {
             shard_bytes_max: change.shard_bytes_max.unwrap_or(held.shard_bytes_max),
             hot_requests_per_s: change.hot_requests_per_s.unwrap_or(held.hot_requests_per_s),
             hot_excess_percent: change.hot_excess_percent.unwrap_or(held.hot_excess_percent),
-            is_default_rate_chosen: (change.hot_requests_per_s)
+            is_default_rate_chosen: change
+                .hot_requests_per_s
                 .map_or(held.is_default_rate_chosen, chooses_default),
             merges: change.merges.unwrap_or(held.merges),
         };
@@ -163,6 +164,7 @@ impl MasterState {
         let merges = match (held.merges, next.merges) {
             (_, true) => "; merges on",
             (true, false) => "; merges off",
+            // The text is replicated state, so without merges it must equal that of older masters.
             (false, false) => "",
         };
         let annotated = command.with_cause(&format!(

@@ -115,6 +115,7 @@ impl ShardRecord {
 
     /// Takes over what still applies from the record of a shard that is merged into this one.
     pub(in crate::state) fn absorb(&mut self, right: &Self) {
+        // M2: a copy of the merged shard needs the committed writes of both.
         self.in_sync.retain(|node| right.in_sync.contains(node));
         self.unwanted.extend(&right.unwanted);
         self.wanted.extend(&right.wanted);

@@ -211,6 +211,9 @@ impl MasterState {
         };
         let child = self.shards.get(&split.child);
         let has_data = child.is_some_and(|record| !record.in_sync.is_empty());
+        // No fork is awaited either once all members have left the parent. Their replicas may then
+        // be the only ones with the child's keys, and the pending split keeps them from being
+        // deleted.
         if has_data && self.awaited_forks(split).next().is_none() {
             self.set_split(split, None);
             let cause = format!("shard {} is in sync", split.child);

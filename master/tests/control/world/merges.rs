@@ -61,13 +61,17 @@ impl World {
         }
         for (id, node) in self.nodes.iter().filter(|_| config.level.get() >= 5) {
             let chains = node.model.chains.iter();
-            (self.merges.held).extend(chains.map(|(shard, chain)| ((*id, *shard), chain.clone())));
+            self.merges
+                .held
+                .extend(chains.map(|(shard, chain)| ((*id, *shard), chain.clone())));
             let own = node
                 .model
                 .chains
                 .values()
                 .filter(|chain| chain.position(*id).is_some());
-            (self.merges.rows).extend(own.map(|chain| ((*id, chain.shard), chain.range.clone())));
+            self.merges
+                .rows
+                .extend(own.map(|chain| ((*id, chain.shard), chain.range.clone())));
         }
     }
 
@@ -105,7 +109,10 @@ impl World {
         if let Some(merged) = merged.filter(|_| at == 0 && self.can_commit(&chain)) {
             for member in &chain.members {
                 let derived = (merged.clone(), self.now);
-                (self.merges.derived.entry((member.node, right))).or_insert(derived);
+                self.merges
+                    .derived
+                    .entry((member.node, right))
+                    .or_insert(derived);
             }
         }
     }

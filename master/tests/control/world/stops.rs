@@ -1,6 +1,6 @@
 //! The requests of a scenario whether a process may stop.
 
-use catena_master::internal::{MasterStanding, StopVerdict, may_stop};
+use catena_master::internal::{MasterStanding, StopDecisions, StopVerdict, may_stop};
 use catena_master::state::Change;
 use catena_proto::internal::stop::Process;
 

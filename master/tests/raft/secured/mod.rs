@@ -43,7 +43,7 @@ impl Cluster {
     }
 
     fn security(&self, me: &str) -> Security {
-        (self.certificates).security(me.parse().expect("an identity"))
+        self.certificates.security(me.parse().expect("an identity"))
     }
 
     async fn start(&self, id: usize, beginning: StartMode) -> RunningMaster {

@@ -117,7 +117,9 @@ async fn the_leader_reports_an_expiring_certificate_and_signs_with_its_replaceme
         Some(snapshot::split_signature(&bytes.into()).0?.certificates)
     };
     let first = eventually_some("a signed snapshot is stored", async || signer()).await;
-    (cluster.certificates).issue(&"master/1".parse().expect("an identity"));
+    cluster
+        .certificates
+        .issue(&"master/1".parse().expect("an identity"));
     let renewed = async || signer().filter(|signer| *signer != first);
     eventually_some("it is signed again", renewed).await;
     running.shutdown().await;

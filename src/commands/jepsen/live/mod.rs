@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use catena_chainnode::engine::EngineKind;
 use catena_jepsen::check::report::Verdict;
-use catena_jepsen::internal::to_elle_history;
+use catena_jepsen::internal::{is_on_request, to_elle_history};
 use catena_jepsen::live::disks::FaultyDisk;
 use catena_jepsen::live::load::Workload;
 use catena_jepsen::live::nemesis::{FaultContext, Kind, Phase};
@@ -216,7 +216,7 @@ struct FaultKinds(Vec<Kind>);
 impl FaultKinds {
     fn all() -> Self {
         let kinds = Kind::ALL.iter().copied();
-        Self(kinds.filter(|kind| !kind.is_on_request()).collect())
+        Self(kinds.filter(|kind| !is_on_request(*kind)).collect())
     }
 }
 

@@ -8,7 +8,7 @@
 
 mod aliases;
 mod delay;
-mod direct;
+mod get;
 mod held;
 mod misses;
 mod pending;
@@ -26,13 +26,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::access::{Action, SessionOwner};
-use catena_proto::call::{CallBody, CallResponse, StaleBound};
+use catena_proto::access::SessionOwner;
+use catena_proto::call::CallResponse;
 use catena_proto::codec::Frame;
 use catena_proto::conversion::ParseError;
-use catena_proto::conversion::frames::{Calls, Route, put_response};
+use catena_proto::conversion::frames::{Calls, put_response};
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::ids::{Seq, ShardId};
+use catena_proto::ids::ShardId;
 use catena_proto::internal::transaction::batch_of;
 use catena_proto::internal::turn::{Granted, Turn};
 use catena_proto::limits;
@@ -45,7 +45,8 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 
 use self::aliases::Aliases;
-use self::delay::FrameDelay;
+use self::delay::{Arrival, FrameDelay};
+use self::get::{Get, WaitingGet};
 use self::held::HeldWrites;
 use self::misses::Misses;
 use self::pending::{PendingWrite, PendingWrites};
@@ -54,13 +55,15 @@ use self::scans::Scans;
 use self::sizes::{refuse_oversized, response_bytes, value_bytes};
 use self::tally::{Tally, Ticket};
 use super::ServerContext;
+use super::admit::{Admitted, AdmittedBody, Sender};
 use super::budget::Charge;
 use crate::replica::{PrereadRows, Refusal as ReplicaRefusal, Reply, ReplyTo, Request, Submission};
 use crate::runtime::base::clock;
 use crate::runtime::base::inbox::Full;
 use crate::runtime::base::limits::{PIPE_IN_FLIGHT_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX};
 use crate::runtime::base::requests::Op;
-use crate::runtime::read::preread::{PrereadError, preread_from_memory};
+use crate::runtime::read::point::RowError;
+use crate::runtime::read::preread::preread_from_memory;
 use crate::runtime::state::lifecycle::Closed;
 use crate::runtime::state::misrouted::{check_cluster_id, check_protocol_range};
 use crate::runtime::state::replies::ReplyQueue;
@@ -74,21 +77,6 @@ const FRAMES_AT_ONCE: usize = 4;
 /// The most bytes that a response adds to a frame besides its value.
 const RESPONSE_OVERHEAD_BYTES: usize = 64;
 const RETRY_AFTER: Duration = Duration::from_millis(50);
-
-/// A pending get.
-#[derive(Clone)]
-struct Get {
-    shard: ShardId,
-    call: Ticket,
-    key: Bytes,
-    /// The staleness bound; `None` for a linearizable read.
-    stale: Option<StaleBound>,
-    /// The record whose commit the read has already waited for.
-    waited_for: Option<Seq>,
-    /// True if the response for a missing key must carry the commit point.
-    wants_commit_point: bool,
-    deadline: Mono,
-}
 
 /// Responses that wait to be sent.
 #[derive(Default)]
@@ -116,14 +104,14 @@ struct Write {
     call: Ticket,
     shard: ShardId,
     id: Option<RequestId>,
-    command: Command,
+    command: Admitted<Command>,
     deadline: Mono,
 }
 
 /// One pipe.
 struct Connection {
     ctx: Arc<ServerContext>,
-    caller: Caller,
+    sender: Sender,
     /// The owner of the sessions that the caller opens and uses.
     owner: Option<SessionOwner>,
     number: u64,
@@ -134,11 +122,9 @@ struct Connection {
     queue_delay: QueueDelay,
     pending: PendingWrites,
     /// Reads that wait for room in the response queue. No frame is read meanwhile.
-    reads: Vec<Get>,
-    /// An empty buffer for `direct`.
-    direct_gets: Vec<Get>,
+    reads: Vec<WaitingGet>,
     /// Reads that wait for a commit. They block no other request.
-    commit_waits: FuturesUnordered<BoxFuture<'static, (Get, Result<(), Refusal>)>>,
+    commit_waits: FuturesUnordered<BoxFuture<'static, (WaitingGet, Result<(), Refusal>)>>,
     misses: Misses,
     scans: Scans,
     held: HeldWrites,
@@ -205,17 +191,6 @@ impl PipeHandler for Connection {
         }
         Poll::Pending
     }
-
-    fn get_directly(
-        &mut self,
-        route: Route,
-        keys: &[&Bytes],
-        on_response: &mut dyn FnMut(usize, CallResponse),
-        _: &mut Context<'_>,
-    ) -> Result<(), Refusal> {
-        self.serve_directly(route, keys, on_response);
-        Ok(())
-    }
 }
 
 /// True if a frame contained writes, which are now in the driver's inbox.
@@ -229,14 +204,13 @@ impl Connection {
             tally: Tally::new((!is_forwarded).then(|| Arc::clone(&ctx.metrics.requests))),
             ctx,
             owner: caller.session_owner(),
-            caller,
+            sender: Sender::of_pipe(caller, number),
             number,
             queue,
             is_receiving: true,
             frame_delay: FrameDelay::default(),
             queue_delay: QueueDelay::default(),
             reads: Vec::new(),
-            direct_gets: Vec::new(),
             pending: PendingWrites::default(),
             commit_waits: FuturesUnordered::new(),
             replies: Vec::new(),
@@ -261,7 +235,7 @@ impl Connection {
                 return arrived.is_ready();
             }
             // Requests in flight still get their responses after the end.
-            let Some((now, frame)) = self.frame_delay.take() else {
+            let Some(Arrival::Frame(now, frame)) = self.frame_delay.take() else {
                 self.is_receiving = false;
                 break;
             };
@@ -293,10 +267,10 @@ impl Connection {
         let mut preread_bytes = 0;
         let count = calls.len();
         let mut read = Ok(());
-        let caller = self.caller.clone();
-        let permissions = caller.permissions();
+        let sender = self.sender.clone();
+        let rights = sender.rights();
         for call in calls {
-            let (ticket, mut call) = match call {
+            let (ticket, call) = match call {
                 Ok((id, Ok(it))) => (self.tally.begin(id, Op::of(&it.body), it.shard, now), it),
                 Err(why) => {
                     read = Err(invalid(why));
@@ -308,15 +282,13 @@ impl Connection {
                     continue;
                 }
             };
-            let action = match &call.body {
-                CallBody::Get { key, .. } => Action::Get(key),
-                CallBody::Command { command, .. } => Action::Command(command),
-                CallBody::Scan(scan) => Action::Scan(&scan.range),
+            let mut body = match self.ctx.admit_in(&rights, call.body) {
+                Ok(body) => body,
+                Err(refusal) => {
+                    self.refuse(ticket, refusal);
+                    continue;
+                }
             };
-            if let Err(refusal) = permissions.check(action) {
-                self.refuse(ticket, refusal);
-                continue;
-            }
             let timeout = call.timeout.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX);
             if timeout <= delay {
                 self.refuse(ticket, self.expired(delay));
@@ -324,16 +296,16 @@ impl Connection {
             }
             let deadline = now.plus(timeout - delay);
             let shard = match &mut self.aliases {
-                Some(aliases) => aliases.resolve(&self.ctx.topology, call.shard, &mut call.body),
+                Some(aliases) => aliases.resolve(&self.ctx.topology, call.shard, body.stale_mut()),
                 None => call.shard,
             };
-            if (call.epoch).is_some_and(|route| self.ctx.topology.is_recovered_since(shard, route))
-            {
+            let is_outdated = |route| self.ctx.topology.is_recovered_since(shard, route);
+            if call.epoch.is_some_and(is_outdated) {
                 self.refuse(ticket, self.ctx.refusals.recovered_since(shard));
                 continue;
             }
-            match call.body {
-                CallBody::Get { key, stale } => {
+            match body.divide() {
+                AdmittedBody::Get(key, stale) => {
                     gets.reserve(count - gets.len());
                     gets.push(Get {
                         shard,
@@ -345,8 +317,8 @@ impl Connection {
                         deadline,
                     });
                 }
-                CallBody::Scan(scan) => self.start_scan(ticket, shard, scan, deadline),
-                CallBody::Command { command, .. }
+                AdmittedBody::Scan(scan) => self.start_scan(ticket, shard, scan, deadline),
+                AdmittedBody::Command(command, _)
                     if batch_of(&command).is_some_and(|batch| !batch.reads.is_empty()) =>
                 {
                     // The rows may not fit into a frame. Refuse now, while the batch has not been
@@ -354,13 +326,8 @@ impl Connection {
                     let why = "a batch that reads rows must use the unary call";
                     self.refuse(ticket, Refusal::new(Reason::UseUnary, why));
                 }
-                CallBody::Command {
-                    request,
-                    mut command,
-                } => {
-                    if let Command::Turn(turn) = &mut command {
-                        permissions.restrict(turn);
-                    }
+                AdmittedBody::Command(mut command, request) => {
+                    rights.restrict(&mut command);
                     if self.pending.len() >= PIPE_IN_FLIGHT_MAX {
                         self.refuse(ticket, self.overloaded("writes are in flight"));
                         continue;
@@ -433,21 +400,21 @@ impl Connection {
         } = write;
         let (prior, is_miss) = match preread_from_memory(&self.ctx.reads, shard, &command, force) {
             Ok(prior) => (prior, false),
-            Err(PrereadError::Miss) => (None, true),
-            Err(PrereadError::Refused(refusal)) => {
+            Err(RowError::Miss) => (None, true),
+            Err(RowError::Refused(refusal)) => {
                 self.refuse(call, refusal);
                 return None;
             }
         };
         // A write that depends on the current row may have to be submitted again, and the response
         // to a turn repeats its keys.
-        let retry = (command.needs_prior() || matches!(command, Command::Turn(_)))
+        let retry = (command.needs_prior() || matches!(*command, Command::Turn(_)))
             .then(|| Box::new((id, command.clone(), deadline)));
         let request = self.pending.add(PendingWrite { call, shard, retry });
         let request = Request {
             reply_to: self.reply_to(request),
             id,
-            command,
+            command: command.into_inner(),
             prior,
             deadline,
         };
@@ -516,14 +483,16 @@ impl Connection {
         let waiting = self.pending.remove(reply.to.request)?;
         let done = reply.result.is_ok().then_some(waiting.call.since);
         if let Ok(Outcome::Granted(token)) = reply.result
-            && let Some((_, command @ Command::Turn(request), _)) = waiting.retry.as_deref()
+            && let Some((_, command, _)) = waiting.retry.as_deref()
+            && let Command::Turn(request) = &**command
         {
             // Q5: the rows are from the end of the wait, and the user may have lost its rights by then.
-            if let Err(refusal) = self.caller.authorize(Action::Command(command)) {
+            let confirmed = self.sender.recheck().confirm(command);
+            if let Err(refusal) = confirmed {
                 self.refuse(waiting.call, refusal);
                 return None;
             }
-            let (span, rows) = (request.span.clone(), reply.found);
+            let (span, rows) = (request.span(), reply.found);
             let turn = Turn { span, token };
             let granted = CallResponse::Turn(Box::new(Granted { turn, rows }));
             self.responses.push(waiting.call, granted);

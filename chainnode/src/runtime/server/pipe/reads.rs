@@ -7,16 +7,14 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use catena_proto::access::Action;
 use catena_proto::call::{CallResponse, Freshness, StaleBound};
 use catena_proto::errors::Refusal;
 use catena_proto::ids::Seq;
 use catena_proto::op::Row;
-use catena_security::AuthMode;
 use futures::{FutureExt, StreamExt};
 
 use super::value_arena::ValueArena;
-use super::{Connection, Get, ResponseQueue, value_bytes};
+use super::{Connection, Get, ResponseQueue, WaitingGet, value_bytes};
 use crate::replica::{KeyState, ReadView, Replica};
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::PIPE_IN_FLIGHT_MAX;
@@ -29,7 +27,7 @@ pub(super) const READS_AT_ONCE: usize = 256;
 
 /// A read that waits until `seq` is committed, and no prepare up to it locks its key.
 pub(super) struct CommitWait {
-    get: Get,
+    get: WaitingGet,
     shard: Arc<Shard>,
     view: ReadView,
     seq: Seq,
@@ -59,26 +57,27 @@ impl Connection {
         if self.reads.is_empty() {
             return;
         }
-        let mut reads = std::mem::take(&mut self.reads);
-        self.drop_invalid(&mut reads);
+        let reads = std::mem::take(&mut self.reads);
+        let reads = self.readmit(reads);
         self.get_all(reads);
     }
 
-    /// Refuses and removes the waiting reads whose deadline has passed or whose grant has been
-    /// revoked. A client can make a read wait for minutes, and so for values written after that.
-    pub(super) fn drop_invalid(&mut self, gets: &mut Vec<Get>) {
+    /// Returns the waiting reads that may go on. Refuses those whose deadline has passed or whose
+    /// grant has been revoked.
+    pub(super) fn readmit(&mut self, mut gets: Vec<WaitingGet>) -> Vec<Get> {
         let now = clock::now();
         for get in gets.extract_if(.., |get| get.deadline <= now) {
             self.refuse(get.call, self.expired(now.since(get.call.since)));
         }
-        if self.ctx.security.auth() == AuthMode::Enforce {
-            let permissions = self.caller.permissions();
-            gets.retain(|get| {
-                let checked = permissions.check(Action::Get(&get.key));
-                let refuse = |why| self.responses.push(get.call, CallResponse::Refused(why));
-                checked.map_err(refuse).is_ok()
-            });
-        }
+        let recheck = self.sender.recheck_if_enforced(&self.ctx.security);
+        let readmit = |get: WaitingGet| {
+            let call = get.call;
+            let refuse = |why| self.responses.push(call, CallResponse::Refused(why));
+            let checked = get.try_map_key(|key| recheck.readmit(key));
+            checked.map_err(refuse).ok()
+        };
+        // Both kinds of get have one layout, so this reuses the vector.
+        gets.into_iter().filter_map(readmit).collect()
     }
 
     /// Requeues the reads that have finished waiting for a commit, or refuses them if the wait
@@ -98,15 +97,6 @@ impl Connection {
     /// are postponed once the response queue is full.
     pub(super) fn get_all(&mut self, mut gets: Vec<Get>) {
         gets.sort_by_key(|get| (get.stale.is_some(), get.shard));
-        let (done, waits, misses) = self.read_from_memory(&gets);
-        self.reads.extend(gets.drain(done..));
-        self.misses.add_gets(misses);
-        self.wait_for_commits(waits);
-    }
-
-    /// Queues the responses that need no wait. Returns the number of reads processed, and those
-    /// among them that wait for a commit or need the disk.
-    pub(super) fn read_from_memory(&mut self, gets: &[Get]) -> (usize, Vec<CommitWait>, Vec<Get>) {
         if gets.len() > 1 {
             let keys = gets.iter().take(READS_AT_ONCE).map(|get| &get.key[..]);
             self.ctx.reads.prefetch(&keys.collect::<Vec<_>>());
@@ -119,7 +109,11 @@ impl Connection {
             waits: Vec::new(),
             misses: Vec::new(),
         };
-        (reader.read(gets), reader.waits, reader.misses)
+        let done = reader.read(&gets);
+        let Reader { waits, misses, .. } = reader;
+        self.reads.extend(gets.drain(done..).map(Get::wait));
+        self.misses.add_gets(misses);
+        self.wait_for_commits(waits);
     }
 
     pub(super) fn wait_for_commits(&mut self, waits: Vec<CommitWait>) {
@@ -185,7 +179,7 @@ impl Reader<'_> {
     }
 
     fn wait(&mut self, get: &Get, shard: &Arc<Shard>, view: ReadView, seq: Seq) {
-        let (get, shard) = (get.clone(), Arc::clone(shard));
+        let (get, shard) = (get.clone().wait(), Arc::clone(shard));
         self.waits.push(CommitWait {
             get,
             shard,

@@ -36,22 +36,30 @@ impl Transaction<'_> {
         let changed = Vec::from_iter(changes.map(|change| change.key.clone()));
         let ends = [commit.keys().min().cloned(), commit.keys().max().cloned()];
         let batch = fill(take(&mut commit.conditions), take(&mut commit.changes));
+        // The batch would otherwise wait behind its own turn.
         let mut batch = self.contention.end_turn_with(batch);
-        if self.read_limits().1 {
+        if self.gives_way() {
+            // Commands for other rows share this lane, and must not wait for a stuck lock on one of
+            // these.
             batch = no_wait(batch);
         }
         let work = self.contention.work();
         let outcome = self.client.batch(batch).await?.done;
         let BatchOutcome::Written(written) = outcome else {
+            // The head names only the first failed condition, so any of the rows may be outdated.
             self.loader.clear();
             if let BatchOutcome::Mismatch { condition, .. } = outcome
                 && let Some(Condition { key, expect }) = read.get(condition)
                 && let Expect::Version(stamp) = *expect
                 && is_stamp(stamp)
             {
+                // A new read would find the key missing again, so a plain retry would fail in the
+                // same way.
                 self.abort_watchers(&(key.clone(), Some(stamp)));
                 return Ok(Attempt::Again(Rerun::WatchEnded));
             }
+            // The batch also has the rows that a script has discovered, which the next turn must
+            // cover.
             let claim = Claim {
                 writes: changed.into_iter().collect(),
                 reads: read.into_iter().map(|condition| condition.key).collect(),
@@ -67,6 +75,8 @@ impl Transaction<'_> {
             }
             return Ok(Attempt::Done(replies));
         }
+        // The lane's next group probably uses the same rows. It can skip their read, because its
+        // conditions still notice another writer.
         self.next.assumed = commit.assumed_rows(written.version);
         let store = &self.executor.store;
         for (row, deadline) in commit.deadlines {
@@ -89,6 +99,7 @@ impl Transaction<'_> {
     /// Returns the row and the amounts if a contended group only counts one live key up, or down.
     fn counter(&self, run: &Run) -> Option<(Bytes, Vec<i64>)> {
         let is_contended = self.contention.is_contended() || self.is_counting;
+        // A native increment cannot end a turn, and would wait behind it.
         let is_contended =
             is_contended && !self.contention.has_turn() && !self.loader.rows.has_logged();
         let ([condition], true) = (&run.commit.conditions[..], is_contended) else {
@@ -104,11 +115,14 @@ impl Transaction<'_> {
             .zip(&run.replies)
             .map(amount)
             .collect::<Option<_>>()?;
+        // The head checks only the sum for overflow. With mixed signs, a step on the way could
+        // overflow unnoticed.
         let is_monotonic = amounts.iter().all(|by| *by >= 0) || amounts.iter().all(|by| *by <= 0);
         let fits = amounts
             .iter()
             .try_fold(0_i64, |sum, by| sum.checked_add(*by))
             .is_some();
+        // An expired key must count from zero, but its row still has the old number.
         (is_monotonic && fits && !self.loader.rows.has_expired(&condition.key))
             .then(|| (condition.key.clone(), amounts))
     }
@@ -118,6 +132,7 @@ impl Transaction<'_> {
         let sum: i64 = amounts.iter().sum();
         let mut value = match self.client.increment(row, sum).await {
             Ok(counter) => counter.value - sum,
+            // The value has changed since the run. A new run finds out which of the commands fail.
             Err(Error::Failed(Cause::NotANumber | Cause::Overflow)) => {
                 self.loader.clear();
                 return Ok(Attempt::Again(Rerun::Conflict));

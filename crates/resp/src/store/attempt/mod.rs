@@ -20,15 +20,14 @@ use self::step::{Progress, Rerun, Step};
 use self::suspend::Discovery;
 use super::failure::Failure;
 use super::load::{Loader, patiently};
+use super::time_limit::{GRACE, TimeLimit};
 use super::{Executor, now_us};
 use crate::commands::Effect;
-use crate::limits::{RETRY_TIMEOUT, UNIT_OPS_MAX};
+use crate::limits::UNIT_OPS_MAX;
 use crate::memory::Charge;
 use crate::reply::Reply;
 use crate::transaction::{self, Needs, Rows, Run, Unit, Void, Wrote};
 
-/// Time by which a request may outlast the deadline, and the least time that any request gets.
-const GRACE: Duration = Duration::from_secs(1);
 /// Interval at which a user who may not delete an expired row checks whether the head has.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -38,7 +37,7 @@ pub(super) struct Start {
     /// The number of further groups that expect other writers of the same keys.
     pub(super) contended_groups: u32,
     /// True if other commands wait for this transaction. It then returns without a reply if it meets
-    /// a stalled lock, or a shard that is down.
+    /// a stuck lock, or a shard that is down.
     pub(super) is_impatient: bool,
     /// True if the last commit was a native increment, so the next needs no conflict to be one.
     pub(super) is_counting: bool,
@@ -73,7 +72,7 @@ struct Transaction<'a> {
     /// The number of leading units that are attempted.
     count: usize,
     loader: Loader<'a>,
-    deadline: Instant,
+    limit: TimeLimit<'a>,
     runs: u32,
     contention: Contention,
     /// See [`Start::is_counting`].
@@ -96,7 +95,6 @@ impl Executor {
         since: Instant,
         start: Start,
     ) -> Transacted {
-        let deadline = since + RETRY_TIMEOUT;
         let client = match self.store.client().await {
             Ok(client) => client,
             Err(error) => {
@@ -114,7 +112,7 @@ impl Executor {
             count: self.store.count_in_same_shards(units),
             units,
             loader: Loader::new(self, client),
-            deadline,
+            limit: TimeLimit { client, since },
             runs: 0,
             contention: Contention::new(since, start.contended_groups),
             is_counting: start.is_counting,
@@ -165,7 +163,7 @@ impl Executor {
     }
 }
 
-impl Transaction<'_> {
+impl<'a> Transaction<'a> {
     /// Attempts the units until they have replies or have failed. Returns no replies if it gives
     /// way to other commands.
     async fn finish(&mut self) -> Result<Vec<Reply>, Failure> {
@@ -194,12 +192,14 @@ impl Transaction<'_> {
                 Step::RunAgain => {}
                 Step::UseCommittedRows => self.forget_logged_rows(),
                 Step::FailWriters(failure) => self.fail_writers(&failure),
+                // The rows are released first, because waiters that hold memory could wait for each
+                // other.
                 Step::AwaitMemory(bytes) => {
                     self.loader.clear();
                     self.count = self.count.div_ceil(2);
                     let mut room = Charge::new(&self.executor.resources.budget);
-                    let is_late = Instant::now() >= self.deadline;
-                    if is_late || !room.set_before(bytes, self.deadline).await {
+                    let is_late = Instant::now() >= self.limit.deadline();
+                    if is_late || !room.set_before(bytes, self.limit.deadline()).await {
                         break Failure::NoMemory(bytes);
                     }
                 }
@@ -211,6 +211,7 @@ impl Transaction<'_> {
                 Step::Fail(failure) => break failure,
             }
         };
+        // Parts are not atomic together, so they are the last resort.
         if let Unit::Call(call) = &self.units[0]
             && call.can_be_split()
             && failure.asks_for_parts(self.units[0].ops() > SHARDS_AT_LEVEL_4_MAX)
@@ -226,7 +227,7 @@ impl Transaction<'_> {
             units: self.count,
             runs: self.runs,
             conflicts: self.contention.conflicts(),
-            is_past_deadline: Instant::now() >= self.deadline,
+            is_past_deadline: self.limit.has_passed(Instant::now()),
             reads_one_by_one: self.discovery == Discovery::OneByOne,
             has_uncommitted_rows: self.loader.rows.has_logged(),
             stores_data: self.wrote.contains(&Wrote::Data),
@@ -246,6 +247,8 @@ impl Transaction<'_> {
     fn error_replies(&self, failure: &Failure) -> Vec<Reply> {
         let fail = |(index, unit)| match self.wrote.get(index) {
             Some(Wrote::Deletes | Wrote::Data) => self.executor.fail(unit, failure),
+            // A unit that wrote nothing may safely be sent again, whatever became of the group's
+            // batch.
             _ => self.executor.fail(unit, &failure.of_read()),
         };
         self.units[..self.count]
@@ -266,8 +269,11 @@ impl Transaction<'_> {
             Ok(run) => run,
             Err(void) => return self.prepare_rerun(void).await.map(Attempt::Again),
         };
+        // A run stops early at the limits of a group, and its batch covers only the units that ran.
         self.count = run.replies.len();
         self.loader.charge(run.bytes)?;
+        // All rows were current at one time during the command, so a commit would prove nothing
+        // more.
         if run.commit.changes.is_empty() && run.commit.is_snapshot {
             return Ok(Attempt::Done(run.replies));
         }
@@ -284,6 +290,8 @@ impl Transaction<'_> {
                 return Ok(Attempt::Again(Rerun::UnconfirmedRows));
             }
             let keys: Vec<Bytes> = run.commit.keys().cloned().collect();
+            // A batch that reads the rows cannot conflict, while one of conditions could fail again
+            // and again.
             if self.loader.count_for_head(&keys) == keys.len() {
                 reading(self.read_limits(), self.loader.load_from_head(&keys)).await?;
                 return Ok(Attempt::Again(Rerun::UnconfirmedRows));
@@ -292,15 +300,22 @@ impl Transaction<'_> {
         let _permit = store.admit(run.commit.ops()).await?;
         self.wrote = std::mem::take(&mut run.wrote);
         let deletes_expired = run.commit.expired > 0;
-        let (_, is_impatient) = self.read_limits();
-        let result = limited(self.deadline, Error::Unknown, self.commit(run, &shards)).await;
+        let is_impatient = self.gives_way();
+        let result = self
+            .limit
+            .run(Error::Unknown, self.commit(run, &shards))
+            .await;
         match result {
             Ok(Attempt::Done(_)) => self.executor.resources.counters.commits.increment(),
+            // The delete was the listener's and not the user's, so a reader must not be refused for
+            // it.
             Err(failure) if failure.is_denied() && deletes_expired => {
                 self.loader.clear();
                 tokio::time::sleep(EXPIRY_POLL_INTERVAL).await;
                 return Ok(Attempt::Again(Rerun::ExpiredRow));
             }
+            // Only a definite failure lets the commands run again. After an unknown outcome, they
+            // could take effect twice.
             Err(Failure::Sdk(Error::Failed(Cause::TimedOut { .. }))) if is_impatient => {
                 return Err(Failure::Blocked);
             }
@@ -321,7 +336,7 @@ impl Transaction<'_> {
             }
             Void::Aborted { index, why, torn } => {
                 // The time that the script took does not count against the others.
-                self.deadline = Instant::now() + RETRY_TIMEOUT;
+                self.limit.since = Instant::now();
                 self.count = index + 1;
                 self.contention.release_turn();
                 // A script may loop only because it saw a state that never existed.
@@ -343,11 +358,14 @@ impl Transaction<'_> {
         }
     }
 
-    /// Returns the deadline, and whether a blocked request gives way to other commands. Shortly before
-    /// the deadline it does not, as it would have no time to continue alone.
-    fn read_limits(&self) -> (Instant, bool) {
-        let has_time = || Instant::now() + GRACE < self.deadline;
-        (self.deadline, self.is_impatient && has_time())
+    /// Returns whether a blocked request gives way to other commands. Shortly before the deadline
+    /// it does not, as it would have no time to continue alone.
+    fn gives_way(&self) -> bool {
+        self.is_impatient && Instant::now() + GRACE < self.limit.deadline()
+    }
+
+    fn read_limits(&self) -> (TimeLimit<'a>, bool) {
+        (self.limit, self.gives_way())
     }
 
     /// Continues on committed rows. Those of a turn may show a state that never existed, which must
@@ -362,7 +380,7 @@ impl Transaction<'_> {
         let mut missing = BTreeSet::new();
         for unit in &self.units[..self.count] {
             unit.visit_rows(&mut |row, effect| {
-                if effect != Effect::Overwrite && self.loader.rows.get(row).is_none() {
+                if effect != Effect::Overwrite && !self.loader.rows.has_read(row) {
                     missing.insert(row);
                 }
             });
@@ -390,6 +408,8 @@ impl Transaction<'_> {
                 .insert_listing(pattern, rows.map_err(Failure::Listing)?);
             return self.loader.charge(0);
         }
+        // Exact TTLs cost a commit, so they wait until all rows are known and one batch can read
+        // them.
         if needs.rows.is_empty() {
             let rows = Vec::from_iter(needs.ttls.iter().cloned());
             return self.load_ttls(&rows).await;
@@ -409,6 +429,7 @@ impl Transaction<'_> {
         let Some(_permit) = self.executor.store.admit(ops).await? else {
             return Ok(transaction::run(units, &self.loader.rows, now_us(), None));
         };
+        // A transaction of this size would hold up the other connections of an async worker.
         let (units, rows) = (units.to_vec(), self.loader.rows.clone());
         let run = move || transaction::run(&units, &rows, now_us(), None);
         let lost = |_| Error::Failed(Cause::Internal("the command's task ended".into()));
@@ -418,28 +439,8 @@ impl Transaction<'_> {
 
 /// Waits for reads within the [limits](Transaction::read_limits) of a transaction.
 fn reading<T>(
-    (deadline, is_impatient): (Instant, bool),
+    (limit, is_impatient): (TimeLimit<'_>, bool),
     reads: impl Future<Output = Result<T, Failure>>,
 ) -> impl Future<Output = Result<T, Failure>> {
-    patiently(is_impatient, limited(deadline, Error::Failed, reads))
-}
-
-/// Ends a request soon after the deadline, because a client that gets no reply sends its command
-/// again. `outcome` determines whether the request may still take effect.
-async fn limited<T>(
-    deadline: Instant,
-    outcome: fn(Cause) -> Error,
-    request: impl Future<Output = Result<T, Failure>>,
-) -> Result<T, Failure> {
-    let now = Instant::now();
-    let end = deadline.max(now) + GRACE;
-    if now + RETRY_TIMEOUT <= end {
-        // The SDK gives up in time, and knows more about the outcome.
-        return request.await;
-    }
-    let (after, last) = (RETRY_TIMEOUT, None);
-    let timed_out = |_| outcome(Cause::TimedOut { after, last });
-    Box::pin(tokio::time::timeout_at(end, request))
-        .await
-        .map_err(timed_out)?
+    patiently(is_impatient, limit.run(Error::Failed, reads))
 }

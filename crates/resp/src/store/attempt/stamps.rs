@@ -43,6 +43,7 @@ impl Transaction<'_> {
         let checks = futures::stream::iter(stamps).map(check);
         let mut checks = checks.buffer_unordered(CONCURRENT_READS_MAX);
         while let Ok(Some((current, watched))) = timeout_at(until, checks.next()).await {
+            // A failed request does not show that the key has changed, so it aborts nothing.
             if current.is_ok_and(|current| current != watched.1) {
                 self.abort_watchers(&watched);
             }

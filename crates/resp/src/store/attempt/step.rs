@@ -64,6 +64,7 @@ impl Progress {
         if self.runs < RUNS_MIN || !self.is_past_deadline {
             Step::RunAgain
         } else if self.conflicts == 0 && self.reads_one_by_one {
+            // No other writer is at fault, and the remedy differs: the script should name its keys.
             Step::Fail(Failure::SlowReads)
         } else {
             Step::Fail(Failure::Contended)
@@ -81,6 +82,8 @@ impl Progress {
             Failure::ScriptStuck if self.units == 1 => Step::Fail(Failure::Script(Aborted::ByHost)),
             _ if failure.is_disk_full() && self.stores_data => Step::FailWriters(failure),
             Failure::NoMemory(bytes) => Step::AwaitMemory(bytes),
+            // One client's command must not fail those that only share its commit. An unknown
+            // outcome is never specific, so nothing runs twice.
             _ if failure.is_specific() && self.units > 1 => Step::Halve,
             _ => Step::Fail(failure),
         }

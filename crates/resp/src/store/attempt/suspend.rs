@@ -82,14 +82,17 @@ impl Transaction<'_> {
         };
         let executor = self.executor;
         let allowance = &executor.store.0.script_threads;
-        let run = (executor.resources.workers).run(allowance, move |interpreter, clock| {
-            let scripting = Scripting {
-                interpreter,
-                clock,
-                source: &mut source,
-            };
-            transaction::run(&units, &rows, now_us(), Some(scripting))
-        });
+        let run = executor
+            .resources
+            .workers
+            .run(allowance, move |interpreter, clock| {
+                let scripting = Scripting {
+                    interpreter,
+                    clock,
+                    source: &mut source,
+                };
+                transaction::run(&units, &rows, now_us(), Some(scripting))
+            });
         let mut run = pin!(run);
         loop {
             let (needs, sender) = match select(&mut run, pin!(requested.recv())).await {
@@ -99,6 +102,8 @@ impl Transaction<'_> {
             };
             let read = reading(self.read_limits(), self.load_needs(&needs));
             if let Err(failure) = Box::pin(read).await {
+                // This wakes the script. Its run is still awaited, because that is what notices a
+                // stuck thread.
                 drop(sender);
                 return run.await.and(Err(failure));
             }

@@ -24,6 +24,7 @@ impl Transaction<'_> {
                 && unit.first_row() == units[0].first_row()
         };
         match self.contention.conflicts() {
+            // A turn holds up other writers, and most transactions never meet one.
             0 if !self.contention.expects_rivals() => false,
             // Overwrites cannot conflict.
             0 if units.iter().all(Unit::is_overwrite) => false,
@@ -47,7 +48,7 @@ impl Transaction<'_> {
                 });
             }
         };
-        let deadline = self.deadline.max(Instant::now() + GRACE);
+        let deadline = self.limit.deadline().max(Instant::now() + GRACE);
         let request = self
             .contention
             .request_turn(self.client, deadline, add_named_rows);

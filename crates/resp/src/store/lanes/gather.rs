@@ -54,6 +54,7 @@ impl Gathering {
         if is_complete {
             self.backoff /= 2;
         } else {
+            // These clients do not return at once, so each further wait would only delay a group.
             self.backoff = (4 * self.backoff).clamp(1, BACKOFF_MAX);
             self.backoff_left = self.backoff;
         }

@@ -22,6 +22,7 @@ use self::table::{Admission, Awaited, Company};
 use super::Executor;
 use super::attempt::Start;
 use super::failure::Failure;
+use super::time_limit::TimeLimit;
 use crate::limits::{GROUP_BYTES_MAX, GROUP_OPS_MAX, RETRY_TIMEOUT};
 use crate::reply::Reply;
 use crate::transaction::Unit;
@@ -80,7 +81,10 @@ struct Runner<'a> {
 impl Drop for Runner<'_> {
     fn drop(&mut self) {
         let mut lane = std::mem::take(&mut self.lane);
+        // A lane that waits for its clients keeps its rows, by which their next commands find it.
         if lane.gathered.is_none() {
+            // One lock covers the release and the check, so that no job joins a lane that has just
+            // ended.
             let mut state = self.lanes().lock();
             state.release(&std::mem::take(&mut lane.claims));
             if !state.waiting.contains_key(&lane.id) {
@@ -106,6 +110,8 @@ impl Executor {
             if !done.replies.is_empty() {
                 return done;
             }
+            // Nothing was executed. The units now run in isolation, where they can wait without
+            // holding up others, and `since` keeps their time limit running.
             (units, was_blocked) = (done.rest, true);
         }
     }
@@ -121,6 +127,7 @@ impl Executor {
             Admission::First(id, claims) => (id, claims),
             Admission::Queued(done) => {
                 return done.await.unwrap_or_else(|_| {
+                    // The lane's task may have sent the batch before it ended.
                     let lost = Error::Unknown(Cause::Internal("the command's task ended".into()));
                     Done {
                         replies: vec![Failure::Sdk(lost).reply(&self.resources.counters); count],
@@ -173,6 +180,8 @@ impl<'a> Runner<'a> {
         let group = self.executor.transact(units, since, start).await;
         self.lane.gathering.note_group();
         self.lane.next = group.next;
+        // The group does not know which of its rows is blocked, so each must clear itself by a
+        // success.
         if group.replies.is_empty() {
             self.lanes().set_suspect(units, true);
         } else if self.lane.is_isolated && !group.has_failed {
@@ -192,6 +201,7 @@ impl<'a> Runner<'a> {
             (ops, bytes) = (ops + job.ops, bytes + job.bytes);
             ops <= GROUP_OPS_MAX && bytes <= GROUP_BYTES_MAX
         };
+        // A job above the limits runs alone, or it would block its lane forever.
         let count = waiting.get().iter().take_while(fits).count().max(1);
         if count == waiting.get().len() {
             waiting.remove()
@@ -221,6 +231,8 @@ impl<'a> Runner<'a> {
     fn put_back(&self, jobs: VecDeque<Job>) {
         let mut state = self.lanes().lock();
         for mut job in jobs.into_iter().rev() {
+            // The runner releases the claims of every job that it took, so these jobs need new
+            // ones.
             state.claim(self.lane.id, &mut job.claims);
             state
                 .waiting
@@ -244,8 +256,16 @@ async fn drive(executor: Executor, lane: Lane) {
     }
     let (mut jobs, now) = (runner.take_group(), Instant::now());
     // The runner releases the claims, even after a panic.
-    (runner.lane.claims).extend(jobs.iter().flat_map(|job| &job.claims));
-    while let Some(job) = jobs.pop_front_if(|job| now - job.since > RETRY_TIMEOUT) {
+    runner
+        .lane
+        .claims
+        .extend(jobs.iter().flat_map(|job| &job.claims));
+    let is_late = |since| match executor.store.0.client.get() {
+        Some(client) => TimeLimit { client, since }.has_passed(now),
+        None => now - since > RETRY_TIMEOUT,
+    };
+    // A group has the time limit of its oldest job, so a late one would make the others fail too.
+    while let Some(job) = jobs.pop_front_if(|job| is_late(job.since)) {
         let fail = |unit| executor.fail(unit, &Failure::Contended);
         let replies = job.units.iter().map(fail).collect();
         job.complete(replies, Vec::new());
@@ -268,6 +288,8 @@ async fn drive(executor: Executor, lane: Lane) {
     for (mut job, length) in jobs.into_iter().zip(lengths) {
         let own: Vec<Reply> = replies.by_ref().take(length).collect();
         let rest = units.by_ref().take(length).skip(own.len()).collect();
+        // A blocked job goes back to its connection, which isolates it. In this lane it would block
+        // the next group too.
         if own.is_empty() && !was_blocked {
             job.units = rest;
             unstarted.push_back(job);

@@ -1,7 +1,7 @@
 //! The table of lanes: which rows each has claimed, which jobs wait in it, and which rows are
 //! suspected of being blocked.
 //!
-//! A job that waits for a stalled lock or a dead shard must not hold up jobs of other rows. So jobs
+//! A job that waits for a stuck lock or a dead shard must not hold up jobs of other rows. So jobs
 //! share a lane only if they name the same shards, and one with a suspect row only with those that
 //! name the very same rows.
 
@@ -185,6 +185,8 @@ impl Lanes {
                     let is_claimed = claims.is_empty() || effect != Effect::Overwrite;
                     let list = if is_claimed { &mut claims } else { &mut others };
                     if list.len() < GROUP_OPS_MAX {
+                        // With the company in the hash, a job on one shard never waits for one that
+                        // also needs another. A collision only makes two jobs share a lane.
                         list.push(self.hasher.hash_one((company, row)));
                     }
                 });

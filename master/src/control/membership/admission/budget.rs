@@ -109,6 +109,8 @@ impl TransferBudget {
             if let Some((chain, record)) = round.shard(shard)
                 && !budget.is_dropped(shard, node)
             {
+                // A learner that began with nothing stays in the lane of a full copy until it
+                // joins, so that it takes no permit from the members that return.
                 let gap = if round.observed.history().learners.had_replica(shard, node) {
                     round.gap(chain, node)
                 } else {

@@ -26,8 +26,10 @@ pub(crate) enum Ineligible {
     ToLeave,
     /// An operator removed the node from this chain.
     Unwanted,
+    /// Joining would discard the node's rows of this shard, whose recovery may need them.
+    LastRows(ShardId),
     /// The node does not report, is stale, or has a full disk.
-    Unhealthy,
+    CannotStay,
     /// The node's disk is almost full, and it would need a full state transfer.
     LowSpace,
     /// The node is slow, stalled or evicted.
@@ -42,7 +44,11 @@ impl fmt::Display for Ineligible {
             Self::NotFree => f.write_str("is already in the chain"),
             Self::ToLeave => f.write_str("is draining or being moved out"),
             Self::Unwanted => f.write_str("was removed from the chain by an operator"),
-            Self::Unhealthy => f.write_str("is not reporting, is stale or has a full disk"),
+            Self::CannotStay => f.write_str("is not reporting, is stale or has a full disk"),
+            Self::LastRows(shard) => write!(
+                f,
+                "keeps rows of the blocked shard {shard} (see `catena why chain/{shard}`)"
+            ),
             Self::LowSpace => f.write_str("is low on disk space"),
             Self::Distrusted(state) => write!(f, "is {state}"),
             Self::Busy => f.write_str("is waiting for the state transfer budget"),
@@ -61,8 +67,12 @@ pub(crate) fn ineligibility(
 ) -> Option<Ineligible> {
     let (shard, gap) = (chain.shard, round.gap(chain, node));
     let is_below_floor = round.config.floors.is_below(chain);
+    // A full copy is wasted on a node that must leave again. One that still has its replica may be
+    // the quickest way to another copy.
     let is_leaving = round.desired.must_leave(shard, node)
         && (gap == Gap::Everything || is_kept_out(round.desired, round.config, chain, node));
+    // A chain that refuses writes tries even a node with little space, but not again and again:
+    // each failed attempt frees that node's space, and makes it look usable.
     let may_fit = || {
         is_returning(round, chain, record, node)
             || (is_below_floor && round.logged_alarms.times_full(node) < FULL_TIMES_MAX)
@@ -73,14 +83,17 @@ pub(crate) fn ineligibility(
         Some(Ineligible::ToLeave)
     } else if record.unwanted().contains(&node) {
         Some(Ineligible::Unwanted)
-    } else if !round.is_healthy(node) {
-        Some(Ineligible::Unhealthy)
+    } else if let Some(blocked) = round.last_rows.get(&(shard, node)) {
+        Some(Ineligible::LastRows(*blocked))
+    } else if !round.may_stay(node) {
+        Some(Ineligible::CannotStay)
     } else if round.is_short_of_space(node) && !may_fit() {
         Some(Ineligible::LowSpace)
     } else if !is_trusted(round, chain, record, node) {
         Some(Ineligible::Distrusted(round.state(node)))
     } else {
         let lane = Lane::of(round, chain, record, gap);
+        // Such a chain refuses writes until it grows, so it waits for no other transfer.
         (!is_below_floor && !budget.allows_learner(node, lane)).then_some(Ineligible::Busy)
     }
 }
@@ -109,11 +122,15 @@ fn is_trusted(round: &Round<'_>, chain: &ChainConfig, record: &ShardRecord, node
         |last: &Departure| last.node == node && wall_distance(round.wall, last.at) < FLAP_WAIT_MAX;
     match round.state(node) {
         NodeState::Healthy | NodeState::OnProbation { .. } => true,
+        // A write needs every member's disk, so this node would block the chain that it joins.
         NodeState::Stalled => false,
+        // It slows every write, which is acceptable only if the alternative is no second copy.
         NodeState::Slow { .. } => round.is_endangered(chain, record),
         NodeState::Evicted { .. } => {
             let last = round.ledger.departures(chain.shard).last();
             let is_short = chain.members.len() < round.desired.replicas_wanted();
+            // A penalty can last for hours, and must not keep a repaired node from a chain that has
+            // no other candidate.
             round.config.floors.is_below(chain)
                 || (round.is_endangered(chain, record) && !last.is_some_and(has_just_failed))
                 || (is_short && round.observed.history().soundness.is_proven(node))
@@ -131,7 +148,10 @@ pub(super) fn may_append(round: &Round<'_>, shard: ShardId, node: NodeId) -> boo
         let link = round.observed.node(from).and_then(|seen| seen.link(to));
         link.is_some_and(|link| link.pace.link.is_some())
     };
-    let mut links = (chain.tail().into_iter()).flat_map(|t| [(t.node, node), (node, t.node)]);
+    let mut links = chain
+        .tail()
+        .into_iter()
+        .flat_map(|t| [(t.node, node), (node, t.node)]);
     let is_tested = !round.observed.states().get(node).is_penalized
         || round.config.floors.is_below(chain)
         || links.any(is_measured);
@@ -159,8 +179,11 @@ fn is_returning(
     record: &ShardRecord,
     node: NodeId,
 ) -> bool {
-    let left =
-        (round.ledger.departures(chain.shard).iter()).any(|departure| departure.node == node);
+    let left = round
+        .ledger
+        .departures(chain.shard)
+        .iter()
+        .any(|departure| departure.node == node);
     let seen = round.observed.node(node);
     (left || record.order().contains(&node))
         && seen.is_some_and(|seen| seen.replica(chain.shard).is_some())
@@ -237,7 +260,9 @@ fn reserve(round: &Round<'_>, chain: &ChainConfig) -> Option<NodeId> {
         return None;
     }
     let departed = round.ledger.departures(chain.shard).iter().rev();
-    let last = (departed.map(|d| d.node)).find(|node| chain.position(*node).is_none())?;
+    let last = departed
+        .map(|d| d.node)
+        .find(|node| chain.position(*node).is_none())?;
     let replicas = &round.observed.node(last)?.last.as_ref()?.report.replicas;
     let has_rows = replicas.iter().any(|replica| match &replica.data_range {
         Some(rows) => rows.overlap(&chain.range).is_some(),
@@ -260,6 +285,7 @@ pub(crate) fn choose_among(
 ) -> Option<(NodeId, SelectionReason)> {
     let shard = chain.shard;
     let members = chain.members.iter();
+    // The zone of a member that is due to leave is free for its replacement.
     let zones: BTreeSet<&str> = members
         .filter(|m| round.desired.is_staying(chain, record, m.node))
         .filter_map(|m| round.config.nodes.get(&m.node))
@@ -286,10 +312,11 @@ pub(crate) fn choose_among(
         let doubts = (
             reserve == Some(node),
             reason != SelectionReason::Reordering || is_closed,
-            !round.is_sound(node),
+            !round.may_join(node),
             matches!(round.state(node), NodeState::Evicted { .. }),
             !round.has_capacity(node) || round.desired.must_leave(shard, node),
         );
+        // The node joins behind the tail, so that is the one new link that writes will need.
         let is_unreliable = chain
             .tail()
             .is_some_and(|t| links.is_unreliable(t.node, node));

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use catena_proto::config::Learner;
 use catena_proto::ids::{NodeId, ShardId};
 
 use super::budget::TransferBudget;
@@ -30,16 +31,29 @@ pub(super) fn drop_hopeless(round: &mut Round<'_>) -> BTreeSet<(ShardId, NodeId)
             round.propose(discrepancy.to_string(), Change::DropLearner { shard, node });
         }
     }
+    for &Learner { shard, node, .. } in &round.config.learners {
+        if let Some(blocked) = round.last_rows.get(&(shard, node))
+            && dropped.insert((shard, node))
+        {
+            let cause =
+                format!("node {node} would discard its rows of the blocked shard {blocked}");
+            round.mark_changed(shard);
+            round.propose(cause, Change::DropLearner { shard, node });
+        }
+    }
     let stuck = stuck(round);
     if stuck.is_empty() || round.desired.has_mutant(Mutant::StuckLearnerStays) {
         return dropped;
     }
+    // The question is whether another node could join at all. The stuck learners may themselves be
+    // what uses up the budget.
     let budget = TransferBudget::of(round, BTreeSet::new()).without_budget();
     let mut penalized = BTreeSet::new();
     for (shard, node, why, waited) in stuck {
         let Some((chain, record)) = round.shard(shard) else {
             continue;
         };
+        // This very node was requested, so it would be added again as soon as it was dropped.
         if record.wanted().contains(&node) || dropped.contains(&(shard, node)) {
             continue;
         }
@@ -50,13 +64,15 @@ pub(super) fn drop_hopeless(round: &mut Round<'_>) -> BTreeSet<(ShardId, NodeId)
         }
         let replaced = record.moves().iter().find(|(_, to)| **to == node);
         let other = choose(round, chain, record, &budget);
-        let has_other = other.is_some_and(|(other, _)| round.is_sound(other));
+        let has_other = other.is_some_and(|(other, _)| round.may_join(other));
         // A move can simply be given up, because the member that was to leave is still there.
         let is_optional =
             replaced.is_some() && chain.members.len() >= round.desired.replicas_wanted();
+        // Without a better candidate, dropping the learner would only discard its progress.
         if !is_optional && (!has_other || waited < patience(round, shard)) {
             continue;
         }
+        // A move that stayed pending would add the same learner again.
         if let Some((from, _)) = replaced {
             let (from, to) = (*from, None);
             let cause = format!("{why}: the move is canceled");
@@ -65,6 +81,7 @@ pub(super) fn drop_hopeless(round: &mut Round<'_>) -> BTreeSet<(ShardId, NodeId)
         dropped.insert((shard, node));
         round.mark_changed(shard);
         round.propose(why.clone(), Change::DropLearner { shard, node });
+        // Each penalty doubles the wait, so one fault must not count once for every chain.
         let is_waiting = matches!(round.state(node), NodeState::Evicted { .. });
         if !is_waiting && penalized.insert(node) {
             round.penalize(node, why);
@@ -86,11 +103,16 @@ pub(super) fn idle(round: &Round<'_>) -> BTreeSet<(ShardId, NodeId)> {
         }
         _ => None,
     });
-    let guarding = (round.config.floors.short_splits.iter()).flat_map(|(child, parent)| {
-        let nodes = round.config.learners_of(*parent).iter().map(|l| l.node);
-        let nodes = nodes.filter(|node| guards_child_rows(round, *node, *parent, *child));
-        nodes.map(|node| (*parent, node))
-    });
+    let guarding = round
+        .config
+        .floors
+        .short_splits
+        .iter()
+        .flat_map(|(child, parent)| {
+            let nodes = round.config.learners_of(*parent).iter().map(|l| l.node);
+            let nodes = nodes.filter(|node| guards_child_rows(round, *node, *parent, *child));
+            nodes.map(|node| (*parent, node))
+        });
     overdue.chain(doubtful).chain(guarding).collect()
 }
 
@@ -103,7 +125,7 @@ fn guards_child_rows(round: &Round<'_>, node: NodeId, parent: ShardId, child: Sh
         .and_then(|seen| seen.replica(parent));
     let rows = replica.and_then(|replica| replica.data_range.as_ref());
     let mut joining = round.config.learners_of(child).iter();
-    (rows.zip(round.config.chains.get(&child)))
+    rows.zip(round.config.chains.get(&child))
         .is_some_and(|(rows, child)| rows.contains(&child.range.start))
         && !joining.any(|learner| learner.node == node)
 }
@@ -118,6 +140,7 @@ pub(crate) fn raise_alarms(round: &mut Round<'_>) {
         let is_due = is_stuck(round, discrepancy) && !round.is_changed(shard);
         // A closed port has an alarm of its own.
         let is_due = is_due && round.observed.probes.port(node) != Port::Closed;
+        // A new leader counts ages from zero, and would otherwise end the alarm and raise it again.
         if is_due || round.logged_alarms.is_raised(subject) {
             let remedy = "check its network and the tail's, including the MTU, and its disk, or start a spare node";
             let cause = format!("{discrepancy}: {remedy}");

@@ -19,8 +19,10 @@ use crate::state::{ChainStep, Change, ShardRecord};
 /// Drops useless learners, appends those that have caught up, and adds learners: first to the chains
 /// that have lost members, and then for requests and moves.
 pub(crate) fn run(round: &mut Round<'_>) {
+    // Dropping comes first, so that the freed budget is available in the same round.
     let dropped = learners::drop_hopeless(round);
     append(round);
+    // Building the budget visits every chain, and most rounds have no learner to add.
     let is_short = |found: &Discrepancy| matches!(found, Discrepancy::Short { .. });
     if round.pending.is_empty() && !round.found.iter().any(is_short) {
         return;
@@ -49,7 +51,9 @@ fn append(round: &mut Round<'_>) {
         else {
             continue;
         };
-        if round.is_healthy(*node) && may_append(round, *shard, *node) {
+        // A learner holds up no write, but a member does. The node may have failed since it was
+        // chosen, so it is judged again.
+        if round.may_stay(*node) && may_append(round, *shard, *node) {
             let step = ChainStep::Append {
                 node: *node,
                 disk: *disk,
@@ -87,6 +91,8 @@ fn successors(round: &mut Round<'_>, budget: &mut TransferBudget) {
         .filter_map(|(shard, _)| round.shard(*shard))
         .flat_map(|(chain, record)| {
             let moves = record.moves().iter();
+            // If the old member has gone and another node has taken its position, the target would
+            // be one member too many.
             let needed =
                 moves.filter(|(from, _)| !round.desired.is_move_obsolete(chain, record, **from));
             needed.map(|(from, to)| (chain.shard, *from, *to))
@@ -112,11 +118,13 @@ fn follow(
         return;
     };
     let lane = Lane::of(round, chain, record, round.gap(chain, node));
+    // Two full copies would share their source, and both would end later.
     if !budget.has_learner(shard)
         && accepts_learners(round, chain)
         && is_free(round, chain, node)
+        && !round.last_rows.contains_key(&(shard, node))
         && budget.allows_learner(node, lane)
-        && round.is_healthy(node)
+        && round.may_stay(node)
     {
         budget.add(shard, node, lane);
         round.propose(cause, Change::AddLearner { shard, node });

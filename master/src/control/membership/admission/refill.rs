@@ -63,6 +63,7 @@ fn short_chains<'a>(round: &Round<'a>) -> Vec<ShortChain<'a>> {
         Some((shard, short?))
     });
     let mut chains: BTreeMap<ShardId, ShortChain<'a>> = chains.collect();
+    // The search below visits every replica of the cluster.
     if chains.is_empty() {
         return Vec::new();
     }
@@ -106,7 +107,9 @@ impl ShortChain<'_> {
         };
         let gap = round.gap(self.chain, node);
         if let Some(slower) = gives_way {
-            if gap == Gap::Everything || !round.is_sound(node) {
+            // The displaced copy loses its progress, which pays only for a node that is both
+            // quicker and unlikely to fail.
+            if gap == Gap::Everything || !round.may_join(node) {
                 return false;
             }
             budget.displace(shard, slower);
@@ -162,6 +165,8 @@ impl ShortChain<'_> {
         let takes_anyone =
             is_endangered || round.age(self.short) >= SPARE_AFTER || !awaits_return(round, chain);
         let helps = |node: &NodeId| {
+            // An evicted node is the last resort, so it must not get ahead of the spares only
+            // because they are still waiting.
             let is_waiting = matches!(round.state(*node), NodeState::Evicted { .. });
             if is_waiting && !takes_anyone && !record.order().contains(node) {
                 return false;
@@ -169,10 +174,11 @@ impl ShortChain<'_> {
             let Gap::Records(records) = round.gap(chain, *node) else {
                 return may_copy;
             };
+            // A lead of less than one batch of records is not worth another learner.
             let similar = Gap::Records(records.saturating_add(LEARNER_LAG_RECORDS_MAX));
             let as_near = active.iter().filter(|gap| **gap <= similar).count();
             // A node that may fail again overtakes a healthy one only in an emergency.
-            as_near < missing && (active.len() < missing || is_endangered || round.is_sound(*node))
+            as_near < missing && (active.len() < missing || is_endangered || round.may_join(*node))
         };
         // Thousands of chains may be short. They search all nodes only if a full copy can start.
         let has_budget = round.config.floors.is_below(chain)

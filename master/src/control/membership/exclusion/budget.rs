@@ -64,12 +64,14 @@ impl ExclusionBudget {
         if round.desired.has_mutant(Mutant::BudgetForgotten) {
             window = window.min(round.observed.time_in_term(round.now));
         }
+        // The ledger is replicated, so a change of leader does not renew the budget.
         let recent = round.ledger.exclusions().filter(|(shard, exclusion)| {
             wall_distance(round.wall, exclusion.at) < window && !round.has_healed(*shard)
         });
         let is_out = |node: &NodeId| {
+            // An excluded node that works again is available, and must not keep using the budget.
             let is_spared = round.ledger.is_out(*node) || !round.serving.contains(node);
-            !round.reachability.reaches_anyone(*node) || (is_spared && !round.is_healthy(*node))
+            !round.reachability.reaches_anyone(*node) || (is_spared && !round.may_stay(*node))
         };
         let nodes = counted_nodes(round).map(|info| info.node);
         Self {
@@ -93,6 +95,7 @@ impl ExclusionBudget {
 
     /// Checks the rate of exclusions, and the half of the cluster and of the nodes' zones.
     pub(super) fn check_all(&self, round: &Round<'_>, faulty: &[NodeId]) -> Result<(), Exceeded> {
+        // The rate counts nodes, so one node may leave all its chains without a wait between them.
         if let Some(other) = self.recent.iter().find(|node| !faulty.contains(node)) {
             return Err(Exceeded::Rate(*other));
         }

@@ -147,6 +147,8 @@ fn gather_voluntary(
     node: NodeId,
 ) -> Result<Evidence, NoEvidence> {
     let evidence = gather(sources, shard, node, |_| true)?;
+    // A dead member blocks its chain. Without it, the chain at least serves reads, even below its
+    // floor.
     if matches!(evidence, Evidence::Lives { .. }) {
         check_floor(sources, shard, node)?;
     }
@@ -193,6 +195,7 @@ fn gather(
             None => NoEvidence::NoneInSync { shard },
         });
     }
+    // Such a member is no copy, so its removal loses nothing.
     if !in_sync.contains(&node) {
         return Ok(Evidence::Unsynced);
     }
@@ -229,6 +232,8 @@ fn gather(
         && let Some((survivor, seen)) = current.or_else(|| staying.first())
     {
         let reported = seen.last.as_ref().map_or(last_sign, |r| r.at);
+        // The leader's monotonic clock means nothing to the other masters, which check this
+        // evidence again. They only need to compare the two times.
         return Ok(Evidence::SeemsDead {
             survivor: *survivor,
             survivor_reported: observed.time_in_term(reported),

@@ -64,6 +64,7 @@ pub(super) struct Faults {
 impl Faults {
     pub(super) fn collect(round: &mut Round<'_>) -> Self {
         let mut faults = Self::default();
+        // A removal names the first fault that applies, so the most certain kinds come first.
         faults.add_unrecoverable(round);
         faults.add_absent(round);
         faults.add_stale(round);
@@ -125,6 +126,8 @@ impl Faults {
             else {
                 continue;
             };
+            // The head of a new shard may have reported between its commit of the split and its
+            // fork. It then only seems to have lost its data.
             let may_fork = matches!(discrepancy, Discrepancy::HeadUnsynced { .. })
                 && split::creating(round.desired, shard)
                     .is_some_and(|split| round.desired.awaited_forks(split).any(|n| n == node));
@@ -151,10 +154,14 @@ impl Faults {
                 continue;
             };
             let age = round.age(discrepancy);
+            // A CPU quota can stop a healthy node for seconds, but does not close its connection.
+            // So it excuses only silence.
             let is_throttled = sign == AbsenceReason::Silent && round.health(node).is_throttled;
             if is_throttled && age < THROTTLE_PATIENCE {
                 continue;
             }
+            // A node that only the leader cannot hear may be serving its chains well, so a peer
+            // must confirm the failure.
             let why = match round.reachability.peer_evidence(node) {
                 Some(PeerEvidence::Absent(by)) => {
                     format!("{discrepancy}, and node {by} reports a broken link to it")
@@ -163,6 +170,8 @@ impl Faults {
                     discrepancy.to_string()
                 }
                 evidence => {
+                    // An isolated leader has raised one hold for all nodes, and a new one cannot
+                    // tell yet who is missing.
                     if age >= ALARM_AFTER && !round.awaits_nodes() && !is_leader_isolated {
                         let but = match evidence {
                             Some(PeerEvidence::Reaches(by)) => {
@@ -228,6 +237,7 @@ impl Fault {
     pub(super) fn blocks(&self, round: &Round<'_>, chain: &ChainConfig, node: NodeId) -> bool {
         match self.kind {
             FaultKind::Unrecoverable | FaultKind::Absent | FaultKind::Stalled => true,
+            // The config that the node lacks may concern only other chains.
             FaultKind::Stale => {
                 let seen = round.observed.node(node);
                 let replica = seen.and_then(|seen| seen.replica(chain.shard));

@@ -72,6 +72,8 @@ pub(super) fn run(round: &mut Round<'_>) {
         }
         round.reconfigure(decision.chain.shard, cause, ChainStep::Remove(removals));
     }
+    // Outside its chains a slow node has no load and looks fast, so it would rejoin at once. It
+    // gets one penalty, however many chains it has left.
     for node in too_slow {
         round.penalize(node, format!("node {node} was evicted as slow"));
     }
@@ -105,6 +107,8 @@ fn decide<'a>(
         let leaving = leaving.map(|node| (*node, blocking(*node))).collect();
         (staying, leaving)
     } else {
+        // The chain still commits, so it gives up one member at most. That member's neighbors must
+        // reach each other, or the removal itself would block the chain.
         members.iter().find_map(|node| {
             let fault = faults.of_member(round, chain, *node).next()?;
             let staying: Vec<NodeId> = members.iter().copied().filter(|n| n != node).collect();
@@ -134,6 +138,7 @@ fn candidate(
 ) -> Candidate {
     let is_in_sync = record.in_sync().contains(&node);
     let is_reporting = round.observed.is_reporting(node, round.now);
+    // C4: a chain that has never served has no data to lose, so any member can continue it.
     let has_data = is_in_sync
         || chain.phase == ChainPhase::Creating
         || round.desired.has_mutant(Mutant::LastInSyncRemoved);
@@ -148,7 +153,7 @@ fn candidate(
         is_probed: round.observed.probes.is_suspect(node),
         unreachable: down.inbound + down.outbound + usize::from(!is_reporting || is_closed),
         unreachable_inbound: down.inbound,
-        is_impaired: round.state(node) != NodeState::Healthy || !round.is_healthy(node),
+        is_impaired: round.state(node) != NodeState::Healthy || !round.may_stay(node),
     }
 }
 
@@ -171,11 +176,15 @@ impl Decision<'_> {
         let absent = faults.filter(|fault| fault.kind == FaultKind::Absent);
         let has_link_fault = self.leaving.iter().any(|(_, fault)| fault.is_none());
         let links = self.failed_links.iter().filter(move |_| has_link_fault);
-        (absent.map(|fault| fault.since)).chain(links.map(|(_, _, since)| *since))
+        absent
+            .map(|fault| fault.since)
+            .chain(links.map(|(_, _, since)| *since))
     }
 
     /// Returns true if no evidence that is on its way could change the decision.
     fn is_certain(&self, round: &Round<'_>) -> bool {
+        // A member that hears no peer may be the last one running, or behind a firewall that keeps
+        // clients out too. Only the probe tells which.
         let is_probing = |node| round.observed.probes.port(node) == Port::Untested;
         if matches!(self.staying[..], [only] if is_probing(only)) {
             return false;
@@ -228,6 +237,7 @@ impl Decision<'_> {
     /// Returns the removals with their evidence (M2), or `None` while a report is missing.
     fn removals(&self, round: &Round<'_>) -> Option<Vec<Removal>> {
         let removals = self.leaving.iter().map(|(node, _)| {
+            // Two members that leave together must not vouch for each other.
             let stays = |other| self.staying.contains(&other);
             let evidence = evidence_among(round, self.chain.shard, *node, stays);
             Some(Removal {
@@ -245,6 +255,8 @@ impl Decision<'_> {
         if !self.is_blocked || round.desired.has_mutant(Mutant::BlockedChainBudgeted) {
             budget.check_all(round, &faulty)
         } else if staying < 2 && leaving > 0 && self.chain.phase == ChainPhase::Serving {
+            // A blocked chain has little to lose, except its second copy. A leader that is cut off
+            // itself must not take that away.
             budget.check_half(round, &faulty)
         } else {
             Ok(())
@@ -266,6 +278,7 @@ impl Decision<'_> {
     fn hold(&self, round: &mut Round<'_>, cause: &str, exceeded: &Exceeded) {
         let faults = self.leaving.iter().filter_map(|(_, fault)| *fault);
         let since = faults.map(|fault| fault.since).chain(self.network_faults());
+        // Most waits end within a moment, and would only fill the event log.
         if since
             .min()
             .is_none_or(|at| round.now.since(at) < ALARM_AFTER)

@@ -84,6 +84,8 @@ pub(super) fn choose(
         let sum = |of: fn(&Candidate) -> usize| Reverse(members.iter().map(of).sum());
         let links = members.windows(2).map(|p| link(p[0].node, p[1].node));
         let links: Vec<Link> = links.collect();
+        // These are conditions and not merits: such a subchain would give up copies, and still have
+        // no data, commit nothing or be out of the clients' reach.
         let is_usable = count(|m| m.is_anchor) > 0
             && !links.contains(&Link::Failed)
             && !matches!(members[..], [only] if only.is_closed);

@@ -48,8 +48,9 @@ impl Spares {
         let nodes = round.config.nodes.keys().copied();
         Self {
             nodes: nodes
-                .filter(|n| round.is_healthy(*n) && round.has_capacity(*n))
+                .filter(|n| round.may_stay(*n) && round.has_capacity(*n))
                 .collect(),
+            // The limits only delay a spare, and must not make it seem that there is none.
             budget: TransferBudget::of(round, BTreeSet::new()).without_budget(),
         }
     }
@@ -73,6 +74,7 @@ impl Spares {
         if !has_replacement && !self.nodes.iter().any(fits) {
             return Remedy::NoSpare;
         }
+        // The full member is still a copy, and this chain already lacks one.
         if chain.members.len() < wanted || others().any(|n| !record.in_sync().contains(&n)) {
             return Remedy::Wait;
         }
@@ -87,7 +89,7 @@ impl Spares {
                 && round.desired.pending_split(chain.shard).is_none();
             return if is_idle { Remedy::Move } else { Remedy::Wait };
         }
-        if others().all(|n| round.is_healthy(n)) {
+        if others().all(|n| round.may_stay(n)) {
             Remedy::Remove
         } else {
             Remedy::Wait
@@ -102,6 +104,7 @@ fn due(round: &Round<'_>, remedy: Remedy) -> Vec<(ShardId, NodeId)> {
         let age = round.full.get(node);
         age.is_some_and(|age| *age >= FULL_REPLACED_AFTER)
     };
+    // The search for spares visits every chain, and most rounds have no full member.
     let mut full = round.full.keys();
     if !full.any(|node| is_due(node) && round.serving.contains(node)) {
         return Vec::new();
@@ -136,6 +139,7 @@ pub(crate) fn moves(round: &Round<'_>, moves_max: usize) -> Vec<(String, Rebalan
     let moves = due.into_iter().filter_map(|(shard, from)| {
         let (chain, record) = round.shard(shard).filter(|_| !round.is_changed(shard))?;
         let (to, _) = choose(round, chain, record, &budget)?;
+        // The next chains must see this choice, or all of them would fill the same spare.
         budget.add(shard, to, Lane::Move);
         let cause = Discrepancy::DiskFull { node: from }.to_string();
         Some((cause, RebalanceStep::Move { shard, from, to }))

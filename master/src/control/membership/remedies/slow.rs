@@ -26,6 +26,8 @@ pub(crate) fn raise_alarms(round: &mut Round<'_>) {
             continue;
         };
         let is_due = round.age(discrepancy) >= SLOW_ALARM_AFTER && is_clearly_slow(discrepancy);
+        // An open alarm lasts as long as any slowness, so that a latency near the threshold does
+        // not log it again and again.
         if is_due || round.logged_alarms.is_raised(Subject::Node(node)) {
             let part = match part {
                 SlowComponent::Log => "disk",
@@ -83,31 +85,38 @@ pub(in crate::control) fn replacement(round: &Round<'_>, node: NodeId) -> Option
         return None;
     }
     let budget = TransferBudget::of(round, BTreeSet::new()).without_budget();
-    (round.desired.chains_with_records()).find_map(|(chain, record)| {
-        let is_settled = chain.members.len() == wanted
-            && record.in_sync().len() == wanted
-            && record.moves().is_empty()
-            && !budget.has_learner(chain.shard);
-        let copies_min = EVICTION_LEAVES_MIN.max(round.desired.copies_to_keep(chain.shard));
-        let can_evict = || wanted > copies_min && !round.reachability.needs(chain, node);
-        if !is_settled || chain.position(node).is_none() || can_evict() {
-            return None;
-        }
-        let (to, _) = choose(round, chain, record, &budget)?;
-        round.is_sound(to).then_some(RebalanceStep::Move {
-            shard: chain.shard,
-            from: node,
-            to,
+    round
+        .desired
+        .chains_with_records()
+        .find_map(|(chain, record)| {
+            let is_settled = chain.members.len() == wanted
+                && record.in_sync().len() == wanted
+                && record.moves().is_empty()
+                && !budget.has_learner(chain.shard);
+            let copies_min = EVICTION_LEAVES_MIN.max(round.desired.copies_to_keep(chain.shard));
+            let can_evict = || wanted > copies_min && !round.reachability.needs(chain, node);
+            // An eviction speeds the chain up at once, and a move only after a full copy.
+            if !is_settled || chain.position(node).is_none() || can_evict() {
+                return None;
+            }
+            let (to, _) = choose(round, chain, record, &budget)?;
+            // A spare with a fault of its own would cost a full copy and gain nothing.
+            round.may_join(to).then_some(RebalanceStep::Move {
+                shard: chain.shard,
+                from: node,
+                to,
+            })
         })
-    })
 }
 
 /// Returns true if the node's eviction is due, and the chains of all other slow nodes have healed.
 fn may_evict(round: &Round<'_>, node: NodeId) -> bool {
+    // Only a node that runs, but is distrusted, holds up the next eviction. The chains of a dead
+    // one may never heal.
     let is_unfinished = |other: NodeId| {
         other != node
             && round.ledger.is_out(other)
-            && round.is_healthy(other)
+            && round.may_stay(other)
             && round.state(other) != NodeState::Healthy
     };
     let mut exclusions = round.ledger.exclusions();
@@ -122,7 +131,7 @@ fn others(chain: &ChainConfig, node: NodeId) -> impl Iterator<Item = NodeId> {
 
 /// Returns true if the chain keeps enough healthy in-sync members without `node`.
 fn can_spare(round: &Round<'_>, chain: &ChainConfig, record: &ShardRecord, node: NodeId) -> bool {
-    let stays = |other: &NodeId| record.in_sync().contains(other) && round.is_healthy(*other);
+    let stays = |other: &NodeId| record.in_sync().contains(other) && round.may_stay(*other);
     chain.phase == ChainPhase::Serving
         && chain.position(node).is_some()
         && others(chain, node).filter(stays).count() >= EVICTION_LEAVES_MIN

@@ -20,6 +20,8 @@ pub(crate) fn retry_pushes(round: &mut Round<'_>) {
         .filter_map(Discrepancy::lagging_node)
         .collect();
     for node in late {
+        // The discrepancy keeps its age after a repeated push, so its age alone would repeat the
+        // push in every round.
         let sent_at = round.observed.node(node).and_then(|seen| seen.sent_at);
         if sent_at.is_none_or(|at| round.now.since(at) >= PUSH_RETRY_AFTER) {
             round.push_again(node);
@@ -33,7 +35,7 @@ pub(crate) fn had_time_to_accept(round: &Round<'_>, node: NodeId) -> bool {
     round.observed.node(node).is_some_and(|seen| {
         // An acknowledgment precedes the report that shows whether the config is in effect.
         let due = round.observed.position_due(node, round.desired.position());
-        let has_it = (seen.last.as_ref()).is_some_and(|last| {
+        let has_it = seen.last.as_ref().is_some_and(|last| {
             let (acked, effective) = (last.report.acked, last.report.effective);
             // While the config keeps changing, no report is of the newest one.
             acked >= due || (seen.acked >= due && effective < acked)

@@ -50,7 +50,10 @@ impl ScalingTracker {
         self.read_at = Some((now, wall));
         // A cluster with many shards of an operator's choice saves the sorting.
         let mut chains: Vec<&ChainConfig> = Vec::new();
-        if (desired.shards()).any(|(_, record)| record.has_automatic_boundary()) {
+        if desired
+            .shards()
+            .any(|(_, record)| record.has_automatic_boundary())
+        {
             chains.extend(config.chains.values());
             chains.sort_unstable_by_key(|chain| &chain.range.start);
         }
@@ -62,6 +65,7 @@ impl ScalingTracker {
     /// Returns true if a regression still bars splits for load at `key`.
     pub(in crate::control) fn is_barred(&self, desired: &MasterState, key: &[u8]) -> bool {
         let memory = desired.scaling_memory();
-        (self.read_at).is_some_and(|(_, wall)| memory.barred_for(key, wall).is_some())
+        self.read_at
+            .is_some_and(|(_, wall)| memory.barred_for(key, wall).is_some())
     }
 }

@@ -163,9 +163,12 @@ impl QuietBoundaries {
             let Some(boundary) = boundary.filter(|_| !is_merging) else {
                 continue;
             };
-            let timers =
-                (before.remove(&right)).filter(|timers| now.since(timers.read_at) <= GAP_MAX);
+            let timers = before
+                .remove(&right)
+                .filter(|timers| now.since(timers.read_at) <= GAP_MAX);
             let load = |chain| observed.current_shard_load(chain, now);
+            // Every reconfiguration leaves a gap in the measurements. It neither counts as quiet
+            // nor discards the time so far.
             let Some(loads) = load(pair[0]).zip(load(pair[1])).map(<[_; 2]>::from) else {
                 self.kept.unmeasured += 1;
                 self.timers.extend(timers.map(|timers| (right, timers)));
@@ -207,7 +210,7 @@ impl QuietBoundaries {
                 None => self.kept.busy += 1,
             }
         }
-        (self.candidates)
+        self.candidates
             .sort_by_key(|candidate| (candidate.remaining(), candidate.reason, candidate.bytes));
     }
 }
@@ -235,7 +238,9 @@ pub(in crate::control) fn lapse(
     let load = |chain| observed.current_shard_load(chain, now);
     let loads = [load(left)?, load(right)?];
     let reason = reasons(desired.scaling(), boundary, &loads).next();
-    (reason.is_none()).then_some("the shards have become too large or too busy")
+    reason
+        .is_none()
+        .then_some("the shards have become too large or too busy")
 }
 
 /// Returns the reasons for removing `boundary` that hold now.
@@ -256,6 +261,7 @@ fn reasons(
         |load: &ShardLoad| load.bytes <= empty_bytes_max && load.writes_per_s <= rate_max;
     // A consumer of time-ordered keys scans through all emptied shards, and never leaves them idle.
     let are_emptied = is_for_size && loads.iter().all(is_empty);
+    // A larger result would be split again at once, for its size.
     let is_regression = boundary.origin == Origin::Regression && bytes <= policy.shard_bytes_max;
     let all = [
         (MergeReason::Regression, is_regression),
@@ -265,7 +271,8 @@ fn reasons(
         ),
         (MergeReason::Idle, are_idle),
     ];
-    (all.into_iter()).filter_map(|(reason, holds)| holds.then_some(reason))
+    all.into_iter()
+        .filter_map(|(reason, holds)| holds.then_some(reason))
 }
 
 #[cfg(test)]

@@ -71,13 +71,16 @@ impl Trial {
 
     /// Continues the trial while `nodes` serve its keys undisturbed.
     fn observe(&mut self, observed: &Observed, nodes: &BTreeSet<NodeId>, now: Mono) {
-        let window = (self.window).get_or_insert_with(|| Window::open(observed, now));
+        let window = self
+            .window
+            .get_or_insert_with(|| Window::open(observed, now));
         let length = window.age(now);
         if length < WINDOW {
             return;
         }
         let stats = window.close(observed, now);
         self.window = Some(Window::open(observed, now));
+        // The requests of a missing node would look like a drop in throughput.
         if !nodes.iter().all(|node| stats.has(*node)) {
             return;
         }
@@ -114,7 +117,7 @@ impl Trials {
         now: Mono,
     ) {
         self.begin(desired, observed, chains, now);
-        let is_healthy = self.open.is_empty() || trouble(desired, found).is_none();
+        let has_no_fault = self.open.is_empty() || trouble(desired, found).is_none();
         for trial in self.open.iter_mut().filter(|trial| !trial.has_failed()) {
             let first = chains.partition_point(|chain| chain.range.start < trial.range.start);
             let count =
@@ -124,12 +127,17 @@ impl Trials {
                 .iter()
                 .flat_map(|chain| &chain.members)
                 .map(|member| member.node);
+            // The former members served these keys in the baseline, so both windows must include
+            // them.
             let nodes = members.chain(trial.members.iter().copied()).collect();
-            let is_calm = is_healthy
-                && (parts.iter()).all(|chain| is_settled(desired, observed, found, chain.shard))
+            let is_calm = has_no_fault
+                && parts
+                    .iter()
+                    .all(|chain| is_settled(desired, observed, found, chain.shard))
                 && !desired
                     .config()
                     .is_some_and(|config| has_transfer(config, &nodes));
+            // A fault or a move slows the clients too, and the split must not be blamed for that.
             if is_calm {
                 trial.observe(observed, &nodes, now);
             } else {
@@ -177,6 +185,8 @@ impl Trials {
                 });
             }
         }
+        // A single window could have just been reopened when a split comes. Of two, one is always
+        // long enough.
         if newer.age(now) >= BASELINE_MIN {
             *older = std::mem::replace(newer, open());
         }
@@ -191,7 +201,8 @@ pub(in crate::control) fn trouble<'a>(
 ) -> Option<&'a Discrepancy> {
     found.iter().find(|discrepancy| match discrepancy {
         // A move or a reordering is no fault.
-        Discrepancy::Short { shard, .. } => (desired.shard(*shard))
+        Discrepancy::Short { shard, .. } => desired
+            .shard(*shard)
             .is_some_and(|record| record.moves().is_empty() && record.order().is_empty()),
         Discrepancy::SeemsDead { .. }
         | Discrepancy::LinkBroken { .. }
@@ -209,7 +220,9 @@ pub(in crate::control) fn trouble<'a>(
 }
 
 fn is_for_load(desired: &MasterState, shard: ShardId) -> bool {
-    (desired.automatic_boundary(shard)).is_some_and(|boundary| boundary.origin == Origin::Load)
+    desired
+        .automatic_boundary(shard)
+        .is_some_and(|boundary| boundary.origin == Origin::Load)
 }
 
 /// Returns true if no change of `shard` is in progress, and placement plans none.
@@ -228,7 +241,10 @@ fn is_settled(
     });
     is_unchanged
         && desired.wanted_merge(shard).is_none()
-        && (observed.load_history().shard(shard)).is_some_and(ShardHistory::is_measured)
+        && observed
+            .load_history()
+            .shard(shard)
+            .is_some_and(ShardHistory::is_measured)
         && !found.iter().any(is_planned)
 }
 
