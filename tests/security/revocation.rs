@@ -12,8 +12,10 @@ use catena_proto::access::Token;
 use catena_proto::errors::Reason;
 use catena_proto::ids::ConfigVersion;
 use catena_proto::wire::auth_client::AuthClient;
+use catena_proto::wire::kv_stream_client::KvStreamClient;
 use catena_proto::{snapshot, wire};
 use catena_testkit::{WAIT_TIMEOUT, wait_until};
+use futures::{StreamExt, stream};
 use prost::Message;
 use tokio::sync::oneshot;
 use tonic::body::Body;
@@ -60,6 +62,47 @@ async fn next_key(events: &mut Watch) -> Result<String, Option<Reason>> {
     tokio::time::timeout(WAIT_TIMEOUT, next)
         .await
         .expect("a change or the end of the stream")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gets_that_wait_on_a_pipe_are_refused_after_a_revocation() {
+    let cluster = SecureCluster::start();
+    let alice = cluster.bearer(&cluster.add_user("alice", "--read a/ --read c/"));
+    let put = cluster.as_admin(&["put", "a/1", &"x".repeat(100_000), "--output", "json"]);
+    let version = put.ended(0).lines()[0]["version"].as_u64();
+    let stale = Some(wire::Stale {
+        seen_seq: version.expect("a version"),
+        ..Default::default()
+    });
+    let get = |id| wire::Request {
+        id,
+        shard_id: 1,
+        timeout_ms: 600_000,
+        key: "a/1".into(),
+        op: Some(wire::request::Op::Get(wire::PipeGet { stale })),
+        ..Default::default()
+    };
+    // The values exceed all buffers, so the last gets wait until the client reads.
+    let frame = wire::PipeRequest {
+        requests: (1..=300).map(get).collect(),
+        ..Default::default()
+    };
+    let mut client = KvStreamClient::new(alice.channel(&cluster.addr(NODES[0])));
+    let frames = client.pipe(stream::iter([frame])).await.expect("a pipe");
+    let mut responses = frames
+        .into_inner()
+        .flat_map(|frame| stream::iter(frame.expect("a frame").responses));
+    // The first response shows that all gets of the frame have been admitted.
+    let mut last = responses.next().await.expect("a response").result;
+    assert!(matches!(last, Some(wire::response::Result::Row(_))));
+    cluster.admin("role revoke alice --read a/");
+    while let Some(response) = responses.next().await {
+        last = response.result;
+    }
+    let Some(wire::response::Result::Error(error)) = last else {
+        panic!("a revoked user has read the key");
+    };
+    assert!(error.message.contains("has no grant"), "{error:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,22 +11,9 @@ use catena_proto::op::Command;
 use catena_proto::time::Mono;
 
 use super::ReadPath;
-use super::point::Source;
-use crate::replica::{self, KeyState, PrereadRows};
+use super::point::{RowError, Source};
+use crate::replica::{KeyState, PrereadRows};
 use crate::runtime::storage::read_pool::Lane;
-
-/// The reason why the rows of a write were not read.
-pub(crate) enum PrereadError {
-    /// A row is not in memory: [`preread_from_disk`] reads it.
-    Miss,
-    Refused(Refusal),
-}
-
-impl From<replica::Refusal> for PrereadError {
-    fn from(refusal: replica::Refusal) -> Self {
-        Self::Refused(refusal.into())
-    }
-}
 
 /// Reads the rows on which a command's outcome depends, from the engine's memory only.
 ///
@@ -38,7 +25,7 @@ pub(crate) fn preread_from_memory(
     shard: ShardId,
     command: &Command,
     force: bool,
-) -> Result<Option<PrereadRows>, PrereadError> {
+) -> Result<Option<PrereadRows>, RowError> {
     read(reads, shard, command, force, Source::Memory)
 }
 
@@ -50,9 +37,9 @@ pub(crate) fn preread_from_disk(
 ) -> Result<Option<PrereadRows>, Refusal> {
     match read(reads, shard, command, true, Source::Disk) {
         Ok(preread) => Ok(preread),
-        Err(PrereadError::Refused(refusal)) => Err(refusal),
+        Err(RowError::Refused(refusal)) => Err(refusal),
         // A disk read never misses. If it did, the head would send the write back for another read.
-        Err(PrereadError::Miss) => Ok(None),
+        Err(RowError::Miss) => Ok(None),
     }
 }
 
@@ -67,13 +54,13 @@ pub(crate) async fn preread(
 ) -> Result<Option<PrereadRows>, Refusal> {
     let from_memory = match batch_of(command) {
         // Even from memory, so many rows would take too long for an async worker.
-        Some(batch) if batch.count() > BATCH_OPS_MAX => Err(PrereadError::Miss),
+        Some(batch) if batch.count() > BATCH_OPS_MAX => Err(RowError::Miss),
         _ => preread_from_memory(reads, shard, command, force),
     };
     match from_memory {
         Ok(preread) => Ok(preread),
-        Err(PrereadError::Refused(refusal)) => Err(refusal),
-        Err(PrereadError::Miss) => {
+        Err(RowError::Refused(refusal)) => Err(refusal),
+        Err(RowError::Miss) => {
             let command = command.clone();
             let read = move |reads: &ReadPath| preread_from_disk(reads, shard, &command);
             Box::pin(reads.in_pool(Lane::Point, deadline, read)).await
@@ -87,7 +74,7 @@ fn read(
     command: &Command,
     force: bool,
     source: Source,
-) -> Result<Option<PrereadRows>, PrereadError> {
+) -> Result<Option<PrereadRows>, RowError> {
     if !command.needs_prior() {
         return Ok(None);
     }
@@ -110,11 +97,7 @@ fn read(
         (replica.applied(), replica.full_value_max())
     };
     PrereadRows::read(command, as_of, full_value_max, |key| {
-        let row = reads
-            .engine_row(key, source)
-            .map_err(PrereadError::Refused)?;
-        Ok(row
-            .ok_or(PrereadError::Miss)?
-            .map(|row| row.with_key(key.clone())))
+        let row = reads.engine_row(key, source)?;
+        Ok(row.map(|row| row.with_key(key.clone())))
     })
 }

@@ -1,6 +1,7 @@
 //! The `Audit` service, and the record of the `DeleteRange` calls that this node serves.
 
-use catena_proto::access::{Action, Identity};
+use catena_proto::access::Identity;
+use catena_proto::call::DeleteRangeCall;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;
 use catena_proto::internal::audit;
@@ -10,6 +11,7 @@ use catena_proto::range::printable;
 use catena_proto::wire::{self, OperationKind, RecordedOperation};
 use tonic::{Request, Response, Status};
 
+use super::admit::{Admitted, ReportedOperation};
 use super::unary::kv::{KvService, invalid};
 use super::unary::requester::Requester;
 use crate::runtime::base::clock;
@@ -31,8 +33,8 @@ fn begun(
         started_ms: now_ms.saturating_sub(elapsed_ms).saturating_sub(1),
         updated_ms: now_ms,
         actor: by
-            .caller
-            .data_identity()
+            .sender
+            .user()
             .map(Identity::to_string)
             .unwrap_or_default(),
         ..RecordedOperation::default()
@@ -41,7 +43,12 @@ fn begun(
 
 impl KvService {
     /// Returns the operation that a `DeleteRange` call begins or continues.
-    pub(super) fn begin_range_delete(&self, range: &KeyRange, by: &Requester) -> RecordedOperation {
+    pub(super) fn begin_range_delete(
+        &self,
+        call: &Admitted<DeleteRangeCall>,
+        by: &Requester,
+    ) -> RecordedOperation {
+        let range = &call.range;
         let new = begun(OperationKind::DeleteRange, range, 0, by);
         let earlier = self
             .ctx
@@ -114,8 +121,8 @@ impl wire::audit_server::Audit for KvService {
                 "the range is empty: `end_key` must be after `start_key`",
             ));
         }
-        by.caller.authorize(Action::Scan(&range))?;
-        by.caller.authorize(Action::Command(&command))?;
+        let reported = ReportedOperation { range, command };
+        let reported = self.ctx.admit(&by.sender, reported)?;
         let checked = check_cluster_id(self.ctx.identity.cluster, &call.cluster_id);
         checked.map_err(|refusal| refusal.to_status())?;
         let operation = RecordedOperation {
@@ -123,7 +130,7 @@ impl wire::audit_server::Audit for KvService {
             keys: call.keys,
             complete: call.complete,
             source: printable(call.source.as_bytes()),
-            ..begun(kind, &range, call.elapsed_ms, by)
+            ..begun(kind, &reported.range, call.elapsed_ms, by)
         };
         let stage = if call.ended || call.complete {
             Stage::Ended

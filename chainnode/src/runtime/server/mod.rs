@@ -3,9 +3,10 @@
 //! Admission control starts with the connection limits in `listener`. Each service then bounds its
 //! own queues and refuses excess requests with a retry delay.
 //!
-//! Each handler authorizes its request right after parsing it, before anything is routed, read or
-//! logged. Functions below the handlers check no rights.
+//! A parsed request passes `admit` before anything is routed, read or logged. Handlers accept only
+//! the type that it returns, and check no rights.
 
+mod admit;
 mod audit;
 pub(crate) mod budget;
 pub(crate) mod forward;

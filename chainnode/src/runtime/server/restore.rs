@@ -4,13 +4,13 @@
 
 use std::time::Duration;
 
-use catena_proto::access::Action;
 use catena_proto::config::ChainConfig;
 use catena_proto::op::{Command, RequestId};
 use catena_proto::restore::{LoadRowsCall, RaiseVersionsCall};
 use catena_proto::wire;
 use tonic::{Request, Response, Status};
 
+use super::admit::Admitted;
 use super::unary::kv::{KvService, invalid};
 use super::unary::requester::Requester;
 use crate::runtime::base::clock;
@@ -24,7 +24,7 @@ impl KvService {
         &self,
         chain: &ChainConfig,
         request: Option<RequestId>,
-        command: Command,
+        command: Admitted<Command>,
         by: &Requester,
     ) -> Result<Response<wire::WriteResponse>, Status> {
         if chain.head().map(|head| head.node) != Some(self.ctx.identity.node) {
@@ -44,7 +44,7 @@ impl wire::restore_server::Restore for KvService {
         let by = &Requester::of(&request);
         let call = RaiseVersionsCall::try_from(request.into_inner()).map_err(invalid)?;
         let command = Command::RaiseVersions(call.floor);
-        by.caller.authorize(Action::Command(&command))?;
+        let command = self.ctx.admit(&by.sender, command)?;
         self.check(call.header.cluster)?;
         let chain = self.chain_of_shard(call.shard)?;
         let response = self.execute_at_head(&chain, None, command, by).await?;
@@ -72,7 +72,7 @@ impl wire::restore_server::Restore for KvService {
         let call = LoadRowsCall::try_from(request.into_inner()).map_err(invalid)?;
         let first = call.rows.first().map(|row| row.key.clone());
         let command = Command::LoadRows(call.rows);
-        by.caller.authorize(Action::Command(&command))?;
+        let command = self.ctx.admit(&by.sender, command)?;
         self.check(call.header.cluster)?;
         let span = BACKLOG_WAIT_MAX.min(clock::until(by.deadline) / 2);
         self.ctx.reads.storage.backlog.wait_for_room(span).await;

@@ -32,6 +32,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use super::admit::Admitted;
 use super::unary::kv::KvService;
 use super::unary::requester::Requester;
 use super::unary::reroute::SplitWait;
@@ -113,7 +114,7 @@ impl Watches {
 
 /// A watch call and its sender.
 struct WatchRequest {
-    call: WatchCall,
+    call: Admitted<WatchCall>,
     by: Requester,
     is_relayed: bool,
     outlet: Arc<Outlet>,
@@ -147,7 +148,8 @@ struct ShardWatch {
 impl ShardWatch {
     /// Returns the shard that the part's positions must name, if that is settled.
     fn named(&self) -> Option<ShardId> {
-        (self.subscriber.at.map(|at| at.shard)).or(self.subscriber.pinned)
+        let sent = self.subscriber.at.map(|at| at.shard);
+        sent.or(self.subscriber.pinned)
     }
 }
 
@@ -211,7 +213,7 @@ impl KvService {
     /// `is_relayed` is true if the caller is a node that follows a shard for its own client.
     pub(crate) async fn begin_watch(
         &self,
-        call: WatchCall,
+        call: Admitted<WatchCall>,
         by: Requester,
         is_relayed: bool,
     ) -> Result<WatchStream, Refusal> {
@@ -359,7 +361,7 @@ impl KvService {
                 Some(shard) => self.watch_local(call, &shard, part).await,
                 None => {
                     let subscriber = &mut part.subscriber;
-                    self.watch_remote(node, call, &by.caller, subscriber).await
+                    self.watch_remote(node, call, &by.sender, subscriber).await
                 }
             };
             // The local replica is worth waiting for: it has the previous values.

@@ -29,6 +29,14 @@ pub struct ConnectionInfo {
     pub(crate) state: Arc<Mutex<Authentication>>,
 }
 
+/// Returns the number of the connection on which a call with these extensions has arrived, or zero
+/// if it had none.
+#[must_use]
+pub fn connection_number(extensions: &tonic::Extensions) -> u64 {
+    let connection = extensions.get::<ConnectionInfo>();
+    connection.map_or(0, |info| info.activity.number)
+}
+
 /// The authentication state that a connection shares with its calls.
 #[derive(Debug, Default)]
 pub(crate) struct Authentication {

@@ -41,6 +41,8 @@ const UNAUTHENTICATED_GRACE: Duration = Duration::from_secs(2);
 /// connection to evict.
 #[derive(Debug)]
 pub(crate) struct Activity {
+    /// The number of the connection in this process, from 1.
+    pub(crate) number: u64,
     accepted: Instant,
     /// Milliseconds from `accepted` until the connection got its permits.
     waited_ms: AtomicU64,
@@ -61,7 +63,9 @@ pub(crate) struct Activity {
 
 impl Activity {
     pub(crate) fn new() -> Self {
+        static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
         Self {
+            number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
             accepted: Instant::now(),
             waited_ms: AtomicU64::new(0),
             calls: AtomicUsize::new(0),

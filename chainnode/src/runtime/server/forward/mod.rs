@@ -1,5 +1,5 @@
 //! Forwarding of unary calls by one hop to the responsible node, for clients that know only one
-//! address. A forwarded call names its caller, whose rights the receiver checks again.
+//! address. A forwarded call names its caller, and the receiver admits it again.
 //!
 //! Small gets and writes travel in batches where they can: see `pipes`.
 
@@ -12,15 +12,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::call::{
-    CallResponse, CloseSessionCall, GetCall, GetResponse, Header, OpenSessionCall, RoutesCall,
-    RoutesPage, ScanCall, WriteCall, WriteResponse,
+    BatchCall, CallResponse, CloseSessionCall, GetCall, GetResponse, Header, OpenSessionCall,
+    RoutesCall, RoutesPage, ScanCall, WriteCall, WriteResponse,
 };
-use catena_proto::config::ChainConfig;
+use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::conversion::frames::{CallBodyRef, Route};
 use catena_proto::conversion::write::UnaryWrite;
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::ids::{ClusterId, NodeId};
-use catena_proto::op::{Command, Expect, RequestId, WriteOp};
+use catena_proto::ids::{ClusterId, NodeId, ShardId};
+use catena_proto::internal::transaction::{TransactionCall, batch_of};
+use catena_proto::level::Level;
+use catena_proto::op::{Command, Expect, WriteOp};
 use catena_proto::{limits, wire};
 use catena_security::Security;
 use catena_transport::connect_failure;
@@ -31,9 +33,11 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use self::pipes::{ForwardPipes, PipeCall};
+use super::admit::Admitted;
 use super::budget::ResponseBudget;
 use super::unary::requester::Requester;
 use super::unary::scans::send_page;
+use super::unary::writes::AdmittedWrite;
 use crate::runtime::base::grpc;
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::state::topology::Topology;
@@ -150,95 +154,111 @@ impl Forwarder {
         self.pipes.call(call, connect, learn).await
     }
 
-    /// Forwards a write or a batch to the head on a pipe. Returns `None` if that has had no effect,
-    /// and [`Self::write`] or [`Self::batch`] should forward it.
-    pub(crate) async fn piped_command(
-        &self,
-        to: NodeId,
-        chain: &ChainConfig,
-        command: Command,
-        request: Option<RequestId>,
-        by: &Requester,
-    ) -> Option<Result<wire::WriteResponse, Status>> {
-        // A pipe has no metadata for each call.
-        if !fits_pipe(&command) || by.is_no_wait {
-            return None;
-        }
-        let body = CallBodyRef::Command(&command, request.as_ref());
-        let refusal = match self.piped(to, chain, body, by).await? {
-            CallResponse::Outcome(outcome) => {
-                let response = WriteResponse {
-                    shard: chain.shard,
-                    outcome,
-                    found: None,
-                };
-                return Some(Ok(response.into()));
-            }
-            CallResponse::Refused(refusal) => refusal,
-            CallResponse::Row { .. }
-            | CallResponse::Absent { .. }
-            | CallResponse::Page(_)
-            | CallResponse::Turn(_) => Refusal::interrupted("it returned a row for a write"),
-        };
-        Some(Err(self.relay_refusal(to, refusal)))
-    }
-
-    /// Like [`Self::piped_command`], for [`Self::get`].
-    pub(crate) async fn piped_get(
-        &self,
-        to: NodeId,
-        chain: &ChainConfig,
-        call: &GetCall,
-        by: &Requester,
-    ) -> Option<Result<GetResponse, Status>> {
-        let body = CallBodyRef::Get(&call.key, call.stale.as_ref());
-        let (row, freshness) = match self.piped(to, chain, body, by).await? {
-            CallResponse::Row { row, freshness } => (Some(row), freshness),
-            CallResponse::Absent { freshness } => (None, freshness),
-            CallResponse::Refused(refusal) => return Some(Err(self.relay_refusal(to, refusal))),
-            CallResponse::Outcome(_) | CallResponse::Page(_) | CallResponse::Turn(_) => {
-                return None;
-            }
-        };
-        Some(Ok(GetResponse {
-            shard: chain.shard,
-            row,
-            freshness,
-        }))
-    }
-
     /// Forwards a write to the head. If the response is lost the outcome is unknown, so the write
     /// is never retried from here.
     pub(crate) async fn write(
         &self,
         to: NodeId,
-        mut call: WriteCall,
+        chain: &ChainConfig,
+        write: &AdmittedWrite,
         by: &Requester,
     ) -> Result<wire::WriteResponse, Status> {
-        let mut client = self.client(to)?;
-        call.header.forwarded = true;
-        let response = match UnaryWrite::from(call) {
-            UnaryWrite::Put(m) => client.put(by.forwarded(m)).await,
-            UnaryWrite::Delete(m) => client.delete(by.forwarded(m)).await,
-            UnaryWrite::CompareAndSwap(m) => client.compare_and_swap(by.forwarded(m)).await,
-            UnaryWrite::Increment(m) => client.increment(by.forwarded(m)).await,
-            UnaryWrite::Append(m) => client.append(by.forwarded(m)).await,
+        let is_plain = batch_of(&write.command)
+            .is_none_or(|batch| batch.otherwise.is_empty() && batch.reads.is_empty());
+        if !is_plain && self.topology.config().level < Level::RELEASE_0_2 {
+            // A head of release 0.1 would silently drop the fields that it does not know.
+            let why =
+                "batches that read, or have an `else`, need catena 0.2 on every node and master";
+            return Err(Refusal::new(Reason::NotReady, why).to_status());
+        }
+        // A pipe has no metadata for each call.
+        let piped = if fits_pipe(&write.command) && !by.is_no_wait {
+            let body = CallBodyRef::Command(&write.command, write.request.as_ref());
+            self.piped(to, chain, body, by).await
+        } else {
+            None
         };
-        response
-            .map(tonic::Response::into_inner)
-            .map_err(|status| self.relay_error(to, status))
+        let refusal = match piped {
+            None => return Box::pin(self.unary_write(to, write, by)).await,
+            Some(CallResponse::Outcome(outcome)) => {
+                let response = WriteResponse {
+                    shard: chain.shard,
+                    outcome,
+                    found: None,
+                };
+                return Ok(response.into());
+            }
+            Some(CallResponse::Refused(refusal)) => refusal,
+            Some(_) => Refusal::interrupted("it returned a row for a write"),
+        };
+        Err(self.relay_refusal(to, refusal))
     }
 
-    /// Forwards a batch to the head, like [`Self::write`].
-    pub(crate) async fn batch(
+    /// Forwards a get to a member.
+    pub(crate) async fn get(
         &self,
         to: NodeId,
-        mut request: wire::BatchRequest,
+        chain: &ChainConfig,
+        call: &Admitted<GetCall>,
+        by: &Requester,
+    ) -> Result<GetResponse, Status> {
+        let body = CallBodyRef::Get(&call.key, call.stale.as_ref());
+        let (row, freshness) = match self.piped(to, chain, body, by).await {
+            Some(CallResponse::Row { row, freshness }) => (Some(row), freshness),
+            Some(CallResponse::Absent { freshness }) => (None, freshness),
+            Some(CallResponse::Refused(refusal)) => return Err(self.relay_refusal(to, refusal)),
+            _ => return Box::pin(self.unary_get(to, call, by)).await,
+        };
+        Ok(GetResponse {
+            shard: chain.shard,
+            row,
+            freshness,
+        })
+    }
+
+    async fn unary_write(
+        &self,
+        to: NodeId,
+        write: &AdmittedWrite,
         by: &Requester,
     ) -> Result<wire::WriteResponse, Status> {
         let mut client = self.client(to)?;
-        request.header.get_or_insert_default().hops = 1;
-        let response = client.batch(by.forwarded(request)).await;
+        let (mut header, request) = (write.header, write.request);
+        header.forwarded = true;
+        let response = match Command::clone(&write.command) {
+            Command::Write { key, op } => {
+                let call = WriteCall {
+                    header,
+                    request,
+                    key,
+                    op,
+                };
+                match UnaryWrite::from(call) {
+                    UnaryWrite::Put(m) => client.put(by.forwarded(m)).await,
+                    UnaryWrite::Delete(m) => client.delete(by.forwarded(m)).await,
+                    UnaryWrite::CompareAndSwap(m) => client.compare_and_swap(by.forwarded(m)).await,
+                    UnaryWrite::Increment(m) => client.increment(by.forwarded(m)).await,
+                    UnaryWrite::Append(m) => client.append(by.forwarded(m)).await,
+                }
+            }
+            Command::Batch(batch) => {
+                let call = BatchCall {
+                    header,
+                    request,
+                    batch,
+                };
+                client.batch(by.forwarded(call.into())).await
+            }
+            Command::Transaction(transaction) => {
+                let call = TransactionCall {
+                    header,
+                    request,
+                    transaction,
+                };
+                client.batch(by.forwarded(call.into())).await
+            }
+            _ => return Err(Status::internal("the forwarded command is not a write")),
+        };
         response
             .map(tonic::Response::into_inner)
             .map_err(|status| self.relay_error(to, status))
@@ -248,9 +268,13 @@ impl Forwarder {
     pub(crate) async fn take_turn(
         &self,
         to: NodeId,
-        mut request: wire::TurnRequest,
+        command: &Admitted<Command>,
         by: &Requester,
     ) -> Result<wire::TurnResponse, Status> {
+        let Command::Turn(turn) = &**command else {
+            return Err(Status::internal("the forwarded command is not a turn"));
+        };
+        let mut request = wire::TurnRequest::from(turn.clone());
         let mut client = wire::turns_client::TurnsClient::new(self.channel(to, Purpose::Calls)?);
         request.header.get_or_insert_default().hops = 1;
         let response = client.take(by.forwarded(request)).await;
@@ -301,13 +325,14 @@ impl Forwarder {
         }
     }
 
-    pub(crate) async fn get(
+    async fn unary_get(
         &self,
         to: NodeId,
-        mut call: GetCall,
+        call: &Admitted<GetCall>,
         by: &Requester,
     ) -> Result<GetResponse, Status> {
         let mut client = self.client(to)?;
+        let mut call = GetCall::clone(call);
         call.header.forwarded = true;
         let response = client.get(by.forwarded(call.into())).await;
         let response = response
@@ -320,17 +345,20 @@ impl Forwarder {
             })
     }
 
-    /// Relays the pages of a scan on another node, and shows each to `on_page`. Returns false if
-    /// the client has disconnected.
+    /// Relays the remaining `range` and `rows` of a scan from another node, and shows each page to
+    /// `on_page`. Returns false if the client has disconnected.
     pub(super) async fn scan(
         &self,
         to: NodeId,
-        mut call: ScanCall,
+        call: &Admitted<ScanCall>,
+        (range, rows): (KeyRange, u64),
         by: &Requester,
         (budget, pages): (&Arc<ResponseBudget>, &mpsc::Sender<wire::ScanResponse>),
         mut on_page: impl FnMut(&wire::ScanResponse),
     ) -> Result<bool, Status> {
         let mut client = self.client(to)?;
+        let mut call = ScanCall::clone(call);
+        (call.range, call.limit) = (range, Some(rows));
         call.header.forwarded = true;
         let mut stream = client
             .scan(by.forwarded(call.into()))
@@ -379,11 +407,13 @@ impl Forwarder {
     pub(crate) async fn open_session(
         &self,
         to: NodeId,
-        mut call: OpenSessionCall,
+        call: &Admitted<OpenSessionCall>,
+        shard: ShardId,
         key: Option<&Bytes>,
         by: &Requester,
     ) -> Result<wire::OpenSessionResponse, Status> {
         let mut client = self.client(to)?;
+        let mut call = OpenSessionCall { shard, ..**call };
         call.header.forwarded = true;
         let mut request = wire::OpenSessionRequest::from(call);
         if let Some(key) = key {
@@ -399,10 +429,11 @@ impl Forwarder {
     pub(crate) async fn close_session(
         &self,
         to: NodeId,
-        mut call: CloseSessionCall,
+        call: &Admitted<CloseSessionCall>,
         by: &Requester,
     ) -> Result<wire::CloseSessionResponse, Status> {
         let mut client = self.client(to)?;
+        let mut call = **call;
         call.header.forwarded = true;
         Ok(client
             .close_session(by.forwarded(call.into()))

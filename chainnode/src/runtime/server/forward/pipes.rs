@@ -110,7 +110,7 @@ impl ForwardPipes {
         connect: impl FnOnce() -> Option<Channel>,
     ) -> Option<Arc<Mutex<Pipe>>> {
         let mut metadata = MetadataMap::new();
-        call.by.caller.forward(&mut metadata);
+        call.by.sender.forward(&mut metadata);
         let header = |name| metadata.as_ref().get(name).cloned();
         let key = (
             call.to.node,
@@ -330,23 +330,16 @@ impl Stream for Frames {
 mod tests {
     use catena_proto::ids::{DiskId, Epoch, ShardId};
     use catena_proto::op::Command;
-    use catena_security::Caller;
     use futures::{FutureExt, StreamExt};
 
     use super::*;
-    use crate::runtime::server::unary::requester::Agent;
 
     /// A write is sent again as a unary call only if it cannot have been executed.
     #[tokio::test]
     async fn only_a_write_that_was_not_sent_or_was_refused_is_repeated() {
         let by = Requester {
-            route: Epoch::ZERO,
-            is_no_wait: false,
-            wants_positions: false,
-            agent: Agent::Other,
-            caller: Caller::default(),
-            owner: None,
             deadline: clock::now().plus(Duration::from_secs(600)),
+            ..Requester::of(&Request::new(()))
         };
         let to = &NodeInfo {
             node: NodeId::new(1),

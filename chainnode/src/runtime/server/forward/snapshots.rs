@@ -18,6 +18,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::{Forwarder, Purpose};
 use crate::runtime::base::clock;
+use crate::runtime::server::admit::Admitted;
 
 /// Time for a response that needs no wait at the other node.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,7 +54,9 @@ impl RemotePart {
         timeout: Duration,
     ) -> Result<wire::HoldResponse, Status> {
         // If the call has ended, its responses have the reason.
-        let _ = (self.requests).try_send(wire::HoldRequest { step: Some(step) });
+        let _ = self
+            .requests
+            .try_send(wire::HoldRequest { step: Some(step) });
         let response = tokio::time::timeout(timeout, self.responses.message()).await;
         match response {
             Ok(Ok(Some(response))) => Ok(response),
@@ -68,7 +71,7 @@ impl Forwarder {
     pub(in crate::runtime::server) async fn take_part(
         &self,
         node: NodeId,
-        call: &ScanCall,
+        call: &Admitted<ScanCall>,
         ranges: Vec<(ShardId, KeyRange)>,
         deadline: Mono,
     ) -> Result<Option<RemotePart>, Status> {
@@ -97,7 +100,7 @@ impl Forwarder {
         };
         let timeout = clock::until(deadline);
         let take = wire::TakeSnapshot {
-            scan: Some(call.clone().into()),
+            scan: Some(ScanCall::clone(call).into()),
             ranges: ranges.into_iter().map(span).collect(),
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
         };

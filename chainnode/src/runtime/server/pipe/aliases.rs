@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use catena_proto::call::{CallBody, CallResponse};
+use catena_proto::call::{CallResponse, StaleBound};
 use catena_proto::ids::ShardId;
 use catena_proto::internal::merge::RETIRED_MAX;
 use catena_proto::level::Level;
@@ -30,22 +30,17 @@ impl Aliases {
         (!knows_merges).then_some(Self { holders, is_sdk })
     }
 
-    /// Returns the shard that executes a call for `named`, and adapts the call to it.
+    /// Returns the shard that executes a call for `named`, and adapts the call's bound to it.
     pub(super) fn resolve(
         &mut self,
         topology: &Topology,
         named: ShardId,
-        call: &mut CallBody,
+        stale: Option<&mut StaleBound>,
     ) -> ShardId {
         if !self.holders.contains_key(&named) && topology.config().retired.contains_key(&named) {
             self.update(topology, named);
         }
         let shard = self.holders.get(&named).copied().unwrap_or(named);
-        let stale = match call {
-            CallBody::Get { stale, .. } => stale.as_mut(),
-            CallBody::Scan(scan) => scan.stale.as_mut(),
-            CallBody::Command { .. } => None,
-        };
         if let Some(bound) = stale {
             topology.cover_aliases(shard, bound);
         }

@@ -12,11 +12,18 @@ use futures::future::BoxFuture;
 use crate::runtime::base::clock;
 use crate::runtime::config::failpoints::Slowdown;
 
+/// An event in the requests of a pipe.
+pub(crate) enum Arrival {
+    /// A frame, with its arrival time.
+    Frame(Mono, Bytes),
+    /// The end of the requests.
+    End,
+}
+
 /// The next frame.
 #[derive(Default)]
 pub(crate) struct FrameDelay {
-    /// The frame with its arrival time, or `Some(None)` at the end of the requests.
-    next: Option<Option<(Mono, Bytes)>>,
+    next: Option<Arrival>,
     timer: Option<BoxFuture<'static, ()>>,
 }
 
@@ -32,7 +39,8 @@ impl FrameDelay {
             let frame = ready!(requests(context));
             let delay = frame.as_ref().and_then(|_| slowdown.delay());
             self.timer = delay.map(|span| tokio::time::sleep(span).boxed());
-            self.next = Some(frame.map(|frame| (clock::now(), frame)));
+            self.next =
+                Some(frame.map_or(Arrival::End, |frame| Arrival::Frame(clock::now(), frame)));
         }
         if let Some(timer) = &mut self.timer {
             ready!(timer.poll_unpin(context));
@@ -41,8 +49,8 @@ impl FrameDelay {
         Poll::Ready(())
     }
 
-    /// Returns the frame and its arrival time, or `None` at the end of the requests.
-    pub(crate) fn take(&mut self) -> Option<(Mono, Bytes)> {
-        self.next.take()?
+    /// Removes and returns what has arrived.
+    pub(crate) const fn take(&mut self) -> Option<Arrival> {
+        self.next.take()
     }
 }

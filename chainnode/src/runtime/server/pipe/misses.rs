@@ -16,7 +16,7 @@ use futures::{FutureExt, StreamExt};
 
 use super::reads::{CommitWait, READS_AT_ONCE, Reader};
 use super::value_arena::ValueArena;
-use super::{Connection, Get, ResponseQueue, refuse_oversized};
+use super::{Connection, Get, ResponseQueue, WaitingGet, refuse_oversized};
 use crate::replica::PrereadRows;
 use crate::runtime::base::clock;
 use crate::runtime::read::ReadPath;
@@ -61,7 +61,7 @@ struct GetResults {
 /// The reads of one connection that wait for the pool or are in it.
 #[derive(Default)]
 pub(super) struct Misses {
-    gets: VecDeque<Get>,
+    gets: VecDeque<WaitingGet>,
     gets_bytes: usize,
     /// The prereads that wait for a job. The limits on held writes bound their number.
     pub(super) prereads: VecDeque<Preread>,
@@ -73,9 +73,10 @@ pub(super) struct Misses {
 impl Misses {
     pub(super) fn add_gets(&mut self, gets: Vec<Get>) {
         let mut arena = ValueArena::default();
-        for (remaining, mut get) in (1..=gets.len()).rev().zip(gets) {
+        for (remaining, get) in (1..=gets.len()).rev().zip(gets) {
+            let mut get = get.wait();
             // A slice would keep its whole frame in memory.
-            get.key = arena.copy(&get.key, remaining);
+            *get.key = arena.copy(&get.key, remaining);
             self.gets_bytes += weight(&get);
             self.gets.push_back(get);
         }
@@ -90,7 +91,7 @@ impl Misses {
     }
 }
 
-const fn weight(get: &Get) -> usize {
+fn weight(get: &WaitingGet) -> usize {
     size_of::<Get>() + get.key.len()
 }
 
@@ -121,9 +122,9 @@ impl Connection {
                 misses.jobs.push(preread_job(path, reads).boxed());
             } else if !misses.gets.is_empty() {
                 let count = misses.gets.len().min(READS_AT_ONCE);
-                let mut gets: Vec<Get> = misses.gets.drain(..count).collect();
+                let gets: Vec<_> = misses.gets.drain(..count).collect();
                 misses.gets_bytes -= gets.iter().map(weight).sum::<usize>();
-                self.drop_invalid(&mut gets);
+                let gets = self.readmit(gets);
                 if !gets.is_empty() {
                     self.misses.jobs.push(get_job(path, gets.into()).boxed());
                 }
@@ -147,9 +148,9 @@ impl Connection {
             self.responses.push(call, response);
         }
         self.wait_for_commits(results.waits);
-        for get in gets[results.count..].iter().rev() {
-            self.misses.gets_bytes += weight(get);
-            self.misses.gets.push_front(get.clone());
+        for get in gets[results.count..].iter().rev().cloned().map(Get::wait) {
+            self.misses.gets_bytes += weight(&get);
+            self.misses.gets.push_front(get);
         }
     }
 

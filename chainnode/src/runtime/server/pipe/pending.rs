@@ -5,16 +5,20 @@ use catena_proto::op::{Command, RequestId};
 use catena_proto::time::Mono;
 
 use super::tally::Ticket;
+use crate::runtime::server::admit::Admitted;
 
 /// The low bits of a request number hold the slot index; the high bits hold the slot's generation.
 const SLOT_BITS: u32 = 32;
+
+/// The request ID, the command and the deadline of a write.
+type Retry = (Option<RequestId>, Admitted<Command>, Mono);
 
 /// A write that waits for its reply.
 pub(crate) struct PendingWrite {
     pub(crate) call: Ticket,
     pub(crate) shard: ShardId,
     /// The data for resubmitting a write that depends on its key's row, if that was read too early.
-    pub(crate) retry: Option<Box<(Option<RequestId>, Command, Mono)>>,
+    pub(crate) retry: Option<Box<Retry>>,
 }
 
 /// Pending writes by request number. Numbers are not reused, so a reply never matches another

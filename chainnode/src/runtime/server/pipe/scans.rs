@@ -5,20 +5,18 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use catena_proto::access::Action;
 use catena_proto::call::{CallResponse, Freshness, ScanCall, ScanPage, ScanRow};
-use catena_proto::config::KeyRange;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::ShardId;
 use catena_proto::limits::{PIPE_FRAME_BYTES_MAX, SCANS_PER_NODE_MAX};
 use catena_proto::time::Mono;
-use catena_security::{AuthMode, Caller};
 use tokio::task::JoinSet;
 
 use super::tally::Ticket;
 use super::{Connection, RESPONSE_OVERHEAD_BYTES, RETRY_AFTER};
 use crate::runtime::read::range::PageShape;
 use crate::runtime::server::ServerContext;
+use crate::runtime::server::admit::{Admitted, Waiting};
 use crate::runtime::server::budget::Charge;
 use crate::runtime::server::unary::scans::{page_limit, scan_page};
 
@@ -30,7 +28,7 @@ const ROW_OVERHEAD_BYTES: usize = 36;
 /// A scan that has ended. Its page is paid for until the connection takes it.
 pub(super) struct Finished {
     call: Ticket,
-    scan: Box<ScanCall>,
+    scan: Waiting<Box<ScanCall>>,
     page: Result<(ScanPage, Charge), Refusal>,
 }
 
@@ -48,7 +46,7 @@ impl Connection {
         &mut self,
         call: Ticket,
         shard: ShardId,
-        scan: Box<ScanCall>,
+        scan: Admitted<Box<ScanCall>>,
         deadline: Mono,
     ) {
         let permit = match self.ctx.scan_permits.admit(&self.ctx.metrics) {
@@ -63,14 +61,17 @@ impl Connection {
             Err(refusal) => return self.refuse(call, refusal),
         };
         let ctx = Arc::clone(&self.ctx);
-        let caller = (ctx.security.auth() == AuthMode::Enforce).then(|| self.caller.clone());
+        let sender = self.sender.clone();
         self.scans.spawn(async move {
             let page = tokio::select! {
                 biased;
                 page = read(&ctx, shard, &scan, deadline) => page,
-                Some(refusal) = revoked(&ctx, caller, &scan.range) => Err(refusal),
+                // A scan that waits for a commit or a lock would otherwise keep one of the node's
+                // permits until its deadline.
+                Some(refusal) = sender.revoked(&ctx.security, &scan) => Err(refusal),
             };
             drop(permit);
+            let scan = scan.wait();
             Finished { call, scan, page }
         });
     }
@@ -84,20 +85,22 @@ impl Connection {
             let Ok(Finished { call, scan, page }) = joined else {
                 continue;
             };
+            let is_stale = scan.stale.is_some();
             let allowed = match &page {
                 // Another check would count and log the denial twice.
                 Err(Refusal {
                     reason: Reason::PermissionDenied | Reason::Unauthenticated,
                     ..
                 }) => Ok(()),
-                _ => self.caller.permissions().check(Action::Scan(&scan.range)),
+                _ => self.sender.recheck().readmit(scan).map(drop),
             };
             match allowed.and(page) {
                 Ok((mut page, _)) => {
-                    if scan.stale.is_none() && !self.wants_commit_point() {
+                    if !is_stale && !self.wants_commit_point() {
                         page.freshness = Freshness::default();
                     }
-                    (self.responses).push(call, CallResponse::Page(Box::new(page)));
+                    self.responses
+                        .push(call, CallResponse::Page(Box::new(page)));
                 }
                 Err(refusal) => self.refuse(call, refusal),
             }
@@ -105,24 +108,11 @@ impl Connection {
     }
 }
 
-/// Waits until `caller` may no longer scan `range`. A scan that waits for a commit or a lock would
-/// otherwise keep one of the node's permits until its deadline.
-async fn revoked(ctx: &ServerContext, caller: Option<Caller>, range: &KeyRange) -> Option<Refusal> {
-    let caller = caller?;
-    let mut changes = ctx.security.changes();
-    loop {
-        if let Err(refusal) = caller.permissions().check(Action::Scan(range)) {
-            return Some(refusal);
-        }
-        changes.changed().await.ok()?;
-    }
-}
-
 /// Reads all rows of a scan as one page.
 async fn read(
     ctx: &ServerContext,
     id: ShardId,
-    scan: &ScanCall,
+    scan: &Admitted<Box<ScanCall>>,
     deadline: Mono,
 ) -> Result<(ScanPage, Charge), Refusal> {
     let shard = ctx.topology.shard(id);

@@ -71,7 +71,8 @@ impl LocalPipes {
     /// Returns true while the node's gets queue up for its disk.
     #[must_use]
     pub fn is_disk_busy(&self) -> bool {
-        (self.0.upgrade()).is_some_and(|ctx| ctx.reads.storage.read_pool.is_disk_busy())
+        let ctx = self.0.upgrade();
+        ctx.is_some_and(|ctx| ctx.reads.storage.read_pool.is_disk_busy())
     }
 
     /// Opens a pipe for the caller that `headers` name. Returns `None` if the node is stopping or
@@ -79,7 +80,8 @@ impl LocalPipes {
     #[must_use]
     #[inline(never)]
     pub fn open(&self, headers: &http::HeaderMap) -> Option<Box<dyn PipeHandler + Send>> {
-        let ctx = (self.0.upgrade()).filter(|ctx| !ctx.lifecycle.is_stopping())?;
+        let ctx = self.0.upgrade();
+        let ctx = ctx.filter(|ctx| !ctx.lifecycle.is_stopping())?;
         let open = |caller| Connection::new(Arc::clone(&ctx), caller, false);
         open_local_pipe(&ctx.security, headers, open)
     }

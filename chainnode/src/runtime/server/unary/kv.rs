@@ -6,22 +6,17 @@
 
 use std::sync::Arc;
 
-use catena_proto::access::Action;
 use catena_proto::call::{
-    DeleteRangeCall, Freshness, GetCall, GetResponse, ScanCall, StaleBound, WriteCall,
-    WriteResponse,
+    DeleteRangeCall, Freshness, GetCall, GetResponse, ScanCall, StaleBound, WriteResponse,
 };
 use catena_proto::config::ChainConfig;
-use catena_proto::conversion::ParseError;
 use catena_proto::conversion::kv::get_calls;
-use catena_proto::conversion::write::WriteOrBatch;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{ClusterId, NodeId, ShardId};
-use catena_proto::internal::batch_overhead_bytes;
+use catena_proto::internal::turn::GrantRequest;
 use catena_proto::op::{Command, Found, Outcome, RequestId};
 use catena_proto::watch::WatchCall;
 use catena_proto::{limits, wire};
-use catena_security::AuthMode;
 use futures::{StreamExt, TryStreamExt};
 use tonic::{Request, Response, Status};
 
@@ -31,7 +26,7 @@ use crate::runtime::base::clock;
 use crate::runtime::base::grpc::is_forwarded;
 use crate::runtime::read::preread::preread;
 use crate::runtime::server::ServerContext;
-use crate::runtime::server::budget::charged;
+use crate::runtime::server::admit::Admitted;
 use crate::runtime::server::forward::Forwarder;
 use crate::runtime::server::response_size::{element_bytes, split_watch};
 use crate::runtime::server::watch::WatchStream;
@@ -48,6 +43,14 @@ const READ_AGAIN_MAX: usize = 16;
 pub(crate) struct KvService {
     pub(crate) ctx: Arc<ServerContext>,
     pub(crate) forwarder: Forwarder,
+}
+
+/// The node that executes the writes of a chain.
+pub(super) enum Head {
+    /// This node.
+    Here,
+    /// Another node, to which the request is forwarded.
+    At(NodeId),
 }
 
 pub(crate) fn invalid(why: impl std::fmt::Display) -> Status {
@@ -84,7 +87,7 @@ impl KvService {
         &self,
         shard: ShardId,
         id: Option<RequestId>,
-        mut command: Command,
+        mut command: Admitted<Command>,
         by: &Requester,
     ) -> Result<(Outcome, Found), Refusal> {
         let (began, deadline) = (clock::now(), by.deadline);
@@ -103,7 +106,7 @@ impl KvService {
             let request = ReplicaRequest {
                 reply_to: pending.to,
                 id,
-                command: command.clone(),
+                command: Command::clone(&command),
                 prior,
                 deadline,
             };
@@ -136,12 +139,12 @@ impl KvService {
                 // All unary calls are one connection to the head, so that turn may have been another
                 // client's. This call still waits, and asks again until its deadline.
                 Ok(Ok((Err(ReplicaRefusal::TurnRanOut { .. }), _))) => {
-                    by.caller.authorize(Action::Command(&command))?;
-                    let now = clock::now();
-                    if let Command::Turn(turn) = &mut command {
+                    let (mut waiting, now) = (command.wait(), clock::now());
+                    if let Command::Turn(GrantRequest::Turn(turn)) = &mut *waiting {
                         turn.age = turn.age.saturating_add(now.since(aged_at));
                     }
                     aged_at = now;
+                    command = by.sender.recheck().readmit(waiting)?;
                 }
                 Ok(Ok((Err(refusal), _))) => {
                     return Err(self.ctx.refusals.for_client(shard, &refusal));
@@ -159,37 +162,16 @@ impl KvService {
             .for_client(shard, &ReplicaRefusal::Overloaded { shard }))
     }
 
-    /// Returns `Ok(shard)` if this node is the chain's head, or `Err(head)` if the request may
-    /// still be forwarded.
-    pub(in crate::runtime::server) fn route_to_head(
+    /// Finds the head of a chain. Fails if that is another node and the request has had its hop.
+    pub(super) fn route_to_head(
         &self,
         chain: &ChainConfig,
         forwarded: bool,
-    ) -> Result<Result<ShardId, NodeId>, Status> {
+    ) -> Result<Head, Status> {
         match chain.head().map(|m| m.node) {
-            Some(head) if head == self.ctx.identity.node => Ok(Ok(chain.shard)),
-            Some(head) if !forwarded => Ok(Err(head)),
+            Some(head) if head == self.ctx.identity.node => Ok(Head::Here),
+            Some(head) if !forwarded => Ok(Head::At(head)),
             _ => Err(self.ctx.refusals.wrong_chain(chain.shard).to_status()),
-        }
-    }
-
-    async fn write_in(
-        &self,
-        chain: ChainConfig,
-        call: &WriteCall,
-        by: &Requester,
-    ) -> Result<wire::WriteResponse, Status> {
-        let (key, op) = (call.key.clone(), call.op.clone());
-        let command = Command::Write { key, op };
-        match self.route_to_head(&chain, call.header.forwarded)? {
-            Ok(shard) => self.decide(shard, call.request, command, by).await,
-            Err(head) => {
-                let piped = (self.forwarder).piped_command(head, &chain, command, call.request, by);
-                match Box::pin(piped).await {
-                    Some(response) => response,
-                    None => Box::pin(self.forwarder.write(head, call.clone(), by)).await,
-                }
-            }
         }
     }
 
@@ -197,7 +179,7 @@ impl KvService {
         &self,
         shard: ShardId,
         request: Option<RequestId>,
-        command: Command,
+        command: Admitted<Command>,
         by: &Requester,
     ) -> Result<wire::WriteResponse, Status> {
         let done = self.execute(shard, request, command, by).await;
@@ -211,52 +193,6 @@ impl KvService {
             found,
         };
         Ok(response.into())
-    }
-
-    /// Parses and authorizes a write, then executes it here or forwards it to the head.
-    fn parsed_write<T>(
-        &self,
-        session: Option<wire::SessionRef>,
-        request: Request<T>,
-    ) -> impl Future<Output = Result<Response<wire::WriteResponse>, Status>>
-    where
-        WriteOrBatch: TryFrom<T, Error = ParseError>,
-    {
-        // Outside the future, which would otherwise keep room for the request.
-        let by = Requester::of(&request);
-        let call = WriteOrBatch::try_from(request.into_inner()).map_err(invalid);
-        async move {
-            let (by, call) = (&by, call.as_ref().map_err(Status::clone)?);
-            by.authorize_write(call)?;
-            if session.is_some() {
-                Box::pin(self.check_session_shard(session, call, by)).await?;
-            }
-            let response = match call {
-                WriteOrBatch::Write(call) => {
-                    self.check(call.header.cluster)?;
-                    let attempt = |chain| self.write_in(chain, call, by);
-                    self.routed(&call.key, by, attempt).await
-                }
-                WriteOrBatch::Batch(call) => {
-                    if !call.batch.reads.is_empty() {
-                        self.ctx.responses.admit_write()?;
-                    }
-                    Box::pin(self.write_batch(call.clone(), by)).await
-                }
-                WriteOrBatch::Transaction(call) => {
-                    if !call.transaction.batch.reads.is_empty() {
-                        self.ctx.responses.admit_write()?;
-                    }
-                    Box::pin(self.write_transaction(call, by)).await
-                }
-            }?;
-            let values = response.found.iter().map(|row| row.value.len());
-            let row_bytes = batch_overhead_bytes(response.found.len()) + values.sum::<usize>();
-            Ok(charged(
-                Response::new(response),
-                self.ctx.responses.charge(row_bytes),
-            ))
-        }
     }
 
     /// Returns the local replica if this node is a member of the chain.
@@ -278,7 +214,7 @@ impl KvService {
     }
 
     /// Adapts the bound of a stale read of `key` to a client that sees aliases.
-    fn cover_aliases(&self, key: &[u8], stale: &mut Option<StaleBound>) {
+    fn cover_aliases(&self, key: &[u8], stale: Option<&mut StaleBound>) {
         let topology = &self.ctx.topology;
         if let Some(bound) = stale
             && let Some(chain) = topology.chain_of(key)
@@ -287,10 +223,15 @@ impl KvService {
         }
     }
 
-    async fn get_one(&self, mut call: GetCall, by: &Requester) -> Result<GetResponse, Status> {
+    async fn get_one(
+        &self,
+        mut call: Admitted<GetCall>,
+        by: &Requester,
+    ) -> Result<GetResponse, Status> {
         self.check(call.header.cluster)?;
         if by.agent.sees_aliases(call.header.cluster.is_some()) {
-            self.cover_aliases(&call.key, &mut call.stale);
+            let key = call.key.clone();
+            self.cover_aliases(&key, call.stale_mut());
         }
         let attempt = |chain| self.get_in(chain, &call, by);
         self.routed(&call.key, by, attempt).await
@@ -299,7 +240,7 @@ impl KvService {
     async fn get_in(
         &self,
         chain: ChainConfig,
-        call: &GetCall,
+        call: &Admitted<GetCall>,
         by: &Requester,
     ) -> Result<GetResponse, Status> {
         let refused = match self.local(&chain) {
@@ -315,9 +256,8 @@ impl KvService {
                         );
                         let read = Box::pin(read).await;
                         // The read may have waited for a write that followed a revocation.
-                        if self.ctx.security.auth() == AuthMode::Enforce {
-                            by.caller.authorize(Action::Get(&call.key))?;
-                        }
+                        let recheck = by.sender.recheck_if_enforced(&self.ctx.security);
+                        recheck.confirm(call)?;
                         read
                     }
                     None => {
@@ -345,10 +285,7 @@ impl KvService {
             .read_fallback(&chain)
             .filter(|_| elsewhere && !call.header.forwarded)
         {
-            Some(node) => match Box::pin(self.forwarder.piped_get(node, &chain, call, by)).await {
-                Some(response) => response,
-                None => Box::pin(self.forwarder.get(node, call.clone(), by)).await,
-            },
+            Some(node) => Box::pin(self.forwarder.get(node, &chain, call, by)).await,
             None => Err(refused.to_status()),
         }
     }
@@ -364,7 +301,7 @@ impl wire::kv_server::Kv for KvService {
     ) -> Result<Response<wire::GetResponse>, Status> {
         let by = &Requester::of(&request);
         let call = GetCall::try_from(request.into_inner()).map_err(invalid)?;
-        by.caller.authorize(Action::Get(&call.key))?;
+        let call = self.ctx.admit(&by.sender, call)?;
         let row = self.get_one(call, by).await?;
         self.ctx.responses.respond(row.into())
     }
@@ -373,16 +310,14 @@ impl wire::kv_server::Kv for KvService {
         &self,
         request: Request<wire::PutRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
-        self.parsed_write(request.get_ref().session, request).await
+        self.serve_write(request.get_ref().session, request).await
     }
 
     async fn delete(
         &self,
         request: Request<wire::DeleteRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
-        let mut response = self
-            .parsed_write(request.get_ref().session, request)
-            .await?;
+        let mut response = self.serve_write(request.get_ref().session, request).await?;
         // A delete that returns the previous value ran as a conditional batch. Map its outcome
         // back.
         if let Some(outcome) = &mut response.get_mut().outcome {
@@ -402,10 +337,9 @@ impl wire::kv_server::Kv for KvService {
         let by = &Requester::of(&request);
         let allow_partial = request.get_ref().allow_partial;
         let calls = get_calls(request.into_inner()).map_err(invalid)?;
-        let permissions = by.caller.permissions();
-        for call in &calls {
-            permissions.check(Action::Get(&call.key))?;
-        }
+        let rights = by.sender.rights();
+        let admit = |call| self.ctx.admit_in(&rights, call);
+        let calls: Vec<_> = calls.into_iter().map(admit).collect::<Result<_, _>>()?;
         let reads = calls.into_iter().map(|call| self.get_one(call, by));
         let mut reads = futures::stream::iter(reads).buffered(CONCURRENT_GETS_MAX);
         let (mut rows, mut value_bytes, mut encoded_bytes) = (Vec::new(), 0, 0);
@@ -434,7 +368,7 @@ impl wire::kv_server::Kv for KvService {
     ) -> Result<Response<wire::DeleteRangeResponse>, Status> {
         let by = &Requester::of(&request);
         let call = DeleteRangeCall::try_from(request.into_inner()).map_err(invalid)?;
-        by.caller.authorize(Action::DeleteRange(&call.range))?;
+        let call = self.ctx.admit(&by.sender, call)?;
         self.check(call.header.cluster)?;
         self.delete_first_keys(call, by).await.map(Response::new)
     }
@@ -443,9 +377,7 @@ impl wire::kv_server::Kv for KvService {
         &self,
         request: Request<wire::CompareAndSwapRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
-        let mut response = self
-            .parsed_write(request.get_ref().session, request)
-            .await?;
+        let mut response = self.serve_write(request.get_ref().session, request).await?;
         // A compare-and-swap with a TTL ran as a conditional batch. Map its outcome back.
         if let Some(outcome) = &mut response.get_mut().outcome
             && outcome.kind() == wire::OutcomeKind::ConditionFailed
@@ -459,21 +391,21 @@ impl wire::kv_server::Kv for KvService {
         &self,
         request: Request<wire::IncrementRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
-        self.parsed_write(request.get_ref().session, request).await
+        self.serve_write(request.get_ref().session, request).await
     }
 
     async fn append(
         &self,
         request: Request<wire::AppendRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
-        self.parsed_write(request.get_ref().session, request).await
+        self.serve_write(request.get_ref().session, request).await
     }
 
     async fn batch(
         &self,
         request: Request<wire::BatchRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
-        self.parsed_write(request.get_ref().session, request).await
+        self.serve_write(request.get_ref().session, request).await
     }
 
     async fn scan(
@@ -482,13 +414,13 @@ impl wire::kv_server::Kv for KvService {
     ) -> Result<Response<Self::ScanStream>, Status> {
         let by = &Requester::of(&request);
         let is_consistent = request.get_ref().consistent;
-        let mut call = ScanCall::try_from(request.into_inner()).map_err(invalid)?;
-        by.caller.authorize(Action::Scan(&call.range))?;
+        let call = ScanCall::try_from(request.into_inner()).map_err(invalid)?;
+        let mut call = self.ctx.admit(&by.sender, call)?;
         self.check(call.header.cluster)?;
         let is_sdk = call.header.cluster.is_some() && !call.header.forwarded;
         let start = call.range.start.clone();
         if by.agent.sees_aliases(is_sdk) {
-            self.cover_aliases(&start, &mut call.stale);
+            self.cover_aliases(&start, call.stale_mut());
         }
         let pages = if is_consistent {
             self.begin_consistent_scan(call, by)?
@@ -514,7 +446,7 @@ impl wire::kv_server::Kv for KvService {
         let is_relayed = is_forwarded(request.metadata());
         let allow_partial = request.get_ref().allow_partial;
         let call = WatchCall::try_from(request.into_inner()).map_err(invalid)?;
-        by.caller.authorize(Action::Watch(&call.range))?;
+        let call = self.ctx.admit(&by.sender, call)?;
         self.check(call.header.cluster)?;
         let messages = self.begin_watch(call, by, is_relayed).await?;
         Ok(crate::runtime::server::watch::body::respond(split_watch(

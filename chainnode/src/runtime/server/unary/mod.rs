@@ -1,6 +1,5 @@
 //! The unary gRPC service `Kv`, and its scans.
 
-mod batches;
 mod consistent;
 pub(crate) mod kv;
 pub(super) mod requester;
@@ -11,3 +10,4 @@ pub(crate) mod service;
 pub(super) mod sessions;
 mod snapshots;
 mod turns;
+pub(super) mod writes;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{Epoch, ShardId};
-use catena_proto::internal::MERGE_RETRY_AFTER;
+use catena_proto::internal::refusal_marks;
 use catena_proto::time::Mono;
 use tonic::Status;
 
@@ -140,13 +140,17 @@ impl KvService {
             // A parent has given keys up, and its child is not known yet.
             None => topology.listed_shard(&range.start).is_some(),
         };
-        let is_merging = refusal.retry_after == Some(MERGE_RETRY_AFTER)
+        let is_merging = refusal_marks::is_merging(refusal)
             || tried.is_some_and(|shard| topology.is_merging(shard))
-            || (refusal.chain.as_ref()).is_some_and(|chain| topology.is_superseded(chain));
+            || refusal
+                .chain
+                .as_ref()
+                .is_some_and(|chain| topology.is_superseded(chain));
         let me = self.ctx.identity.node;
         // The masters' push has reached only one of this node and the one that it has forwarded to.
-        let epochs_differ = (refusal.chain.as_ref().zip(wait.epoch))
-            .is_some_and(|(chain, epoch)| Some(chain.shard) == tried && chain.epoch != epoch);
+        let epochs = refusal.chain.as_ref().zip(wait.epoch);
+        let epochs_differ =
+            epochs.is_some_and(|(chain, epoch)| Some(chain.shard) == tried && chain.epoch != epoch);
         if let Some(chain) = refusal.chain.as_ref().filter(|_| epochs_differ) {
             topology.learn_newer(chain);
         }

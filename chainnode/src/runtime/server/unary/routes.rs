@@ -33,14 +33,18 @@ impl KvService {
     ) -> Result<wire::RoutesResponse, Status> {
         let named = request.shard_ids.clone();
         let call = RoutesCall::try_from(request).map_err(invalid)?;
+        let call = self.ctx.admit(&by.sender, call)?;
         self.check(call.header.cluster)?;
         let topology = &self.ctx.topology;
         let most = call.chains_max.unwrap_or(ROUTES_MAX).clamp(1, ROUTES_MAX);
-        let (start, end) = (call.start, None);
+        let (start, end) = (call.start.clone(), None);
         let range = KeyRange { start, end };
         // The first chain may end before the range, and one more starts the next page.
         let mut chains = topology.chains_in(&range, most + 2);
-        if (by.agent).sees_aliases(call.chains_max == Some(ROUTES_OF_0_2)) {
+        if by
+            .agent
+            .sees_aliases(call.chains_max == Some(ROUTES_OF_0_2))
+        {
             let divided = chains.iter().flat_map(|chain| topology.with_aliases(chain));
             chains = divided.collect();
         }

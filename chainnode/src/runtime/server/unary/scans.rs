@@ -4,12 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::batch::{Batch, Change, ChangeOp};
 use catena_proto::call::{DeleteRangeCall, Freshness, Header, ScanCall, ScanPage, ScanRow};
 use catena_proto::config::{ChainConfig, KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{Seq, ShardId};
-use catena_proto::internal::transaction::TransactionCall;
 use catena_proto::level::Level;
 use catena_proto::op::Row;
 use catena_proto::time::Mono;
@@ -25,12 +23,14 @@ use tonic::Status;
 use super::kv::KvService;
 use super::requester::Requester;
 use super::reroute::SplitWait;
+use super::writes::AdmittedWrite;
 use crate::engine::PageLimit;
 use crate::replica::ReadPage;
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::{SCAN_PAGES_MAX, TIMEOUT_DEFAULT};
 use crate::runtime::base::metrics::Metrics;
 use crate::runtime::read::range::PageShape;
+use crate::runtime::server::admit::Admitted;
 use crate::runtime::server::budget::Charge;
 use crate::runtime::state::audit::Stage;
 use crate::runtime::state::topology::Shard;
@@ -237,7 +237,11 @@ fn after_deleting(deleted: u64, error: Status) -> Status {
 }
 
 impl KvService {
-    pub(crate) fn begin_scan(&self, call: ScanCall, by: &Requester) -> Result<Pages, Status> {
+    pub(crate) fn begin_scan(
+        &self,
+        call: Admitted<ScanCall>,
+        by: &Requester,
+    ) -> Result<Pages, Status> {
         self.spawn_scan(|pages| self.clone().scan_all(call, by.clone(), pages))
     }
 
@@ -288,7 +292,7 @@ impl KvService {
     /// Scans the local replica of one chain. Returns false if the client has disconnected.
     async fn scan_chain(
         &self,
-        call: &ScanCall,
+        call: &Admitted<ScanCall>,
         chain: &ChainConfig,
         rest: &mut ShardScan,
         deadline: Mono,
@@ -339,7 +343,7 @@ impl KvService {
     /// Scans a snapshot of one chain. Returns false if the client has disconnected.
     async fn scan_chain_snapshot(
         &self,
-        call: &ScanCall,
+        call: &Admitted<ScanCall>,
         chain: &ChainConfig,
         shard: Arc<Shard>,
         rest: &mut ShardScan,
@@ -374,7 +378,7 @@ impl KvService {
 
     async fn scan_all(
         self,
-        call: ScanCall,
+        call: Admitted<ScanCall>,
         by: Requester,
         pages: PageSender,
     ) -> Result<(), Status> {
@@ -416,7 +420,7 @@ impl KvService {
     /// Scans one chain, locally or else at another member.
     async fn scan_anywhere(
         &self,
-        call: &ScanCall,
+        call: &Admitted<ScanCall>,
         chain: &ChainConfig,
         rest: &mut ShardScan,
         wait: &mut SplitWait,
@@ -432,14 +436,11 @@ impl KvService {
                     here.await.map_err(|refusal| refusal.to_status())
                 }
                 Some(node) => {
-                    let remainder = ScanCall {
-                        range: rest.range.clone(),
-                        limit: Some(rest.rows),
-                        ..call.clone()
-                    };
+                    let remainder = (rest.range.clone(), rest.rows);
                     let on_page = |page: &wire::ScanResponse| rest.take_relayed(page, call.reverse);
                     let there = self.forwarder.scan(
                         node,
+                        call,
                         remainder,
                         by,
                         (&self.ctx.responses, pages),
@@ -460,7 +461,11 @@ impl KvService {
             wait.epoch = Some(chain.epoch);
             let (tried, refusal) = (Some(chain.shard), Refusal::from_status(&status));
             let is_member = peer.is_some() || chain.position(self.ctx.identity.node).is_some();
-            if is_member && (self.wait_for_split(wait, tried, &rest.range, &refusal, by)).await {
+            if is_member
+                && self
+                    .wait_for_split(wait, tried, &rest.range, &refusal, by)
+                    .await
+            {
                 return Ok(ChainEnd::Split);
             }
             let level = self.ctx.topology.config().level;
@@ -476,27 +481,18 @@ impl KvService {
     /// Deletes the first keys of a range by scanning it and writing one batch for each page.
     pub(crate) async fn delete_first_keys(
         &self,
-        call: DeleteRangeCall,
+        call: Admitted<DeleteRangeCall>,
         by: &Requester,
     ) -> Result<wire::DeleteRangeResponse, Status> {
         if call.range.is_empty() {
             return Ok(wire::DeleteRangeResponse::default());
         }
-        let operation = self.begin_range_delete(&call.range, by);
+        let operation = self.begin_range_delete(&call, by);
         let header = Header {
             forwarded: false,
             ..call.header
         };
-        let find = ScanCall {
-            header,
-            range: call.range,
-            limit: Some(limits::DELETE_RANGE_KEYS_MAX),
-            reverse: false,
-            stale: None,
-            keys_only: true,
-            one_moment: false,
-        };
-        let mut found = self.begin_scan(find, by)?;
+        let mut found = self.begin_scan(call.scan(header), by)?;
         let mut deleted = 0;
         let mut last = None;
         while let Some(page) = found.next().await {
@@ -504,24 +500,14 @@ impl KvService {
             // A page lies in one shard, unless that has been split since it was read.
             let mut batches: Vec<_> = page.rows.chunks(limits::BATCH_OPS_MAX).rev().collect();
             while let Some(rows) = batches.pop() {
-                let changes = rows.iter().map(|row| Change {
-                    key: row.key.clone(),
-                    op: ChangeOp::Delete,
-                });
-                let batch = Batch {
-                    changes: changes.collect(),
-                    ..Batch::default()
-                };
-                let request = None;
-                // A plain batch would keep the shard from being split automatically.
-                let removal = TransactionCall {
+                let removal = AdmittedWrite {
                     header,
-                    request,
-                    transaction: batch.into(),
+                    request: None,
+                    command: call.removal(rows.iter().map(|row| row.key.clone())),
                 };
                 // Before each write, because the caller may disconnect while it waits.
                 self.record_range_delete(&operation, deleted, Stage::Running);
-                let written = self.write_transaction(&removal, by).await;
+                let written = self.write(&removal, by).await;
                 let is_split =
                     |why: &Status| Refusal::from_status(why).reason == Reason::CrossShard;
                 if rows.len() > 1 && written.as_ref().is_err_and(is_split) {

@@ -2,20 +2,20 @@
 //! shard. The replica owns the session table and recognizes retries.
 
 use bytes::Bytes;
-use catena_proto::access::Action;
-use catena_proto::call::{CloseSessionCall, Header, OpenSessionCall};
+use catena_proto::call::{CloseSessionCall, OpenSessionCall};
 use catena_proto::config::{ChainConfig, KeyRange};
 use catena_proto::conversion::kv::session_key;
-use catena_proto::conversion::write::WriteOrBatch;
-use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::ids::ShardId;
 use catena_proto::level::Level;
-use catena_proto::op::{Command, Outcome};
+use catena_proto::op::Outcome;
 use catena_proto::wire;
 use tonic::Status;
 
-use super::kv::{KvService, invalid};
+use super::kv::{Head, KvService, invalid};
 use super::requester::Requester;
+use super::writes::AdmittedWrite;
 use crate::runtime::base::clock;
+use crate::runtime::server::admit::Admitted;
 use crate::runtime::state::routes::only;
 
 /// The highest first request number of a session. Two clients that hold one session ID after a
@@ -32,17 +32,15 @@ impl KvService {
         let key = session_key(&request).map_err(invalid)?;
         let call = OpenSessionCall::try_from(request).map_err(invalid)?;
         self.check(call.header.cluster)?;
-        by.caller
-            .authorize(Action::Command(&Command::OpenSession))?;
-        let header = call.header;
+        let call = &self.ctx.admit(&by.sender, call)?;
         let (shard_id, session_id) = match &key {
             Some(key) => {
-                let attempt = |chain| self.open_in(chain, header, Some(key), by);
+                let attempt = |chain| self.open_in(chain, call, Some(key), by);
                 self.routed(key, by, attempt).await?
             }
             None => {
                 let start = self.named_chain(call.shard, by).await?.range.start;
-                let attempt = |chain| self.open_in(chain, header, None, by);
+                let attempt = |chain| self.open_in(chain, call, None, by);
                 self.routed(&start, by, attempt).await?
             }
         };
@@ -67,20 +65,18 @@ impl KvService {
     ) -> Result<wire::CloseSessionResponse, Status> {
         let call = CloseSessionCall::try_from(request).map_err(invalid)?;
         self.check(call.header.cluster)?;
-        let command = Command::CloseSession(call.session);
-        by.caller.authorize(Action::Command(&command))?;
+        let call = &self.ctx.admit(&by.sender, call)?;
         if call.shard == ShardId::ZERO {
             let why = "`shard_id` is invalid: it is 0; send the one that `OpenSession` returned";
             return Err(invalid(why));
         }
         let start = self.named_chain(call.shard, by).await?.range.start;
-        let attempt = |chain| async move {
-            let command = Command::CloseSession(call.session);
-            let done = self.execute_if_head(&chain, call.header.forwarded, command, by);
-            match done.await? {
-                Ok(_) => Ok(wire::CloseSessionResponse {}),
-                Err(head) => self.forwarder.close_session(head, call, by).await,
+        let attempt = |chain: ChainConfig| async move {
+            if let Head::At(node) = self.route_to_head(&chain, call.header.forwarded)? {
+                return self.forwarder.close_session(node, call, by).await;
             }
+            self.execute(chain.shard, None, call.command(), by).await?;
+            Ok(wire::CloseSessionResponse {})
         };
         self.routed(&start, by, attempt).await
     }
@@ -95,23 +91,24 @@ impl KvService {
     async fn open_in(
         &self,
         chain: ChainConfig,
-        header: Header,
+        call: &Admitted<OpenSessionCall>,
         key: Option<&Bytes>,
         by: &Requester,
     ) -> Result<(u64, u64), Status> {
         let shard = chain.shard;
-        let done = self.execute_if_head(&chain, header.forwarded, Command::OpenSession, by);
-        match done.await? {
-            Ok(Outcome::SessionOpened { session }) => Ok((shard.get(), session.get())),
-            Ok(_) => {
-                let why = "opening a session returned an unexpected outcome";
-                Err(Status::internal(why))
-            }
-            Err(head) => {
+        match self.route_to_head(&chain, call.header.forwarded)? {
+            Head::Here => match self.execute(shard, None, call.command(), by).await? {
+                (Outcome::SessionOpened { session }, _) => Ok((shard.get(), session.get())),
+                _ => {
+                    let why = "opening a session returned an unexpected outcome";
+                    Err(Status::internal(why))
+                }
+            },
+            Head::At(node) => {
                 // A head of release 0.2 ignores the key.
                 let key = key.filter(|_| self.ctx.topology.config().level >= Level::RELEASE_0_3);
-                let call = OpenSessionCall { header, shard };
-                let opened = self.forwarder.open_session(head, call, key, by).await?;
+                let opening = self.forwarder.open_session(node, call, shard, key, by);
+                let opened = opening.await?;
                 let shard_id = key.map_or(shard.get(), |_| opened.shard_id);
                 Ok((shard_id, opened.session_id))
             }
@@ -124,14 +121,10 @@ impl KvService {
     pub(in crate::runtime::server) async fn check_session_shard(
         &self,
         session: Option<wire::SessionRef>,
-        call: &WriteOrBatch,
+        write: &AdmittedWrite,
         by: &Requester,
     ) -> Result<(), Status> {
-        let (header, key) = match call {
-            WriteOrBatch::Write(call) => (call.header, Some(call.key.clone())),
-            WriteOrBatch::Batch(call) => (call.header, call.batch.first_key().cloned()),
-            WriteOrBatch::Transaction(call) => (call.header, Some(call.transaction.home_key())),
-        };
+        let (header, key) = (write.header, write.first_key());
         let named = session
             .map(|session| session.shard_id)
             .filter(|shard| *shard != 0);
@@ -159,21 +152,5 @@ impl KvService {
             "`session.shard_id` is invalid: the session belongs to shard {named} and the key to \
              shard {shard}; open a session for this key"
         )))
-    }
-
-    /// Executes a command if this node is the shard's head. Otherwise returns the head, to which
-    /// the caller forwards it.
-    async fn execute_if_head(
-        &self,
-        chain: &ChainConfig,
-        forwarded: bool,
-        command: Command,
-        by: &Requester,
-    ) -> Result<Result<Outcome, NodeId>, Status> {
-        if let Err(head) = self.route_to_head(chain, forwarded)? {
-            return Ok(Err(head));
-        }
-        let (outcome, _) = self.execute(chain.shard, None, command, by).await?;
-        Ok(Ok(outcome))
     }
 }

@@ -20,6 +20,7 @@ use crate::runtime::base::clock;
 use crate::runtime::base::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
 use crate::runtime::read::held::HeldSnapshot;
 use crate::runtime::read::range::PageShape;
+use crate::runtime::server::admit::{Admitted, Sender};
 
 /// A snapshot of the ranges that this node serves for one consistent scan.
 pub(super) struct LocalPart {
@@ -48,7 +49,7 @@ impl KvService {
     /// Takes a snapshot of local ranges. Returns `None` if a write or a lock is in the way.
     pub(super) async fn take_part(
         &self,
-        call: &ScanCall,
+        call: &Admitted<ScanCall>,
         ranges: Vec<(ShardId, KeyRange)>,
         deadline: Mono,
     ) -> Result<Option<LocalPart>, Refusal> {
@@ -75,8 +76,13 @@ impl KvService {
         }))
     }
 
-    async fn take_for_peer(&self, take: wire::TakeSnapshot) -> Result<Option<LocalPart>, Status> {
+    async fn take_for_peer(
+        &self,
+        peer: &Sender,
+        take: wire::TakeSnapshot,
+    ) -> Result<Option<LocalPart>, Status> {
         let call = ScanCall::try_from(take.scan.unwrap_or_default()).map_err(invalid)?;
+        let call = self.ctx.admit_from_peer(peer, call)?;
         self.check(call.header.cluster)?;
         let parse = |span: wire::ShardSpan| {
             let (start, end) = span.range.map(|keys| (keys.start_key, keys.end_key))?;
@@ -97,6 +103,7 @@ impl KvService {
     /// Serves the next request of a `Hold` call. Returns `None` at the end of the call.
     async fn serve_hold(
         &self,
+        peer: &Sender,
         requests: &mut Streaming<wire::HoldRequest>,
         part: &mut Option<LocalPart>,
     ) -> Result<Option<wire::HoldResponse>, Status> {
@@ -104,7 +111,8 @@ impl KvService {
         // bounds such calls, and keepalive ends those whose caller is gone.
         let request = match part {
             Some(_) => requests.message().await,
-            None => (tokio::time::timeout(TIMEOUT_DEFAULT, requests.message()).await)
+            None => tokio::time::timeout(TIMEOUT_DEFAULT, requests.message())
+                .await
                 .unwrap_or(Ok(None)),
         };
         let Some(request) = request? else {
@@ -113,7 +121,7 @@ impl KvService {
         let mut response = wire::HoldResponse::default();
         match (request.step, part.as_mut()) {
             (Some(Step::Take(take)), None) => {
-                *part = self.take_for_peer(take).await?;
+                *part = self.take_for_peer(peer, take).await?;
                 response.is_current = part.is_some();
             }
             (Some(Step::Validate(_)), Some(part)) => {
@@ -137,9 +145,11 @@ impl wire::snapshots_server::Snapshots for KvService {
         &self,
         request: Request<Streaming<wire::HoldRequest>>,
     ) -> Result<Response<Self::HoldStream>, Status> {
-        let call = (self.clone(), request.into_inner(), None);
+        let peer = Sender::of_call(&request);
+        let call = (self.clone(), peer, request.into_inner(), None);
         let responses = futures::stream::try_unfold(call, |mut call| async move {
-            let response = call.0.serve_hold(&mut call.1, &mut call.2).await?;
+            let (service, peer, requests, part) = &mut call;
+            let response = service.serve_hold(peer, requests, part).await?;
             Ok(response.map(|response| (response, call)))
         });
         Ok(Response::new(responses.boxed()))

@@ -33,7 +33,8 @@ impl KvService {
             return Ok(None);
         };
         let (bound, deadline) = (StaleBound::default(), clock::now().plus(TIMEOUT_DEFAULT));
-        let read = (self.ctx.reads).wait_and_get_stale(shard, &gap.key, bound, deadline);
+        let reads = &self.ctx.reads;
+        let read = reads.wait_and_get_stale(shard, &gap.key, bound, deadline);
         match Box::pin(read).await {
             Ok((row, _)) => Ok(gap.skip(row.map(|row| row.version))),
             // A watch has no deadline, and another member may be faster.

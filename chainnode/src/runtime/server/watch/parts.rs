@@ -73,7 +73,8 @@ fn may_descend(topology: &Topology, shard: ShardId, named: ShardId) -> bool {
     let into = |shard: &ShardId| Some(config.retired.get(shard)?.into);
     let heirs = std::iter::successors(Some(named), into).take(RETIRED_MAX);
     let heirs = Vec::from_iter(heirs.chain(topology.chain(named).map(|chain| chain.shard)));
-    (topology.lineage(shard))
+    topology
+        .lineage(shard)
         .any(|ancestor| heirs.contains(&ancestor) || topology.is_forgotten(ancestor))
 }
 

@@ -13,7 +13,6 @@ use catena_proto::ids::NodeId;
 use catena_proto::limits::{UNARY_BYTES_MAX, WATCH_SILENCE_MAX};
 use catena_proto::watch::{WatchCall, WatchFrom};
 use catena_proto::wire;
-use catena_security::Caller;
 use http_body::{Body as _, Frame};
 use prost::Message;
 use tokio::time::timeout;
@@ -26,6 +25,7 @@ use tonic::{Code, Status};
 
 use super::Subscriber;
 use crate::runtime::base::grpc::mark_forwarded;
+use crate::runtime::server::admit::{Admitted, Sender};
 use crate::runtime::server::budget::ResponseBudget;
 use crate::runtime::server::unary::kv::KvService;
 
@@ -37,8 +37,8 @@ impl KvService {
     pub(super) async fn watch_remote(
         &self,
         node: NodeId,
-        call: &WatchCall,
-        caller: &Caller,
+        call: &Admitted<WatchCall>,
+        sender: &Sender,
         subscriber: &mut Subscriber,
     ) -> Refusal {
         let mut call = WatchCall {
@@ -50,7 +50,7 @@ impl KvService {
         };
         call.header.forwarded = true;
         let mut metadata = MetadataMap::new();
-        caller.forward(&mut metadata);
+        sender.forward(&mut metadata);
         mark_forwarded(&mut metadata);
         let relayed = |why| Refusal::from_status(&self.forwarder.relay_access_error(node, why));
         let opening = async {

@@ -1,0 +1,412 @@
+//! Admission: the one step that turns a parsed request into one that a handler accepts.
+//!
+//! ```text
+//! parsed ── admit ─▶ Admitted ─▶ routed, read, logged or forwarded
+//!                    │     ▲
+//!                  wait  readmit
+//!                    ▼     │
+//!                    Waiting
+//! ```
+//!
+//! Only this module can construct an [`Admitted`] or check a right. It must not wait, route or read
+//! rows. The Redis and etcd listeners are SDK clients, so what they read and write passes here too.
+
+use std::ops::{Deref, DerefMut};
+
+use bytes::Bytes;
+use catena_proto::access::{Action, Identity, SessionOwner};
+use catena_proto::batch::{Batch, Change, ChangeOp};
+use catena_proto::call::{
+    CallBody, CloseSessionCall, DeleteRangeCall, GetCall, Header, OpenSessionCall, RoutesCall,
+    ScanCall, StaleBound,
+};
+use catena_proto::config::KeyRange;
+use catena_proto::errors::Refusal;
+use catena_proto::limits::DELETE_RANGE_KEYS_MAX;
+use catena_proto::op::{Command, RequestId};
+use catena_proto::watch::WatchCall;
+use catena_security::{AuthMode, Caller, Permissions, Security};
+use tonic::metadata::MetadataMap;
+
+use super::ServerContext;
+
+type Verdict = Result<(), Refusal>;
+
+/// A request that may be served. Its keys cannot be changed.
+#[derive(Clone, Debug)]
+pub(crate) struct Admitted<T>(T);
+
+/// An admitted request that waits, and needs a [`Recheck`] before a handler accepts it again.
+pub(crate) struct Waiting<T>(T);
+
+/// An admitted [`CallBody`], divided for the handlers of a pipe.
+pub(super) enum AdmittedBody {
+    Get(Admitted<Bytes>, Option<StaleBound>),
+    Scan(Admitted<Box<ScanCall>>),
+    Command(Admitted<Command>, Option<RequestId>),
+}
+
+/// The user and the connection from which requests come.
+#[derive(Clone, Debug)]
+pub(crate) struct Sender {
+    caller: Caller,
+    connection: ConnectionId,
+}
+
+/// A connection to this node. The clients of a listener or a forwarding node share one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ConnectionId {
+    Grpc(u64),
+    Pipe(u64),
+}
+
+/// A sender's rights, looked up once for all requests of a frame or a `GetMany` call.
+pub(super) struct FrameRights<'a> {
+    sender: &'a Sender,
+    permissions: Permissions<'a>,
+}
+
+/// The second check, after a wait. A client can make a read wait for minutes, and so for values
+/// that are written after its grant was revoked.
+pub(super) struct Recheck<'a>(Option<Permissions<'a>>);
+
+impl ServerContext {
+    /// Admits a gRPC call. If it is a scan or a watch, the transport ends its stream once the grant
+    /// is revoked.
+    pub(super) fn admit<T: Parsed>(
+        &self,
+        sender: &Sender,
+        request: T,
+    ) -> Result<Admitted<T>, Refusal> {
+        self.decide(sender, request, |action| sender.caller.authorize(action))
+    }
+
+    /// Admits one request of a frame.
+    pub(super) fn admit_in<T: Parsed>(
+        &self,
+        frame: &FrameRights<'_>,
+        request: T,
+    ) -> Result<Admitted<T>, Refusal> {
+        self.decide(frame.sender, request, |action| {
+            frame.permissions.check(action)
+        })
+    }
+
+    /// Admits a part of a consistent scan, on a route that only nodes may call. The node that runs
+    /// the scan has checked the client's grants.
+    pub(super) fn admit_from_peer(
+        &self,
+        peer: &Sender,
+        scan: ScanCall,
+    ) -> Result<Admitted<ScanCall>, Refusal> {
+        self.decide(peer, scan, |_| Ok(()))
+    }
+
+    /// Decides on a request, once on each node that it reaches. A rule about who may send what
+    /// belongs here: the actions have the request's keys and values.
+    #[inline]
+    fn decide<T: Parsed>(
+        &self,
+        sender: &Sender,
+        request: T,
+        check_grants: impl Fn(Action<'_>) -> Verdict,
+    ) -> Result<Admitted<T>, Refusal> {
+        let verdict = request.each_action(check_grants);
+        verdict.inspect_err(|refusal| sender.log_refusal(refusal))?;
+        Ok(Admitted(request))
+    }
+}
+
+impl Sender {
+    pub(super) fn of_call<T>(request: &tonic::Request<T>) -> Self {
+        let number = catena_transport::internal::connection_number(request.extensions());
+        let (caller, connection) = (Caller::of(request), ConnectionId::Grpc(number));
+        Self { caller, connection }
+    }
+
+    pub(super) const fn of_pipe(caller: Caller, number: u64) -> Self {
+        let connection = ConnectionId::Pipe(number);
+        Self { caller, connection }
+    }
+
+    /// Returns the user, or `None` if the sender is anonymous.
+    pub(super) fn user(&self) -> Option<&Identity> {
+        self.caller.data_identity()
+    }
+
+    /// Returns the owner of the sessions that the sender opens and uses.
+    pub(super) fn session_owner(&self) -> Option<SessionOwner> {
+        self.caller.session_owner()
+    }
+
+    /// Names the user in a forwarded request, which its receiver admits again.
+    pub(super) fn forward(&self, metadata: &mut MetadataMap) {
+        self.caller.forward(metadata);
+    }
+
+    pub(super) fn rights(&self) -> FrameRights<'_> {
+        FrameRights {
+            sender: self,
+            permissions: self.caller.permissions(),
+        }
+    }
+
+    pub(super) fn recheck(&self) -> Recheck<'_> {
+        Recheck(Some(self.caller.permissions()))
+    }
+
+    /// Returns a second check that does nothing unless grants are enforced. A get can wait many
+    /// times, and a denial that is only logged would count each time.
+    pub(super) fn recheck_if_enforced(&self, security: &Security) -> Recheck<'_> {
+        Recheck((security.auth() == AuthMode::Enforce).then(|| self.caller.permissions()))
+    }
+
+    /// Waits until the grant for `request` is revoked. Returns `None` if grants are not enforced.
+    pub(super) async fn revoked<T: Parsed>(
+        &self,
+        security: &Security,
+        request: &Admitted<T>,
+    ) -> Option<Refusal> {
+        let mut changes = (security.auth() == AuthMode::Enforce).then(|| security.changes())?;
+        loop {
+            if let Err(refusal) = self.recheck().confirm(request) {
+                return Some(refusal);
+            }
+            changes.changed().await.ok()?;
+        }
+    }
+
+    #[cold]
+    fn log_refusal(&self, refusal: &Refusal) {
+        let (user, connection, reason) = (self.user(), self.connection, refusal.reason.as_str());
+        tracing::debug!(?user, ?connection, reason, "request not admitted");
+    }
+}
+
+impl FrameRights<'_> {
+    /// Restricts a turn to the keys that its sender may write, before it enters the head's queue.
+    pub(super) fn restrict(&self, command: &mut Admitted<Command>) {
+        if let Command::Turn(turn) = &mut command.0 {
+            self.permissions.restrict(turn);
+        }
+    }
+}
+
+impl Recheck<'_> {
+    /// Admits a request again after it has waited.
+    pub(super) fn readmit<T: Parsed>(&self, request: Waiting<T>) -> Result<Admitted<T>, Refusal> {
+        let request = Admitted(request.0);
+        self.confirm(&request).map(|()| request)
+    }
+
+    /// Checks that a request which has waited inside its handler may get the rows that it has read.
+    pub(super) fn confirm<T: Parsed>(&self, request: &Admitted<T>) -> Verdict {
+        match &self.0 {
+            Some(permissions) => request.each_action(|action| permissions.check(action)),
+            None => Ok(()),
+        }
+    }
+}
+
+impl<T: Parsed> Admitted<T> {
+    pub(super) fn into_inner(self) -> T {
+        self.0
+    }
+
+    pub(super) fn wait(self) -> Waiting<T> {
+        Waiting(self.0)
+    }
+
+    /// Returns the bound of a stale read. It may be changed, because no right depends on it.
+    pub(super) fn stale_mut(&mut self) -> Option<&mut StaleBound> {
+        self.0.stale_mut()
+    }
+}
+
+impl Admitted<CallBody> {
+    pub(super) fn divide(self) -> AdmittedBody {
+        match self.0 {
+            CallBody::Get { key, stale } => AdmittedBody::Get(Admitted(key), stale),
+            CallBody::Scan(scan) => AdmittedBody::Scan(Admitted(scan)),
+            CallBody::Command { request, command } => {
+                AdmittedBody::Command(Admitted(command), request)
+            }
+        }
+    }
+}
+
+impl Admitted<OpenSessionCall> {
+    pub(super) const fn command(&self) -> Admitted<Command> {
+        Admitted(Command::OpenSession)
+    }
+}
+
+impl Admitted<CloseSessionCall> {
+    pub(super) const fn command(&self) -> Admitted<Command> {
+        Admitted(Command::CloseSession(self.0.session))
+    }
+}
+
+impl Admitted<DeleteRangeCall> {
+    /// Returns the scan that finds the first keys to delete.
+    pub(super) fn scan(&self, header: Header) -> Admitted<ScanCall> {
+        Admitted(ScanCall {
+            header,
+            range: self.range.clone(),
+            limit: Some(DELETE_RANGE_KEYS_MAX),
+            reverse: false,
+            stale: None,
+            keys_only: true,
+            one_moment: false,
+        })
+    }
+
+    /// Returns the command that deletes those of `keys` that are in the range.
+    pub(super) fn removal(&self, keys: impl Iterator<Item = Bytes>) -> Admitted<Command> {
+        let mut batch = Batch::default();
+        batch.changes.extend(keys.map(|key| Change {
+            key,
+            op: ChangeOp::Delete,
+        }));
+        batch
+            .changes
+            .retain(|change| self.range.contains(&change.key));
+        // A plain batch would keep the shard from being split automatically.
+        Admitted(Command::Transaction(batch.into()))
+    }
+}
+
+impl<T> Deref for Admitted<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+impl<T> Deref for Waiting<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+/// A waiting request may be changed, because it is checked again.
+impl<T> DerefMut for Waiting<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.0
+    }
+}
+
+/// A parsed request.
+pub(crate) trait Parsed {
+    /// Calls `check` with everything that the request does, up to the first refusal.
+    fn each_action(&self, check: impl Fn(Action<'_>) -> Verdict) -> Verdict;
+
+    /// Returns the bound of a stale read.
+    fn stale_mut(&mut self) -> Option<&mut StaleBound> {
+        None
+    }
+}
+
+/// A client's report, for the audit log, that it has run commands like `command` on `range`.
+pub(super) struct ReportedOperation {
+    pub(super) range: KeyRange,
+    pub(super) command: Command,
+}
+
+impl Parsed for ReportedOperation {
+    fn each_action(&self, check: impl Fn(Action<'_>) -> Verdict) -> Verdict {
+        check(Action::Scan(&self.range))?;
+        check(Action::Command(&self.command))
+    }
+}
+
+impl Parsed for CallBody {
+    fn each_action(&self, check: impl Fn(Action<'_>) -> Verdict) -> Verdict {
+        check(match self {
+            Self::Get { key, .. } => Action::Get(key),
+            Self::Scan(scan) => Action::Scan(&scan.range),
+            Self::Command { command, .. } => Action::Command(command),
+        })
+    }
+
+    fn stale_mut(&mut self) -> Option<&mut StaleBound> {
+        match self {
+            Self::Get { stale, .. } => stale.as_mut(),
+            Self::Scan(scan) => scan.stale.as_mut(),
+            Self::Command { .. } => None,
+        }
+    }
+}
+
+/// The key of a get on a pipe.
+impl Parsed for Bytes {
+    fn each_action(&self, check: impl Fn(Action<'_>) -> Verdict) -> Verdict {
+        check(Action::Get(self))
+    }
+}
+
+impl Parsed for GetCall {
+    fn each_action(&self, check: impl Fn(Action<'_>) -> Verdict) -> Verdict {
+        check(Action::Get(&self.key))
+    }
+
+    fn stale_mut(&mut self) -> Option<&mut StaleBound> {
+        self.stale.as_mut()
+    }
+}
+
+impl Parsed for ScanCall {
+    fn each_action(&self, check: impl Fn(Action<'_>) -> Verdict) -> Verdict {
+        check(Action::Scan(&self.range))
+    }
+
+    fn stale_mut(&mut self) -> Option<&mut StaleBound> {
+        self.stale.as_mut()
+    }
+}
+
+impl Parsed for Box<ScanCall> {
+    fn each_action(&self, check: impl Fn(Action<'_>) -> Verdict) -> Verdict {
+        ScanCall::each_action(self, check)
+    }
+}
+
+impl Parsed for WatchCall {
+    fn each_action(&self, check: impl Fn(Action<'_>) -> Verdict) -> Verdict {
+        check(Action::Watch(&self.range))
+    }
+}
+
+impl Parsed for DeleteRangeCall {
+    fn each_action(&self, check: impl Fn(Action<'_>) -> Verdict) -> Verdict {
+        check(Action::DeleteRange(&self.range))
+    }
+}
+
+impl Parsed for Command {
+    fn each_action(&self, check: impl Fn(Action<'_>) -> Verdict) -> Verdict {
+        check(Action::Command(self))
+    }
+}
+
+impl Parsed for OpenSessionCall {
+    fn each_action(&self, check: impl Fn(Action<'_>) -> Verdict) -> Verdict {
+        Command::OpenSession.each_action(check)
+    }
+}
+
+impl Parsed for CloseSessionCall {
+    fn each_action(&self, check: impl Fn(Action<'_>) -> Verdict) -> Verdict {
+        Command::CloseSession(self.session).each_action(check)
+    }
+}
+
+/// Routes need no grant: the transport has authenticated their caller.
+impl Parsed for RoutesCall {
+    fn each_action(&self, _: impl Fn(Action<'_>) -> Verdict) -> Verdict {
+        Ok(())
+    }
+}
