@@ -228,6 +228,12 @@ pub(crate) fn note(text: &str) {
     catena_daemon::stderr::write(text.as_bytes());
 }
 
+/// Reports on stderr that the command `what` has lost the cluster, and keeps trying.
+pub(crate) fn warn_retrying(what: &str, error: &catena_client::Error, is_json: bool) {
+    let message = format!("{what}: cluster unavailable, retrying: {error}");
+    warn(&message, is_json);
+}
+
 /// Writes a warning to stderr, as text or as a JSON line.
 pub(crate) fn warn(message: &str, is_json: bool) {
     note(&if is_json {

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::{Encoding, PreviousLine, connect};
 use crate::cli::exit::Failure;
-use crate::cli::output::{JsonBytes, Output, note};
+use crate::cli::output::{JsonBytes, Output, warn_retrying};
 use crate::cli::{Global, arguments};
 
 /// Arguments of `catena watch`.
@@ -156,8 +156,8 @@ pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
                 progress(watch.token(), output)?;
             }
             Err(error) if error.is_unavailable() => {
-                if !is_retrying && !output.is_json() {
-                    note(&format!("watch: cluster unavailable, retrying: {error}\n"));
+                if !is_retrying {
+                    warn_retrying("watch", &error, output.is_json());
                 }
                 is_retrying = true;
             }

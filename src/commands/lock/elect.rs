@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::{HoldArgs, Holding, connect};
 use crate::cli::Global;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::output::{JsonBytes, Output, note, printable};
+use crate::cli::output::{JsonBytes, Output, printable, warn_retrying};
 
 const CANDIDATE_ARGS: [&str; 6] = ["value", "ttl", "wait", "no_wait", "grace", "command"];
 
@@ -120,8 +120,8 @@ async fn follow(
         let leader = match observer.next().await {
             Ok(leader) => leader,
             Err(error) if error.is_unavailable() => {
-                if !std::mem::replace(&mut is_retrying, true) && !output.is_json() {
-                    note(&format!("{what}: cluster unavailable, retrying: {error}\n"));
+                if !std::mem::replace(&mut is_retrying, true) {
+                    warn_retrying(what, &error, output.is_json());
                 }
                 tokio::time::sleep(catena_client::plan::PAUSE_MAX).await;
                 continue;

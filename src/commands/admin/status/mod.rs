@@ -26,7 +26,7 @@ Until a new cluster has chains it serves nothing, and the output says what it wa
 
 Chain members are shown as NODE@COMMIT_SEQ, head first; `!` marks a member that is not in sync.
 COPIES counts the members that are in sync and running, and FLOOR those that a write needs.
-MAY STOP takes no permit; `catena may-stop --dry-run node/ID` gives the reason for a no.
+MAY STOP takes no permit; WHY gives the reason for a no.
 
 Examples:
   catena status

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use catena_client::admin::{
     BackupSummary, ChainState, ChainSummary, ClusterStatus, ControlPlaneState, LearnerSummary,
-    MasterSummary, NodeSummary, StopSummary,
+    MasterSummary, NodeSummary, StopSummary, StopVerdict,
 };
 use catena_proto::wire;
 
@@ -85,6 +85,16 @@ fn stop_cell(stop: Option<&StopSummary>) -> String {
     }
 }
 
+/// Returns the reason for a process's state, and the reason why it may not stop now. That for
+/// `never` is left out, because every row of a small cluster would always have it.
+fn why_cell(reason: &str, stop: Option<&StopSummary>) -> String {
+    match stop.filter(|stop| stop.verdict == StopVerdict::No) {
+        None => reason.into(),
+        Some(stop) if reason.is_empty() => format!("may not stop: {}", stop.reason),
+        Some(stop) => format!("{reason}; may not stop: {}", stop.reason),
+    }
+}
+
 /// Prints a table with one row per master.
 pub(crate) fn print_masters(masters: &[MasterSummary], output: &mut Output) -> Result<(), Failure> {
     let rows = masters.iter().map(|master| {
@@ -95,7 +105,7 @@ pub(crate) fn print_masters(masters: &[MasterSummary], output: &mut Output) -> R
             number_or_dash(master.term),
             number_or_dash(master.applied),
             stop_cell(master.stop.as_ref()),
-            master.reason.clone(),
+            why_cell(&master.reason, master.stop.as_ref()),
         ]
     });
     let headers = [
@@ -106,20 +116,7 @@ pub(crate) fn print_masters(masters: &[MasterSummary], output: &mut Output) -> R
 
 /// Prints a table with one row per node.
 pub(crate) fn print_nodes(nodes: &[NodeSummary], output: &mut Output) -> Result<(), Failure> {
-    let rows = nodes.iter().map(|node| {
-        vec![
-            node.id.to_string(),
-            node.addr.clone(),
-            node.state.clone(),
-            node.health.as_deref().unwrap_or("-").into(),
-            stop_cell(node.stop.as_ref()),
-            number_or_dash(node.sent_version),
-            number_or_dash(node.acked_version),
-            number_or_dash(node.effective_version),
-            node.config_source.as_deref().unwrap_or("-").into(),
-            node.reason.clone(),
-        ]
-    });
+    let rows = nodes.iter().map(node_row);
     let headers = [
         "node",
         "address",
@@ -133,6 +130,22 @@ pub(crate) fn print_nodes(nodes: &[NodeSummary], output: &mut Output) -> Result<
         "why",
     ];
     output.table(&headers, rows.collect())
+}
+
+/// Returns the cells of a node's row.
+pub(super) fn node_row(node: &NodeSummary) -> Vec<String> {
+    vec![
+        node.id.to_string(),
+        node.addr.clone(),
+        node.state.clone(),
+        node.health.as_deref().unwrap_or("-").into(),
+        stop_cell(node.stop.as_ref()),
+        number_or_dash(node.sent_version),
+        number_or_dash(node.acked_version),
+        number_or_dash(node.effective_version),
+        node.config_source.as_deref().unwrap_or("-").into(),
+        why_cell(&node.reason, node.stop.as_ref()),
+    ]
 }
 
 /// Prints a table with one row per chain.

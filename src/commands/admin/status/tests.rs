@@ -6,7 +6,7 @@ use catena_proto::wire;
 use serde_json::{Value, json};
 
 use super::json::StatusLine;
-use super::table::chain_row;
+use super::table::{chain_row, node_row};
 
 type Response = Result<wire::NodeStatusResponse, String>;
 
@@ -156,4 +156,22 @@ fn size_and_load_come_only_from_members_with_the_newest_range() {
     assert!(row.contains("[, m)|-|-|-|"), "{row}");
     let json = to_json(&split_on_node_2);
     assert_eq!(json["chains"][0].get("bytes"), Some(&Value::Null));
+}
+
+#[test]
+fn a_node_that_may_not_stop_shows_the_reason() {
+    let why = |state: &str, verdict: wire::StopVerdict| {
+        let stop = &wire::StopResponse {
+            verdict: verdict.into(),
+            why: "copying history".into(),
+            ..Default::default()
+        };
+        let mut node = status(Ok).nodes.remove(0);
+        (node.reason, node.stop) = (state.into(), Some(stop.into()));
+        node_row(&node).pop().expect("a cell")
+    };
+    let no = wire::StopVerdict::No;
+    assert_eq!(why("", no), "may not stop: copying history");
+    assert_eq!(why("slow", no), "slow; may not stop: copying history");
+    assert_eq!(why("slow", wire::StopVerdict::Never), "slow");
 }
