@@ -164,7 +164,8 @@ impl Args {
         Load {
             workload: self.workload(),
             value: values.of(0),
-            keys: (self.workload())
+            keys: self
+                .workload()
                 .keys(self.keys, self.spread, self.distribution)
                 .with_values(values)
                 .preloaded_in(self.preload_order),

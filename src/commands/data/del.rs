@@ -138,7 +138,11 @@ async fn delete_range(args: &Args, global: &Global, output: &mut Output) -> Resu
 async fn count_keys(client: &Client, range: ScanRange) -> Result<u64, Failure> {
     let (mut scan, spinner) = (client.scan(range.keys_only()), ProgressBar::new_spinner());
     let mut keys = 0;
-    while let Some(page) = (scan.next_page().await).map_err(|error| Failure::read("del", &error))? {
+    while let Some(page) = scan
+        .next_page()
+        .await
+        .map_err(|error| Failure::read("del", &error))?
+    {
         keys += page.len() as u64;
         spinner.set_message(format!("{} counted", format_keys(keys)));
     }

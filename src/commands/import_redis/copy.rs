@@ -73,7 +73,8 @@ impl Copier<'_, '_> {
 
     async fn copy_page(&mut self, mut keys: Vec<Vec<u8>>) -> Result<(), CopyError> {
         let Some(prefix) = self.prefix else {
-            (keys.into_iter()).for_each(|key| self.report.skip(key, Skip::NoDatabase));
+            keys.into_iter()
+                .for_each(|key| self.report.skip(key, Skip::NoDatabase));
             return Ok(());
         };
         for key in keys.extract_if(.., |key| prefix.len() + key.len() > KEY_BYTES_MAX) {

@@ -295,7 +295,8 @@ impl Source {
             Ok(match replies {
                 (Value::SimpleString(kind), _) if kind == "none" => Err(Skip::Gone),
                 (Value::SimpleString(kind), _) if kind != "string" => Err(Skip::NotAString(kind)),
-                (Value::SimpleString(_), Value::Int(length)) => (usize::try_from(length).ok())
+                (Value::SimpleString(_), Value::Int(length)) => usize::try_from(length)
+                    .ok()
                     .filter(|length| *length <= VALUE_BYTES_MAX)
                     .ok_or(Skip::ValueTooLarge),
                 (Value::SimpleString(_), other) => Err(skip_of("STRLEN", &other)?),

@@ -47,7 +47,7 @@ impl Host {
         };
         let name = host.as_str();
         let last_label = name.rsplit('.').next().unwrap_or_default();
-        let is_range = (name.split_once('-')).is_some_and(|(first, last)| {
+        let is_range = name.split_once('-').is_some_and(|(first, last)| {
             first.parse::<Ipv4Addr>().is_ok()
                 && last.split('.').all(|part| part.parse::<u8>().is_ok())
         });

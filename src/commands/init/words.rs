@@ -187,8 +187,11 @@ impl Group<'_> {
         }
         // `--masters m1 db1 db2` and `--masters db1 db1 db2` mean one master.
         let stem = |host: &str| host.replace(|c: char| c.is_ascii_digit(), "");
-        let is_host =
-            (self.hosts.iter().flat_map(|list| split_list(list))).any(|host| host == value);
+        let is_host = self
+            .hosts
+            .iter()
+            .flat_map(|list| split_list(list))
+            .any(|host| host == value);
         match self.flag {
             "--split-keys" => true,
             "--masters" => !is_host && stem(value) == stem(next),

@@ -49,7 +49,8 @@ impl RecoveryService {
 
 /// Returns the commits that the resolves among `groups` name.
 fn commits(groups: &[Group]) -> impl Iterator<Item = (AttemptId, Verdict)> {
-    let payloads = (groups.iter().flat_map(Group::views)).filter_map(|view| view.transaction());
+    let views = groups.iter().flat_map(Group::views);
+    let payloads = views.filter_map(|view| view.transaction());
     let closings = payloads.filter(|payload| payload.closes.is_some());
     closings.filter_map(|payload| {
         match TransactionRecord::decode(Bytes::copy_from_slice(payload.bytes)).ok()? {

@@ -37,7 +37,8 @@ impl ThrottleWatch {
     }
 
     pub(super) fn is_throttled(&self, now: Mono) -> bool {
-        (self.throttled_at).is_some_and(|at| now.since(at) < THROTTLED_FOR)
+        self.throttled_at
+            .is_some_and(|at| now.since(at) < THROTTLED_FOR)
     }
 }
 

@@ -71,7 +71,9 @@ impl Driver {
         let now = clock::now();
         let is_deferred = self.shards.get(&next.shard).is_some_and(|shard| {
             let replica = shard.replica.read();
-            (replica.newest_config()).is_some_and(|held| is_planned(held, next, config))
+            replica
+                .newest_config()
+                .is_some_and(|held| is_planned(held, next, config))
                 && may_wait(&replica, now)
         });
         if is_deferred {

@@ -32,7 +32,7 @@ impl Succession {
     /// without a handover ends the wait, so other writes and the last holder are not delayed.
     pub(super) fn keeps(&mut self, now: Mono, entries: usize, is_urgent: bool) -> bool {
         let keeps =
-            (self.until).is_some_and(|until| now < until) && entries == self.entries && !is_urgent;
+            self.until.is_some_and(|until| now < until) && entries == self.entries && !is_urgent;
         if !keeps {
             *self = Self::default();
         }

@@ -215,7 +215,8 @@ impl Driver {
         let Some(head) = self.head_of(&start) else {
             return self.locate(&start);
         };
-        (self.exchange.pauses).insert(id, Pause { head, start, begun });
+        let pauses = &mut self.exchange.pauses;
+        pauses.insert(id, Pause { head, start, begun });
         self.send_transaction(head.1, head, TransactionBody::Pause { id, range });
     }
 

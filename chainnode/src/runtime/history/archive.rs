@@ -110,7 +110,11 @@ impl Archive {
     pub(super) fn holding(&self, shard: ShardId) -> Holding {
         let mut holding = Holding::default();
         for (_, Piece { log, .. }) in of_shard(&self.pieces.lock(), shard) {
-            if !(holding.runs.last_mut()).is_some_and(|newer| newer.extend_back(&log.run)) {
+            if !holding
+                .runs
+                .last_mut()
+                .is_some_and(|newer| newer.extend_back(&log.run))
+            {
                 holding.runs.push(log.run.clone());
             }
             holding.end = holding.end.or_else(|| log.end.clone());
@@ -133,8 +137,9 @@ impl Archive {
     /// Returns the size of the pieces of `shards` that are at most this old.
     pub(super) fn bytes_within(&self, now: Mono, age: Duration, shards: &BTreeSet<ShardId>) -> u64 {
         let pieces = self.pieces.lock();
-        let younger =
-            (pieces.iter()).filter(|(key, piece)| shards.contains(&key.0) && piece.age(now) <= age);
+        let younger = pieces
+            .iter()
+            .filter(|(key, piece)| shards.contains(&key.0) && piece.age(now) <= age);
         younger.map(|(_, piece)| piece.bytes).sum()
     }
 

@@ -185,9 +185,10 @@ impl History {
         let config = self.ctx.topology.config();
         let is_current = |end: &&LogEnd| match config.retired.get(&shard) {
             Some(retired) => end.merged_into.is_some() && end.recovered == retired.recovered,
-            None => {
-                (config.chains.get(&shard)).is_none_or(|chain| chain.recovered == end.recovered)
-            }
+            None => config
+                .chains
+                .get(&shard)
+                .is_none_or(|chain| chain.recovered == end.recovered),
         };
         let searches = self.searches.lock();
         let holdings = searches.found(shard).chain([local]);

@@ -67,8 +67,8 @@ impl wire::history_server::History for HistoryService {
         self.check_cluster(&request.cluster_id)?;
         let shards = Vec::from_iter(request.shard_ids.into_iter().map(ShardId::new));
         let holdings = self.0.local_holdings(&shards).await?;
-        let held = (shards.into_iter().zip(holdings))
-            .filter(|(_, holding)| *holding != Holding::default());
+        let all = shards.into_iter().zip(holdings);
+        let held = all.filter(|(_, holding)| *holding != Holding::default());
         let shards = held
             .map(|(shard, holding)| encode_holding(shard, holding))
             .collect();

@@ -40,11 +40,13 @@ impl History {
         for shard in shards {
             let replica = shard.replica.read();
             received += replica.received_bytes();
-            let wanted =
-                (replica.history_interest()).map(|interest| (interest, replica.history_base()));
+            let wanted = replica
+                .history_interest()
+                .map(|interest| (interest, replica.history_base()));
             replicas.extend(wanted.map(|wanted| (shard.id, wanted)));
         }
-        let running = (replicas.iter())
+        let running = replicas
+            .iter()
             .filter(|(shard, (_, base))| base.is_some() && !config.retired.contains_key(shard));
         let retired = config.retired.iter().filter_map(|(shard, retired)| {
             let (interest, _) = replicas.get(&topology.listed_shard(&retired.start)?)?;
@@ -58,7 +60,8 @@ impl History {
                 .map(|(shard, wanted)| (*shard, *wanted))
                 .chain(retired),
         );
-        let peers = (config.nodes.keys().copied()).filter(|node| *node != self.ctx.identity.node);
+        let nodes = config.nodes.keys().copied();
+        let peers = nodes.filter(|node| *node != self.ctx.identity.node);
 
         let mut searches = self.searches.lock();
         let now = clock::now();

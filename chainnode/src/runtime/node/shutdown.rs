@@ -112,7 +112,8 @@ async fn hand_over(ctx: &ShutdownContext) {
         }
         ctx.lifecycle.leaving.store(false, Ordering::SeqCst);
         // Nobody waits for the earlier writes.
-        (ctx.inbox).push(Work::Leave(WriteMode::Accept, oneshot::channel().0));
+        ctx.inbox
+            .push(Work::Leave(WriteMode::Accept, oneshot::channel().0));
     }
     let took = clock::now().since(began);
     if is_needed(ctx) {

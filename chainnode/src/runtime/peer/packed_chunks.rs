@@ -69,7 +69,8 @@ impl PackedChunks {
             }
             Ok(message)
         };
-        let verified = (self.storage.read_pool.run_background(Lane::Repair, verify)).await;
+        let verifying = self.storage.read_pool.run_background(Lane::Repair, verify);
+        let verified = verifying.await;
         self.verifying.lock().remove(&shard);
         match verified {
             Ok(Ok(message)) => self

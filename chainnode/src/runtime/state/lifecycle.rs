@@ -122,7 +122,11 @@ impl Future for Closed {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         if self.lifecycle.is_stopping() {
             return Poll::Ready(());
-        } else if (self.registered.as_ref()).is_some_and(|waker| waker.will_wake(context.waker())) {
+        } else if self
+            .registered
+            .as_ref()
+            .is_some_and(|waker| waker.will_wake(context.waker()))
+        {
             return Poll::Pending;
         }
         self.registered = Some(context.waker().clone());

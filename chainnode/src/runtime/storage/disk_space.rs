@@ -207,7 +207,8 @@ fn publish(ctx: &MonitorContext, (free_bytes, total_bytes): (u64, u64), plan: Pl
         .store(clock::wall_ms(), Ordering::Relaxed);
     ctx.signals.report_wanted.notify_one();
     let is_full = level == SpaceLevel::Full;
-    let lacks_descriptors = (ctx.space.lacks_descriptors).fetch_and(is_full, Ordering::Relaxed);
+    let flag = &ctx.space.lacks_descriptors;
+    let lacks_descriptors = flag.fetch_and(is_full, Ordering::Relaxed);
     match (before.level, level) {
         (_, SpaceLevel::Full) if lacks_descriptors => {
             tracing::error!("no file descriptor is free: writes are refused");

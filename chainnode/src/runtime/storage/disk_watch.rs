@@ -99,7 +99,8 @@ impl Measured {
             return Duration::ZERO;
         }
         let cpu_wait = self.cpu_wait.saturating_sub(self.cpu_wait_before);
-        (now.since(began.max(self.running_since))).saturating_sub(cpu_wait)
+        now.since(began.max(self.running_since))
+            .saturating_sub(cpu_wait)
     }
 }
 

@@ -86,7 +86,9 @@ fn cpu_usages() -> [Usage; 2] {
     };
     let workers = Usage {
         units: workers.len() as f64,
-        busy: (workers.map(|no| runtime.worker_total_busy_duration(no))).sum(),
+        busy: workers
+            .map(|no| runtime.worker_total_busy_duration(no))
+            .sum(),
     };
     [cores, workers]
 }

@@ -307,7 +307,9 @@ impl LogThread {
             .observe(clock::now(), &self.log.segment_numbers());
         obsolete.retain(|shard| !self.log.has_entries(*shard));
         if !obsolete.is_empty() {
-            (obsolete.iter()).for_each(|shard| self.epoch_files.remove(*shard));
+            obsolete
+                .iter()
+                .for_each(|shard| self.epoch_files.remove(*shard));
             self.inbox.push(Work::Forget(Vec::from_iter(obsolete)));
         }
         // Measuring lists a directory, and would wait for a file descriptor. Appends need none, and

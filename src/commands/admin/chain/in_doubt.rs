@@ -170,7 +170,8 @@ impl InDoubt {
                     self.unsearched_nodes.insert(node);
                 }
                 let verdicts = response.unwrap_or_default().verdicts.into_iter();
-                (self.commits).extend(verdicts.filter_map(|one| Some((one.attempt?, one))));
+                self.commits
+                    .extend(verdicts.filter_map(|one| Some((one.attempt?, one))));
             }
         }
     }
@@ -196,7 +197,9 @@ impl InDoubt {
         // A blocked chain commits the resolve that its head has logged once it serves again.
         let is_done =
             |part: &wire::OpenPrepare| part.is_resolved && self.blocked.contains(&part.shard_id);
-        let open = (open.iter()).filter(|part| self.is_committed(part) && !is_done(part));
+        let open = open
+            .iter()
+            .filter(|part| self.is_committed(part) && !is_done(part));
         waiting.retain(|shard| !listed.contains(shard));
         waiting.extend(open.map(|part| part.shard_id));
     }

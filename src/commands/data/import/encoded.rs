@@ -46,7 +46,10 @@ impl Evidence {
         }
         let decode = |name| STANDARD.decode(object.string(name)?).ok();
         // Both omit an empty value.
-        if (fields.iter()).any(|name| object.has(name) && decode(name).is_none()) {
+        if fields
+            .iter()
+            .any(|name| object.has(name) && decode(name).is_none())
+        {
             self.is_decoded = true;
             return Ok(());
         }

@@ -56,8 +56,10 @@ impl<'a> Addition<'a> {
             existing.of(role).find(|process| process.host == *old)
         };
         let mut machines = machines(args, &hosts, existing, &predecessor)?;
-        let (replaced, kept): (Vec<_>, Vec<_>) =
-            (existing.processes.iter()).partition(|process| lost.contains(&process.host));
+        let (replaced, kept): (Vec<_>, Vec<_>) = existing
+            .processes
+            .iter()
+            .partition(|process| lost.contains(&process.host));
         for machine in &machines {
             check_is_new(&machine.host, &kept)?;
         }
@@ -237,7 +239,10 @@ fn check_is_new(host: &Host, kept: &[&Process]) -> Result<(), Failure> {
         );
         return Err(Failure::new(Exit::Failed, "exists", what, why, help));
     }
-    if (kept.iter()).any(|process| process.host.loopback().is_some() != local.is_some()) {
+    if kept
+        .iter()
+        .any(|process| process.host.loopback().is_some() != local.is_some())
+    {
         let why = "a loopback address cannot be reached from other machines";
         return Err(Failure::usage(
             what,

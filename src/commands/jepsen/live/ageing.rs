@@ -61,7 +61,8 @@ fn disk_size(text: &str) -> Result<u64, String> {
 /// Refuses flags that do not apply to the chosen workload.
 pub(super) fn check_flags(args: &LiveArgs) -> Result<(), Failure> {
     let has_others = args.workload.as_ref().is_some_and(|list| list.len() > 1);
-    let has_faults = (args.faults.as_ref()).is_some_and(|kinds| !kinds.0.is_empty());
+    let kinds = args.faults.as_ref();
+    let has_faults = kinds.is_some_and(|kinds| !kinds.0.is_empty());
     let of_recorded = [
         ("another workload", has_others),
         ("--faults", has_faults),

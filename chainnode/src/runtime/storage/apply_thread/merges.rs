@@ -33,7 +33,8 @@ impl ApplyThread {
         };
         // After a failure the thread waits before it retries.
         self.merging.remove(&left);
-        let is_done = (self.storage.engine).merge(left, left_start, &progress, merge)?;
+        let engine = &self.storage.engine;
+        let is_done = engine.merge(left, left_start, &progress, merge)?;
         self.unflushed_bytes += record.weight();
         if !is_done {
             self.merging.insert(left);

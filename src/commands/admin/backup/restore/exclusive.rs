@@ -92,7 +92,11 @@ pub(super) async fn has_more_keys_than(
 ) -> Result<bool, Failure> {
     let mut scan = client.scan(ScanRange::all().keys_only().limited(keys + 2));
     let mut found = 0;
-    while let Some(page) = (scan.next_page().await).map_err(|error| Failure::read(what, &error))? {
+    while let Some(page) = scan
+        .next_page()
+        .await
+        .map_err(|error| Failure::read(what, &error))?
+    {
         found += page.iter().filter(|row| row.key != RESTORE_KEY).count() as u64;
     }
     Ok(found > keys)

@@ -68,7 +68,9 @@ pub(super) async fn run(
     };
     // The clients of the old cluster still reach this one, if it is the same.
     let (has_clients, mut skipped) = (writes_anew || job.is_in_place(), Skipped::default());
-    let mut loads = (job.batches().await?)
+    let mut loads = job
+        .batches()
+        .await?
         .map_ok(|batch| {
             if has_clients {
                 job.without_claims(batch, &mut skipped)
@@ -137,9 +139,11 @@ async fn count_foreign(job: &Job<'_>, batch: &[RestoredRow]) -> Result<u64, Fail
     let range = ScanRange::between(first.key.clone(), Some(key_after(&last.key)));
     let (mut scan, mut foreign) = (job.client.scan(range.keys_only()), 0);
     // A write after an earlier attempt's raise is above both.
-    let floor = (job.source.plan.position_max).max(Seq::new(VERSION_MARGIN));
-    while let Some(found) =
-        (scan.next().await).map_err(|error| Failure::read(job.source.what, &error))?
+    let floor = job.source.plan.position_max.max(Seq::new(VERSION_MARGIN));
+    while let Some(found) = scan
+        .next()
+        .await
+        .map_err(|error| Failure::read(job.source.what, &error))?
     {
         if let Ok(at) = batch.binary_search_by(|row| row.key.cmp(&found.key)) {
             foreign += u64::from(found.version != batch[at].version && found.version <= floor);

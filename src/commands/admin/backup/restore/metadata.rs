@@ -93,7 +93,9 @@ impl MetadataChanges {
             report.scaling_changed = self.apply_scaling(job, policy).await?;
             Ok(())
         };
-        (applied.await).map_err(|error| needs_masters(Failure::write(job.source.what, &error)))
+        applied
+            .await
+            .map_err(|error| needs_masters(Failure::write(job.source.what, &error)))
     }
 
     /// Adds the backup's patterns. The cluster keeps its own, because removing one can break a
