@@ -8,6 +8,7 @@ use catena_proto::batch::{self, Change, ChangeOp, Condition};
 use catena_proto::call::WriteResponse;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Seq, ShardId};
+use catena_proto::internal::markers;
 use catena_proto::internal::transaction::Transaction;
 use catena_proto::internal::turn::Queueing;
 use catena_proto::op::{Command, Expect, Outcome, Row};
@@ -241,6 +242,14 @@ impl Batch {
     }
 }
 
+/// Makes a batch ask for the room that a full disk keeps for markers (D1). This adds the condition
+/// that `absent_key` is absent, and the batch must not change that key.
+#[must_use]
+pub fn declare_markers(mut batch: Batch, absent_key: Bytes) -> Batch {
+    markers::declare(&mut batch.inner, absent_key);
+    batch
+}
+
 impl Client {
     /// Executes a batch atomically. A failed condition is not an error; see [`BatchOutcome`].
     ///
@@ -306,7 +315,10 @@ impl Client {
             value: row.value,
             version: row.version,
             ttl: row.ttl,
-            shard: (key.filter(|_| !has_position).and_then(shard_of)).unwrap_or(home),
+            shard: key
+                .filter(|_| !has_position)
+                .and_then(shard_of)
+                .unwrap_or(home),
             freshness: None,
         };
         let rows = rows.into_iter().enumerate();

@@ -359,7 +359,10 @@ async fn learn_starts(
         Vec::from_iter(shards.filter(|shard| table.first_key(*shard).is_none()))
     });
     let start = wanted.range.start.clone();
-    (shared.refresher.fetch_with_starts(shared, start, &unknown)).await;
+    shared
+        .refresher
+        .fetch_with_starts(shared, start, &unknown)
+        .await;
     shared
         .topology
         .with_table(|table| match table.is_remembered(shard) {

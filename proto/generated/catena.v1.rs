@@ -14378,6 +14378,15 @@ pub struct ReplicaReport {
     /// The epoch in which the record at `last_seq` was created. 0 before catena 0.6.
     #[prost(uint64, tag = "20")]
     pub last_epoch: u64,
+    #[prost(enumeration = "ReplicaData", tag = "21")]
+    pub data: i32,
+    /// Present if a recovery has detached rows from their shard's log: the last record that they have
+    /// of that log (rule P8).
+    #[prost(uint64, optional, tag = "22")]
+    pub detached_seq: ::core::option::Option<u64>,
+    /// The epoch in which the record at `detached_seq` was created.
+    #[prost(uint64, tag = "23")]
+    pub detached_epoch: u64,
 }
 impl ::prost::Name for ReplicaReport {
     const NAME: &'static str = "ReplicaReport";
@@ -14543,6 +14552,42 @@ impl Standing {
             "STANDING_SOLO" => Some(Self::Solo),
             "STANDING_LEARNER" => Some(Self::Learner),
             "STANDING_OUTSIDE" => Some(Self::Outside),
+            _ => None,
+        }
+    }
+}
+/// The completeness of a replica's data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ReplicaData {
+    /// From a node before catena 0.6, which reports the other states as fixed texts in `why`.
+    Unspecified = 0,
+    Complete = 1,
+    /// A state transfer or a deletion is unfinished.
+    Incomplete = 2,
+    /// The member gave up the keys of a split without forking them (rule P5).
+    Ceded = 3,
+}
+impl ReplicaData {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REPLICA_DATA_UNSPECIFIED",
+            Self::Complete => "REPLICA_DATA_COMPLETE",
+            Self::Incomplete => "REPLICA_DATA_INCOMPLETE",
+            Self::Ceded => "REPLICA_DATA_CEDED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REPLICA_DATA_UNSPECIFIED" => Some(Self::Unspecified),
+            "REPLICA_DATA_COMPLETE" => Some(Self::Complete),
+            "REPLICA_DATA_INCOMPLETE" => Some(Self::Incomplete),
+            "REPLICA_DATA_CEDED" => Some(Self::Ceded),
             _ => None,
         }
     }

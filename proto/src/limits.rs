@@ -97,7 +97,7 @@ pub const CALLS_PER_CONNECTION_MAX: usize = 1024;
 /// Maximum bytes of unary requests in flight per node, about thirty of the largest. Admission
 /// control rejects more.
 pub const CALLS_BYTES_MAX: usize = 256 << 20;
-/// Maximum number of concurrent scans per node. A scan with a stalled reader holds a few pages, so
+/// Maximum number of concurrent scans per node. A scan with a stopped reader holds a few pages, so
 /// all scans together hold at most about 512 MiB.
 pub const SCANS_PER_NODE_MAX: usize = 128;
 /// Maximum bytes of unsent responses per pipe. At this limit the node stops reading requests from
@@ -112,18 +112,18 @@ pub const SCAN_PAGE_ROWS_MAX: usize = 10_000;
 pub const SNAPSHOT_SCANS_PER_NODE_MAX: usize = 4;
 /// Size at which a watch message is closed, in bytes of keys and values. A message always takes at
 /// least one complete record. Together with [`WATCHES_PER_NODE_MAX`] it bounds the memory held for
-/// stalled readers.
+/// stopped readers.
 pub const WATCH_BATCH_BYTES_TARGET: usize = 64 << 10;
 /// Maximum number of concurrent watches per node, counting each shard of a watch. Further watches
-/// get a retry delay. A stalled reader holds about 512 KiB of messages and HTTP/2 buffers, so all
+/// get a retry delay. A stopped reader holds about 512 KiB of messages and HTTP/2 buffers, so all
 /// watches together hold at most 512 MiB.
 pub const WATCHES_PER_NODE_MAX: usize = 1024;
 /// Maximum bytes of previous rows that a node retains for watches that request them. It covers a
 /// few seconds of a busy shard.
 pub const PREV_VALUES_BYTES_MAX: usize = 64 << 20;
-/// The HTTP/2 stream window of a watch, which bounds the bytes in flight to a stalled reader.
+/// The HTTP/2 stream window of a watch, which bounds the bytes in flight to a stopped reader.
 pub const WATCH_WINDOW_BYTES: u32 = 256 << 10;
-/// The HTTP/2 window of a connection used only for watches. Stalled watches must not block the others,
+/// The HTTP/2 window of a connection used only for watches. Unread watches must not block the others,
 /// nor end them: `h2` counts each unread frame as at least 256 bytes, and closes the connection when
 /// that excess reaches half of this window. It is therefore the largest that HTTP/2 allows.
 pub const WATCH_CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;

@@ -6,6 +6,7 @@
 use std::process::ExitCode;
 
 use catena_client::SecurityFailure;
+use catena_client::internal::CauseDetail;
 
 /// Exit status of every command except the daemons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,9 +160,8 @@ impl Failure {
         let help = error.security().filter(|_| !error.is_unknown());
         let help = help.and_then(security_help).unwrap_or(error.help());
         let (why, help) = match error {
-            // The SDK has no cause of its own for nodes that respond but know no route.
             catena_client::Error::Failed(catena_client::Cause::Unreachable(why))
-                if why.starts_with("the chain that holds the ") =>
+                if CauseDetail::of(error.cause()) == Some(CauseDetail::NoRoute) =>
             {
                 (
                     format!("{why}: the cluster is not bootstrapped, or the nodes have no config"),

@@ -48,16 +48,9 @@ fn linux_only(file: &str, text: &str) -> Vec<String> {
 
 #[test]
 fn linux_only_calls_are_in_the_platform_crate() {
-    let manifest = repository::manifest("Cargo.toml");
-    let members = manifest["workspace"]["members"].as_array().expect("a list");
-    let members = members.iter().filter_map(toml::Value::as_str);
-    let dirs = members
-        .map(|member| format!("{member}/src"))
-        .chain(["src".into()]);
     let mut violations = Vec::new();
-    for file in dirs.flat_map(|dir| repository::files(&dir, "rs")) {
-        let is_test = file.ends_with("tests.rs") || file.contains("/tests/");
-        if !is_test && !EXEMPT.iter().any(|dir| file.starts_with(dir)) {
+    for file in repository::sources() {
+        if !EXEMPT.iter().any(|dir| file.starts_with(dir)) {
             let text = repository::text(&file).expect("the file exists");
             violations.extend(linux_only(&file, &text));
         }

@@ -50,3 +50,17 @@ pub(crate) fn manifest(path: &str) -> toml::Table {
     text.parse()
         .unwrap_or_else(|error| panic!("{path} is not TOML: {error}"))
 }
+
+/// Returns the Rust files in the `src` of every crate, except those of tests.
+pub(crate) fn sources() -> Vec<String> {
+    let manifest = manifest("Cargo.toml");
+    let members = manifest["workspace"]["members"].as_array().expect("a list");
+    let members = members.iter().filter_map(toml::Value::as_str);
+    let dirs = members
+        .map(|member| format!("{member}/src"))
+        .chain(["src".into()]);
+    let files = dirs.flat_map(|dir| files(&dir, "rs"));
+    files
+        .filter(|file| !file.ends_with("tests.rs") && !file.contains("/tests/"))
+        .collect()
+}

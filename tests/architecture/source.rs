@@ -21,6 +21,10 @@ pub(crate) struct Source {
     pub(crate) idents: BTreeMap<String, usize>,
     /// The first line of each literal, as it is written.
     pub(crate) literals: BTreeMap<String, usize>,
+    /// Each literal or last segment of a path that the code searches for or compares with, and its line.
+    pub(crate) compared: Vec<(String, usize)>,
+    /// The last token of each constant, by name.
+    pub(crate) constants: BTreeMap<String, String>,
     /// Modules that the source declares for tests only (`#[cfg(test)] mod name;`).
     pub(crate) test_modules: BTreeSet<String>,
     /// The names imported by `use`, each with its full path. Scopes are ignored: a name is assumed
@@ -59,6 +63,8 @@ impl Reader {
         let tokens: Vec<TokenTree> = tokens.into_iter().collect();
         let mut at = 0;
         while at < tokens.len() {
+            self.source.compared.extend(compared_operand(&tokens[at..]));
+            self.source.constants.extend(constant(&tokens[at..]));
             at = self.step(&tokens, at, module);
             if at == usize::MAX {
                 return; // `#![cfg(test)]`: the rest is for tests only.
@@ -214,6 +220,45 @@ impl Reader {
         }
         at
     }
+}
+
+/// The methods that search a text.
+const SEARCHES: &str =
+    "contains ends_with find rfind rsplit_once split_once starts_with strip_prefix strip_suffix";
+
+/// Returns the operand and its line, if `tokens` start with a search, a comparison or a literal pattern.
+fn compared_operand(tokens: &[TokenTree]) -> Option<(String, usize)> {
+    let has = |at: usize, char| is_punct(tokens.get(at), char);
+    let is_search = |name: &Ident| SEARCHES.split(' ').any(|search| name == search);
+    let operand = match tokens {
+        [TokenTree::Ident(name), TokenTree::Group(args), ..] if is_search(name) => {
+            args.stream().into_iter().last()?
+        }
+        [pattern @ TokenTree::Literal(_), ..] if has(1, '=') && has(2, '>') => pattern.clone(),
+        _ if (has(0, '=') || has(0, '!')) && has(1, '=') => {
+            let end = (2..tokens.len())
+                .step_by(3)
+                .find(|at| !is_path_separator(tokens, at + 1))?;
+            tokens[end].clone()
+        }
+        _ => return None,
+    };
+    let is_plain = matches!(operand, TokenTree::Ident(_) | TokenTree::Literal(_));
+    is_plain.then(|| (operand.to_string(), operand.span().start().line))
+}
+
+/// Returns the name and the last token of the value, if `tokens` start with a constant.
+fn constant(tokens: &[TokenTree]) -> Option<(String, String)> {
+    let [TokenTree::Ident(keyword), name, rest @ ..] = tokens else {
+        return None;
+    };
+    if keyword != "const" || !is_punct(rest.first(), ':') {
+        return None;
+    }
+    // A `>` ends a const generic, which has no value.
+    let is_end = |token| is_punct(Some(token), ';') || is_punct(Some(token), '>');
+    let value = rest.iter().take_while(|token| !is_end(*token));
+    Some((name.to_string(), value.last()?.to_string()))
 }
 
 /// Turns `self::…` and `super::…` into `crate::…`.

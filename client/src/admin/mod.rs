@@ -33,7 +33,10 @@ mod stops;
 mod wait;
 
 use catena_proto::errors::Refusal;
+use catena_proto::ids::MasterId;
+use catena_proto::internal::alarm_subject::AlarmSubject;
 use catena_proto::limits::CONFIG_BYTES_MAX;
+use catena_proto::wire;
 use catena_proto::wire::admin_client::AdminClient;
 use tonic::Status;
 
@@ -76,4 +79,11 @@ pub(crate) fn error_at(addr: &str, message: &str) -> Error {
         located(addr, message),
         Cause::Unreachable,
     ))
+}
+
+/// Returns true if the leader has an alarm that it does not reach `master`.
+fn is_unreachable(leader: &wire::MasterStatusResponse, master: MasterId) -> bool {
+    let subject = Some(AlarmSubject::UnreachableMaster(master));
+    let mut alarms = leader.alarms.iter();
+    alarms.any(|alarm| AlarmSubject::parse(&alarm.name, &alarm.detail) == subject)
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use catena_proto::errors::Reason;
-use catena_proto::internal::turn::TurnRequest;
+use catena_proto::internal::turn::GrantRequest;
 
 use crate::call::validate::check_key;
 use crate::plan::retry::{AttemptError, Kind};
@@ -21,10 +21,15 @@ pub async fn stamp(client: &Client, key: &Bytes) -> Result<Option<Seq>, Error> {
         let chain = shared.topology.chain_for(key);
         let node = chain.as_deref().and_then(|chain| shared.writer(chain, &op));
         let (Some(chain), Some(node)) = (&chain, node) else {
-            (shared.handle_missing_route(&mut op, key, chain.as_deref())).await?;
+            shared
+                .handle_missing_route(&mut op, key, chain.as_deref())
+                .await?;
             continue;
         };
-        let request = TurnRequest::for_stamp(key.clone());
+        let request = GrantRequest::Stamp {
+            key: key.clone(),
+            no_wait: false,
+        };
         let until = op.patient_deadline(op.now());
         let failure = match turn::send(shared, chain, node, request, until).await {
             Ok(granted) => {
@@ -40,13 +45,19 @@ pub async fn stamp(client: &Client, key: &Bytes) -> Result<Option<Seq>, Error> {
                 probe
                     .await
                     .map_err(|error| Error::Failed(error.cause().clone()))?;
-                if (shared.topology.chain_for(key)).is_some_and(|now| now.is_head(node.id())) {
+                if shared
+                    .topology
+                    .chain_for(key)
+                    .is_some_and(|now| now.is_head(node.id()))
+                {
                     return Ok(None);
                 }
                 AttemptError::NotSent("the chain has another head".into())
             }
             Err(failure) => failure,
         };
-        (shared.handle_failure(&mut op, failure, key, chain, node.id())).await?;
+        shared
+            .handle_failure(&mut op, failure, key, chain, node.id())
+            .await?;
     }
 }

@@ -41,7 +41,10 @@ pub(super) fn check_command(command: &Command) -> Result<(&Bytes, usize), Error>
             check_ranges(ranges)?;
             // This borrows the home key, because a copy would enlarge the future of every write.
             let start = ranges.first().map(|range| &range.start);
-            let home = (batch.first_key().or(start)).ok_or_else(|| invalid(BatchError::Empty))?;
+            let home = batch
+                .first_key()
+                .or(start)
+                .ok_or_else(|| invalid(BatchError::Empty))?;
             debug_assert_eq!(*home, transaction.home_key(), "rule T1");
             let overhead = (1 + transaction.count()) * REQUEST_OVERHEAD_BYTES_MAX;
             Ok((

@@ -3,6 +3,7 @@
 //! An operation ends as `Ok`, [`Error::Failed`] or [`Error::Unknown`], and no code may convert one
 //! of these outcomes into another. `plan::retry` decides between them.
 
+pub(crate) mod detail;
 mod security;
 
 use std::time::Duration;

@@ -22,7 +22,7 @@ pub struct Election {
     ttl: Duration,
 }
 
-/// The term of a leader, with the methods of its [`Lock`]. Dropping it resigns.
+/// The tenure of a leader, with the methods of its [`Lock`]. Dropping it resigns.
 #[derive(Debug)]
 #[must_use = "dropping a leadership resigns"]
 pub struct Leadership(Lock);
@@ -97,7 +97,7 @@ impl Election {
 }
 
 impl Leadership {
-    /// Ends the term, so that the next candidate leads. Returns false if it had been lost before.
+    /// Ends the tenure, so that the next candidate leads. Returns false if it had been lost before.
     ///
     /// # Errors
     /// As [`Lock::release`].

@@ -192,7 +192,9 @@ impl RouteTable {
     pub fn range_of(&self, route: &Route) -> KeyRange {
         let range = &route.chain.range;
         let start_of = |place: &usize| &self.routes[*place].chain.range.start;
-        let next = (self.by_start).partition_point(|place| *start_of(place) <= range.start);
+        let next = self
+            .by_start
+            .partition_point(|place| *start_of(place) <= range.start);
         let next = self.by_start.get(next).map(start_of);
         KeyRange {
             start: range.start.clone(),

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::errors::Reason;
 use catena_proto::ids::ShardId;
-use catena_proto::internal::MERGE_RETRY_AFTER;
+use catena_proto::internal::refusal_marks;
 use catena_proto::watch::{WatchFrom, WatchPosition};
 
 use super::retry::AttemptError;
@@ -41,7 +41,7 @@ pub(crate) fn is_pause(failure: &AttemptError) -> bool {
 pub(crate) fn merge_pause(failure: &AttemptError, elapsed: Duration) -> Option<Duration> {
     let is_merging = matches!(
         failure,
-        AttemptError::Refused(refusal) if refusal.retry_after == Some(MERGE_RETRY_AFTER)
+        AttemptError::Refused(refusal) if refusal_marks::is_merging(refusal)
     );
     pause(failure, is_merging.then_some(elapsed))
 }
@@ -244,7 +244,7 @@ mod tests {
             let refusal = Refusal::new(Reason::NotReady, "x").retry_after(after);
             AttemptError::Refused(Box::new(refusal))
         };
-        let (merging, other) = (refused(MERGE_RETRY_AFTER), refused(10 * MERGE_RETRY_AFTER));
+        let [merging, other] = [2, 20].map(Duration::from_millis).map(refused);
         assert_eq!(merge_pause(&merging, Duration::ZERO), Some(SPLIT_PAUSE));
         assert_eq!(merge_pause(&merging, SPLIT_GRACE), None);
         assert_eq!(merge_pause(&other, Duration::ZERO), None);

@@ -157,7 +157,9 @@ impl ConsistentScan {
             let (now, from) = (Instant::now(), shared.topology.env().options.read_from);
             let node = chain.as_ref().and_then(|chain| {
                 let may_use = |node| op.may_use(node);
-                (chain.reader_of(from, op.attempts(), shared.millis(now), may_use)).cloned()
+                chain
+                    .reader_of(from, op.attempts(), shared.millis(now), may_use)
+                    .cloned()
             });
             let failure = match &node {
                 None => AttemptError::NotSent("the range's first chain is not known yet".into()),
@@ -217,7 +219,10 @@ impl ConsistentScan {
         if position > Seq::ZERO {
             shared.topology.observe(page.shard, position);
             // `Seen` reads need a lease until the position has a route.
-            if (shared.topology).with_table(|table| table.of_shard(page.shard).is_none()) {
+            if shared
+                .topology
+                .with_table(|table| table.of_shard(page.shard).is_none())
+            {
                 let first = page.rows.first().map(|row| &row.key);
                 shared
                     .refresher

@@ -25,6 +25,7 @@ use crate::call::response::ScanRow;
 use crate::call::unary::{from_status, routed};
 use crate::connector::Progress;
 use crate::context::{ClientContext, Operation, Target};
+use crate::error::detail::NO_ROUTE;
 use crate::node::Node;
 use crate::plan::retry::{AttemptError, Kind};
 use crate::routing::topology::ChainHandle;
@@ -172,7 +173,10 @@ impl Scan {
                 return Ok(false);
             };
             let mut opened_at = None;
-            let failure = match (self.read_page(shared, &remaining, &op, &mut opened_at)).await {
+            let failure = match self
+                .read_page(shared, &remaining, &op, &mut opened_at)
+                .await
+            {
                 Ok(PageResult::Page(page)) if page.rows.is_empty() => continue,
                 Ok(PageResult::Page(page)) => {
                     self.take(page, &remaining);
@@ -260,8 +264,9 @@ impl Scan {
     /// changes, and the lost stream has shown that there are no further rows before it.
     fn skip_to_restarted_shard(&mut self, shared: &ClientContext) {
         if let Some(shard) = self.unrouted_restart
-            && let Some(first) =
-                (shared.topology).with_table(|table| table.first_key(shard).cloned())
+            && let Some(first) = shared
+                .topology
+                .with_table(|table| table.first_key(shard).cloned())
             && let Some(remaining) = &mut self.remaining
         {
             remaining.start = first.max(remaining.start.clone());
@@ -296,7 +301,9 @@ impl Scan {
             let (chain, node, call) = route(shared, &self.request, remaining, op)?;
             *opened_at = Some(node.id());
             if !self.has_failed
-                && let Some(page) = (shared.scan_on_pipe(&chain, &node, &call, now..until)).await?
+                && let Some(page) = shared
+                    .scan_on_pipe(&chain, &node, &call, now..until)
+                    .await?
             {
                 accept(shared, &chain, &page, &call.range, call.reverse)?;
                 return Ok(PageResult::AllOf(call.range, page));
@@ -357,7 +364,11 @@ impl Scan {
     /// Buffers the rows of the first page of `range`, and advances the remaining range past them.
     fn take(&mut self, page: ScanPage, range: &KeyRange) {
         let shard = self.label(page.shard);
-        if (self.last_shard.as_ref()).is_none_or(|last| last.shard != shard) {
+        if self
+            .last_shard
+            .as_ref()
+            .is_none_or(|last| last.shard != shard)
+        {
             self.last_shard = Some(ShardStart {
                 shard,
                 key: range.start.clone(),
@@ -462,8 +473,7 @@ fn route(
     remaining: &KeyRange,
     op: &Operation,
 ) -> Result<(Arc<ChainHandle>, Arc<Node>, ScanCall), AttemptError> {
-    let unknown =
-        || AttemptError::NotSent("the chain that holds the range is not known yet".into());
+    let unknown = || AttemptError::NotSent(NO_ROUTE.into());
     let chain = next_chain(shared, remaining, request.reverse).ok_or_else(unknown)?;
     let now_ms = shared.millis(Instant::now());
     let from = shared.topology.env().options.read_from;

@@ -239,7 +239,11 @@ fn add_range(ranges: &mut Vec<KeyRange>, mut range: KeyRange) {
         let touches = reaches(&range, other) && reaches(other, &range);
         if touches {
             range.start = (&range.start).min(&other.start).clone();
-            range.end = (range.end.take().zip(other.end.clone())).map(|(a, b)| a.max(b));
+            range.end = range
+                .end
+                .take()
+                .zip(other.end.clone())
+                .map(|(a, b)| a.max(b));
         }
         !touches
     });

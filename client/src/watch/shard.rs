@@ -22,6 +22,7 @@ use super::{Message, NO_POSITION, shard_dropped};
 use crate::call::unary::from_status;
 use crate::connector::Progress;
 use crate::context::{ClientContext, Operation, Target};
+use crate::error::detail::NO_ROUTE;
 use crate::plan::retry::{AttemptError, Kind};
 use crate::plan::routes::RouteTable;
 use crate::plan::split::{self, WatchPart};
@@ -296,8 +297,11 @@ impl ShardWatcher {
         self.report_start(self.cursor.position().unwrap_or(at))
             .await;
         let (range, left) = (self.range.clone(), ShardId::new(merge.shard_id));
-        let joined =
-            (self.output.seams.lock()).arrive(Stream { range, at }, left, &merge.start_key);
+        let joined = self
+            .output
+            .seams
+            .lock()
+            .arrive(Stream { range, at }, left, &merge.start_key);
         let Some(Joined { stream, ended }) = joined else {
             return Vec::new();
         };
@@ -306,11 +310,11 @@ impl ShardWatcher {
             range: stream.range,
             at: Some(stream.at),
         };
-        match (self
+        match self
             .output
             .to
-            .send(Message::Replace(ended, vec![stream.at])))
-        .await
+            .send(Message::Replace(ended, vec![stream.at]))
+            .await
         {
             Ok(()) => self.successors(vec![part], member),
             Err(_) => Vec::new(),
@@ -325,7 +329,9 @@ impl ShardWatcher {
         member: NodeId,
     ) -> Result<(), Error> {
         let oldest = refusal.position.map_or(Seq::ZERO, |at| at.seq);
-        let all = (self.cursor).mark_compacted(member, oldest, chain.member_ids());
+        let all = self
+            .cursor
+            .mark_compacted(member, oldest, chain.member_ids());
         let Some(error) = all.map(|oldest| self.compacted(oldest)) else {
             return Ok(());
         };
@@ -497,7 +503,10 @@ impl ShardWatcher {
                 Err(why) => return ended(at, progressed, AttemptError::Lost(why.into())),
             };
             if before.is_none() {
-                (self.output.seams.lock()).begin(&self.range, batch.position.seq);
+                self.output
+                    .seams
+                    .lock()
+                    .begin(&self.range, batch.position.seq);
             }
             self.version.take_if(|_| !batch.changes.is_empty());
             // A member that only repeats the position and then fails has made no progress.
@@ -522,16 +531,20 @@ impl ShardWatcher {
 
 /// Returns the first key of a shard, and asks a node for it if the client does not know it.
 async fn first_key_of(shared: &ClientContext, shard: ShardId) -> Option<Bytes> {
-    let known = || (shared.topology).with_table(|table| table.first_key(shard).cloned());
+    let known = || {
+        shared
+            .topology
+            .with_table(|table| table.first_key(shard).cloned())
+    };
     if known().is_none() {
-        (shared
+        shared
             .refresher
-            .fetch_with_starts(shared, Bytes::new(), &[shard]))
-        .await;
+            .fetch_with_starts(shared, Bytes::new(), &[shard])
+            .await;
     }
     known()
 }
 
 fn unknown_chain() -> AttemptError {
-    AttemptError::NotSent("the chain that holds the keys is not known yet".into())
+    AttemptError::NotSent(NO_ROUTE.into())
 }

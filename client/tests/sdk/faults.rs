@@ -192,7 +192,7 @@ async fn reads_avoid_a_dead_or_unready_member() {
     }
     assert!(
         began.elapsed() < Duration::from_secs(5),
-        "a dead member stalls no read"
+        "a dead member delays no read"
     );
     let refused = cluster.world().node(2).reads;
     assert!(
@@ -226,7 +226,7 @@ async fn response_older_than_the_requested_version_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn frozen_member_stalls_only_one_attempt() {
+async fn frozen_member_delays_only_one_attempt() {
     let cluster = Cluster::start(2, &[]);
     let client = warm_client(&cluster, long_timeout()).await;
     cluster.world().node(1).default_fault = Some(Fault::Ignore);

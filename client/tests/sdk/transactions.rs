@@ -208,7 +208,11 @@ async fn only_the_current_head_can_deny_that_it_has_stamps() {
     // An old node refuses an unknown operation before it checks the route.
     let stamp_at_old_node = async || {
         let refusal = Refusal::new(Reason::Invalid, "`op` is not set");
-        (cluster.world().node(1).script).push_back(Fault::Refuse(refusal));
+        cluster
+            .world()
+            .node(1)
+            .script
+            .push_back(Fault::Refuse(refusal));
         let stamp = catena_client::internal::stamp(&client, &"k".into()).await;
         stamp.expect("a response")
     };

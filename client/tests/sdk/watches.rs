@@ -187,7 +187,7 @@ async fn watch_reports_unavailability_and_then_resumes() {
 /// `h2` closes a connection that has too many small frames unread.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn stalled_watches_do_not_close_their_connection() {
+async fn unread_watches_do_not_close_their_connection() {
     if catena_testkit::require::skips_long_check() {
         return;
     }
@@ -195,13 +195,13 @@ async fn stalled_watches_do_not_close_their_connection() {
     cluster.world().log = Some(Vec::new());
     let client = client(&cluster).await;
     cluster.world().notifications_per_watch = 6500;
-    let mut stalled = Vec::new();
+    let mut unread = Vec::new();
     for _ in 0..100 {
-        stalled.push(client.watch(WatchRange::key("k")).await.expect("a watch"));
+        unread.push(client.watch(WatchRange::key("k")).await.expect("a watch"));
     }
     let notified = || cluster.world().notified.clone();
     catena_testkit::wait_until("all streams have ended or sent everything", || {
-        notified().len() >= stalled.len()
+        notified().len() >= unread.len()
     });
     assert_eq!(notified(), [true; 100]);
 }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use catena_client::admin::{Alarm, ChainState, ClusterStatus, ClusterView};
 use catena_daemon::clock;
+use catena_proto::internal::alarm_subject::AlarmSubject;
 use catena_proto::wire;
 use catena_security::Peer;
 use tonic::{Code, Status};
@@ -148,20 +149,12 @@ fn problems(status: &ClusterStatus) -> Vec<String> {
     subjects
 }
 
-/// Returns the target of `catena why` for an alarm. The message has no field for the subject, in
-/// any release, so it is parsed from the start of the detail, whose format is fixed.
+/// Returns the target of `catena why` for an alarm.
 pub(crate) fn subject_of(alarm: &Alarm) -> Option<String> {
-    if alarm.name == "ROLLOUT_HOLD" {
-        return Some("rollout".to_owned());
+    match AlarmSubject::parse(&alarm.name, &alarm.detail)? {
+        AlarmSubject::Chain(shard) => Some(format!("chain/{shard}")),
+        AlarmSubject::Node(node) => Some(format!("node/{node}")),
+        AlarmSubject::Rollout => Some("rollout".to_owned()),
+        AlarmSubject::UnreachableMaster(_) => None,
     }
-    let (subject, _) = alarm.detail.split_once(": ")?;
-    let words: Vec<&str> = subject.split(' ').collect();
-    words.windows(2).find_map(|pair| {
-        let id: u64 = pair[1].parse().ok()?;
-        match pair[0] {
-            "shard" | "chain" => Some(format!("chain/{id}")),
-            "node" => Some(format!("node/{id}")),
-            _ => None,
-        }
-    })
 }

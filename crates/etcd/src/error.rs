@@ -2,7 +2,7 @@
 //! own, with etcd's codes (K13).
 
 use catena_client::Cause;
-use catena_proto::internal::LOG_FULL;
+use catena_client::internal::CauseDetail;
 use tonic::{Code, Status};
 
 use crate::limits::{KEY_BYTES_MAX, MESSAGE_BYTES_MAX};
@@ -169,7 +169,7 @@ impl From<catena_client::Error> for Error {
         match error.cause() {
             _ if error.is_unknown() => Self::TimedOut,
             Cause::ReadOnly(_) => Self::NoSpace,
-            Cause::Overloaded(why) if why.contains(LOG_FULL) => Self::NoSpace,
+            cause if CauseDetail::of(cause) == Some(CauseDetail::LogFull) => Self::NoSpace,
             Cause::Overloaded(_) => Self::TooManyRequests,
             // The feed notices a divided namespace, and the refusal of the next call names it.
             Cause::CrossShard(_) => Self::NoLeader,

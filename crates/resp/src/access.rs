@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use catena_proto::range::KeyRange;
 
 use crate::Store;
-use crate::reply::Reply;
+use crate::reply::{ErrorKind, Reply};
 
 /// The credentials of one connection.
 ///
@@ -66,9 +66,21 @@ pub trait Access: Debug + Send {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Denied(pub String);
 
+impl Denied {
+    /// Returns the kind that the error code stands for. Implementations of [`Access`] construct this
+    /// type, so it cannot gain a field.
+    pub(crate) fn kind(&self) -> ErrorKind {
+        match self.0.split(' ').next() {
+            Some("UNAVAILABLE") => ErrorKind::NodeBusy,
+            _ => ErrorKind::Rejected,
+        }
+    }
+}
+
 impl From<Denied> for Reply {
-    fn from(Denied(text): Denied) -> Self {
-        Self::error(text)
+    fn from(denied: Denied) -> Self {
+        let kind = denied.kind();
+        Self::Error(denied.0.into(), kind)
     }
 }
 

@@ -12,12 +12,33 @@ pub(crate) enum Protocol {
     Resp3,
 }
 
+/// The cause of an error reply, as far as the listener acts on it. The text cannot show that,
+/// because a script may return any text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ErrorKind {
+    /// The command is at fault, or its user.
+    Rejected,
+    /// A shard or a key was unavailable, and the command was not executed.
+    Unavailable,
+    /// This node lacked the capacity, and the command was not executed.
+    NodeBusy,
+    /// The command may or may not take effect.
+    Unknown,
+}
+
+impl ErrorKind {
+    /// Returns true if the command was not executed, and may succeed later.
+    pub(crate) const fn is_retryable(self) -> bool {
+        matches!(self, Self::Unavailable | Self::NodeBusy)
+    }
+}
+
 /// The reply to one command. RESP2 gets the nearest equivalent of a type that only RESP3 has.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Reply {
     Status(Bytes),
     /// An error code in capitals, a space and a message, such as `ERR syntax error`.
-    Error(Bytes),
+    Error(Bytes, ErrorKind),
     Integer(i64),
     Bulk(Bytes),
     Null,
@@ -44,7 +65,12 @@ impl Reply {
 
     /// Returns an error. `text` starts with the error code.
     pub(crate) fn error(text: impl Into<String>) -> Self {
-        Self::Error(text.into().into())
+        Self::raw_error(text.into())
+    }
+
+    /// Like [`Self::error`], for a text that need not be UTF-8.
+    pub(crate) fn raw_error(text: impl Into<Bytes>) -> Self {
+        Self::Error(text.into(), ErrorKind::Rejected)
     }
 
     pub(crate) fn text(text: impl Into<String>) -> Self {
@@ -62,16 +88,16 @@ impl Reply {
         Self::Integer(count.try_into().unwrap_or(i64::MAX))
     }
 
-    /// Returns true if this is an error with the given code.
-    pub(crate) fn has_code(&self, code: &str) -> bool {
-        matches!(self, Self::Error(text) if text.starts_with(code.as_bytes()))
+    /// Returns true for an error whose command was not executed, and may succeed later.
+    pub(crate) const fn is_retryable(&self) -> bool {
+        matches!(self, Self::Error(_, kind) if kind.is_retryable())
     }
 
     /// Returns an estimate of the reply's size in bytes, in memory or encoded.
     pub(crate) fn weight(&self) -> usize {
         let content = match self {
             Self::Status(text)
-            | Self::Error(text)
+            | Self::Error(text, _)
             | Self::Bulk(text)
             | Self::BigNumber(text)
             | Self::Verbatim { text, .. } => text.len(),
@@ -90,7 +116,7 @@ impl Reply {
         let resp3 = protocol == Protocol::Resp3;
         match self {
             Self::Status(text) => line(b'+', text, out),
-            Self::Error(text) => line(b'-', text, out),
+            Self::Error(text, _) => line(b'-', text, out),
             Self::Integer(number) => header(b':', number, out),
             Self::Bulk(value) => bulk(value, out),
             Self::Null | Self::NullArray if resp3 => out.put_slice(b"_\r\n"),

@@ -284,6 +284,8 @@ pub const SCHEDULES: &[Schedule] = &[
         "recovery-evicts-orphan",
         "a scan page"
     ),
+    schedule!(DetachedRowsLookNew, "detached-rows-look-new", "a lost disk"),
+    schedule!(KeptTtlRemoved, "kept-ttl-removed", "a key expires"),
     schedule!(HistoryOfAnyOrigin, "history-of-any-origin", "H1"),
     schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
@@ -414,6 +416,11 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(
         Master(MasterMutant::RecoveryOnLongestLog),
         "recovery-on-longest-log",
+        "a lost disk"
+    ),
+    schedule!(
+        Master(MasterMutant::JoinerDiscardsLastRows),
+        "joiner-discards-last-rows",
         "a lost disk"
     ),
     schedule!(

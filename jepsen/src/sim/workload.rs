@@ -78,6 +78,9 @@ impl Workload {
         let value = self.values;
         let ms = [1, 50, 400, 3_000][rng.index(4)];
         Some(match rng.below(5) {
+            0 if value.is_multiple_of(2) => {
+                format!("at {head} batch keep t {value} + incr u 1 + read u")
+            }
             0 => format!("at {head} batch put t {value} + incr u 1 + read u"),
             1 => format!("at {head} batch live t {value} {ms} + put u {value}"),
             2 => format!("at {head} batch if t present + ttl t {ms} + put u {value}"),

@@ -124,6 +124,42 @@ fn a_recovery_takes_each_range_from_the_node_with_its_newest_rows() {
 
 #[test]
 #[ignore = "slow"]
+fn a_node_joins_a_chain_only_after_the_recoveries_that_need_its_rows() {
+    // The layouts before and after node 3 stops, and the first key of the shard that survives.
+    for (before, after, key) in [
+        (0b000, 0b010, ""),
+        (0b000, 0b010, "m"),
+        (0b000, 0b110, "m"),
+        (0b010, 0b110, "t"),
+        (0b010, 0b100, ""),
+    ] {
+        let mut script = Script::new("1,2,3", 1);
+        script.push("op add 3; run 1500");
+        script.reshape(before);
+        script.write_and_stop(3);
+        script.reshape(after);
+        let survivor = script.shards.remove(key).expect("a shard");
+        script.push(&format!(
+            "trim 1 5; s{survivor} op add 2; run 1500; destroy 1; restart 1,3"
+        ));
+        script.push(&format!("run 5000; s{survivor} op add 3; run 3000"));
+        for shard in script.shards.clone().values() {
+            script.push(&format!("s{shard} op recover suggested; run 3000"));
+        }
+        script.push("end");
+        let transcript = assert_holds(&script.commands);
+        let (_, later) = transcript.split_once("> destroy").expect("the command");
+        assert_eq!(
+            later.matches("step: Recover { node: NodeId(3)").count(),
+            script.shards.len(),
+            "{later}"
+        );
+        assert!(later.contains("step: Append { node: NodeId(3)"), "{later}");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn an_orphan_hands_its_rows_over_whenever_its_node_crashes() {
     let round = [
         "persist 2",

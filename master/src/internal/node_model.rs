@@ -140,6 +140,8 @@ impl NodeModel {
             is_merging: false,
             is_handing_over: false,
             last_epoch: Default::default(),
+            data: Default::default(),
+            detached_at: None,
             copied_bytes: None,
             why: String::new(),
         }

@@ -60,6 +60,8 @@ catena_proto::named! {
         HalvesDiscloseAlone = "halves-disclose-alone",
         /// M3: a recovery chooses the longest log, whatever the epoch of its last record.
         RecoveryOnLongestLog = "recovery-on-longest-log",
+        /// M3: a node joins a chain although that discards its rows of a blocked one.
+        JoinerDiscardsLastRows = "joiner-discards-last-rows",
         /// A member that returns with its log waits until the chain's learner has joined.
         ReturnerWaits = "returner-waits",
         /// A voluntary step, such as a reordering, may take a chain below its floor.

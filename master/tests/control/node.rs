@@ -6,6 +6,7 @@ use std::time::Duration;
 use catena_master::internal::NodeModel;
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
+use catena_proto::internal::replica_data::ReplicaData;
 use catena_proto::level::Level;
 use catena_proto::report::{
     LinkReport, NodeHealth, PeerLatency, RANGE_CEDED, ReplicaReport, ReplicaRole,
@@ -94,6 +95,11 @@ impl Node {
                 is_handing_over: self.is_handing_over,
                 copied_bytes: (self.model.levels.newest >= Level::RELEASE_0_5)
                     .then_some(self.copied_bytes * u64::from(chain.shard.get() <= TRANSFERS_MAX)),
+                data: if has_ceded {
+                    ReplicaData::Ceded
+                } else {
+                    ReplicaData::Complete
+                },
                 why: if has_ceded { RANGE_CEDED } else { "" }.to_owned(),
                 ..healthy
             })

@@ -383,6 +383,8 @@ fn observe(world: &World, all: &[Observation], now: u64) -> Observed {
                 is_merging: false,
                 is_handing_over: false,
                 last_epoch: Default::default(),
+                data: Default::default(),
+                detached_at: None,
                 copying: false,
                 why: String::new(),
             })

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use super::{ADMIN_ROLE, AccessTable, Grant, MONITOR_ROLE, User};
 use crate::batch::{Batch, Change, ChangeOp, Condition};
 use crate::internal::etcd_keys_described_by;
+use crate::internal::turn::GrantRequest;
 use crate::op::{Command, WriteOp};
 use crate::range::KeyRange;
 
@@ -182,11 +183,16 @@ impl Rights {
                 let mut ranges = transaction.ranges.iter();
                 ranges.try_for_each(|range| self.read.check_range(range))
             }
+            Action::Command(Command::Turn(GrantRequest::Stamp { key, .. })) => {
+                self.read.check_key(key)
+            }
             // The turn is then restricted to the keys that the caller may write.
-            Action::Command(Command::Turn(turn)) => {
+            Action::Command(Command::Turn(GrantRequest::Turn(turn))) => {
                 turn.writes()
                     .try_for_each(|key| self.write.check_key(key))?;
-                (turn.reads.iter()).try_for_each(|key| self.read.check_key(key))?;
+                turn.reads
+                    .iter()
+                    .try_for_each(|key| self.read.check_key(key))?;
                 let mut ranges = turn.locks.ranges.iter();
                 ranges.try_for_each(|range| self.read.check_range(range))
             }

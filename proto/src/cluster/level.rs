@@ -99,7 +99,7 @@ pub const LEVELS: &[(Level, &[&str])] = &[
             "`SetScaling` and the scaling controller in the masters' log, and its policy and pause \
              in their state",
             "the owner of a session, in its opening record, the engine and state transfers",
-            "wall-clock stamps in records, skips over log positions, and restored rows that keep \
+            "timestamps in records, skips over log positions, and restored rows that keep \
              their version",
             "shard splits: `parents` in the cluster config, the split record, a replica's data range \
              in its metadata, and session IDs that differ from their record's position",
@@ -127,7 +127,7 @@ pub const LEVELS: &[(Level, &[&str])] = &[
             "undraining a node that is not drained, to clear its failures",
             "prepares without the locks of the keys that their effects name, and decisions with more \
              than 256 parts",
-            "turns that deliver uncommitted rows, and the vote for a stalled lock",
+            "turns that deliver uncommitted rows, and the vote for a stuck lock",
             "shard merges: pending merges and retired shards in the cluster config, the seal, the \
              merge record, the last merge in a replica's metadata, and the commands and state of \
              merges in the masters",

@@ -11,6 +11,7 @@ use crate::ids::{
     ClusterId, DiskId, Epoch, Generation, Incarnation, MasterId, NodeId, Seq, SettingsVersion,
     ShardId,
 };
+use crate::internal::replica_data::ReplicaData;
 use crate::level::ProtocolRange;
 use crate::load::NodeLoad;
 use crate::stats::RequestStats;
@@ -37,13 +38,11 @@ pub const DENY_FILE_INVALID: &str = "DENY_FILE_INVALID";
 pub const MASTER_UNREACHABLE: &str = "MASTER_UNREACHABLE";
 /// Name of the alarm of a master that waits for other masters, or for nodes, to create the cluster.
 pub const BOOTSTRAP_INCOMPLETE: &str = "BOOTSTRAP_INCOMPLETE";
-/// The [`ReplicaReport::why`] of a replica that has no usable data, whatever its log positions,
-/// because its state transfer or its deletion is unfinished. Recovering a chain on such a replica
-/// starts the shard empty (M3). Masters compare this text, so it must not change.
+/// The [`ReplicaReport::why`] of a replica whose state transfer or deletion is unfinished. Masters
+/// before catena 0.6 compare this text, so it must not change.
 pub const STATE_INCOMPLETE: &str = "its copy of the state is incomplete";
 /// The [`ReplicaReport::why`] of a member that gave up the keys of a split without forking them
-/// (P5). It stays unsynced until the masters remove it. They compare this text, so it must not
-/// change.
+/// (P5). Masters before catena 0.6 compare this text, so it must not change.
 pub const RANGE_CEDED: &str = "it lost its data during a split, and must rejoin the chain";
 
 /// Returns the detail of a [`MASTER_UNREACHABLE`] alarm. The SDK identifies the master by comparing
@@ -159,6 +158,13 @@ pub struct ReplicaReport {
     /// The epoch in which the record at `last` was created; zero from a node before 0.6.
     #[doc(hidden)]
     pub last_epoch: Epoch,
+    /// The completeness of the replica's data.
+    #[doc(hidden)]
+    pub data: ReplicaData,
+    /// The epoch and position of the last record that detached rows have of their shard's log (rule
+    /// P8). Later records only hand those rows over, or belong to the recovery of other keys.
+    #[doc(hidden)]
+    pub detached_at: Option<(Epoch, Seq)>,
 }
 
 /// The latencies of a peer, as measured by its neighbor in a chain.

@@ -6,6 +6,7 @@ use super::expect::expect;
 use super::transaction_record::span_in;
 use super::{ParseError, elements, invalid, key, one_of, value};
 use crate::batch::{Batch, Change, ChangeOp, Condition};
+use crate::internal::markers;
 use crate::internal::transaction::{RANGES_MAX, SHARDS_MAX, Transaction};
 use crate::internal::turn::{Queueing, Turn};
 use crate::op::Command;
@@ -103,7 +104,7 @@ impl TryFrom<wire::Batch> for Transaction {
     fn try_from(from: wire::Batch) -> Result<Self, ParseError> {
         let transaction = part(from)?;
         transaction.check()?;
-        Ok(transaction)
+        Ok(markers::parse_transaction(transaction))
     }
 }
 
@@ -148,6 +149,7 @@ fn queueing(from: &mut wire::Batch) -> Result<Option<Box<Queueing>>, ParseError>
         turns: elements("turns", turns, SHARDS_MAX, Turn::try_from)?,
         no_wait: from.no_wait,
         within_one_shard: !from.across_shards,
+        ..Queueing::default()
     })))
 }
 
@@ -161,7 +163,7 @@ pub(super) fn command(from: wire::Batch) -> Result<Command, ParseError> {
     if is_transaction(&from) {
         from.try_into().map(Command::Transaction)
     } else {
-        from.try_into().map(Command::Batch)
+        from.try_into().map(markers::parse_batch)
     }
 }
 

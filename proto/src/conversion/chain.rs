@@ -227,10 +227,10 @@ impl TryFrom<wire::ShardMessage> for Message {
             Wire::Unlink(unlink) => Body::Unlink {
                 link: link(unlink.link)?,
             },
-            Wire::Fork(fork) => Body::Fork {
-                link: link(fork.link)?,
-                at: Seq::new(fork.at_seq),
-                evidence: bounded("evidence", fork.evidence, EVIDENCE_BYTES_MAX)?,
+            Wire::Fork(divergence) => Body::Fork {
+                link: link(divergence.link)?,
+                at: Seq::new(divergence.at_seq),
+                evidence: bounded("evidence", divergence.evidence, EVIDENCE_BYTES_MAX)?,
             },
         };
         Ok(Self {
@@ -241,7 +241,7 @@ impl TryFrom<wire::ShardMessage> for Message {
     }
 }
 
-/// The maximum size of a fork alarm's evidence, which is a sentence or two.
+/// The maximum size of the evidence that two logs diverge, which is a sentence or two.
 const EVIDENCE_BYTES_MAX: usize = 4 << 10;
 /// The maximum number of origin spans in a `Hello`. A log has one per change of head.
 const ORIGINS_MAX: usize = 1 << 20;

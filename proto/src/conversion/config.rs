@@ -343,10 +343,14 @@ impl From<&ClusterConfig> for wire::ClusterConfig {
             parents: config.parents.iter().map(shard_parent).collect(),
             split_policy: config.split_policy.as_ref().map(Into::into),
             forced_thaw_epoch: config.forced_thaw.get(),
-            merges: (config.merges.iter())
+            merges: config
+                .merges
+                .iter()
                 .map(|(right, plan)| merge::encode_merge(*right, Some(plan)))
                 .collect(),
-            retired: (config.retired.iter())
+            retired: config
+                .retired
+                .iter()
                 .map(|(shard, retired)| merge::encode_retired(*shard, Some(retired)))
                 .collect(),
             floors: (!config.floors.is_unset()).then(|| wire::Floors::from(&config.floors)),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::config::{ParsedDelta, protocol_range};
-use super::{ParseError, bounded, counted, each, id_bytes};
+use super::{ParseError, bounded, counted, each, id_bytes, replica_data};
 use crate::config::{ChainConfig, ClusterConfig, ConfigPosition, Delta, KeyRange, Role};
 use crate::ids::{
     ClusterId, DiskId, Epoch, Generation, Incarnation, NodeId, Seq, SettingsVersion, ShardId,
@@ -94,6 +94,7 @@ fn standing(from: i32) -> Result<ReplicaRole, ParseError> {
 
 impl From<ReplicaReport> for wire::ReplicaReport {
     fn from(replica: ReplicaReport) -> Self {
+        let (data, why) = replica_data::encode(replica.data, replica.why);
         Self {
             shard_id: replica.shard.get(),
             epoch: replica.epoch.get(),
@@ -106,7 +107,7 @@ impl From<ReplicaReport> for wire::ReplicaReport {
             commit_seq: replica.commit.get(),
             applied_seq: replica.applied.get(),
             fenced: replica.fenced,
-            why: replica.why,
+            why,
             serving_reads: replica.serving_reads,
             copying: replica.copying,
             data_start_key: replica.data_range.as_ref().map(|range| range.start.clone()),
@@ -115,6 +116,9 @@ impl From<ReplicaReport> for wire::ReplicaReport {
             merging: replica.is_merging,
             handing_over: replica.is_handing_over,
             last_epoch: replica.last_epoch.get(),
+            data: data.into(),
+            detached_seq: replica.detached_at.map(|(_, seq)| seq.get()),
+            detached_epoch: replica.detached_at.map_or(0, |(epoch, _)| epoch.get()),
         }
     }
 }
@@ -123,6 +127,8 @@ impl TryFrom<wire::ReplicaReport> for ReplicaReport {
     type Error = ParseError;
 
     fn try_from(from: wire::ReplicaReport) -> Result<Self, ParseError> {
+        let data = replica_data::parse(&from);
+        let detached_at = |seq| (Epoch::new(from.detached_epoch), Seq::new(seq));
         let end = from.data_end_key;
         let data_range = from.data_start_key.map(|start| KeyRange { start, end });
         Ok(Self {
@@ -144,6 +150,8 @@ impl TryFrom<wire::ReplicaReport> for ReplicaReport {
             is_merging: from.merging,
             is_handing_over: from.handing_over,
             last_epoch: Epoch::new(from.last_epoch),
+            data,
+            detached_at: from.detached_seq.map(detached_at),
             why: bounded("why", from.why, limits::REFUSAL_MESSAGE_BYTES_MAX)?,
         })
     }

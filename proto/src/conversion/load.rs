@@ -24,7 +24,8 @@ impl From<ShardLoad> for wire::ShardLoad {
             size_samples: load.size_samples,
             request_samples: load.request_samples,
             request_spans: load.request_spans.into_iter().map(span).collect(),
-            single_shard_batch_age_ms: (load.single_shard_batch_age)
+            single_shard_batch_age_ms: load
+                .single_shard_batch_age
                 .map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
             blocking_shard_id: load.blocking_shard.map(ShardId::get),
         }

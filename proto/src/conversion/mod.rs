@@ -17,6 +17,7 @@ mod lost_members;
 mod merge;
 pub mod pipe;
 pub mod repair;
+mod replica_data;
 mod restore;
 mod salvage;
 mod split_policy;

@@ -14,7 +14,7 @@ use crate::config::KeyRange;
 use crate::errors::Refusal;
 use crate::ids::{Epoch, Seq, SessionId, ShardId};
 use crate::internal::SHORT_SCAN_ROWS_MAX;
-use crate::internal::turn::TurnRequest;
+use crate::internal::turn::GrantRequest;
 use crate::op::{Command, Outcome, Row, WriteOp};
 use crate::wire;
 
@@ -37,7 +37,9 @@ impl From<Call> for wire::Request {
                 key_part = scan.range.start;
                 Op::Scan(wire::PipeScan {
                     end_key: scan.range.end,
-                    limit: (scan.limit).map_or(0, |rows| rows.try_into().unwrap_or(u32::MAX)),
+                    limit: scan
+                        .limit
+                        .map_or(0, |rows| rows.try_into().unwrap_or(u32::MAX)),
                     reverse: scan.reverse,
                     stale: scan.stale.map(wire::Stale::from),
                     keys_only: scan.keys_only,
@@ -54,7 +56,7 @@ impl From<Call> for wire::Request {
                     Command::Transaction(transaction) => Op::Batch(Box::new(transaction.into())),
                     Command::OpenSession => Op::OpenSession(wire::PipeOpenSession {}),
                     Command::CloseSession(id) => Op::CloseSession(id.get()),
-                    Command::Turn(turn) => Op::Turn(Box::new((*turn).into())),
+                    Command::Turn(turn) => Op::Turn(Box::new(turn.into())),
                     // A pipe has no such operations, and a node refuses a request without one.
                     Command::RaiseVersions(_) | Command::LoadRows(_) => return Self::default(),
                 }
@@ -116,10 +118,10 @@ impl TryFrom<wire::Request> for Call {
                 command: Command::CloseSession(SessionId::new(id)),
             },
             Op::Turn(turn) => {
-                let (_, turn) = <(Header, TurnRequest)>::try_from(*turn)?;
+                let (_, turn) = <(Header, GrantRequest)>::try_from(*turn)?;
                 CallBody::Command {
                     request: None,
-                    command: Command::Turn(Box::new(turn)),
+                    command: Command::Turn(turn),
                 }
             }
             Op::Batch(batch) => CallBody::Command {

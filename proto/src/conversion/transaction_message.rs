@@ -23,7 +23,9 @@ pub(super) fn message_out(message: TransactionMessage) -> wire::TransactionMessa
             home_key: prepare.home,
             part_no: prepare.part_no.into(),
             part: Some(prepare.part.into()),
-            age_us: (prepare.age).map(|age| u64::try_from(age.as_micros()).unwrap_or(u64::MAX)),
+            age_us: prepare
+                .age
+                .map(|age| u64::try_from(age.as_micros()).unwrap_or(u64::MAX)),
             stops_at_failure: prepare.stops_at_failure,
         }),
         TransactionBody::Vote {
@@ -123,7 +125,7 @@ fn vote_out(vote: Vote) -> part_vote::Vote {
         Vote::DiskFull(node) => return part_vote::Vote::DiskFull(node.get()),
         Vote::LogFull(node) => return part_vote::Vote::LogFull(node.get()),
         Vote::Conflict(awaited) => return part_vote::Vote::Conflict(awaited.get()),
-        Vote::Stalled { awaited, key } => {
+        Vote::Stuck { awaited, key } => {
             return part_vote::Vote::Stalled(wire::PartStalled {
                 awaited_shard_id: awaited.get(),
                 key,
@@ -155,9 +157,9 @@ fn vote_in(from: part_vote::Vote) -> Result<Vote, ParseError> {
         part_vote::Vote::DiskFull(node) => Vote::DiskFull(NodeId::new(node)),
         part_vote::Vote::LogFull(node) => Vote::LogFull(NodeId::new(node)),
         part_vote::Vote::Conflict(awaited) => Vote::Conflict(ShardId::new(awaited)),
-        part_vote::Vote::Stalled(stalled) => Vote::Stalled {
-            awaited: ShardId::new(stalled.awaited_shard_id),
-            key: bound("key", stalled.key)?,
+        part_vote::Vote::Stalled(stuck) => Vote::Stuck {
+            awaited: ShardId::new(stuck.awaited_shard_id),
+            key: bound("key", stuck.key)?,
         },
         part_vote::Vote::Refused(refusal) => match PartRefusal::try_from(refusal) {
             Ok(PartRefusal::Overloaded) => Vote::Overloaded,

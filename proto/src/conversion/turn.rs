@@ -1,4 +1,6 @@
 //! Conversion of turns (`kv.proto`). Unary calls and pipes use the same messages.
+//!
+//! On the wire, a request for a stamp is a `TurnRequest` with the flag `stamp`.
 
 use std::time::Duration;
 
@@ -11,7 +13,9 @@ use super::{ParseError, counted, elements, invalid, key};
 use crate::call::Header;
 use crate::ids::Seq;
 use crate::internal::transaction::RANGES_MAX;
-use crate::internal::turn::{Granted, HOLD_MAX, HOLD_MIN, ROWS_MAX, Token, Turn, TurnRequest};
+use crate::internal::turn::{
+    GrantRequest, Granted, HOLD_MAX, HOLD_MIN, ROWS_MAX, Token, Turn, TurnRequest,
+};
 use crate::limits::LARGE_BATCH_OPS_MAX;
 use crate::range::KeyRange;
 use crate::wire;
@@ -31,8 +35,19 @@ fn range_in(
     span_in(Some(wire::KeySpan { start_key, end_key }))
 }
 
-impl From<TurnRequest> for wire::TurnRequest {
-    fn from(turn: TurnRequest) -> Self {
+impl From<GrantRequest> for wire::TurnRequest {
+    fn from(request: GrantRequest) -> Self {
+        let turn = match request {
+            GrantRequest::Turn(turn) => *turn,
+            GrantRequest::Stamp { key, no_wait } => {
+                return Self {
+                    reads: vec![key],
+                    no_wait,
+                    stamp: true,
+                    ..Self::default()
+                };
+            }
+        };
         let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
         let span = turn.span.clone();
         Self {
@@ -44,12 +59,12 @@ impl From<TurnRequest> for wire::TurnRequest {
             hold_ms: ms(turn.hold),
             renew: turn.renew.map(|token| Turn { span, token }.into()),
             no_wait: turn.no_wait,
-            stamp: turn.stamp,
+            stamp: false,
         }
     }
 }
 
-impl TryFrom<wire::TurnRequest> for (Header, TurnRequest) {
+impl TryFrom<wire::TurnRequest> for (Header, GrantRequest) {
     type Error = ParseError;
 
     fn try_from(from: wire::TurnRequest) -> Result<Self, ParseError> {
@@ -66,9 +81,14 @@ impl TryFrom<wire::TurnRequest> for (Header, TurnRequest) {
             let why = "send one key in `reads`, and no `writes`, `ranges` or `renew`";
             return Err(invalid("stamp", why));
         }
+        let mut reads = elements("reads", from.reads, LARGE_BATCH_OPS_MAX, key)?;
+        if from.stamp {
+            let (key, no_wait) = (reads.swap_remove(0), from.no_wait);
+            return Ok((header(from.header)?, GrantRequest::Stamp { key, no_wait }));
+        }
         let turn = TurnRequest::new(
             elements("writes", from.writes, LARGE_BATCH_OPS_MAX, key)?,
-            elements("reads", from.reads, LARGE_BATCH_OPS_MAX, key)?,
+            reads,
             elements("ranges", from.ranges, RANGES_MAX, range_in)?,
         );
         let empty = || invalid("writes", "it is empty; send `writes`, `reads` or `ranges`");
@@ -76,18 +96,17 @@ impl TryFrom<wire::TurnRequest> for (Header, TurnRequest) {
         let turn = TurnRequest {
             renew: renew.map(|turn| turn.token),
             no_wait: from.no_wait,
-            stamp: from.stamp,
             age: Duration::from_millis(from.age_ms.into()),
             hold: hold.max(HOLD_MIN),
             ..turn.ok_or_else(empty)?
         };
-        Ok((header(from.header)?, turn))
+        Ok((header(from.header)?, turn.into()))
     }
 }
 
 impl From<Turn> for wire::Turn {
     fn from(Turn { span, token }: Turn) -> Self {
-        let words = [token.id, token.term, token.committed.get()];
+        let words = [token.id, token.tenure, token.committed.get()];
         Self {
             span: Some(range_out(span)),
             token: words.map(u64::to_be_bytes).concat().into(),
@@ -115,7 +134,7 @@ fn turn_in(
         span: range_in(span)?,
         token: Token {
             id: token.get_u64(),
-            term: token.get_u64(),
+            tenure: token.get_u64(),
             committed: Seq::new(token.get_u64()),
         },
     })

@@ -12,6 +12,7 @@ use crate::batch::{Batch, Change, ChangeOp, Condition};
 use crate::call::{BatchCall, WriteCall, WriteResponse};
 use crate::ids::{Seq, SessionId, ShardId};
 use crate::internal::SEEN_ALL;
+use crate::internal::markers;
 use crate::internal::transaction::TransactionCall;
 use crate::op::{Expect, Outcome, Row, WriteOp};
 use crate::{limits, wire};
@@ -285,7 +286,15 @@ impl TryFrom<wire::BatchRequest> for WriteOrBatch {
 
     fn try_from(mut from: wire::BatchRequest) -> Result<Self, ParseError> {
         let Some(batch) = from.batch.take_if(|batch| is_transaction(batch)) else {
-            return from.try_into().map(Self::Batch);
+            let call = BatchCall::try_from(from)?;
+            if !markers::is_declared(&call.batch) {
+                return Ok(Self::Batch(call));
+            }
+            return Ok(Self::Transaction(TransactionCall {
+                header: call.header,
+                request: call.request,
+                transaction: markers::within_one_shard(call.batch),
+            }));
         };
         Ok(Self::Transaction(TransactionCall {
             header: header(from.header)?,

@@ -92,7 +92,9 @@ impl MergePlan {
         let steps = right.epoch.get().checked_sub(self.right_epoch.get())?;
         let mut merged = self.merged.clone();
         merged.epoch = Epoch::new(merged.epoch.get().saturating_add(steps));
-        (merged.members).retain(|member| right.member(member.node, member.disk).is_some());
+        merged
+            .members
+            .retain(|member| right.member(member.node, member.disk).is_some());
         let is_valid = steps < EPOCHS_RESERVED && !merged.members.is_empty();
         (is_valid && !self.is_void_in(right)).then_some(merged)
     }

@@ -1,13 +1,17 @@
 //! Items that other crates of the workspace need. They may change in any release.
 
+pub mod alarm_subject;
 pub mod audit;
 pub mod backoff;
 pub mod counter;
 pub mod floor;
 pub mod keep_together;
+pub mod markers;
 pub mod merge;
 pub mod packed_rows;
 pub mod reachability;
+pub mod refusal_marks;
+pub mod replica_data;
 pub mod salvage;
 pub mod seams;
 pub mod stop;
@@ -38,12 +42,6 @@ pub const SEEN_ALL: u64 = (1 << 53) - 1;
 pub const SHORT_SCAN_ROWS_MAX: u64 = 1000;
 /// Maximum shards whose first keys one request for routes may ask for.
 pub const SHARD_STARTS_MAX: usize = 64;
-/// The retry delay in the refusals of a shard that is being merged, by which clients and other
-/// nodes recognize them. A merge takes a few commits, and a doubling delay would outlast it.
-pub const MERGE_RETRY_AFTER: std::time::Duration = std::time::Duration::from_millis(2);
-/// The words by which a listener recognizes the refusal of a shard with a full log. The refusal has
-/// the reason of any overload, and released nodes send nothing else to identify it.
-pub const LOG_FULL: &str = "its log has no room left";
 
 /// Returns the rights with which a node's listeners keep their own rows.
 #[must_use]

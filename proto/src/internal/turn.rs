@@ -19,13 +19,83 @@ pub const HOLD_MIN: Duration = Duration::from_millis(100);
 pub const HOLD_MAX: Duration = Duration::from_millis(2500);
 /// The longest time for which a turn is held with all its renewals.
 pub const RENEWED_HOLD_MAX: Duration = Duration::from_secs(60);
-/// The metadata of a unary write that must not wait for a stalled lock or an unavailable shard. It
+/// The metadata of a unary write that must not wait for a stuck lock or an unavailable shard. It
 /// means the same as [`Queueing::no_wait`], which a write of one key does not have.
 pub const NO_WAIT_METADATA: &str = "catena-no-wait";
 /// Maximum number of rows that a turn delivers.
 pub const ROWS_MAX: usize = 256;
 /// Maximum size of the values that a turn delivers, in bytes. They fit in a frame of a pipe.
 pub const ROW_BYTES_MAX: usize = 64 << 10;
+
+/// A request that a head grants from its memory, without a record.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum GrantRequest {
+    /// Waits for a turn, or renews one (Q2).
+    Turn(Box<TurnRequest>),
+    /// Asks for the stamp of a key (Q9), which is the ID of the response's token. It holds nothing.
+    Stamp {
+        /// The key.
+        key: Bytes,
+        /// True if the request fails instead of waiting for an unavailable shard.
+        no_wait: bool,
+    },
+}
+
+impl GrantRequest {
+    /// Returns the key by which the request is routed.
+    #[must_use]
+    pub fn first_key(&self) -> &Bytes {
+        match self {
+            Self::Turn(turn) => &turn.span.start,
+            Self::Stamp { key, .. } => key,
+        }
+    }
+
+    /// Returns the smallest range that covers all keys of the request.
+    #[must_use]
+    pub fn span(&self) -> KeyRange {
+        match self {
+            Self::Turn(turn) => turn.span.clone(),
+            Self::Stamp { key, .. } => KeyRange {
+                start: key.clone(),
+                end: Some(key_after(key)),
+            },
+        }
+    }
+
+    /// Returns the keys whose rows the response has.
+    #[must_use]
+    pub fn delivered(&self) -> &[Bytes] {
+        match self {
+            Self::Turn(turn) => turn.delivered(),
+            Self::Stamp { .. } => &[],
+        }
+    }
+
+    /// Returns true if the request fails instead of waiting for a stuck lock or an unavailable shard.
+    #[must_use]
+    pub fn is_no_wait(&self) -> bool {
+        match self {
+            Self::Turn(turn) => turn.no_wait,
+            Self::Stamp { no_wait, .. } => *no_wait,
+        }
+    }
+
+    /// Q5: holds only what `rights` allow writing, so that a reader cannot delay the writers.
+    pub fn restrict(&mut self, rights: &Rights) {
+        if let Self::Turn(turn) = self {
+            let locks = &mut turn.locks;
+            locks.keys.retain(|(key, _)| rights.may_write(key));
+            locks.ranges.retain(|range| rights.may_write_all(range));
+        }
+    }
+}
+
+impl From<TurnRequest> for GrantRequest {
+    fn from(turn: TurnRequest) -> Self {
+        Self::Turn(Box::new(turn))
+    }
+}
 
 /// A request for a turn on keys of one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -44,11 +114,8 @@ pub struct TurnRequest {
     pub hold: Duration,
     /// The granted turn that this request prolongs, if it does not ask for a new one.
     pub renew: Option<Token>,
-    /// True if the request fails instead of waiting for a stalled turn.
+    /// True if the request fails instead of waiting for a stuck turn.
     pub no_wait: bool,
-    /// True if it asks for the stamp of its one key instead of a turn (Q9). The stamp is the ID of
-    /// the response's token.
-    pub stamp: bool,
 }
 
 impl TurnRequest {
@@ -67,20 +134,7 @@ impl TurnRequest {
             hold: HOLD_MIN,
             renew: None,
             no_wait: false,
-            stamp: false,
         })
-    }
-
-    /// Returns a request for the stamp of `key`.
-    #[must_use]
-    pub fn for_stamp(key: Bytes) -> Self {
-        let Some(request) = Self::new(Vec::new(), vec![key], Vec::new()) else {
-            unreachable!("the request names a key");
-        };
-        Self {
-            stamp: true,
-            ..request
-        }
     }
 
     /// Returns the keys that the holder's batch may change.
@@ -89,21 +143,14 @@ impl TurnRequest {
         keys.filter_map(|(key, mode)| (*mode == LockMode::Exclusive).then_some(key))
     }
 
-    /// Returns the keys whose rows are read: none for a renewal or a stamp, or if there are too
-    /// many to deliver.
+    /// Returns the keys whose rows are read: none for a renewal, or if there are too many to deliver.
     #[must_use]
     pub fn delivered(&self) -> &[Bytes] {
-        if self.reads.len() <= ROWS_MAX && self.renew.is_none() && !self.stamp {
+        if self.reads.len() <= ROWS_MAX && self.renew.is_none() {
             &self.reads
         } else {
             &[]
         }
-    }
-
-    /// Q5: holds only what `rights` allow writing, so that a reader cannot delay the writers.
-    pub fn restrict(&mut self, rights: &Rights) {
-        self.locks.keys.retain(|(key, _)| rights.may_write(key));
-        (self.locks.ranges).retain(|range| rights.may_write_all(range));
     }
 }
 
@@ -148,8 +195,8 @@ pub fn concerns_turn(command: &Command) -> bool {
 pub struct Token {
     /// The turn's ID at its head.
     pub id: u64,
-    /// A hash of the head's shard, epoch and incarnation. Within one term, its log only grows.
-    pub term: u64,
+    /// A hash of the head's shard, epoch and incarnation. Within one tenure, its log only grows.
+    pub tenure: u64,
     /// The commit point at the grant. The rows up to it can never be lost.
     pub committed: Seq,
 }
@@ -163,7 +210,7 @@ pub struct Turn {
     pub token: Token,
 }
 
-/// The response to a [`TurnRequest`].
+/// The response to a [`GrantRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Granted {
     /// The turn.
@@ -177,8 +224,10 @@ pub struct Granted {
 pub struct Queueing {
     /// The turns that the batch ends.
     pub turns: Vec<Turn>,
-    /// True if the batch fails instead of waiting for a stalled lock or an unavailable shard.
+    /// True if the batch fails instead of waiting for a stuck lock or an unavailable shard.
     pub no_wait: bool,
     /// True if keys of several shards are an error, as in a batch without these options.
     pub within_one_shard: bool,
+    /// True if the batch asks for the room that a full disk keeps for [markers](super::markers).
+    pub has_markers: bool,
 }

@@ -326,7 +326,7 @@ impl GroupBuilder {
         }
     }
 
-    /// Stamps all further records with a Unix time in milliseconds, or none. Stamps need level 3.
+    /// Sets the timestamp of all further records, as Unix time in milliseconds. It needs level 3.
     pub const fn set_wall_ms(&mut self, wall_ms: Option<u64>) {
         self.wall_ms = wall_ms;
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::batch::Batch;
 use crate::ids::{RequestNo, Seq, SessionId, SlotNo};
 use crate::internal::transaction::Transaction;
-use crate::internal::turn::{Token, TurnRequest};
+use crate::internal::turn::{GrantRequest, Token};
 use crate::restore::RestoredRow;
 
 /// A condition on a key, in a compare-and-swap or a batch.
@@ -95,8 +95,8 @@ pub enum Command {
     /// Writes those of the rows whose keys do not exist, with their own versions (rule V2). The
     /// keys strictly ascend.
     LoadRows(Vec<RestoredRow>),
-    /// Waits for a turn on some keys (rule Q2).
-    Turn(Box<TurnRequest>),
+    /// Waits for a turn on some keys (rule Q2), or asks for a stamp (Q9).
+    Turn(GrantRequest),
 }
 
 impl Command {

@@ -6,6 +6,7 @@ mod links;
 mod malformed;
 mod pipes;
 mod refusals;
+mod released_forms;
 mod strategies;
 mod transactions;
 mod unary;

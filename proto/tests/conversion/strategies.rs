@@ -15,6 +15,7 @@ use catena_proto::ids::{
     SessionId, SettingsVersion, ShardId, SlotNo,
 };
 use catena_proto::internal::floor::Floors;
+use catena_proto::internal::markers;
 use catena_proto::internal::merge::{MergePlan, RetiredShard};
 use catena_proto::level::Level;
 use catena_proto::limits;
@@ -404,14 +405,17 @@ pub(crate) fn batch() -> impl Strategy<Value = Batch> {
     };
     let conditions = prop::collection::vec(condition, 0..4);
     let reads = prop::collection::vec(key(), 0..3);
-    (conditions, changes(1), changes(0), reads).prop_map(
+    let batches = (conditions, changes(1), changes(0), reads).prop_map(
         |(conditions, changes, otherwise, reads)| Batch {
             conditions,
             changes,
             otherwise,
             reads,
         },
-    )
+    );
+    batches.prop_filter("markers are parsed as an option", |batch| {
+        matches!(markers::parse_batch(batch.clone()), Command::Batch(_))
+    })
 }
 
 pub(crate) fn request_id() -> impl Strategy<Value = Option<RequestId>> {

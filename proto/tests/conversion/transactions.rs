@@ -6,7 +6,7 @@ use bytes::Bytes;
 use catena_proto::call::Header;
 use catena_proto::ids::*;
 use catena_proto::internal::transaction::*;
-use catena_proto::internal::turn::{Queueing, Token, Turn, TurnRequest};
+use catena_proto::internal::turn::{GrantRequest, Queueing, Token, Turn, TurnRequest};
 use catena_proto::message::{Body, Message};
 use catena_proto::range::KeyRange;
 use catena_proto::record::{Effect, Effects, NewValue};
@@ -144,7 +144,7 @@ fn turns_round_trip_and_bad_ones_name_their_field() {
     let request = TurnRequest::new(vec!["a".into()], vec!["b".into()], vec![span("x", None)]);
     let token = Token {
         id: 1,
-        term: u64::MAX,
+        tenure: u64::MAX,
         committed: Seq::new(3),
     };
     let request = TurnRequest {
@@ -152,9 +152,9 @@ fn turns_round_trip_and_bad_ones_name_their_field() {
         no_wait: true,
         ..request.expect("it names keys")
     };
-    let sent = wire::TurnRequest::from(request.clone());
-    let parse = |sent| <(Header, TurnRequest)>::try_from(round_trip(sent)).map(|(_, turn)| turn);
-    assert_eq!(parse(sent.clone()), Ok(request.clone()));
+    let sent = wire::TurnRequest::from(GrantRequest::from(request.clone()));
+    let parse = |sent| <(Header, GrantRequest)>::try_from(round_trip(sent)).map(|(_, turn)| turn);
+    assert_eq!(parse(sent.clone()), Ok(request.clone().into()));
     let too_long = wire::TurnRequest {
         hold_ms: 2501,
         ..sent
@@ -188,14 +188,24 @@ fn turns_round_trip_and_bad_ones_name_their_field() {
 #[test]
 fn a_request_for_a_stamp_round_trips_and_names_only_one_key() {
     let parse = |request: TurnRequest| {
-        let sent = round_trip(wire::TurnRequest::from(request));
-        <(Header, TurnRequest)>::try_from(sent).map(|(_, turn)| turn)
+        let sent = round_trip(wire::TurnRequest {
+            stamp: true,
+            ..GrantRequest::from(request).into()
+        });
+        <(Header, GrantRequest)>::try_from(sent).map(|(_, turn)| turn)
     };
-    let request = TurnRequest::for_stamp("a".into());
-    assert_eq!(parse(request.clone()), Ok(request.clone()));
+    let request = TurnRequest::new(vec![], vec!["a".into()], vec![]).expect("it names a key");
+    let stamp = GrantRequest::Stamp {
+        key: "a".into(),
+        no_wait: false,
+    };
+    assert_eq!(parse(request.clone()), Ok(stamp.clone()));
+    assert_eq!(stamp.span(), request.span);
+    let sent = wire::TurnRequest::from(stamp);
+    assert!(sent.stamp && sent.reads == request.reads, "{sent:?}");
     let renew = Some(Token {
         id: 1,
-        term: 2,
+        tenure: 2,
         committed: Seq::ZERO,
     });
     for bad in [
@@ -204,10 +214,7 @@ fn a_request_for_a_stamp_round_trips_and_names_only_one_key() {
         TurnRequest::new(vec![], vec!["a".into()], vec![span("x", None)]),
         Some(TurnRequest { renew, ..request }),
     ] {
-        let bad = TurnRequest {
-            stamp: true,
-            ..bad.expect("it names keys")
-        };
+        let bad = bad.expect("it names keys");
         let error = parse(bad).expect_err("it is invalid").to_string();
         assert!(error.contains("stamp"), "{error}");
     }
@@ -228,7 +235,7 @@ proptest! {
             Vote::Prepared(prepared),
             Vote::Failed(failed),
             Vote::Conflict(ShardId::new(3)),
-            Vote::Stalled { awaited: ShardId::new(3), key: "k".into() },
+            Vote::Stuck { awaited: ShardId::new(3), key: "k".into() },
             Vote::Unavailable,
             Vote::Overloaded,
             Vote::ReadsTooLarge,

@@ -113,18 +113,18 @@ fn skip(first: u64, last: u64) -> Group {
 
 proptest! {
     #[test]
-    fn stamps_round_trip_and_leave_the_records_unchanged(
-        stamped in prop::collection::vec((record(), any::<Option<u64>>()), 1..8),
+    fn timestamps_round_trip_and_leave_the_records_unchanged(
+        timestamped in prop::collection::vec((record(), any::<Option<u64>>()), 1..8),
     ) {
         let mut builder = GroupBuilder::new(ORIGIN, Seq::new(10));
-        for (record, wall_ms) in &stamped {
+        for (record, wall_ms) in &timestamped {
             builder.set_wall_ms(*wall_ms);
             builder.push(record);
         }
         let group = builder.take().expect("some records");
         let records = group.decode().expect("whole").into_iter().map(|(_, record)| record);
         let back: Vec<_> = records.zip(group.views().map(|view| view.wall_ms())).collect();
-        prop_assert_eq!(back, stamped);
+        prop_assert_eq!(back, timestamped);
     }
 
     #[test]
@@ -245,11 +245,11 @@ fn restored(version: u64) -> Group {
 }
 
 #[test]
-fn stamps_skips_and_restored_rows_keep_their_encoding() {
+fn timestamps_skips_and_restored_rows_keep_their_encoding() {
     let mut builder = GroupBuilder::new(ORIGIN, Seq::new(10));
     builder.set_wall_ms(Some(77));
-    let stamped = builder.skip_to(Seq::new(100), LogTime::new(5));
-    assert_eq!(stamped.records[..], [6, 48, 5, 77, 1, 100, 0]);
+    let timestamped = builder.skip_to(Seq::new(100), LogTime::new(5));
+    assert_eq!(timestamped.records[..], [6, 48, 5, 77, 1, 100, 0]);
     assert_eq!(
         restored(9).records[..],
         *b"\x0a\0\x05\x06\x01\x08\x01k\x09\x01v".as_slice()

@@ -96,9 +96,16 @@ impl Meter {
                     .map(|submission| &submission.request.command);
                 self.count(&self.writes, commands.clone().map(Request::of));
                 for command in commands {
-                    if let Command::Batch(batch) = command {
-                        self.on_single_shard_batch(batch, &config);
-                    }
+                    let batch = match command {
+                        Command::Batch(batch) => batch,
+                        Command::Transaction(whole)
+                            if whole.has_markers() && whole.is_within_one_shard() =>
+                        {
+                            &whole.batch
+                        }
+                        _ => continue,
+                    };
+                    self.on_single_shard_batch(batch, &config);
                 }
             }
             Input::Transactions(inputs) => {
@@ -134,7 +141,11 @@ impl Meter {
         if is_one_group(&policy.keep_together, first, last) {
             return;
         }
-        let is_refused = (self.window.lock().scope.as_ref())
+        let is_refused = self
+            .window
+            .lock()
+            .scope
+            .as_ref()
             .is_some_and(|(range, _)| !range.contains(first) || !range.contains(last));
         if !is_refused {
             self.has_single_shard_batch.store(true, Ordering::Relaxed);
@@ -265,8 +276,10 @@ impl Meter {
             .iter()
             .filter_map(|sample| sample.span.clone());
         load.request_spans = spans.collect();
-        let (batches, others): (Vec<_>, Vec<_>) =
-            (window.samples.iter()).partition(|sample| sample.span.is_some());
+        let (batches, others): (Vec<_>, Vec<_>) = window
+            .samples
+            .iter()
+            .partition(|sample| sample.span.is_some());
         let samples = batches.into_iter().chain(others);
         load.request_samples = samples.map(|sample| sample.key.clone()).collect();
     }

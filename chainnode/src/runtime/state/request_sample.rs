@@ -28,7 +28,7 @@ impl<'a> Request<'a> {
     pub(super) fn of(command: &'a Command) -> Self {
         match command {
             Command::Write { key, .. } => Self::Key(key),
-            Command::Turn(turn) => Self::Key(&turn.span.start),
+            Command::Turn(turn) => Self::Key(turn.first_key()),
             Command::Batch(batch) => Self::Batch(batch, &[]),
             Command::Transaction(transaction) => Self::of_transaction(transaction),
             _ => Self::Key(&[]),

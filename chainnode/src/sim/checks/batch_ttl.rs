@@ -128,11 +128,29 @@ impl Oracle {
                 );
                 self.report_violation(TTL_RULE, what);
             }
+            if let (ChangeOp::PutKeepingTtl { .. }, Some(effect)) = (&change.op, effect) {
+                self.check_kept_ttl(&record, version, effect);
+            }
             if effect.is_some() {
                 let newest = self.acknowledged.entry(change.key.clone());
                 let newest = newest.or_insert(version);
                 *newest = (*newest).max(version);
             }
+        }
+    }
+
+    /// Checks that `effect` has the deadline of the row that it replaces.
+    fn check_kept_ttl(&mut self, record: &Record, seq: Seq, effect: &Effect) {
+        let replaced = self.newest_before(seq, &effect.key);
+        let deadline = replaced
+            .filter(|row| !row.value.is_gone())
+            .and_then(|row| row.expires);
+        if effect.expires != deadline {
+            let what = format!(
+                "{effect:?}, logged at {:?}, should keep {deadline:?}",
+                record.at
+            );
+            self.report_violation(TTL_RULE, what);
         }
     }
 

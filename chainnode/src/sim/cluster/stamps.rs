@@ -4,7 +4,7 @@ use bytes::Bytes;
 use catena_proto::batch::{Change, ChangeOp, Condition};
 use catena_proto::ids::Seq;
 use catena_proto::internal::transaction::Transaction;
-use catena_proto::internal::turn::TurnRequest;
+use catena_proto::internal::turn::GrantRequest;
 use catena_proto::op::{Command, Expect, Outcome};
 
 use super::world::World;
@@ -19,7 +19,10 @@ impl World {
                 let (shard, number) = (self.shard_at(n, &key), self.next_request());
                 self.log(&format!("  #{number}"));
                 self.ledger.stamps.requests.insert(number, None);
-                let command = Command::Turn(Box::new(TurnRequest::for_stamp(key)));
+                let command = Command::Turn(GrantRequest::Stamp {
+                    key,
+                    no_wait: false,
+                });
                 self.within(shard, |world| world.submit(n, None, command));
             }
             ["at", n, "use", request, "put", key] => {
@@ -53,7 +56,7 @@ impl World {
         ) else {
             return self.log("  no stamp to use");
         };
-        let (key, number) = (request.span.start.clone(), self.next_request());
+        let (key, number) = (request.first_key().clone(), self.next_request());
         let shard = self.shard_at(n, &key);
         let scope = if shard == self.shard_at(n, &target) {
             "within a shard"

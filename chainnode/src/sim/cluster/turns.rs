@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use catena_proto::batch::{Change, ChangeOp, Condition};
 use catena_proto::internal::transaction::Transaction;
-use catena_proto::internal::turn::{Queueing, Turn};
+use catena_proto::internal::turn::{GrantRequest, Queueing, Turn};
 use catena_proto::op::{Command, Expect, Outcome};
 
 use super::world::World;
@@ -50,7 +50,7 @@ impl World {
 
     /// Repeats a request for a turn with the token that it has got.
     fn renew_turn(&mut self, n: u64, number: u64) {
-        let (Some(Command::Turn(request)), Some((token, _))) = (
+        let (Some(Command::Turn(GrantRequest::Turn(request))), Some((token, _))) = (
             self.requests.get(&number),
             self.exchange.granted.get(&number),
         ) else {
@@ -60,7 +60,9 @@ impl World {
         renewal.renew = Some(*token);
         let shard = self.shard_at(n, &renewal.span.start);
         self.log(&format!("  #{}", self.next_request()));
-        self.within(shard, |world| world.submit(n, None, Command::Turn(renewal)));
+        self.within(shard, |world| {
+            world.submit(n, None, Command::Turn(GrantRequest::Turn(renewal)))
+        });
     }
 
     /// Sends the batch that ends the turns of some requests.
@@ -88,7 +90,7 @@ impl World {
 
     /// Adds the conditions and changes of a granted turn. Returns the values that it has delivered.
     fn add_turn(&self, transaction: &mut Transaction, number: u64) -> Vec<Condition> {
-        let (Some(Command::Turn(request)), Some((token, rows))) = (
+        let (Some(Command::Turn(GrantRequest::Turn(request))), Some((token, rows))) = (
             self.requests.get(&number),
             self.exchange.granted.get(&number),
         ) else {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{RequestNo, Seq, SessionId, SlotNo};
+use catena_proto::internal::markers;
 use catena_proto::internal::transaction::Transaction;
 use catena_proto::internal::turn::{HOLD_MIN, Queueing, TurnRequest};
 use catena_proto::op::{Command, Expect, RequestId, WriteOp};
@@ -36,12 +37,15 @@ pub fn parse_request(words: &[&str]) -> Option<(Option<RequestId>, Command)> {
     let (key, op) = match words {
         ["batch", ops @ ..] => {
             let Transaction { batch, ranges, .. } = parse_transaction(ops)?;
-            return ranges.is_empty().then_some((id, Command::Batch(batch)));
+            return ranges
+                .is_empty()
+                .then_some((id, markers::parse_batch(batch)));
         }
         ["transaction", ops @ ..] => {
-            return Some((id, Command::Transaction(parse_transaction(ops)?)));
+            let transaction = markers::parse_transaction(parse_transaction(ops)?);
+            return Some((id, Command::Transaction(transaction)));
         }
-        ["turn", parts @ ..] => return Some((None, Command::Turn(Box::new(parse_turn(parts)?)))),
+        ["turn", parts @ ..] => return Some((None, Command::Turn(parse_turn(parts)?.into()))),
         ["raise", floor] => return Some((id, Command::RaiseVersions(Seq::new(number(floor)?)))),
         ["load", rows @ ..] => return Some((id, Command::LoadRows(parse_rows(rows)?))),
         ["open"] => return Some((id, Command::OpenSession)),

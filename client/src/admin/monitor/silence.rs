@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 
 use catena_proto::ids::MasterId;
-use catena_proto::report::master_unreachable_detail;
 use catena_proto::wire;
 
 use super::view::Responses;
 use crate::admin::ProcessStatus;
+use crate::admin::is_unreachable;
 
 /// The responses that the caller of a poll needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,10 +48,10 @@ pub(super) fn are_given_up(
 
 /// Returns the addresses of the processes that `leader` reports as alive.
 fn live_addresses(leader: &wire::MasterStatusResponse) -> impl Iterator<Item = &String> {
-    let masters = leader.masters.iter().filter(|master| {
-        let detail = master_unreachable_detail(MasterId::new(master.master_id));
-        !leader.alarms.iter().any(|alarm| alarm.detail == detail)
-    });
+    let masters = leader
+        .masters
+        .iter()
+        .filter(|master| !is_unreachable(leader, MasterId::new(master.master_id)));
     let views = leader.nodes.iter();
     // A dead node is `unknown` for ten seconds after an election, which its host may have caused.
     let down = views.filter(|node| matches!(node.state.as_str(), "suspect" | "down" | "unknown"));

@@ -186,6 +186,7 @@ fn leader_without_master_3() -> Box<wire::MasterStatusResponse> {
         unreachable!("a master's status");
     };
     leader.alarms.push(wire::Alarm {
+        name: catena_proto::report::MASTER_UNREACHABLE.into(),
         detail: catena_proto::report::master_unreachable_detail(MasterId::new(3)),
         ..Default::default()
     });

@@ -117,8 +117,11 @@ impl ClusterView {
             .retired
             .iter()
             .find(|retired| retired.shard_id == shard)?;
-        let before =
-            (self.config.chains.iter()).filter(|chain| chain.start_key <= retired.start_key);
+        let before = self
+            .config
+            .chains
+            .iter()
+            .filter(|chain| chain.start_key <= retired.start_key);
         before
             .max_by_key(|chain| &chain.start_key)
             .map(|chain| chain.shard_id)

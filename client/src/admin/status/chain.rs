@@ -47,7 +47,10 @@ pub(super) fn summarize_all(view: &ClusterView) -> Vec<ChainSummary> {
 fn supersedes(heir: &wire::ChainConfig, chain: &wire::ChainConfig) -> bool {
     heir.epoch > chain.epoch
         && heir.start_key <= chain.start_key
-        && (heir.end_key.as_ref()).is_none_or(|end| *end > chain.start_key)
+        && heir
+            .end_key
+            .as_ref()
+            .is_none_or(|end| *end > chain.start_key)
 }
 
 fn summarize(chain: &wire::ChainConfig, view: &ClusterView) -> ChainSummary {

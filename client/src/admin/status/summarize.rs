@@ -13,6 +13,7 @@ use super::{
     Alarm, ClusterStatus, ControlPlaneState, DiskState, MasterSummary, NodeSummary, backup, chain,
     floor,
 };
+use crate::admin::is_unreachable;
 use crate::admin::{ClusterView, MasterResponse, NodeResponse};
 
 /// The `report_age_ms` of a node that has never reported to the leader.
@@ -99,7 +100,7 @@ fn master_fault(view: &ClusterView, id: u64, master: &MasterResponse) -> Option<
     };
     let leader = view.leader().filter(|leader| leader.master_id != id)?;
     let detail = master_unreachable_detail(MasterId::new(id));
-    let reported = leader.alarms.iter().any(|alarm| alarm.detail == detail);
+    let reported = is_unreachable(leader, MasterId::new(id));
     // A leader of release 0.2 raises no alarm, but a master that it cannot reach starts elections.
     (reported || status.role == "candidate").then_some(detail)
 }

@@ -37,7 +37,9 @@ impl Cluster {
         let listeners: Vec<_> = (0..nodes)
             .map(|_| std::net::TcpListener::bind(ports::free()).expect("loopback"))
             .collect();
-        let infos: Vec<NodeInfo> = (listeners.iter().enumerate())
+        let infos: Vec<NodeInfo> = listeners
+            .iter()
+            .enumerate()
             .map(|(at, listener)| NodeInfo {
                 node: NodeId::new(at as u64 + 1),
                 disk: DiskId::new(at as u128 + 1),
@@ -57,7 +59,8 @@ impl Cluster {
             },
             phase: ChainPhase::Serving,
             recovered: Epoch::ZERO,
-            members: (infos.iter())
+            members: infos
+                .iter()
                 .map(|info| Member {
                     node: info.node,
                     disk: info.disk,
@@ -66,7 +69,9 @@ impl Cluster {
                 .collect(),
         });
         let world = Arc::new(Mutex::new(World::new(chains.collect(), infos)));
-        let nodes = (listeners.into_iter().enumerate())
+        let nodes = listeners
+            .into_iter()
+            .enumerate()
             .map(|(at, listener)| Some(serve(&world, at as u64 + 1, listener)))
             .collect();
         Self { world, nodes }

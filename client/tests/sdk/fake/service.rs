@@ -203,7 +203,10 @@ impl Kv for Node {
         request: Request<wire::PutRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
         let message = request.into_inner();
-        let is_blocked = (self.world().blocked_key.as_mut())
+        let is_blocked = self
+            .world()
+            .blocked_key
+            .as_mut()
             .filter(|(key, _)| *key == message.key)
             .map(|(_, count)| *count += 1)
             .is_some();
@@ -250,7 +253,7 @@ impl Kv for Node {
         request: Request<wire::BatchRequest>,
     ) -> Result<Response<wire::WriteResponse>, Status> {
         let request = request.into_inner();
-        let across_shards = (request.batch.as_ref()).is_some_and(|batch| batch.across_shards);
+        let across_shards = matches!(&request.batch, Some(batch) if batch.across_shards);
         let call = BatchCall::try_from(request).map_err(Refusal::from)?;
         let command = if across_shards {
             Command::Transaction(Transaction::from(call.batch))
@@ -287,11 +290,13 @@ impl Kv for Node {
         );
         let call = ScanCall::try_from(request.into_inner()).map_err(Refusal::from)?;
         let world = self.world();
-        let chain = (world.chains_of(self.id).iter())
+        let chain = world
+            .chains_of(self.id)
+            .iter()
             .find(|c| c.range.contains(&call.range.start))
             .ok_or_else(|| Status::internal("no chain"))?;
-        let inside = chain.range.end.is_none()
-            || (call.range.end.as_ref()).is_some_and(|end| Some(end) <= chain.range.end.as_ref());
+        let (end, chain_end) = (&call.range.end, &chain.range.end);
+        let inside = chain_end.is_none() || (end.is_some() && end <= chain_end);
         if !inside || chain.position(self.id).is_none() {
             return Err(world.wrong_chain(chain.clone()).to_status());
         }
@@ -344,7 +349,8 @@ impl Kv for Node {
         let mut world = self.world();
         let seq = world.seq;
         let chains = world.chains_of(self.id).iter();
-        let shard = (chains.clone())
+        let shard = chains
+            .clone()
             .find(|c| c.range.contains(&call.range.start))
             .filter(|c| c.range.overlap(&call.range).as_ref() == Some(&call.range))
             .map(|c| c.shard)
@@ -459,7 +465,8 @@ impl Kv for Node {
         world.nodes.entry(self.id).or_default().route_requests += 1;
         // One chain per page, so that pagination is always exercised.
         let chains = world.chains_of(self.id);
-        let chain = (chains.iter())
+        let chain = chains
+            .iter()
             .find(|c| c.range.contains(&call.start))
             .cloned();
         let page = RoutesPage {

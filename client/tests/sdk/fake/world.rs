@@ -10,7 +10,7 @@ use catena_proto::config::*;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::*;
 use catena_proto::internal::transaction::batch_of;
-use catena_proto::internal::turn::{Granted, Token, Turn};
+use catena_proto::internal::turn::{GrantRequest, Granted, Token, Turn};
 use catena_proto::op::*;
 use catena_proto::watch::{KeyChange, WatchChange};
 
@@ -107,7 +107,8 @@ impl World {
         Self {
             cluster: ClusterId::new(0xca7e4a),
             chains,
-            nodes: (infos.iter())
+            nodes: infos
+                .iter()
                 .map(|info| (info.node, NodeState::default()))
                 .collect(),
             infos,
@@ -147,7 +148,8 @@ impl World {
     pub fn reconfigure(&mut self, shard: u64, members: &[u64]) {
         let chain = &mut self.chains[shard as usize - 1];
         chain.epoch = chain.epoch.next();
-        chain.members = (members.iter())
+        chain.members = members
+            .iter()
             .map(|id| Member {
                 node: NodeId::new(*id),
                 disk: DiskId::new((*id).into()),
@@ -273,7 +275,9 @@ impl World {
 
     /// Returns the rows of a scan, in its order.
     pub fn scan_rows(&self, scan: &ScanCall) -> Vec<ScanRow> {
-        let mut rows: Vec<ScanRow> = (self.data.iter())
+        let mut rows: Vec<ScanRow> = self
+            .data
+            .iter()
             .filter(|(key, _)| scan.range.contains(key))
             .map(|(key, row)| ScanRow {
                 key: key.clone(),
@@ -288,7 +292,12 @@ impl World {
     }
 
     fn short_scan(&self, chain: ChainConfig, scan: &ScanCall) -> CallResponse {
-        if (chain.range.end.as_ref()).is_some_and(|end| scan.range.contains(end)) {
+        if chain
+            .range
+            .end
+            .as_ref()
+            .is_some_and(|end| scan.range.contains(end))
+        {
             return CallResponse::Refused(self.wrong_chain(chain));
         }
         let rows = self.scan_rows(scan);
@@ -363,13 +372,15 @@ impl World {
                 let Some(holds) = &mut self.holds else {
                     return CallResponse::Refused(Refusal::new(Reason::Invalid, "`op` is not set"));
                 };
-                holds.push(request.hold);
+                if let GrantRequest::Turn(turn) = &request {
+                    holds.push(turn.hold);
+                }
                 let token = Token {
                     id: holds.len() as u64,
-                    term: 1,
+                    tenure: 1,
                     committed: self.seq,
                 };
-                let span = request.span.clone();
+                let span = request.span();
                 let turn = Turn { span, token };
                 return CallResponse::Turn(Box::new(Granted { turn, rows: None }));
             }

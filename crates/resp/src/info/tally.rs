@@ -174,7 +174,7 @@ impl Tally {
             totals.calls.fetch_add(1, Relaxed);
             let time_us = (now - arrived).as_micros() as u64;
             totals.time_us.fetch_add(time_us, Relaxed);
-            if matches!(reply, Reply::Error(_)) {
+            if matches!(reply, Reply::Error(..)) {
                 totals.failed.fetch_add(1, Relaxed);
             }
         }

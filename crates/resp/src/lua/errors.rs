@@ -110,7 +110,7 @@ pub(super) fn to_reply(run: &Run, error: &Value, sha: &str) -> Result<Reply> {
     if let Some(line) = run.settings.borrow().error_line {
         text.extend(format!(" script: {sha}, on @{}:{line}.", source::NAME).bytes());
     }
-    Ok(Reply::Error(text.into()))
+    Ok(Reply::raw_error(text))
 }
 
 fn script_line(lua: &Lua) -> Option<usize> {

@@ -6,23 +6,8 @@ use catena_proto::limits::BATCH_BYTES_MAX;
 use super::scripts::QUOTA_BYTES;
 use crate::limits::{REPLY_BYTES_MAX, RETRY_TIMEOUT, UNIT_OPS_MAX};
 use crate::lua::Aborted;
-use crate::reply::Reply;
+use crate::reply::{ErrorKind, Reply};
 use crate::stats::Counters;
-
-const NO_MEMORY: &str = "this node has no memory for more large values";
-const SCRIPTS_BUSY: &str = "scripts keep this node busy";
-const SLOW_READS: &str = "reading the script's keys one by one";
-
-/// Returns true if the cause of an `UNAVAILABLE` reply is in this node, and not in a shard or a key.
-pub(super) fn is_local(reply: &Reply) -> bool {
-    let Reply::Error(text) = reply else {
-        return false;
-    };
-    let text = String::from_utf8_lossy(text);
-    [NO_MEMORY, SCRIPTS_BUSY, SLOW_READS]
-        .iter()
-        .any(|cause| text.contains(cause))
-}
 
 #[derive(Clone, Debug)]
 pub(super) enum Failure {
@@ -62,19 +47,7 @@ impl From<Error> for Failure {
 impl Failure {
     /// Returns true if one unit of a group may be the cause, so that the others could succeed.
     pub(super) fn is_specific(&self) -> bool {
-        match self {
-            Self::Sdk(error) => !error.is_unknown() && !error.is_unavailable(),
-            Self::TooLarge | Self::CrossShard | Self::Script(_) => true,
-            Self::Listing(error) => !error.has_code("UNAVAILABLE"),
-            Self::NoMemory(_)
-            | Self::Contended
-            | Self::Blocked
-            | Self::EarlierTimeout
-            | Self::SlowReads
-            | Self::ScriptsBusy
-            | Self::ScriptStuck
-            | Self::ScriptQuota => false,
-        }
+        self.kind() == ErrorKind::Rejected && !matches!(self, Self::ScriptQuota)
     }
 
     pub(super) const fn is_disk_full(&self) -> bool {
@@ -111,7 +84,7 @@ impl Failure {
             counters.unavailable.increment();
             format!("UNAVAILABLE the command was not executed, and may be sent again: {why}")
         };
-        Reply::error(match self {
+        let text = match self {
             Self::Sdk(Error::Unknown(cause)) => {
                 counters.unknown.increment();
                 format!(
@@ -136,7 +109,7 @@ impl Failure {
                 nothing was changed: finish the cluster's upgrade, which enables transactions \
                 across shards"
                 .into(),
-            Self::NoMemory(_) => unavailable(NO_MEMORY),
+            Self::NoMemory(_) => unavailable("this node has no memory for more large values"),
             Self::EarlierTimeout => unavailable(
                 "an earlier command of this pipeline has timed out on the same shard or keys",
             ),
@@ -145,9 +118,9 @@ impl Failure {
             )),
             Self::Listing(error) => return error.clone(),
             Self::SlowReads => unavailable(&format!(
-                "{SLOW_READS} took over {RETRY_TIMEOUT:?}; pass them in KEYS"
+                "reading the script's keys one by one took over {RETRY_TIMEOUT:?}; pass them in KEYS"
             )),
-            Self::ScriptsBusy | Self::ScriptStuck => unavailable(SCRIPTS_BUSY),
+            Self::ScriptsBusy | Self::ScriptStuck => unavailable("scripts keep this node busy"),
             Self::ScriptQuota => format!(
                 "ERR this user's stored scripts would exceed {} MiB: delete them with SCRIPT FLUSH, \
                  and pass what varies in ARGV",
@@ -164,6 +137,59 @@ impl Failure {
                      one call"
                 )
             }
-        })
+        };
+        Reply::Error(text.into(), self.kind())
+    }
+
+    fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Sdk(Error::Unknown(_)) => ErrorKind::Unknown,
+            Self::Sdk(error) if error.is_unavailable() => ErrorKind::Unavailable,
+            Self::Contended | Self::Blocked | Self::EarlierTimeout => ErrorKind::Unavailable,
+            Self::NoMemory(_) | Self::SlowReads | Self::ScriptsBusy | Self::ScriptStuck => {
+                ErrorKind::NodeBusy
+            }
+            Self::Listing(Reply::Error(_, kind)) => *kind,
+            Self::Sdk(_)
+            | Self::TooLarge
+            | Self::CrossShard
+            | Self::ScriptQuota
+            | Self::Script(_)
+            | Self::Listing(_) => ErrorKind::Rejected,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Denied;
+
+    #[test]
+    fn the_kind_of_an_error_depends_on_its_cause_and_not_on_its_words() {
+        let reply = |failure: Failure| failure.reply(&Counters::default());
+        let cause = Cause::NotReady("the key `scripts keep this node busy` is locked".into());
+        for (reply, expected) in [
+            (reply(Failure::ScriptsBusy), ErrorKind::NodeBusy),
+            (
+                reply(Error::Failed(cause.clone()).into()),
+                ErrorKind::Unavailable,
+            ),
+            (reply(Error::Unknown(cause).into()), ErrorKind::Unknown),
+            (
+                Reply::error("UNAVAILABLE from a script"),
+                ErrorKind::Rejected,
+            ),
+            (
+                Denied("UNAVAILABLE too many users".into()).into(),
+                ErrorKind::NodeBusy,
+            ),
+            (Denied("NOAUTH log in".into()).into(), ErrorKind::Rejected),
+        ] {
+            assert!(
+                matches!(reply, Reply::Error(_, kind) if kind == expected),
+                "{reply:?}"
+            );
+        }
     }
 }

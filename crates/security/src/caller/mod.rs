@@ -11,7 +11,7 @@ use catena_proto::access::{
     SessionOwner, Token,
 };
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::internal::turn::TurnRequest;
+use catena_proto::internal::turn::GrantRequest;
 use catena_proto::range::KeyRange;
 use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
@@ -325,7 +325,7 @@ fn tls_required(mode: TlsMode) -> Refusal {
 impl Permissions<'_> {
     /// Restricts a turn that has passed [`Self::check`] to the keys that the caller may write.
     #[doc(hidden)]
-    pub fn restrict(&self, turn: &mut TurnRequest) {
+    pub fn restrict(&self, turn: &mut GrantRequest) {
         if let Some(Ok(Principal { rights, .. })) = &self.principal
             && self.security.auth() == AuthMode::Enforce
         {

@@ -14,7 +14,7 @@ use catena_proto::internal::reachability::lost_peers;
 use catena_proto::level::ProtocolRange;
 use catena_proto::report::{
     Deletion, ForwardedLinks, ItemRefused, LinkReport, NodeHealth, NodeOpen, PeerLatency,
-    RANGE_CEDED, ReplicaReport, Report, STATE_INCOMPLETE,
+    ReplicaReport, Report,
 };
 use catena_proto::stats::RequestStats;
 use catena_proto::time::Mono;
@@ -364,11 +364,10 @@ impl Agent {
         let now = world.clock(n);
         let replicas = world.replicas(n).into_values();
         let mut reports: Vec<_> = replicas.filter_map(|r| r.report(now)).collect();
-        // A change of the explanatory text alone must not trigger a report. The masters act on two.
-        let explained = reports
-            .iter_mut()
-            .filter(|report| ![RANGE_CEDED, STATE_INCOMPLETE].contains(&&*report.why));
-        explained.for_each(|report| report.why.clear());
+        // A change of the explanatory text alone must not trigger a report.
+        for report in &mut reports {
+            report.why = report.data.why().unwrap_or_default().to_owned();
+        }
         reports
     }
 

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
-use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
+use catena_proto::ids::{Epoch, NodeId, Seq};
 use catena_proto::level::Level;
 use catena_proto::range::printable;
 use catena_proto::report::ReplicaReport;
@@ -20,38 +20,12 @@ pub(super) struct Remnant<'a> {
     pub(super) replica: &'a ReplicaReport,
     pub(super) rows: &'a KeyRange,
     recency: (Epoch, Seq),
-    /// The shard whose recovery on this node has split these rows off. Their last record has the
-    /// epoch of that recovery, however old they are. Shards count epochs independently, so a
-    /// replica that is no fork can look like one.
-    pub(super) forked_from: Option<ShardId>,
-    /// True if the log ends before the chain's last recovery, which may have reused its positions.
-    is_superseded: bool,
 }
 
 impl Remnant<'_> {
     /// Compares two remnants that have keys in common.
     pub(super) fn is_newer_than(&self, other: &Self) -> bool {
-        if self.recency > other.recency {
-            !other.has_passed_fork(self)
-        } else {
-            self.recency < other.recency && self.has_passed_fork(other)
-        }
-    }
-
-    /// Returns true if the positions show that `fork` is older, in spite of its higher epoch.
-    fn has_passed_fork(&self, fork: &Self) -> bool {
-        // The recovery that made a fork has preferred its rows to the other replicas of that shard.
-        if fork
-            .forked_from
-            .is_none_or(|source| source == self.replica.shard)
-        {
-            false
-        } else if self.replica.shard == fork.replica.shard {
-            // A deposed head may have a longer log than its successor, but has not committed it.
-            !self.is_superseded && self.replica.commit >= fork.replica.last
-        } else {
-            self.replica.last >= fork.replica.last
-        }
+        self.recency > other.recency
     }
 }
 
@@ -91,8 +65,6 @@ impl<'a> Remnants<'a> {
                 replica,
                 rows,
                 recency: recovery.recency(replica),
-                forked_from: forked_from(recovery, node, replica, rows),
-                is_superseded: replica.last_epoch < chain.recovered,
             })
         };
         let mut all = Vec::new();
@@ -181,96 +153,5 @@ impl Recovery<'_> {
             .nodes()
             .filter_map(|(node, _)| warn(node))
             .collect()
-    }
-}
-
-/// Returns the shard of lower keys whose recovery on `node` has logged the replica's last record.
-fn forked_from(
-    recovery: &Recovery<'_>,
-    node: NodeId,
-    replica: &ReplicaReport,
-    rows: &KeyRange,
-) -> Option<ShardId> {
-    let (chains, (epoch, _)) = (
-        &recovery.desired.config()?.chains,
-        recovery.recency(replica),
-    );
-    let is_own_recovery = chains
-        .get(&replica.shard)
-        .is_some_and(|own| own.recovered == epoch);
-    if epoch == Epoch::ZERO || is_own_recovery || is_member_replica(replica) {
-        return None;
-    }
-    let sources = chains.values().filter(|chain| {
-        chain.recovered == epoch && chain.range.start < rows.start && chain.position(node).is_some()
-    });
-    sources
-        .max_by_key(|chain| &chain.range.start)
-        .map(|chain| chain.shard)
-}
-
-#[cfg(test)]
-mod tests {
-    use catena_proto::report::ReplicaRole;
-
-    use super::*;
-
-    fn report((shard, epoch, last, commit): (u64, u64, u64, u64)) -> ReplicaReport {
-        ReplicaReport {
-            shard: ShardId::new(shard),
-            epoch: Epoch::new(epoch),
-            joined_epoch: Epoch::ZERO,
-            standing: ReplicaRole::Outside,
-            synced: false,
-            in_sync: false,
-            last: Seq::new(last),
-            durable: Seq::new(last),
-            commit: Seq::new(commit),
-            applied: Seq::new(commit),
-            fenced: false,
-            serving_reads: false,
-            copying: false,
-            why: String::new(),
-            data_range: Some(KeyRange::all()),
-            copied_bytes: None,
-            is_merging: false,
-            is_handing_over: false,
-            last_epoch: Epoch::new(epoch),
-        }
-    }
-
-    fn remnant(replica: &ReplicaReport) -> Remnant<'_> {
-        Remnant {
-            node: NodeId::new(1),
-            replica,
-            rows: replica.data_range.as_ref().expect("a range"),
-            recency: (replica.last_epoch, replica.last),
-            forked_from: None,
-            is_superseded: false,
-        }
-    }
-
-    #[test]
-    fn positions_count_against_an_apparent_fork_only_if_they_show_later_writes() {
-        let forked = report((3, 7, 100, 100));
-        let fork = Remnant {
-            forked_from: Some(ShardId::new(1)),
-            ..remnant(&forked)
-        };
-        for (case, log, is_superseded, is_newer) in [
-            ("deposed head", (3, 6, 120, 90), false, false),
-            ("later commits", (3, 6, 120, 120), false, true),
-            ("discarded history", (3, 6, 120, 120), true, false),
-            ("restarted positions", (3, 8, 5, 5), false, true),
-            ("orphan", (2, 6, 120, 90), false, true),
-        ] {
-            let replica = report(log);
-            let rival = Remnant {
-                is_superseded,
-                ..remnant(&replica)
-            };
-            assert_eq!(rival.is_newer_than(&fork), is_newer, "{case}");
-            assert_eq!(fork.is_newer_than(&rival), !is_newer, "{case}");
-        }
     }
 }

@@ -7,6 +7,7 @@ mod ages;
 pub(super) mod gaps;
 mod held_configs;
 mod history;
+pub(super) mod last_rows;
 pub(super) mod link_history;
 mod load_history;
 pub(super) mod node_state;

@@ -177,8 +177,10 @@ impl ClusterConfig {
             .keys()
             .chain(self.retired.keys())
             .filter(is_gone);
-        let new =
-            (later.retired.iter()).filter(|(shard, entry)| self.retired.get(shard) != Some(entry));
+        let new = later
+            .retired
+            .iter()
+            .filter(|(shard, entry)| self.retired.get(shard) != Some(entry));
         gone.map(|shard| DeltaItem::Retired(*shard, None))
             .chain(new.map(|(shard, entry)| DeltaItem::Retired(*shard, Some(entry.clone()))))
             .collect()

@@ -102,7 +102,7 @@ pub enum Vote {
     /// Another request holds or awaits a lock that the part needs, until this shard finishes it.
     Conflict(ShardId),
     /// Like a conflict, with a lock that shows no sign of ending. It needs level 5.
-    Stalled {
+    Stuck {
         /// The shard that must act to release the lock.
         awaited: ShardId,
         /// A key that both the lock and the part cover.
@@ -180,7 +180,7 @@ impl TransactionBody {
                 Self::Query { home: key, .. }
                 | Self::Locate(key)
                 | Self::Vote {
-                    vote: Vote::Stalled { key, .. },
+                    vote: Vote::Stuck { key, .. },
                     ..
                 } => key.len(),
                 Self::Vote { .. } | Self::Resolve { .. } | Self::Paused(_) | Self::Resume(_) => 0,

@@ -85,7 +85,7 @@ impl Transaction {
             .map_or(&[], |queueing| &queueing.turns)
     }
 
-    /// Returns true if the batch fails instead of waiting for a stalled lock or an unavailable
+    /// Returns true if the batch fails instead of waiting for a stuck lock or an unavailable
     /// shard.
     #[must_use]
     pub fn is_no_wait(&self) -> bool {
@@ -97,7 +97,17 @@ impl Transaction {
     /// Returns true if keys of several shards are an error.
     #[must_use]
     pub fn is_within_one_shard(&self) -> bool {
-        (self.queueing.as_ref()).is_some_and(|queueing| queueing.within_one_shard)
+        self.queueing
+            .as_ref()
+            .is_some_and(|queueing| queueing.within_one_shard)
+    }
+
+    /// Returns true if the batch asks for the room that a full disk keeps for markers (D1).
+    #[must_use]
+    pub fn has_markers(&self) -> bool {
+        self.queueing
+            .as_ref()
+            .is_some_and(|queueing| queueing.has_markers)
     }
 
     /// Returns the size of the turns, in bytes. They do not count toward the limits of a batch.

@@ -81,7 +81,9 @@ impl LockSet {
         read: impl IntoIterator<Item = &'a Bytes>,
         ranges: Vec<KeyRange>,
     ) -> Self {
-        let changed = (changed.into_iter()).map(|key| (key.clone(), LockMode::Exclusive));
+        let changed = changed
+            .into_iter()
+            .map(|key| (key.clone(), LockMode::Exclusive));
         let read = read.into_iter().map(|key| (key.clone(), LockMode::Shared));
         let mut keys: Vec<_> = changed.chain(read).collect();
         keys.sort_unstable();

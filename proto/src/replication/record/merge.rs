@@ -205,7 +205,9 @@ mod tests {
     fn a_shift_keeps_the_time_left_of_the_right_keys() {
         let after = |from, key: &str, expires| {
             let merge = merge_record(from);
-            (merge.deadline_after(key.as_bytes(), LogTime::new(expires))).get()
+            merge
+                .deadline_after(key.as_bytes(), LogTime::new(expires))
+                .get()
         };
         assert_eq!(after(9_000, "m", 9_500), 5_500);
         assert_eq!(after(1_000, "m", 1_500), 5_500);

@@ -189,7 +189,7 @@ impl Group {
 
 impl<'a> RecordView<'a> {
     /// Returns the Unix time in milliseconds at which the head executed the record, if the head
-    /// stamped it. Clocks differ and can step back, so no protocol decision may use this time.
+    /// logged one. Clocks differ and can step back, so no protocol decision may use this time.
     #[must_use]
     pub fn wall_ms(&self) -> Option<u64> {
         let mut from = self.bytes;
@@ -336,7 +336,7 @@ pub(super) fn get_header_fields(from: &mut &[u8]) -> Result<Header, RecordError>
     })
 }
 
-/// Returns a record's log time and its wall-clock stamp.
+/// Returns a record's log time and its timestamp.
 #[inline(always)]
 fn get_times(from: &mut &[u8], flags: u8) -> Result<(LogTime, Option<u64>), RecordError> {
     let at = LogTime::new(get_varint(from)?);

@@ -11,7 +11,7 @@ use crate::reply::{Protocol, Reply};
 
 pub(super) const FUNCTIONS: &[(&str, Native)] = &[
     ("call", |args| match command(args)? {
-        Reply::Error(text) => Err(Raised::error(text)),
+        Reply::Error(text, _) => Err(Raised::error(text)),
         reply => give_reply(args, &reply),
     }),
     ("pcall", |args| give_reply(args, &command(args)?)),
@@ -108,7 +108,7 @@ fn error_with_code(text: &[u8]) -> Reply {
     let text = text.strip_prefix(b"-").unwrap_or(text);
     let code: &[u8] = if text.contains(&b' ') { b"" } else { b"ERR " };
     let text = text.strip_suffix(b"\r\n").unwrap_or(text);
-    Reply::Error([code, text].concat().into())
+    Reply::raw_error([code, text].concat())
 }
 
 fn sha1hex(args: &Args<'_>) -> Result<MultiValue> {

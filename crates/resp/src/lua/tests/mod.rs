@@ -65,7 +65,7 @@ impl Interpreter {
     #[track_caller]
     fn assert_fails(&mut self, source: &str, expected: &str) {
         let result = self.eval(source);
-        let Ok(Reply::Error(text)) = &result else {
+        let Ok(Reply::Error(text, _)) = &result else {
             panic!("{source:.200}: {result:?}");
         };
         let text = String::from_utf8_lossy(text);
