@@ -16,13 +16,15 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::limits::{
-    PAUSE_MAX, PAUSE_MIN, READ_ATTEMPT_TIMEOUT, RELEASES_MAX, WRITE_ATTEMPT_TIMEOUT,
+    LATE_AFTER, PAUSE_MAX, PAUSE_MIN, READ_ATTEMPT_TIMEOUT, RELEASES_MAX, UNREPEATABLE_LATE_AFTER,
+    WRITE_ATTEMPT_TIMEOUT,
 };
 use crate::node::Node;
 use crate::plan::budget::Budget;
 use crate::plan::refusals::{Reaction, Refusals};
 use crate::plan::retry::{AttemptError, Attempts, Kind, Next, RetryContext, Verdict};
 use crate::plan::split;
+use crate::routing::merge_timeout::MergeTimeout;
 use crate::routing::refresh::Refresher;
 use crate::routing::topology::{ChainHandle, Topology};
 use crate::{Error, ReadFrom};
@@ -32,6 +34,7 @@ use crate::{Error, ReadFrom};
 pub(crate) struct ClientContext {
     pub(crate) topology: Topology,
     pub(crate) refresher: Refresher,
+    pub(crate) merge_timeout: MergeTimeout,
     started: Instant,
     budget: Mutex<Budget>,
 }
@@ -119,6 +122,14 @@ impl Operation {
         }
     }
 
+    /// Returns the time after which an attempt is abandoned if its node has left the chain.
+    pub(crate) const fn late_after(&self) -> Duration {
+        match self.kind {
+            Kind::Once => UNREPEATABLE_LATE_AFTER,
+            Kind::Repeatable | Kind::Session => LATE_AFTER,
+        }
+    }
+
     /// Returns the operation's deadline.
     pub(crate) fn deadline(&self) -> Instant {
         self.began + self.timeout
@@ -146,6 +157,7 @@ impl ClientContext {
         Self {
             topology,
             refresher,
+            merge_timeout: MergeTimeout::default(),
             started: Instant::now(),
             budget: Mutex::new(Budget::new()),
         }
@@ -179,6 +191,23 @@ impl ClientContext {
             needs_head: kind != Kind::Repeatable,
             retries: None,
         }
+    }
+
+    /// Gives `op` the [`MergeTimeout`], if that applies to it.
+    pub(crate) fn extend_for_merge(&self, op: &mut Operation) {
+        let longer = self.merge_timeout.since(op.began);
+        op.timeout = op.timeout.max(longer.unwrap_or_default());
+    }
+
+    /// Runs `work` until the deadline of `op`, which a merge may extend meanwhile.
+    pub(crate) async fn within<T>(
+        &self,
+        op: &Operation,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
+        self.merge_timeout
+            .limit(op.began, op.deadline(), work)
+            .await
     }
 
     /// Returns the time since the client started.
@@ -245,13 +274,19 @@ impl ClientContext {
         let failure = unrouted.flatten().map_or(failure, AttemptError::NotSent);
         // Of the operations that one change refuses, only the first brings the new route.
         let learned = self.learn(&failure, target)
-            || (target.chain).is_some_and(|chain| self.topology.is_outdated(chain));
+            || target
+                .chain
+                .is_some_and(|chain| self.topology.is_outdated(chain));
         let split_pause = split::pause(&failure, self.topology.since_split());
         if let (Some(_), Some(chain)) = (split_pause, target.chain) {
             // A refusal carries the route of only one half.
             self.refresher.want(&chain.range.start);
         }
         let elapsed = op.began.elapsed();
+        if split::merge_pause(&failure, Duration::ZERO).is_some() {
+            self.merge_timeout.on_refused(op.began + elapsed);
+        }
+        self.extend_for_merge(op);
         let split_pause = split_pause.or_else(|| split::merge_pause(&failure, elapsed));
         let seeds = &self.topology.env().seeds;
         let retries = op.retries.get_or_insert_with(|| {

@@ -119,11 +119,14 @@ pub use watch::{Watch, WatchEvent, WatchRange};
 /// Items for other crates of the workspace, which the compatibility promises do not cover.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::batch::declare_markers;
     pub use crate::call::get_each::{KeyRead, get_each};
     pub use crate::call::stamp::stamp;
     pub use crate::connector::LocalPipe;
+    pub use crate::error::detail::CauseDetail;
     pub use crate::lock::follower::Follower;
     pub use crate::lock::{is_lock_row, is_waiter_key};
+    pub use crate::routing::merge_timeout::MergeTimeout;
     pub use crate::routing::range_changes;
     pub use crate::turn::{Claim, Contender, Turn, no_wait};
 }

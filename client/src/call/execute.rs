@@ -24,6 +24,7 @@ use crate::call::response::Value;
 use crate::call::unary::{invalid_response, waiting_permit};
 use crate::call::validate::{check_command, check_key};
 use crate::context::{ClientContext, Operation, Step, Target};
+use crate::error::detail::NO_ROUTE;
 use crate::limits::{
     CLOSE_TIMEOUT, LATE_AFTER, PIPE_REQUEST_BYTES_MAX, REQUEST_OVERHEAD_BYTES_MAX,
 };
@@ -193,11 +194,15 @@ impl ClientContext {
                     Err(NoRequestId::NoSession) if is_read_only => None,
                     Err(_) => {
                         let request_id = Box::pin(self.request_id(&op, chain)).await?;
+                        self.extend_for_merge(&mut op);
                         now = Instant::now();
                         Some(request_id)
                     }
                 };
-            } else if (request_id.as_ref()).is_some_and(|id| !id.is_from(&chain.sessions)) {
+            } else if request_id
+                .as_ref()
+                .is_some_and(|id| !id.is_from(&chain.sessions))
+            {
                 Box::pin(self.wait_for_new_shard(&op, chain)).await;
                 now = Instant::now();
             }
@@ -207,11 +212,18 @@ impl ClientContext {
                 let (waiting, until) = (waiting.take(), op.patient_deadline(now));
                 let attempt =
                     self.write_unary((chain, node), command.clone(), request, waiting, until);
-                Box::pin(self.unless_removed(chain, node, Box::pin(attempt))).await
+                Box::pin(self.unless_removed(chain, node, op.late_after(), Box::pin(attempt))).await
             } else {
                 let until = op.attempt_deadline(now);
                 let body = CallBodyRef::Command(command, request.as_ref());
-                let response = self.pipe_call(chain, node, body, weight, now..until).await;
+                let call = {
+                    let mut request = pipe_request(chain, body, weight, now..until);
+                    if kind == Kind::Once {
+                        request.late_at = now + op.late_after();
+                    }
+                    node.pipe(&self.topology.env().io).call(request)
+                };
+                let response = self.finish_call(chain, node, call).await;
                 response.and_then(|response| written(chain.shard, response))
             };
             let failure = match result {
@@ -257,7 +269,8 @@ impl ClientContext {
     ) {
         match (response.outcome.version(), response.outcome, command) {
             (None | Some(Seq::ZERO), _, Command::Transaction(whole)) => {
-                (self.topology).observe_unpositioned(whole.batch.keys(), &whole.ranges);
+                self.topology
+                    .observe_unpositioned(whole.batch.keys(), &whole.ranges);
             }
             (Some(version), ..) if response.shard == chain.shard => {
                 chain.sessions.observe_write(version, follows);
@@ -290,9 +303,9 @@ impl ClientContext {
                 Box::pin(self.open_session(op, chain)).await?;
             }
         };
-        match tokio::time::timeout_at(op.deadline(), named).await {
-            Ok(named) => named,
-            Err(_) => Err(Error::Failed(Cause::Overloaded(format!(
+        match self.within(op, named).await {
+            Some(named) => named,
+            None => Err(Error::Failed(Cause::Overloaded(format!(
                 "all session slots of shard {} stayed in use until the timeout",
                 chain.shard
             )))),
@@ -396,7 +409,7 @@ impl ClientContext {
         key: &'a Bytes,
         chain: Option<&'a ChainHandle>,
     ) -> BoxFuture<'a, Result<Step, Error>> {
-        let failure = AttemptError::NotSent("the chain that holds the key is not known yet".into());
+        let failure = AttemptError::NotSent(NO_ROUTE.into());
         let node = None;
         let target = Target { key, chain, node };
         Box::pin(self.recover(op, failure, target))

@@ -5,6 +5,7 @@
 
 use std::future::poll_fn;
 use std::task::Poll;
+use std::time::Duration;
 
 use catena_proto::call::CallResponse;
 use futures::FutureExt;
@@ -12,7 +13,7 @@ use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use crate::context::ClientContext;
-use crate::limits::{LATE_AFTER, LATE_REFRESH_FAST_FOR, LATE_REFRESH_INTERVAL, LATE_REFRESH_PAUSE};
+use crate::limits::{LATE_REFRESH_FAST_FOR, LATE_REFRESH_INTERVAL, LATE_REFRESH_PAUSE};
 use crate::node::Node;
 use crate::pipe::Call;
 use crate::plan::retry::AttemptError;
@@ -24,10 +25,11 @@ impl ClientContext {
         &self,
         chain: &ChainHandle,
         node: &Node,
+        late_after: Duration,
         attempt: impl Future<Output = Result<T, AttemptError>>,
     ) -> Result<T, AttemptError> {
         let removed = async {
-            sleep(LATE_AFTER).await;
+            sleep(late_after).await;
             self.wait_for_removal(chain, node).await;
         };
         tokio::select! {

@@ -6,6 +6,7 @@
 pub(crate) mod balancer;
 pub(crate) mod discovery;
 mod late;
+pub(crate) mod merge_timeout;
 pub(crate) mod refresh;
 pub(crate) mod resumption;
 pub(crate) mod topology;

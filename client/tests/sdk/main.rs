@@ -8,6 +8,7 @@ mod faults;
 mod locks;
 mod operations;
 mod security;
+mod slow_disks;
 mod snapshot_scans;
 mod splits;
 mod transactions;

@@ -24,6 +24,9 @@ use super::{ClusterMonitor, ClusterView};
 
 /// Pause between two polls of the cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest such pause. A poll costs every node some work while the change already loads them,
+/// so a long wait pauses for a tenth of the time that it has taken.
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// The state of a change that has not taken effect yet.
 #[derive(Clone, Debug, PartialEq)]
@@ -82,13 +85,15 @@ impl ClusterMonitor {
         mut on_progress: impl FnMut(&Progress),
         mut check: impl FnMut(&ClusterView) -> Check<T>,
     ) -> T {
+        let began = tokio::time::Instant::now();
         loop {
             match self.poll_for(needs).await.map(|view| check(&view)) {
                 Ok(ControlFlow::Break(result)) => return result,
                 Ok(ControlFlow::Continue(progress)) => on_progress(&progress),
                 Err(error) => on_progress(&Progress::new(error.to_string())),
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            let pause = began.elapsed() / 10;
+            tokio::time::sleep(pause.clamp(POLL_INTERVAL, POLL_INTERVAL_MAX)).await;
         }
     }
 }
