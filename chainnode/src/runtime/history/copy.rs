@@ -124,11 +124,17 @@ impl History {
         let Some(PastLog { run, end }) = self.lacking(shard).await? else {
             return Ok(Turn::Finished);
         };
+        // The source may have left the chain, and then has no clients whose latency could slow it.
+        let throttle = &self.ctx.throttle;
+        throttle.wait_for_budget().await;
         let (_, received_at) = *self.received.lock();
-        if received_at.is_some_and(|at| clock::now().since(at) < TRANSFER_IDLE_AFTER) {
+        if received_at.is_some_and(|at| clock::now().since(at) < TRANSFER_IDLE_AFTER)
+            || throttle.is_transferring()
+        {
             return Err(ReadFailure::Busy);
         }
         let mut records = self.fetch_piece(shard, &run).await?;
+        throttle.charge_history(records.groups.iter().map(Group::weight).sum());
         let now = clock::now();
         records.age = records
             .age
