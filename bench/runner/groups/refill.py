@@ -33,6 +33,8 @@ from runner.replacement import STORES, STUCK_S
 from runner.report import Row, Rows, note, spread
 
 MEMBERS = 3
+# The pause before a refill, as a multiple of the time that copying the files has taken.
+SETTLE_FACTOR = 2
 
 
 def add_flags(parser: Parser) -> None:
@@ -93,6 +95,8 @@ def measure(cluster: Cluster, nodes: dict[int, Node], options: Row) -> Row:
     shutil.rmtree(victim.dir)
     source.process.wait_until("a shorter chain", lambda: len(members(cluster)) == MEMBERS - 1)
     os.sync()
+    # A device can stay busy with the copied and deleted files after that, which delays every put.
+    sleep(SETTLE_FACTOR * copied_s)
     loads, sizes = [cluster.start("bench", **options)], [0]
     sleep(2)
 
