@@ -66,6 +66,8 @@ pub(super) enum Doubt {
     Binary,
     Blank,
     ByteOrderMark,
+    Null,
+    Truncated,
 }
 
 impl Doubt {
@@ -92,6 +94,14 @@ impl Doubt {
             Self::Binary => {
                 "bytes that are not UTF-8 are imported as they are; if they are text, save the file \
                  as UTF-8"
+            }
+            Self::Null => {
+                "NULL without quotes is read as text, although MySQL reads it as null; write \\N \
+                 for null, or \"NULL\" for the text"
+            }
+            Self::Truncated => {
+                "the input ends in a backslash or an escaped line end, which is read as data; check \
+                 whether the file is truncated"
             }
             Self::Blank => "a row of white space is skipped; if it is data, put a \\ before it",
             Self::ByteOrderMark => {
@@ -223,11 +233,39 @@ mod tests {
     }
 
     #[test]
+    fn nulls_and_unfinished_escapes_that_are_kept_have_a_warning() {
+        let (backslash, enclosed) = (Some(Escaping::Backslash), Some(Escaping::Enclosed));
+        for (escaping, row, value, advice) in [
+            (None, "\"a\",\\N\n", "\\N", Some("--escaping enclosed")),
+            (None, "a,\\N\n", "\\N", Some("--escaping backslash")),
+            (None, "a,\"1\\\n2\"", "1\\\n2", Some("--escaping enclosed")),
+            (None, "C:\\New,\"\\N\"\n", "\\N", None),
+            (Some(Escaping::Quotes), "a,\\N\n", "\\N", None),
+            (backslash, "a,1\\", "1\\", Some("truncated")),
+            (backslash, "a,1\\\n", "1\n", Some("truncated")),
+            (backslash, "a,1\\\\", "1\\", None),
+            (backslash, "a,1\\\n\n", "1\n", None),
+            (backslash, "a,NULL\n", "NULL", None),
+            (enclosed, "a,NULL\n", "NULL", Some("as null")),
+            (enclosed, "a,\"NULL\"\n", "NULL", None),
+        ] {
+            let text = format!("key,value\n{row}");
+            let mut rows = Rows::new(text.as_bytes(), IMPORT, escaping).expect(row);
+            assert_eq!(rows.next_row().expect(row).expect(row).value, value);
+            let warnings = String::from_iter(rows.check().expect(row).warnings.into_values());
+            let is_expected = advice.map_or(warnings.is_empty(), |part| warnings.contains(part));
+            assert!(is_expected, "{row:?}: {warnings}");
+        }
+    }
+
+    #[test]
     fn malformed_rows_are_refused_with_their_cause() {
         let mixed_late = format!("key,value\r\n{}a,1\nb,2\r\n", "k,v\r\n".repeat(20_000));
         for (text, cause) in [
             ("key,value\na,\"1\\\"\nb,2\n", "never closed"),
             ("key,value\na,\"1\"2\n", "follows a closing quote"),
+            ("key,value\na,\\N\n", "`value` is NULL"),
+            ("key,value\n\\N,1\n", "`key` is NULL"),
             (mixed_late.as_str(), "the same end"),
         ] {
             let why = read(text.as_bytes(), Escaping::Enclosed).expect_err(cause);

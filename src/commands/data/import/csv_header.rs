@@ -189,6 +189,14 @@ impl Header {
                 self.width
             ));
         }
+        for (name, column) in ["key", "value"].into_iter().zip(self.columns) {
+            if column.is_some_and(|at| record.is_null(at)) {
+                return Err(format!(
+                    "its `{name}` is NULL (\\N), which cannot be stored: leave such rows out of the \
+                     query, or replace NULL with COALESCE"
+                ));
+            }
+        }
         let [key, value, ttl, ttl_ms] = self.columns.map(|column| self.field(record, column));
         let required = |field: Option<&[u8]>, name| -> Result<Bytes, String> {
             // Databases write binary columns as they are.

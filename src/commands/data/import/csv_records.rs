@@ -100,12 +100,35 @@ impl Record {
         self.bytes.trim_ascii().is_empty()
     }
 
-    fn bad_quote(&self, why: &str) -> io::Error {
-        let line = self.line;
-        invalid(format!(
-            "line {line}: {why}; inside quotes, write a quote as \"\", or pass --escaping none if \
-             quotes are data"
-        ))
+    /// Returns true if the record, which was read without backslash escapes, seems to have some.
+    pub(super) fn seems_escaped(&self, delimiter: u8) -> bool {
+        // With other separators than tabs, `\n` and the like are more often in paths or JSON.
+        let is_escaped = |byte: u8| {
+            byte == delimiter
+                || is_line_end(byte)
+                || delimiter == b'\t' && b"\\0Nbfnrtv".contains(&byte)
+        };
+        let is_escape = |pair: &[u8]| pair[0] == b'\\' && is_escaped(pair[1]);
+        let mut fields = (0..).map_while(|at| self.get(at));
+        self.text().windows(2).any(is_escape)
+            || self.text().ends_with(b"\\")
+            || fields.any(|field| !field.is_quoted && field.bytes == b"\\N")
+    }
+
+    /// Returns true if a backslash precedes a quote.
+    pub(super) fn has_escaped_quote(&self) -> bool {
+        self.text.windows(2).any(|pair| pair == b"\\\"")
+    }
+
+    fn bad_quote(&self, why: &str, escaping: Escaping) -> io::Error {
+        let advice = if escaping.has_backslashes() {
+            "inside quotes, write a quote as \\\" and a backslash as \\\\"
+        } else if self.has_escaped_quote() {
+            "if \\\" stands for a quote, as in MySQL's files, pass --escaping enclosed"
+        } else {
+            "inside quotes, write a quote as \"\", or pass --escaping none if quotes are data"
+        };
+        invalid(format!("line {}: {why}; {advice}", self.line))
     }
 }
 
@@ -194,7 +217,7 @@ impl<R: BufRead> Records<R> {
             let closing = self.unquote(record, opening + 1)?;
             end = self.after_spaces(&record.text, closing + 1);
             if !self.is_field_end(&record.text, end) {
-                return Err(record.bad_quote("text follows a closing quote"));
+                return Err(record.bad_quote("text follows a closing quote", self.escaping));
             }
             record.has_padded_quotes |= opening > start || end > closing + 1;
         } else if self.escaping.has_backslashes() {
@@ -222,7 +245,7 @@ impl<R: BufRead> Records<R> {
             }
             searched = record.text.len();
             if !self.append_line(record)? {
-                return Err(record.bad_quote("a quote is never closed"));
+                return Err(record.bad_quote("a quote is never closed", self.escaping));
             }
         };
         let mut content = record.text[start..closing].iter();
@@ -250,9 +273,14 @@ impl<R: BufRead> Records<R> {
             if let [b'\\', b'0', b'0'..=b'7', b'0'..=b'7', ..] = record.text[at..] {
                 record.doubts.insert(Doubt::Octal);
             }
+            if matches!(record.text[at..], [b'\\'] | [b'\\', b'\n' | b'\r'])
+                && self.input.fill_buf()?.is_empty()
+            {
+                record.doubts.insert(Doubt::Truncated);
+            }
             let (byte, length) = match record.text[at..] {
                 _ if is_quoted && !is_open => {
-                    return Err(record.bad_quote("text follows a closing quote"));
+                    return Err(record.bad_quote("text follows a closing quote", self.escaping));
                 }
                 [b'"', b'"', ..] if is_open => (b'"', 2),
                 [b'"', ..] if is_open => {
@@ -266,10 +294,13 @@ impl<R: BufRead> Records<R> {
             at += length;
         }
         match record.text[start..at] {
-            _ if is_open => return Err(record.bad_quote("a quote is never closed")),
+            _ if is_open => return Err(record.bad_quote("a quote is never closed", self.escaping)),
             [b'\\', b'N'] => {
                 record.bytes.pop();
                 record.nulls.push(record.ends.len());
+            }
+            [b'N', b'U', b'L', b'L'] if self.escaping == Escaping::Enclosed => {
+                record.doubts.insert(Doubt::Null);
             }
             [b'"', ..] if !is_quoted => {
                 record.doubts.insert(Doubt::Quotes);

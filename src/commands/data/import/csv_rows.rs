@@ -112,7 +112,7 @@ impl<R: Read> CsvRows<R> {
                      CSV, or delete this line to import the cells as written",
                 ));
             }
-            let (row, has_names) = (
+            let (mut row, has_names) = (
                 self.header.row(&self.record, self.records.escaping),
                 csv_header::has_names(&self.record),
             );
@@ -131,6 +131,7 @@ impl<R: Read> CsvRows<R> {
             }
             if self.is_guessing {
                 self.check_dialect(summary)?;
+                row = self.check_backslashes(row, summary);
             }
             let located = |why| invalid(format!("row {} after the header: {why}", self.number));
             return row.map(Some).map_err(|why| self.explain(located(why)));
@@ -247,16 +248,35 @@ impl<R: Read> CsvRows<R> {
                 )
             });
         }
-        let is_escape = |pair: &[u8]| pair[0] == b'\\' && b"\\\t0Nbfnrtv".contains(&pair[1]);
-        if text.windows(2).any(is_escape) || text.ends_with(b"\\") {
+        Ok(())
+    }
+
+    /// Warns if the current row seems to have backslash escapes. Adds that warning to the row's
+    /// error, whose cause may be an escaped line end in an earlier row.
+    fn check_backslashes(
+        &self,
+        row: Result<Row, String>,
+        summary: &mut Summary,
+    ) -> Result<Row, String> {
+        let (record, line) = (&self.record, self.record.line);
+        if record.seems_escaped(self.start.delimiter) || row.is_err() && record.has_escaped_quote()
+        {
+            let advice = if record.has_quotes() {
+                "MySQL with ENCLOSED BY, pass --escaping enclosed; for that of PostgreSQL's COPY, \
+                 pass --escaping backslash"
+            } else {
+                "PostgreSQL's COPY or of MySQL, pass --escaping backslash"
+            };
             summary.warn(Warning::Backslash, || {
                 format!(
-                    "backslashes are read as data, first in line {line}; for the output of \
-                     PostgreSQL's COPY or of MySQL, pass --escaping backslash"
+                    "backslashes are read as data, first in line {line}; for the output of {advice}"
                 )
             });
         }
-        Ok(())
+        match (row, summary.warnings.get(&Warning::Backslash)) {
+            (Err(why), Some(warning)) => Err(format!("{why} ({warning})")),
+            (other, _) => other,
+        }
     }
 
     /// Replaces the error of the current record if that record is not meant as a row.

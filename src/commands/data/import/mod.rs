@@ -88,6 +88,21 @@ struct ResultLine {
     skipped: Skipped,
 }
 
+impl ResultLine {
+    fn text(&self) -> String {
+        let keys = format_keys(self.rows);
+        let origin = self.from_cluster_id.as_ref();
+        let origin = origin.map_or_else(String::new, |id| format!(" from cluster {id}"));
+        match (self.dry_run, self.skipped.count()) {
+            (false, _) => format!("imported {keys}{origin}"),
+            (true, 0) => format!("input is valid; would import {keys}{origin}"),
+            (true, count) => {
+                format!("input is valid; would import {keys}{origin} and skip {count}")
+            }
+        }
+    }
+}
+
 /// A reader that copies everything it reads to a temporary file, so that piped input can be read
 /// twice.
 struct Tee<'a> {
@@ -174,24 +189,19 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
             global,
         )
         .await?;
+    } else if let Some(warning) = skipped.warning() {
+        note(&format!("warning: {what}: {warning}\n"));
     }
-    let rows = summary.rows - skipped.count();
-    if output.is_json() {
-        return output.json(&ResultLine {
-            rows,
-            from_cluster_id: summary.cluster_id,
-            dry_run: args.dry_run,
-            skipped,
-        });
-    }
-    let verb = if args.dry_run {
-        "input is valid; would import"
-    } else {
-        "imported"
+    let result = ResultLine {
+        rows: summary.rows - skipped.count(),
+        from_cluster_id: summary.cluster_id,
+        dry_run: args.dry_run,
+        skipped,
     };
-    let origin = summary.cluster_id.map(|id| format!(" from cluster {id}"));
-    let keys = format_keys(rows);
-    output.line(format!("{verb} {keys}{}", origin.unwrap_or_default()).as_bytes())
+    if output.is_json() {
+        return output.json(&result);
+    }
+    output.line(result.text().as_bytes())
 }
 
 /// Connects to the cluster and writes the rows that `summary` describes. Adds the locks and leases
@@ -300,4 +310,26 @@ async fn write(client: &Client, row: Row) -> Result<(), Error> {
         None => client.put(row.key, row.value).await,
     }
     .map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::data::claims::Claim;
+
+    #[test]
+    fn a_dry_run_reports_what_it_would_skip() {
+        let mut result = ResultLine {
+            rows: 2,
+            from_cluster_id: None,
+            dry_run: true,
+            skipped: Skipped::default(),
+        };
+        assert_eq!(result.text(), "input is valid; would import 2 keys");
+        result.skipped.add(Claim::RedisLock, b"resp/0/job");
+        assert_eq!(
+            result.text(),
+            "input is valid; would import 2 keys and skip 1"
+        );
+    }
 }

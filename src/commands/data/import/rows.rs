@@ -9,7 +9,6 @@ use catena_etcd::internal::DeletedValues;
 use catena_input::limits::Limits;
 use catena_input::text::{Decoder, Lines, invalid};
 use catena_proto::limits::{KEY_BYTES_MAX, TTL_MAX, VALUE_BYTES_MAX};
-use catena_resp::INTERNAL_PREFIX;
 
 use super::backslash::Doubt;
 use super::csv_records::{Escaping, is_line_end};
@@ -57,7 +56,8 @@ impl Row {
 
     /// Returns true for a Redis client's key with a short TTL, which may be data as well as a lock.
     pub(super) fn is_short_lived(&self) -> bool {
-        self.claim() == Some(Claim::RedisLock) && !self.key.starts_with(INTERNAL_PREFIX.as_bytes())
+        self.claim()
+            .is_some_and(|claim| claim.may_be_data(&self.key))
     }
 }
 
@@ -198,7 +198,11 @@ fn unrecognized(start: &[u8]) -> io::Error {
             "text such as a comment or a code fence precedes the first JSON object: remove it",
         );
     }
-    invalid("line 1 is not a JSON object, and there is no CSV header with `key` and `value`")
+    let separator = if start.contains(&b'\t') { "\\t" } else { "," };
+    invalid(format!(
+        "line 1 is not a JSON object, and there is no CSV header with `key` and `value`; to add \
+         one, as MySQL's INTO OUTFILE needs, pipe in `(printf 'key{separator}value\\n'; cat FILE)`"
+    ))
 }
 
 #[cfg(test)]
@@ -452,7 +456,7 @@ mod tests {
                 "a\t1\\n\\\\t\"\t\\N\n\\.\n",
                 &["1\n\\t\""],
             ),
-            (Escaping::Backslash, "a\t\\101\\x42\\0\\Nx\\", &["AB\0Nx\\"]),
+            (Escaping::Backslash, "a\t\\101\\x42\\0\\Nx", &["AB\0Nx"]),
             (
                 Escaping::Backslash,
                 "a\t1\\\n2\\\t3\nb\t4",
@@ -462,7 +466,7 @@ mod tests {
             assert_eq!(read(escaping, rows).expect(rows), values, "{rows}");
         }
         let null = read(Escaping::Backslash, "a\t\\N\n").expect_err("NULL is no value");
-        assert!(null.to_string().contains("no `value`"), "{null}");
+        assert!(null.to_string().contains("`value` is NULL"), "{null}");
     }
 
     #[test]
@@ -486,7 +490,14 @@ mod tests {
     fn errors_name_the_location_and_the_cause() {
         for (text, cause) in [
             ("", "empty"),
-            ("a,1\n", "header"),
+            ("a,1\n", "printf 'key,value\\n'"),
+            ("a\t1,2\n", "printf 'key\\tvalue\\n'"),
+            ("key,value\n\"a\",\"1\\\"2\"\n", "--escaping enclosed"),
+            ("key,value\n\"a\",\"1\\\"\"\n", "--escaping enclosed"),
+            ("key,value\n\"a\",\"1\\\",2\"\n", "--escaping enclosed"),
+            ("key\tvalue\na\t1\\\n2\n", "--escaping backslash"),
+            ("key,value\na\\\nb,1\n", "--escaping backslash"),
+            ("key,value\na,1\\,2\n", "--escaping backslash"),
             ("# users\n{\"key\":\"a\",\"value\":\"1\"}", "a comment"),
             (
                 "```csv\nkey,value\na,1\n```\n",
