@@ -13,9 +13,9 @@ pub(crate) const CHECKSUM_BYTES: usize = 8;
 #[allow(unexpected_cfgs, reason = "`cargo fuzz` sets it")]
 const IS_FUZZED: bool = cfg!(fuzzing);
 
-/// The largest block in which a flipped bit is searched for. The time grows with the square of the
-/// size, and is about half a second for this one.
-const CORRECTED_BYTES_MAX: usize = 32 << 10;
+/// The bytes that the search for a flipped bit may hash, which takes about half a second. Each try
+/// hashes the entire block, so this covers every bit of a block with one dictionary.
+const SEARCH_BYTES_MAX: u64 = 9 << 30;
 
 /// A range of offsets in a table's file.
 pub(crate) type Extent = Range<usize>;
@@ -85,34 +85,49 @@ impl BlockFile {
     ) -> io::Result<Vec<u8>> {
         let mut block = Vec::new();
         self.read_raw(extent, &mut block)?;
-        let why = match self.verify(extent.start, &block) {
-            Ok(contents) => return Ok(contents.to_vec()),
-            Err(why) if block.len() > CORRECTED_BYTES_MAX => return Err(why),
-            Err(why) => why,
-        };
-        for bit in 0..8 * block.len() {
-            block[bit / 8] ^= 1 << (bit % 8);
-            if let Ok(contents) = self.verify(extent.start, &block) {
-                *fault = Some(why);
-                return Ok(contents.to_vec());
+        if let Err(why) = self.verify(extent.start, &block) {
+            if !self.correct(extent.start, &mut block, 0..extent.len()) {
+                return Err(why);
             }
-            block[bit / 8] ^= 1 << (bit % 8);
+            *fault = Some(why);
         }
-        Err(why)
+        block.truncate(block.len() - CHECKSUM_BYTES);
+        Ok(block)
+    }
+
+    /// Searches the bytes at the positions `suspects` for one flipped bit, for a bounded time.
+    /// Returns true if it has corrected the block, which was read at `offset`.
+    pub(crate) fn correct(
+        &self,
+        offset: usize,
+        block: &mut [u8],
+        suspects: impl Iterator<Item = usize>,
+    ) -> bool {
+        let suspects_max = SEARCH_BYTES_MAX / (8 * block.len().max(1) as u64);
+        for position in suspects.take(suspects_max as usize) {
+            for bit in 0..8 {
+                block[position] ^= 1 << bit;
+                if self.intact_contents(offset, block).is_some() {
+                    return true;
+                }
+                block[position] ^= 1 << bit;
+            }
+        }
+        false
     }
 
     /// Returns the contents of the block that was read at `offset`.
     pub(crate) fn verify<'a>(&self, offset: usize, block: &'a [u8]) -> io::Result<&'a [u8]> {
-        match block.split_last_chunk() {
-            Some((contents, stored))
-                if *stored == checksum(self.table_id, offset, contents) || IS_FUZZED =>
-            {
-                Ok(contents)
-            }
-            _ => Err(corrupt(format!(
+        self.intact_contents(offset, block).ok_or_else(|| {
+            corrupt(format!(
                 "the block at offset {offset} does not match its checksum"
-            ))),
-        }
+            ))
+        })
+    }
+
+    fn intact_contents<'a>(&self, offset: usize, block: &'a [u8]) -> Option<&'a [u8]> {
+        let (contents, stored) = block.split_last_chunk()?;
+        (*stored == checksum(self.table_id, offset, contents) || IS_FUZZED).then_some(contents)
     }
 }
 

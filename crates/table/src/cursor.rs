@@ -115,7 +115,9 @@ impl<'a> Cursor<'a> {
             let no = next(&mut leaves, self.reverse);
             self.leaves = Some(leaves);
             let Some(no) = no else { return Ok(None) };
-            self.leaf = (self.table).with_leaf(&root.child(no), &mut vec![], <[u8]>::to_vec)?;
+            self.leaf = self
+                .table
+                .with_leaf(&root.child(no), &mut vec![], <[u8]>::to_vec)?;
             self.blocks = self.children(&Index::parse(&self.leaf)?);
         }
     }
@@ -149,7 +151,8 @@ impl<'a> Cursor<'a> {
             {
                 return Err(data::invalid_entry());
             }
-            (self.keys).extend_from_within(key.start..key.start + entry.shared);
+            self.keys
+                .extend_from_within(key.start..key.start + entry.shared);
             self.keys.extend_from_slice(entry.suffix);
             (offset, key) = (entry.value.end, key.end..self.keys.len());
             self.entries.push(Entry {
@@ -159,7 +162,8 @@ impl<'a> Cursor<'a> {
             });
         }
         let before = |bound: &[u8]| {
-            (self.entries).partition_point(|entry| &self.keys[entry.key.clone()] < bound)
+            self.entries
+                .partition_point(|entry| &self.keys[entry.key.clone()] < bound)
         };
         self.ahead = before(&self.start)..self.end.as_deref().map_or(self.entries.len(), before);
         Ok(())

@@ -60,7 +60,8 @@ pub(crate) fn load(file: &BlockFile, section: &Extent) -> io::Result<Filter> {
     for part in filter.as_bytes_mut().chunks_mut(PAGES_AT_ONCE * PAGE_BYTES) {
         let end = offset + part.len() / PAGE_BYTES * STORED_PAGE_BYTES;
         let stored = file.read_raw(&(offset..end), &mut buffer)?;
-        for (page, block) in (part.chunks_mut(PAGE_BYTES)).zip(stored.chunks(STORED_PAGE_BYTES)) {
+        let pages = part.chunks_mut(PAGE_BYTES);
+        for (page, block) in pages.zip(stored.chunks(STORED_PAGE_BYTES)) {
             page.copy_from_slice(file.verify(offset, block)?);
             offset += STORED_PAGE_BYTES;
         }

@@ -33,6 +33,7 @@ mod block;
 mod compression;
 mod cursor;
 mod data;
+mod dictionaries;
 mod filter;
 mod index;
 mod packed;

@@ -44,7 +44,8 @@ impl Packer {
     }
 
     fn kind_of(&mut self, dictionary: &Arc<Dictionary>) -> u8 {
-        let known = (self.dictionaries.iter()).position(|known| Arc::ptr_eq(known, dictionary));
+        let is_same = |known: &Arc<Dictionary>| Arc::ptr_eq(known, dictionary);
+        let known = self.dictionaries.iter().position(is_same);
         let no = known.unwrap_or_else(|| {
             self.dictionary_bytes += dictionary.bytes.len();
             self.dictionaries.push(Arc::clone(dictionary));

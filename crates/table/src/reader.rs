@@ -6,22 +6,21 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use parking_lot::{RwLock, RwLockReadGuard};
 use sbbf_rs_safe::Filter;
 
-use crate::block::{BlockFile, CHECKSUM_BYTES, Extent, Footer, Source, corrupt};
+use crate::block::{BlockFile, CHECKSUM_BYTES, Extent, Footer, Source};
 use crate::compression::{Compression, Dictionary, Value};
 use crate::cursor::Cursor;
 use crate::data::{self, FIRST_DICTIONARY, PLAIN, TOMBSTONE};
+use crate::dictionaries;
 use crate::filter::{self, HashedKey};
 use crate::index::Index;
 
 /// The largest read buffer that a thread keeps.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 const CACHE_LINE_BYTES: usize = 64;
-/// More dictionaries than the kind of an entry can name.
-const DICTIONARIES_MAX: usize = u8::MAX as usize;
 
 thread_local! {
     static BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
@@ -63,7 +62,8 @@ impl ResidentFilter<'_> {
     #[inline]
     #[must_use]
     pub fn excludes(&self, key: HashedKey<'_>) -> bool {
-        (self.0.as_ref()).is_some_and(|filter| !filter.contains_hash(key.hash))
+        let resident = self.0.as_ref();
+        resident.is_some_and(|filter| !filter.contains_hash(key.hash))
     }
 }
 
@@ -105,19 +105,13 @@ impl Table {
             table_id,
             bytes,
         };
-        let (mut fault, mut buffer) = (None, Vec::new());
+        let mut fault = None;
         let footer = Footer::read(&file, &mut fault)?;
         let root = file.read_correcting(&footer.root, &mut fault)?;
         // A cursor could not skip an invalid root.
         Index::parse(&root)?;
-        let block = file.read_raw(&footer.dictionaries, &mut buffer)?;
-        let dictionaries = match file.verify(footer.dictionaries.start, block) {
-            Ok(list) => intact_dictionaries(list, compression)?,
-            Err(why) => {
-                fault = Some(why);
-                suspect_dictionaries(&block[..block.len().saturating_sub(CHECKSUM_BYTES)])?
-            }
-        };
+        let dictionaries =
+            dictionaries::read(&file, &footer.dictionaries, compression, &mut fault)?;
         let table = Self {
             file,
             footer,
@@ -225,7 +219,11 @@ impl Table {
     /// # Errors
     /// Those of the disk, and corruption of a block that the read needs.
     pub fn get(&self, key: HashedKey<'_>) -> io::Result<Lookup> {
-        let may_have = (self.filter.read().as_ref()).map(|filter| filter.contains_hash(key.hash));
+        let may_have = self
+            .filter
+            .read()
+            .as_ref()
+            .map(|filter| filter.contains_hash(key.hash));
         if may_have == Some(false) {
             return Ok(Lookup::Absent);
         }
@@ -279,36 +277,6 @@ impl Table {
         while cursor.advance()? {}
         Ok(())
     }
-}
-
-fn take_dictionary<'a>(list: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = list.try_get_u32_le().ok()?;
-    list.split_off(..length as usize)
-}
-
-fn intact_dictionaries(
-    mut list: &[u8],
-    compression: &Compression,
-) -> io::Result<Vec<Arc<Dictionary>>> {
-    let mut dictionaries = Vec::new();
-    while !list.is_empty() {
-        let bytes = take_dictionary(&mut list).filter(|_| dictionaries.len() < DICTIONARIES_MAX);
-        let bytes = bytes.ok_or_else(|| corrupt("the list of dictionaries is invalid"))?;
-        dictionaries.push(compression.dictionary(bytes)?);
-    }
-    Ok(dictionaries)
-}
-
-/// Returns the dictionaries of a corrupt list. A value copies only a few pieces of its dictionary,
-/// so most values still decode. An empty dictionary stands in for each unusable or missing one.
-fn suspect_dictionaries(mut list: &[u8]) -> io::Result<Vec<Arc<Dictionary>>> {
-    let empty = Arc::new(Dictionary::new(&[], true)?);
-    let found = std::iter::from_fn(|| take_dictionary(&mut list));
-    let usable = found
-        .map(|bytes| Dictionary::new(bytes, true).map_or_else(|_| Arc::clone(&empty), Arc::new));
-    let mut dictionaries: Vec<_> = usable.take(DICTIONARIES_MAX).collect();
-    dictionaries.resize(DICTIONARIES_MAX, empty);
-    Ok(dictionaries)
 }
 
 fn set<T>(

@@ -111,7 +111,8 @@ fn blocks(table: &Table) -> Vec<Extent> {
         all.extend(children.unwrap().into_iter().chain([leaf]));
     }
     let page = crate::filter::PAGE_BYTES + CHECKSUM_BYTES;
-    all.extend((footer.filter.clone().step_by(page)).map(|start| start..start + page));
+    let page_starts = footer.filter.clone().step_by(page);
+    all.extend(page_starts.map(|start| start..start + page));
     all.extend([footer.root.clone(), footer.dictionaries.clone()]);
     all.push(table.file.bytes - Footer::BYTES..table.file.bytes);
     assert_eq!(all.iter().map(Extent::len).sum::<usize>(), table.file.bytes);
@@ -227,7 +228,9 @@ fn assert_detected(entries: &Entries, bytes: &[u8], id: u64) {
     is_corruption(table.verify().unwrap_err());
     for is_resident in [false, true] {
         for part in [Part::Filter, Part::Index] {
-            (table.set_resident(part, is_resident)).unwrap_or_else(is_corruption);
+            table
+                .set_resident(part, is_resident)
+                .unwrap_or_else(is_corruption);
         }
         for (key, value) in entries {
             let check = |found| assert_eq!(found, Some(value.clone()));
@@ -250,6 +253,64 @@ fn a_flipped_bit_in_any_block_a_truncation_and_another_id_are_detected() {
         assert_detected(&entries, &bytes[..block.start], ID);
     }
     assert_detected(&entries, &bytes, ID + 1);
+}
+
+/// Flips each bit of the bytes at `offsets` in turn, and checks that every entry is still read.
+fn assert_corrected(table: &Table, offsets: impl Iterator<Item = usize>) {
+    let (intact, entries) = (contents(table), scan_all(table).unwrap());
+    let (file, compression) = (file_with(&intact), Compression::default());
+    for offset in offsets {
+        for bit in 0..8 {
+            let flipped = intact[offset] ^ (1 << bit);
+            file.write_all_at(&[flipped], offset as u64).unwrap();
+            let opened = Table::open_tolerantly(file.try_clone().unwrap(), ID, &compression);
+            let (table, fault) = opened.unwrap();
+            let is_complete = scan_all(&table).is_ok_and(|found| found == entries);
+            assert!(fault.is_some() && is_complete, "bit {bit} at {offset}");
+        }
+        file.write_all_at(&[intact[offset]], offset as u64).unwrap();
+    }
+}
+
+/// Returns a table with one document for each size, whose trained dictionary is truncated to it.
+fn table_with_dictionaries(sizes: &[usize]) -> Table {
+    let (compression, entries) = (Compression::default(), documents(1, 300));
+    let learned = write(&compression, &entries);
+    let trained = &learned.value(3, &[]).unwrap().dictionary.unwrap().bytes;
+    write_with(&compression, |writer| {
+        for (size, (key, document)) in sizes.iter().zip(&entries) {
+            let bytes = &trained[..trained.len().min(*size)];
+            let (mut context, mut stored) = (zstd_safe::CCtx::create(), Vec::with_capacity(4096));
+            let plain = document.as_deref().unwrap();
+            context
+                .compress_using_dict(&mut stored, plain, bytes, 1)
+                .unwrap();
+            let dictionary = compression.dictionary(bytes).unwrap();
+            let value = Value {
+                stored: &stored,
+                dictionary: Some(&dictionary),
+            };
+            writer.add(key, Some(value)).unwrap();
+        }
+    })
+}
+
+#[test]
+fn no_flipped_bit_in_the_root_the_dictionaries_or_the_footer_costs_an_entry() {
+    let table = table_with_dictionaries(&[0, 256]);
+    assert_corrected(&table, table.footer.root.start..table.file.bytes);
+}
+
+#[test]
+fn the_lengths_are_corrected_in_a_list_that_is_too_long_to_try_every_bit() {
+    let sizes = [16_000, 0, 15_000, 14_000, 13_000];
+    let table = table_with_dictionaries(&sizes);
+    let mut start = table.footer.dictionaries.start;
+    for size in sizes {
+        assert_corrected(&table, start..start + 4);
+        start += 4 + size;
+    }
+    assert_eq!(start + CHECKSUM_BYTES, table.footer.dictionaries.end);
 }
 
 #[test]
@@ -287,11 +348,15 @@ fn arbitrary_contents_with_right_checksums_cause_no_panic() {
         file.write_all_at(&bytes, block.start as u64).unwrap();
         let read = Table::open(file.try_clone().unwrap(), ID, &compression).and_then(|table| {
             drop(table.set_resident(Part::Index, rng.below(2) == 0));
-            (entries.keys().step_by(7)).for_each(|key| drop(get(&table, key)));
+            entries
+                .keys()
+                .step_by(7)
+                .for_each(|key| drop(get(&table, key)));
             scan(Cursor::new(&table, Bytes::new(), None, rng.below(2) == 0))
         });
         refused += usize::from(read.is_err());
-        (file.write_all_at(&intact[block.clone()], block.start as u64)).unwrap();
+        file.write_all_at(&intact[block.clone()], block.start as u64)
+            .unwrap();
     }
     assert!(refused > 200, "the parsers refused only {refused} files");
 }
@@ -362,7 +427,9 @@ fn incompressible_neighbors_inflate_neither_a_larger_value_nor_one_that_was_comp
                 assert!(cursor.advance().unwrap());
                 let plain = [no; 1_000];
                 let value = cursor.value().filter(|_| is_copied);
-                (writer.add(cursor.key(), value.or(Some(plain[..].into())))).unwrap();
+                writer
+                    .add(cursor.key(), value.or(Some(plain[..].into())))
+                    .unwrap();
             }
         });
         let mut cursor = Cursor::new(&table, Bytes::new(), None, false);
