@@ -18,7 +18,8 @@ pub(crate) struct Contents {
     rows: BTreeMap<String, String>,
 }
 
-fn connect(cluster: &Cluster) -> (Runtime, Client) {
+/// Returns a client that reads from any member.
+pub(crate) fn connect(cluster: &Cluster) -> (Runtime, Client) {
     let runtime = Runtime::new().expect("a runtime");
     let options = Options {
         timeout: WAIT_TIMEOUT,

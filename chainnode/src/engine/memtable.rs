@@ -160,7 +160,9 @@ impl Run {
     /// prefixes do not tell them apart.
     fn prefetch_ties(&self, index: usize) {
         let window = self.slots.chunks(WINDOW).nth(index / WINDOW);
-        let ties = (window.unwrap_or_default()).chunk_by(|one, other| one.prefix == other.prefix);
+        let ties = window
+            .unwrap_or_default()
+            .chunk_by(|one, other| one.prefix == other.prefix);
         for slot in ties.filter(|tied| tied.len() > 1).flatten() {
             prefetch(self.entry(slot).key());
         }

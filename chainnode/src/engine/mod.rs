@@ -9,6 +9,7 @@
 //! `docs/internals/storage.md`.
 
 mod blocking;
+pub(crate) mod chunk;
 mod error;
 pub(crate) mod index_gc;
 mod legacy;
@@ -16,6 +17,7 @@ mod lsm;
 mod memory;
 mod memtable;
 mod meta;
+mod mutant;
 pub mod open;
 pub(crate) mod packed;
 mod prefetch;
@@ -31,6 +33,7 @@ mod types;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -51,6 +54,7 @@ use self::error::MIGRATION;
 pub use self::open::{EngineKind, EngineOptions};
 pub use self::rows::{digest, row_digest};
 pub use self::stats::EngineStats;
+pub(crate) use self::store_engine::read_checkpoint;
 pub use self::types::{
     Batch, CompactionProgress, DiskUsage, ExpiredKeys, Page, PageStep, Progress, RepairOutcome,
     RowChange, RowDigests, RowRepair, SessionRowChange, SlotRow, StoredRow, StoredSession,
@@ -330,7 +334,8 @@ pub trait Engine: Send + Sync {
     #[doc(hidden)]
     fn set_level(&self, _level: Level) {}
 
-    /// Returns the number of wipes begun since the engine was opened.
+    /// Returns the number of wipes begun since the engine was opened. A split that moves a damaged
+    /// range counts as one, because it also voids the repairs that are under way.
     fn wipes(&self) -> u64;
 
     /// Starts tracking writes to `key` for [`Engine::is_untouched`]. Only one key is tracked at a
@@ -394,6 +399,17 @@ pub trait Engine: Send + Sync {
     /// [`EngineError`].
     #[cfg(feature = "testing")]
     fn harm(&self, key: &[u8]) -> Result<bool, EngineError>;
+
+    /// Creates a *checkpoint* in the new directory `dir`: a durable copy of the rows of `range`,
+    /// which no later write or wipe changes. Returns false, and creates nothing, if there is no row.
+    /// The default engine only links its tables.
+    ///
+    /// # Errors
+    /// [`EngineError`]. The caller must then remove the directory.
+    #[doc(hidden)]
+    fn checkpoint(&self, _range: &KeyRange, _dir: &Path) -> Result<bool, EngineError> {
+        Ok(false)
+    }
 
     /// Removes the shard's rows in `range` and its sessions, and replaces its progress with
     /// `progress`.

@@ -9,6 +9,7 @@ use catena_proto::internal::packed_rows::PackedRows;
 use catena_proto::limits;
 use catena_table::internal::{Compression, Packed, Packer, Value};
 
+use super::mutant::Mutant;
 use super::{Batch, EngineError, Progress, RowChange, lsm, rows};
 
 /// Each chunk repeats its dictionaries. It grows to this multiple of their size, up to the maximum.
@@ -38,7 +39,8 @@ impl RowPacker {
     }
 
     pub(super) fn add(&mut self, key: &[u8], row: Value<'_>) {
-        (self.first_key).get_or_insert_with(|| Bytes::copy_from_slice(key));
+        self.first_key
+            .get_or_insert_with(|| Bytes::copy_from_slice(key));
         self.plain_bytes += lsm::row_bytes(key, row.plain_bytes());
         self.packer.add(key, row);
     }
@@ -72,7 +74,8 @@ pub(crate) fn verify(rows: &mut PackedRows, range: &KeyRange) -> Result<(), Engi
         {
             return Err(rows::corrupt(key));
         }
-        may_expire |= rows::check(key, row, &mut buffer)?.expires.is_some();
+        may_expire |= Mutant::PackedRowsUnchecked.is_active()
+            || rows::check(key, row, &mut buffer)?.expires.is_some();
     }
     let is_end = |found: Option<(&[u8], _)>, named: &Bytes| {
         found.is_some_and(|(key, _)| key == named) && range.contains(named)

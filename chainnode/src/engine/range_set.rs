@@ -11,6 +11,11 @@ pub(crate) fn single_key(key: &Bytes) -> KeyRange {
     }
 }
 
+/// Returns true if `part` has keys, and `range` has all of them.
+pub(crate) fn includes(range: &KeyRange, part: &KeyRange) -> bool {
+    range.overlap(part).as_ref() == Some(part)
+}
+
 /// Returns the part of `range` after `covered`, if there is one.
 pub(crate) fn rest_after(range: &KeyRange, covered: &KeyRange) -> Option<KeyRange> {
     let start = covered.end.clone()?;
@@ -32,7 +37,7 @@ impl RangeSet {
             .partition_point(|own| own.end.as_deref().is_some_and(|end| end <= key))
     }
 
-    pub(super) fn contains(&self, key: &[u8]) -> bool {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.0
             .get(self.position(key))
             .is_some_and(|own| own.contains(key))

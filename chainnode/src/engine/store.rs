@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 use std::ops::{ControlFlow, Range};
+use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
 use catena_proto::config::KeyRange;
@@ -253,6 +254,12 @@ pub(super) trait Store: Send + Sync {
             }
         }
         Ok(())
+    }
+
+    /// Creates a store in `dir` that has the entries of `ranges`, which ascend, by sharing the files
+    /// of this one. Returns false if there are no files. No commit may run at the same time.
+    fn link_tables(&self, _ranges: &[(Space, Span<'_>)], _dir: &Path) -> Result<bool, EngineError> {
+        Ok(false)
     }
 
     /// Returns the store if it can ingest now.

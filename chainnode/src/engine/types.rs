@@ -95,6 +95,21 @@ pub struct RowChange {
     pub seq: Seq,
 }
 
+impl RowChange {
+    /// Returns the change that stores a peer's row.
+    pub(crate) fn copy_of(row: &StateRow) -> Self {
+        Self {
+            key: row.key.clone(),
+            seq: row.version,
+            row: Some(StoredRow {
+                value: row.value.clone(),
+                version: row.version,
+                expires: row.expires,
+            }),
+        }
+    }
+}
+
 /// A change of the persisted sessions, or of the open transactions that are stored with them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SessionRowChange {

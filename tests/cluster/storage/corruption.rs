@@ -6,11 +6,13 @@
 //! repaired from a peer.
 
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use catena_testkit::{http, wait_until};
 
 use crate::harness::Cluster;
-use crate::harness::contents::Contents;
+use crate::harness::contents::{Contents, connect};
 use crate::harness::segments::Segment;
 
 /// The number of test keys. Each is written in its own log frame.
@@ -157,7 +159,7 @@ pub(super) fn corrupt_row(cluster: &Cluster, id: u64, key: &str, value: Option<&
 
 /// Waits until every node has applied its entire log to its engine.
 #[track_caller]
-fn wait_applied(cluster: &Cluster) {
+pub(super) fn wait_applied(cluster: &Cluster) {
     wait_until("every node has applied its log", || {
         let statuses = cluster
             .node_ids()
@@ -208,6 +210,47 @@ fn corrupt_rows_are_repaired(role: &str) {
     cluster.run(&put).ended(0);
     wait_applied(&cluster);
     contents.check(&cluster);
+}
+
+#[test]
+#[ignore = "slow"]
+fn constant_appends_do_not_delay_the_repair_of_a_row() {
+    let cluster = Cluster::start(&["--masters", "1"]);
+    let (runtime, client) = connect(&cluster);
+    // The log has only the suffixes of a value of this size.
+    let mut value = "v".repeat(100_000);
+    runtime
+        .block_on(client.put("k", value.clone()))
+        .expect("written");
+    wait_applied(&cluster);
+    let (tail, is_repaired) = (
+        cluster.with_role(1, "tail"),
+        Arc::new(AtomicBool::new(false)),
+    );
+    let (writer, must_stop) = (client.clone(), Arc::clone(&is_repaired));
+    let appends = runtime.spawn(async move {
+        while !must_stop.load(Ordering::Relaxed) {
+            let suffix = value.len().to_string();
+            value += &suffix;
+            writer.append("k", suffix).await.expect("appended");
+        }
+        value
+    });
+    // A repair can happen to fit between two appends, so the fault is repeated until one does not.
+    wait_until("a repair that appends have overtaken succeeds", || {
+        let is_done = cluster.log(tail).contains("from a peer and later appends");
+        if !is_done {
+            corrupt_row(&cluster, tail, "k", None);
+        }
+        is_done
+    });
+    is_repaired.store(true, Ordering::Relaxed);
+    let value = runtime.block_on(appends).expect("no append has failed");
+    wait_applied(&cluster);
+    for _ in 0..30 {
+        let read = runtime.block_on(client.get("k")).expect("a response");
+        assert!(read.is_some_and(|read| read.value == value));
+    }
 }
 
 #[test]

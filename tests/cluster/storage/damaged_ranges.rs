@@ -2,7 +2,7 @@
 
 use catena_testkit::wait_until;
 
-use super::corruption::corrupt_row;
+use super::corruption::{corrupt_row, wait_applied};
 use crate::harness::Cluster;
 use crate::harness::contents::Contents;
 
@@ -16,6 +16,11 @@ fn run(cluster: &Cluster, line: &str) -> String {
         .run(&Vec::from_iter(line.split(' ')))
         .ended(0)
         .text()
+}
+
+fn run_once_possible(cluster: &Cluster, line: &str) {
+    let args = Vec::from_iter(line.split(' '));
+    wait_until(line, || cluster.run(&args).status == 0);
 }
 
 /// Starts three nodes, and fills shard 2. Its log lacks the rows, so a new member needs a transfer.
@@ -157,30 +162,38 @@ fn a_move_from_two_members_with_different_corrupt_blocks_loses_nothing() {
     contents.check(&cluster);
 }
 
+/// Waits until a node has released its old rows, and returns the paths of the rescued ones.
+fn rescued_files(cluster: &Cluster, node: u64) -> Vec<String> {
+    let dir = &cluster.node(node).dir;
+    wait_until("the old rows are released", || {
+        std::fs::read_dir(dir.join("old-rows")).is_ok_and(|copies| copies.count() == 0)
+    });
+    let entries = std::fs::read_dir(dir).expect("a directory").flatten();
+    let paths = entries.map(|file| file.path().display().to_string());
+    paths.filter(|path| path.contains("/rescued-")).collect()
+}
+
 /// Lets node 2, which has missed a merge, take a full copy from a member with a corrupt block.
-fn check_rescue(floor: usize, row: usize) {
+fn check_rescue(floor: usize) {
+    // The first chunk ends before this row.
+    let (row, key) = (450, "d/000450");
     let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "2", "--replicas", "2"]);
-    let run_once_possible = |cluster: &Cluster, line: &str| {
-        let args = Vec::from_iter(line.split(' '));
-        wait_until(line, || cluster.run(&args).status == 0);
-    };
     run(&cluster, "controller pause placement");
     let contents = Contents::write(&cluster, "d/", KEYS);
     run_once_possible(&cluster, "chain split 1 --at m --yes");
     cluster.wait_healthy();
+    cluster.run(&["put", key, "outdated"]).ended(0);
+    wait_applied(&cluster);
     run(&cluster, "node compact 2");
+    // Node 2 has this value only in its log.
+    cluster.run(&["put", key, "d/ value 450"]).ended(0);
     cluster.kill(2);
     run_once_possible(&cluster, "chain merge 1 --yes");
     corrupt_blocks(&mut cluster, &[(1, row)]);
     run_once_possible(&cluster, &format!("chain min-copies {floor} --yes"));
     cluster.restart(2);
     wait_until("node 2 joins", || has_alarm(&cluster, 2, RANGE));
-
-    let entries = std::fs::read_dir(&cluster.node(2).dir).expect("a directory");
-    let paths = entries
-        .flatten()
-        .map(|file| file.path().display().to_string());
-    for rescued in paths.filter(|path| path.contains("/rescued-1-")) {
+    for rescued in rescued_files(&cluster, 2) {
         run_once_possible(&cluster, &format!("import {rescued}"));
     }
     run(&cluster, "chain min-copies 1 --yes");
@@ -192,14 +205,56 @@ fn check_rescue(floor: usize, row: usize) {
 #[test]
 #[ignore = "slow"]
 fn a_staged_copy_rescues_the_old_rows_that_its_source_has_lost() {
-    // The first chunk ends before this row.
-    check_rescue(2, 450);
+    if !catena_testkit::require::skips_long_check() {
+        check_rescue(2);
+    }
 }
 
 #[test]
 #[ignore = "slow"]
-fn an_ordinary_copy_rescues_the_old_rows_that_its_first_chunk_lacks() {
-    if !catena_testkit::require::skips_long_check() {
-        check_rescue(1, 150);
+fn an_ordinary_copy_rescues_the_old_rows_that_its_source_has_lost() {
+    check_rescue(1);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_node_that_missed_a_split_rescues_the_rows_of_the_child_whichever_half_it_joins() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
+    for joined in [1, 2] {
+        let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "2", "--replicas", "1"]);
+        run(&cluster, "controller pause placement");
+        let source = cluster.with_role(1, "solo");
+        let stale = 3 - source;
+        Contents::write(&cluster, "d/", KEYS);
+        run(
+            &cluster,
+            &format!("chain add-member 1 {stale} --wait-timeout 60s"),
+        );
+        run(&cluster, &format!("node compact {stale}"));
+        run(&cluster, "put d/000450x only-in-the-log");
+        // A member that the masters remove by themselves would return to both halves.
+        run(&cluster, "controller pause membership");
+        cluster.kill(stale);
+        run(
+            &cluster,
+            &format!("chain remove-member 1 {stale} --yes --no-wait"),
+        );
+        run(&cluster, "controller resume membership");
+        // After the merge, the parent needs a state transfer too.
+        for change in ["split 1 --at c", "split 1 --at b", "merge 1"] {
+            run_once_possible(&cluster, &format!("chain {change} --yes"));
+        }
+        corrupt_blocks(&mut cluster, &[(source, 450)]);
+        cluster.wait_logged(source, "a part of the state is unreadable");
+        cluster.restart(stale);
+        run_once_possible(&cluster, &format!("chain add-member {joined} {stale}"));
+        let files = rescued_files(&cluster, stale).into_iter();
+        let rows = String::from_iter(files.flat_map(std::fs::read_to_string));
+        assert!(
+            rows.contains("value 450") && rows.contains("only-in-the-log"),
+            "{joined}: {rows}"
+        );
     }
 }

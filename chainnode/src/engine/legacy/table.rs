@@ -75,7 +75,9 @@ impl BlockCache {
     pub(in crate::engine) fn new(options: EngineOptions) -> Self {
         let borrowing = options.cache_bytes + options.row_cache_bytes / 4;
         Self {
-            bytes: (options.cache_bytes).max(borrowing.min(BORROWING_CACHE_BYTES_MAX)),
+            bytes: options
+                .cache_bytes
+                .max(borrowing.min(BORROWING_CACHE_BYTES_MAX)),
             shared: Mutex::default(),
             pinnable_bytes: AtomicU64::new(options.row_cache_bytes / 2),
         }
@@ -197,7 +199,9 @@ impl Table {
             is_foreign: AtomicBool::new(false),
         };
         let take = |left: u64| left.saturating_sub(table.pinned_bytes());
-        (cache.pinnable_bytes).update(Ordering::Relaxed, Ordering::Relaxed, take);
+        cache
+            .pinnable_bytes
+            .update(Ordering::Relaxed, Ordering::Relaxed, take);
         Ok(table)
     }
 

@@ -83,3 +83,10 @@ pub(super) fn corrupt_files(why: &str, row: Option<Bytes>) -> EngineError {
     let key = format!("the engine's files ({why})");
     EngineError::Damaged { key, row }
 }
+
+impl EngineError {
+    /// Converts the error of a write beside the engine's files, as if it were one of the engine.
+    pub(crate) fn of_io(why: io::Error, what: &'static str) -> Self {
+        Error::from(why).during(what)
+    }
+}

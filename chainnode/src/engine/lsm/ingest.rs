@@ -19,7 +19,9 @@ impl Ingest for LsmStore {
     ) -> Result<(), EngineError> {
         let compactor = &self.compaction.compactor;
         compactor.limit_runs();
-        let written = (compactor.check()).and_then(|()| self.flush_with(span, chunks, meta));
+        let written = compactor
+            .check()
+            .and_then(|()| self.flush_with(span, chunks, meta));
         written.map_err(|why| why.during("write transferred rows"))?;
         let keys = keys::span(Space::Rows, span);
         self.sample.extend(self.storage.sampled_rows(keys));
@@ -50,8 +52,9 @@ impl LsmStore {
             ..storage.table_options(memtable.key_bytes_mean())
         };
         let write = |run: &mut RunWriter<'_>| {
-            let blocks =
-                (chunks.iter()).map(|chunk| Packed::parse(&chunk.block, &storage.dir.compression));
+            let blocks = chunks
+                .iter()
+                .map(|chunk| Packed::parse(&chunk.block, &storage.dir.compression));
             let blocks = blocks.collect::<Result<Vec<_>, _>>()?;
             let rows = blocks
                 .iter()

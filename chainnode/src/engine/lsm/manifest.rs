@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -39,6 +40,14 @@ const DEFERRED_TABLE: u64 = u64::MAX - 1;
 const NAME: &str = "manifest";
 const NEW_NAME: &str = "manifest.new";
 
+/// The treatment of a table that is lost, or too corrupt to open.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LostTables {
+    Fail,
+    /// The table is left out, which reveals the entries that it has overwritten.
+    Skip,
+}
+
 /// The manifest of an open store.
 pub(super) struct Manifest {
     /// The version on disk. Its tables stay until another version is durable.
@@ -53,7 +62,7 @@ impl Manifest {
     }
 
     /// Opens the tables of the manifest in `dir`, and removes those that a crash left behind.
-    pub(super) fn open(dir: &TableDir) -> Result<Self, Error> {
+    pub(super) fn open(dir: &TableDir, lost: LostTables) -> Result<Self, Error> {
         let on_disk = dir.list()?;
         let raw = match fs::read(dir.path().join(NAME)) {
             Err(why) if why.kind() == io::ErrorKind::NotFound => {
@@ -70,7 +79,10 @@ impl Manifest {
                 }
                 let table = Arc::clone(match tables.entry(info.id) {
                     Entry::Occupied(open) => open.into_mut(),
-                    Entry::Vacant(new) => new.insert(Arc::new(dir.open(info)?)),
+                    Entry::Vacant(new) => match dir.open(info) {
+                        Err(Error::Corrupt(_)) if lost == LostTables::Skip => continue,
+                        table => new.insert(Arc::new(table?)),
+                    },
                 });
                 run.0.push(Fragment { table, keys });
             }
@@ -111,6 +123,11 @@ impl Manifest {
         self.durable = Arc::clone(version);
         Ok(())
     }
+}
+
+/// Writes the manifest of a checkpoint, whose tables are already in `dir`.
+pub(super) fn write_checkpoint(dir: &Path, version: &Version) -> io::Result<()> {
+    catena_daemon::atomic_file::replace(dir, NAME, &encode(version))
 }
 
 fn encode(version: &Version) -> Vec<u8> {

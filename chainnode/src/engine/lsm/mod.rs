@@ -4,6 +4,7 @@
 //! ([`super::memtable`]), a flush writes them as a sorted run of tables, and a new manifest makes
 //! that run part of the state.
 
+mod checkpoint;
 mod compaction;
 mod cursor;
 mod error;
@@ -30,6 +31,7 @@ use bytes::Bytes;
 use catena_proto::level::Level;
 use smallvec::SmallVec;
 
+pub(super) use self::checkpoint::Checkpoint;
 use self::compaction::{CompactionThread, policy};
 use self::error::Error;
 use self::flush::RunWriter;
@@ -199,6 +201,13 @@ impl Store for LsmStore {
         self.storage.remove_ranges(&ranges);
         self.compaction.wake();
         Ok(())
+    }
+
+    fn link_tables(&self, ranges: &[(Space, Span<'_>)], dir: &Path) -> Result<bool, EngineError> {
+        self.flush()?;
+        checkpoint::create(&self.storage, ranges, dir)
+            .map_err(|why| why.during("keep old rows"))?;
+        Ok(true)
     }
 
     fn as_ingest(&self) -> Option<&dyn Ingest> {

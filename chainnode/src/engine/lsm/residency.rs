@@ -38,7 +38,8 @@ impl Residency {
 
     /// Returns the memory that the tables take from the row cache.
     pub(super) fn borrowed_bytes(&self) -> u64 {
-        (self.used_bytes.load(Ordering::Relaxed)).saturating_sub(self.own_bytes)
+        let used_bytes = self.used_bytes.load(Ordering::Relaxed);
+        used_bytes.saturating_sub(self.own_bytes)
     }
 
     /// Sets the memory of the samples, which the next update takes from that of the parts.

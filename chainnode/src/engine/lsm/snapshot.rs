@@ -102,7 +102,9 @@ impl LsmSnapshot<'_> {
         visited.fetch_add(walk.visited, atomic::Ordering::Relaxed);
         if space == Space::Rows {
             let seeks = self.state.version.runs.len().saturating_sub(1) as u64;
-            (self.storage.extra_seeks).fetch_add(seeks, atomic::Ordering::Relaxed);
+            self.storage
+                .extra_seeks
+                .fetch_add(seeks, atomic::Ordering::Relaxed);
         }
         stopped
     }

@@ -28,7 +28,7 @@ use super::error::Error;
 use super::flush::{Entry, RunWriter, entries_of};
 use super::gaps::Gaps;
 use super::keys::{self, KeySpan};
-use super::manifest::Manifest;
+use super::manifest::{LostTables, Manifest};
 use super::residency::Residency;
 use super::sample::ByteSample;
 use super::sstable::{TableDir, TableOptions, entry_bytes};
@@ -96,6 +96,14 @@ impl Storage {
     }
 
     pub(super) fn open(path: &Path, options: EngineOptions) -> Result<Self, Error> {
+        Self::open_with(path, options, LostTables::Fail)
+    }
+
+    pub(super) fn open_with(
+        path: &Path,
+        options: EngineOptions,
+        lost: LostTables,
+    ) -> Result<Self, Error> {
         let lock = File::open(path)?;
         lock.try_lock().map_err(|why| match why {
             TryLockError::WouldBlock => {
@@ -104,7 +112,7 @@ impl Storage {
             TryLockError::Error(why) => Error::Disk(why),
         })?;
         let dir = TableDir::new(path, options);
-        let manifest = Manifest::open(&dir)?;
+        let manifest = Manifest::open(&dir, lost)?;
         let residency = Residency::new(options);
         let sample = ByteSample::load(manifest.version())?;
         residency.set_sample_bytes(sample.memory_bytes());
@@ -257,7 +265,8 @@ impl Storage {
 
     /// Notes how fast a memtable that is about to be flushed was filled.
     pub(super) fn measure_write_rate(&self, memtable: &Memtable) {
-        (self.deferral).on_flush(Instant::now(), memtable.bytes() as u64);
+        self.deferral
+            .on_flush(Instant::now(), memtable.bytes() as u64);
     }
 
     pub(super) fn table_options(&self, key_bytes_mean: usize) -> TableOptions {
@@ -361,7 +370,7 @@ impl Storage {
     /// Publishes a new version to readers together with `update`. The replaced values are dropped
     /// after the lock is released, because dropping a table removes files.
     fn publish<T>(&self, mut version: Arc<Version>, update: impl FnOnce(&mut State) -> T) {
-        (self.residency).update(&self.version(), &version, &self.dir);
+        self.residency.update(&self.version(), &version, &self.dir);
         let mut state = self.state.write();
         std::mem::swap(&mut state.version, &mut version);
         let _replaced = update(&mut state);

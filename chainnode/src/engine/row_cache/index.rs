@@ -152,7 +152,9 @@ impl Index {
     /// Iterates over the positions of the entries that have been read, including evicted ones.
     pub(super) fn read_positions(&self) -> impl Iterator<Item = u64> {
         let slots = self.buckets.iter().flat_map(|bucket| &bucket.slots);
-        let read = (slots.map(|slot| slot.load(Relaxed))).filter(|bits| bits & WAS_READ != 0);
+        let read = slots
+            .map(|slot| slot.load(Relaxed))
+            .filter(|bits| bits & WAS_READ != 0);
         read.map(|bits| bits >> POSITION_SHIFT)
     }
 

@@ -103,7 +103,10 @@ impl RowCache {
         let lock = self.shard(hash);
         let changes = {
             let shard = lock.read();
-            let held = (shard.index.find_to_read(hash)).and_then(|at| shard.ring.at(at));
+            let held = shard
+                .index
+                .find_to_read(hash)
+                .and_then(|at| shard.ring.at(at));
             if let Some(row) = held.and_then(|held| entry::decode(held, key, copy)) {
                 return Ok(row);
             }
@@ -137,8 +140,10 @@ impl RowCache {
             let hashes = self.fetch(changes.iter().map(|change| &change.key[..]));
             for no in self.shards_of(&hashes[..changes.len()]) {
                 let mut shard = self.shards[no].0.write();
-                let own =
-                    (changes.iter().zip(hashes)).filter(|(_, hash)| self.shard_no(*hash) == no);
+                let own = changes
+                    .iter()
+                    .zip(hashes)
+                    .filter(|(_, hash)| self.shard_no(*hash) == no);
                 for (RowChange { key, row, .. }, hash) in own {
                     shard.index.count_change(hash);
                     let row = row.as_ref();
@@ -243,7 +248,9 @@ impl RowCache {
 
     /// Iterates over the numbers of the shards that have any of `hashes`.
     fn shards_of(&self, hashes: &[Hash]) -> impl Iterator<Item = usize> + use<> {
-        let bits = (hashes.iter()).fold(0_u64, |bits, hash| bits | 1 << self.shard_no(*hash));
+        let bits = hashes
+            .iter()
+            .fold(0_u64, |bits, hash| bits | 1 << self.shard_no(*hash));
         (0..self.shards.len()).filter(move |no| bits >> no & 1 == 1)
     }
 }

@@ -87,7 +87,9 @@ impl Ring {
     /// are allocated.
     pub(super) fn at_hand(&self, units: u16) -> Option<(u64, &[u8])> {
         let (oldest, newest) = (self.segments.front()?, self.segments.back()?);
-        let due = (oldest.len()).min(newest.len() + usize::from(units) * UNIT_BYTES);
+        let due = oldest
+            .len()
+            .min(newest.len() + usize::from(units) * UNIT_BYTES);
         let position = self.first_position() + (self.hand / UNIT_BYTES) as u64;
         (self.segments.len() >= self.segments_max && self.hand < due)
             .then(|| (position, &oldest[self.hand..]))

@@ -68,7 +68,10 @@ proptest! {
 fn keys_that_share_a_slot_are_distinguished() {
     let cache = RowCache::new(1 << 20);
     let hash = cache.hash(b"key");
-    (cache.shard(hash).write()).put(hash, b"other", row(1).as_ref());
+    cache
+        .shard(hash)
+        .write()
+        .put(hash, b"other", row(1).as_ref());
     assert_eq!(read(&cache, row(2)), row(2));
 }
 

@@ -126,7 +126,9 @@ impl<S: Reads> Reads for SledSnapshot<S> {
         tombstones_max: usize,
         visit: VisitStored<'_>,
     ) -> Result<Option<Bytes>, EngineError> {
-        (self.0.walk_stored(span, reverse, tombstones_max, visit)).map_err(named)
+        self.0
+            .walk_stored(span, reverse, tombstones_max, visit)
+            .map_err(named)
     }
 }
 
@@ -176,6 +178,11 @@ impl Store for SledStore {
             mirror.take_if(|mirror| rows.any(|(_, span)| mirror.overlaps(*span)));
             durable.remove_ranges(ranges)
         })
+    }
+
+    fn link_tables(&self, ranges: &[(Space, Span<'_>)], dir: &Path) -> Result<bool, EngineError> {
+        self.flush()?;
+        self.stores.durable.link_tables(ranges, dir).map_err(named)
     }
 
     fn flush(&self) -> Result<(), EngineError> {

@@ -1,5 +1,6 @@
 //! Implements [`Engine`] on top of any [`Store`]: rows, sessions, progress, wipes and repairs.
 
+mod checkpoint;
 mod damage;
 mod expiry_index;
 mod handover;
@@ -14,6 +15,7 @@ mod wipe;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -27,6 +29,7 @@ use catena_proto::level::Level;
 use catena_proto::load::SizeProfile;
 use parking_lot::{Mutex, RwLock};
 
+pub(crate) use self::checkpoint::read_checkpoint;
 use self::handover::Handover;
 use self::shifts::Shifts;
 use self::view::StoreView;
@@ -367,7 +370,9 @@ impl<S: Store> Engine for StoreEngine<S> {
     }
 
     fn hot_keys(&self, bytes_max: usize) -> Vec<Bytes> {
-        (self.cache.as_ref()).map_or_else(Vec::new, |cache| cache.hot_keys(bytes_max))
+        self.cache
+            .as_ref()
+            .map_or_else(Vec::new, |cache| cache.hot_keys(bytes_max))
     }
 
     fn view(&self) -> Result<Box<dyn View + '_>, EngineError> {
@@ -501,23 +506,17 @@ impl<S: Store> Engine for StoreEngine<S> {
         Ok(true)
     }
 
+    fn checkpoint(&self, range: &KeyRange, dir: &Path) -> Result<bool, EngineError> {
+        self.create_checkpoint(range, dir)
+    }
+
     fn wipe(
         &self,
         shard: ShardId,
         range: &KeyRange,
         progress: Progress,
     ) -> Result<(), EngineError> {
-        let _writer = self.writer.lock();
-        self.wipes.fetch_add(1, Ordering::SeqCst);
-        self.finish_handovers(shard)?;
-        let mut changes = ChangeList::with_capacity(2, 2 * META_ENTRY_BYTES);
-        put_progress(&mut changes, shard, &progress);
-        changes.meta(
-            &MetaKey::Wipe(shard).encode(),
-            Some(&meta::encode_wipe(range)),
-        );
-        changes.commit_to(&self.store)?;
-        self.finish_wipe(shard, range)
+        self.wipe_shard(shard, range, &progress)
     }
 
     fn search_expiry_index(

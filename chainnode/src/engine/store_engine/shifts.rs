@@ -100,8 +100,9 @@ impl Shifts {
 
     /// Returns true if any key of `range` has a shift.
     pub(super) fn affects(&self, range: &KeyRange) -> bool {
-        let mut later =
-            (self.0).range::<[u8], _>((Bound::Excluded(&range.start[..]), Bound::Unbounded));
+        let mut later = self
+            .0
+            .range::<[u8], _>((Bound::Excluded(&range.start[..]), Bound::Unbounded));
         self.of(&range.start) != Shift::NONE
             || later.next().is_some_and(|(start, _)| range.contains(start))
     }
@@ -153,7 +154,10 @@ impl Shifts {
         }
         let stored = changes.iter().map(|change| RowChange {
             key: change.key.clone(),
-            row: (change.row.as_ref()).map(|row| self.to_stored(&change.key, row).into_owned()),
+            row: change
+                .row
+                .as_ref()
+                .map(|row| self.to_stored(&change.key, row).into_owned()),
             seq: change.seq,
         });
         Cow::Owned(stored.collect())

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
@@ -29,6 +30,9 @@ impl<S: Store> StoreEngine<S> {
         let handovers = self.plan_handovers(parent, child, range, &mut changes);
         // A repair that began in the parent would write its index entry there.
         self.watched_key.lock().take_if(|key| range.contains(key));
+        if self.damaged.read().within(range).next().is_some() {
+            self.wipes.fetch_add(1, Ordering::SeqCst);
+        }
         self.commit_batch(batch, changes)?;
         *self.handovers.lock() = handovers;
         Ok(())

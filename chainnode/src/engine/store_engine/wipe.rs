@@ -1,17 +1,39 @@
-//! Finishes the wipe of a shard, also one that a crash has interrupted.
+//! Wipes a shard, and finishes a wipe that a crash has interrupted.
 
 use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
 
 use catena_proto::config::KeyRange;
 use catena_proto::ids::ShardId;
 
 use super::shifts::Shifts;
-use super::{META_ENTRY_BYTES, StoreEngine, prefix_range, span_of, walk_prefix};
-use crate::engine::EngineError;
+use super::{META_ENTRY_BYTES, StoreEngine, prefix_range, put_progress, span_of, walk_prefix};
 use crate::engine::meta::{self, MetaKey};
 use crate::engine::store::{ChangeList, Reads, Space, Store};
+use crate::engine::{EngineError, Progress};
 
 impl<S: Store> StoreEngine<S> {
+    /// See [`crate::engine::Engine::wipe`].
+    pub(super) fn wipe_shard(
+        &self,
+        shard: ShardId,
+        range: &KeyRange,
+        progress: &Progress,
+    ) -> Result<(), EngineError> {
+        let _writer = self.writer.lock();
+        self.finish_handovers(shard)?;
+        let mut changes = ChangeList::with_capacity(2, 2 * META_ENTRY_BYTES);
+        put_progress(&mut changes, shard, progress);
+        changes.meta(
+            &MetaKey::Wipe(shard).encode(),
+            Some(&meta::encode_wipe(range)),
+        );
+        changes.commit_to(&self.store)?;
+        // A repair that reads the new count must not find the old progress.
+        self.wipes.fetch_add(1, Ordering::SeqCst);
+        self.finish_wipe(shard, range)
+    }
+
     pub(super) fn unfinished_wipes(&self) -> Result<Vec<(ShardId, KeyRange)>, EngineError> {
         let mut found = Vec::new();
         let snapshot = self.store.snapshot();

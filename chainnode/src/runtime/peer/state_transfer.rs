@@ -8,15 +8,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use catena_proto::config::{KeyRange, key_after};
 use catena_proto::ids::{NodeId, ShardId};
-use catena_proto::internal::packed_rows::PackedRows;
-use catena_proto::internal::salvage::{DAMAGED_RANGES_MAX, Salvage};
 use catena_proto::level::Level;
 use catena_proto::limits;
-use catena_proto::message::{SessionState, SlotState, StatePage, StateRow};
+use catena_proto::message::{SessionState, SlotState, StatePage};
 use catena_proto::record::ORIGIN_NONE;
 use parking_lot::Mutex;
 
-use crate::engine::range_set::rest_after;
+use crate::engine::chunk::ChunkRequest;
 use crate::engine::{EngineError, PageLimit, StoredSession, View};
 use crate::replica::{ChunkRead, Input, row_bytes};
 use crate::runtime::base::clock;
@@ -128,49 +126,7 @@ fn position(storage: &Storage, range: &KeyRange, last: &[u8]) -> (u64, u64) {
     (done, done + bytes(key_after(last), range.end.clone()))
 }
 
-/// The rows of a chunk, in either form.
-#[derive(Default)]
-struct ChunkRows {
-    rows: Vec<StateRow>,
-    packed: Option<Box<PackedRows>>,
-    damaged: Vec<KeyRange>,
-    is_last: bool,
-}
-
-impl ChunkRows {
-    fn ordinary(salvage: Salvage, rest: &KeyRange) -> Self {
-        Self {
-            is_last: salvage.covered.end == rest.end,
-            rows: salvage.rows,
-            packed: None,
-            damaged: salvage.damaged,
-        }
-    }
-}
-
-/// Reads the first rows of `rest`, and fails at any corruption.
-fn read_rows(
-    sender: &TransferSender,
-    view: &dyn View,
-    rest: &KeyRange,
-    read: &ChunkRead,
-) -> Result<ChunkRows, EngineError> {
-    if read.accepts_packed
-        && read.page_no > 0
-        && let Some((packed, has_more)) = view.pack(rest, sender.throttle.chunk_bytes_max())?
-    {
-        return Ok(ChunkRows {
-            packed: Some(Box::new(packed)),
-            is_last: !has_more,
-            ..ChunkRows::default()
-        });
-    }
-    let page = view.page(rest, CHUNK_LIMIT, false)?;
-    Ok(ChunkRows::ordinary(page.into_salvage(rest), rest))
-}
-
-/// Reads the chunk after the keys `skipped`. A chunk needs a row for its cursor, so if corruption
-/// leaves none within one read, this returns the key from which to go on.
+/// Reads the chunk after the keys `skipped`, or returns the key from which to go on.
 fn read_chunk(
     sender: &TransferSender,
     shard: ShardId,
@@ -180,48 +136,34 @@ fn read_chunk(
 ) -> Result<ControlFlow<StatePage, Bytes>, EngineError> {
     let view = sender.storage.engine.view()?;
     let progress = view.progress(shard)?;
-    let rest = KeyRange {
-        start: skipped.end.clone(),
+    let may_pack = read.accepts_packed && read.page_no > 0;
+    let request = ChunkRequest {
+        skipped,
         end: range.end.clone(),
-    };
-    let mut page = match read_rows(sender, &*view, &rest, read) {
+        limit: CHUNK_LIMIT,
+        packed_bytes_max: may_pack.then(|| sender.throttle.chunk_bytes_max()),
         // A node of an earlier level would take the keys of a damaged range for absent.
-        Err(why @ EngineError::Damaged { .. })
-            if sender.topology.config().level >= Level::RELEASE_0_6 =>
-        {
-            if sender.corruption.is_log_due(clock::now()) {
-                tracing::warn!(%shard, %why, "a state transfer skips the keys that it cannot read");
-            }
-            let salvage = view.salvage(&rest, CHUNK_LIMIT)?;
-            sender.corruption.suspect_ranges(&salvage.damaged);
-            if salvage.rows.is_empty()
-                && let Some(next) = rest_after(&rest, &salvage.covered)
-            {
-                return Ok(ControlFlow::Continue(next.start));
-            }
-            ChunkRows::ordinary(salvage, &rest)
-        }
-        rows => rows?,
+        accepts_damage: sender.topology.config().level >= Level::RELEASE_0_6,
     };
-    // Earlier views have read these keys, so this one cannot vouch for the absence of any.
-    if !skipped.is_empty() {
-        let (start, end) = (skipped.start, Some(skipped.end));
-        page.damaged.push(KeyRange { start, end });
-    }
+    let rows = request.read(&*view, |why, damaged| {
+        if sender.corruption.is_log_due(clock::now()) {
+            tracing::warn!(%shard, %why, "a state transfer skips the keys that it cannot read");
+        }
+        sender.corruption.suspect_ranges(damaged);
+    });
+    let page = match rows? {
+        ControlFlow::Break(page) => page,
+        ControlFlow::Continue(next) => return Ok(ControlFlow::Continue(next)),
+    };
     let (sessions, transactions, dependencies) = if read.page_no == 0 {
-        // This chunk makes the receiver wipe its old rows, of which it rescues those in these ranges.
-        let known = sender.storage.engine.damaged_ranges(range);
-        let room = DAMAGED_RANGES_MAX - page.damaged.len();
-        page.damaged.extend(known.into_iter().take(room));
         let (open, named) = (view.transactions(shard)?, view.dependencies(shard)?);
         (read_sessions(&*view, shard)?, open, named)
     } else {
         Default::default()
     };
     drop(view);
-    let last_key = page.packed.as_ref().map(|rows| &rows.last_key);
-    let (done_bytes, state_bytes) = last_key
-        .or(page.rows.last().map(|row| &row.key))
+    let (done_bytes, state_bytes) = page
+        .last_key()
         .map_or((0, 0), |key| position(&sender.storage, range, key));
     Ok(ControlFlow::Break(StatePage {
         link: read.link,

@@ -1,6 +1,7 @@
 //! Anti-entropy: the scrub that finds corrupt or diverged rows, and their repair from peers.
 
 pub(crate) mod digests;
+pub(crate) mod old_rows;
 mod peers;
 pub(crate) mod ranges;
 mod rebuild;

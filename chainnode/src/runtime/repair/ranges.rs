@@ -15,7 +15,7 @@ use super::RepairContext;
 use super::digests::{DigestError, in_pool, replica_ref};
 use super::peers::RepairPeers;
 use crate::engine::range_set::rest_after;
-use crate::engine::{Engine, EngineError, RepairOutcome};
+use crate::engine::{Engine, EngineError, Progress, RepairOutcome};
 use crate::runtime::base::clock;
 use crate::runtime::state::lifecycle::Fatal;
 use crate::runtime::storage::damaged_ranges::{Inquiry, RangeRepair, describe_range};
@@ -104,7 +104,9 @@ impl Repairer {
         if repair.inquiry == Inquiry::Pending {
             let read = move |ctx: &RepairContext| ctx.storage.engine.view()?.progress(shard);
             let progress = self.call_engine(read).await?;
-            if progress.scan.is_some() || progress.merge_until > progress.applied {
+            // The first chunk marks its ranges before it stores any progress.
+            let is_wiped = progress == Progress::default();
+            if is_wiped || progress.scan.is_some() || progress.merge_until > progress.applied {
                 return None;
             }
             repair.applied = progress.applied;
@@ -190,6 +192,12 @@ impl Repairer {
             });
             match outcome.await? {
                 RepairOutcome::TooEarly => self.ctx.lifecycle.sleep(CATCH_UP_POLL).await,
+                RepairOutcome::Overtaken if self.ctx.storage.engine.wipes() == wipes => {
+                    for row in &salvage.rows {
+                        self.ctx.corruption.appends.supply(row);
+                    }
+                    return Some(RepairOutcome::Overtaken);
+                }
                 outcome => return Some(outcome),
             }
         }

@@ -310,9 +310,34 @@ impl Scrub {
             // read or the scrub of its own shard reports it again.
             return self.ctx.corruption.set_fault(shard, key, None);
         }
+        self.supply_start(&chain, key).await;
         match self.resolve_key(&chain, key).await {
             Ok(fault) => self.ctx.corruption.set_fault(shard, key, fault),
             Err(why) => self.on_read_error(&chain, &single_key(key), &why),
+        }
+    }
+
+    /// Fetches the start of a lost value whose appends would overtake every ordinary repair.
+    async fn supply_start(&mut self, chain: &ChainConfig, key: &Bytes) {
+        let ctx = Arc::clone(&self.ctx);
+        let (appends, wipes) = (&ctx.corruption.appends, ctx.storage.engine.wipes());
+        for member in &chain.members {
+            let call = FetchRowCall {
+                of: replica_ref(chain, Seq::ZERO),
+                key: key.clone(),
+            };
+            if member.node != ctx.identity.node
+                && appends.lacks_start(key)
+                && let Some(fetched) = self.peers.fetch(*member, call).await
+                && let Some(row) = fetched.row
+                && self
+                    .local_digests_at(chain, fetched.applied, &single_key(key))
+                    .await
+                    .is_some()
+                && ctx.storage.engine.wipes() == wipes
+            {
+                appends.supply(&row);
+            }
         }
     }
 

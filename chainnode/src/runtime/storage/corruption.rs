@@ -12,6 +12,7 @@ use catena_proto::time::Mono;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::append_tails::AppendTails;
 use super::damaged_ranges::RangeRepairs;
 use crate::engine::EngineError;
 use crate::runtime::base::clock;
@@ -70,6 +71,7 @@ pub(crate) struct CorruptRows {
     /// True while the node asks its peers whether it may rebuild its state.
     is_planning_rebuild: AtomicBool,
     pub(crate) ranges: RangeRepairs,
+    pub(crate) appends: AppendTails,
     logged_at: Mutex<Option<Mono>>,
 }
 

@@ -3,6 +3,7 @@
 //!
 //! Results reach the replicas only through the driver's inbox.
 
+pub(crate) mod append_tails;
 pub(crate) mod apply_thread;
 pub(crate) mod backlog;
 pub(crate) mod corruption;
@@ -15,6 +16,7 @@ pub(crate) mod hot_keys;
 pub(crate) mod load_monitor;
 pub(crate) mod log_thread;
 pub(crate) mod measure;
+pub(crate) mod old_rows;
 pub(crate) mod prev_values;
 pub(crate) mod read_pool;
 pub(crate) mod reserve;
@@ -27,6 +29,7 @@ use std::sync::Arc;
 
 use self::backlog::ApplyBacklog;
 use self::data_dir::DataDir;
+use self::old_rows::OldRows;
 use self::read_pool::ReadPool;
 use crate::engine::{EngineOptions, SharedEngine};
 use crate::runtime::state::lifecycle::AliveGuard;
@@ -42,6 +45,7 @@ pub(crate) struct Storage {
     pub(crate) memtable_bytes: u64,
     pub(crate) read_pool: ReadPool,
     pub(crate) backlog: Arc<ApplyBacklog>,
+    pub(crate) old_rows: OldRows,
     /// The locked data directory. Declared after `engine`, so that the lock is released only when
     /// the engine is closed.
     pub(crate) data_dir: DataDir,
@@ -63,6 +67,7 @@ impl Storage {
             memtable_bytes: options.write_buffer_bytes,
             read_pool: ReadPool::default(),
             backlog: Arc::new(ApplyBacklog::new(options.write_buffer_bytes as usize)),
+            old_rows: OldRows::load(data_dir.root()),
             data_dir,
             _alive: alive,
         }

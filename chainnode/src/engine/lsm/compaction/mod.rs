@@ -392,7 +392,9 @@ impl Compactor {
                 (Some(before), Some(after)) => after.saturating_sub(before),
                 _ => Duration::MAX,
             };
-            (self.storage.deferral).on_rewrite(Instant::now(), began.elapsed(), waited);
+            self.storage
+                .deferral
+                .on_rewrite(Instant::now(), began.elapsed(), waited);
         }
         let output = match output {
             Err(Error::Corrupt(why)) => {

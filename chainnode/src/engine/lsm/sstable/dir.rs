@@ -98,7 +98,7 @@ impl TableDir {
     }
 
     fn table_path(&self, id: u64) -> PathBuf {
-        self.path.join(format!("{id:016x}"))
+        self.path.join(table_name(id))
     }
 
     /// Returns the ids of all tables on disk, including those that no manifest names.
@@ -115,6 +115,11 @@ impl TableDir {
     /// Removes a table that is not open.
     pub(in crate::engine::lsm) fn remove(&self, id: u64) -> io::Result<()> {
         files::remove(&self.table_path(id))
+    }
+
+    /// Gives a table a second name in the directory `other`.
+    pub(in crate::engine::lsm) fn link(&self, id: u64, other: &Path) -> io::Result<()> {
+        files::link(&self.table_path(id), &other.join(table_name(id)))
     }
 
     /// Opens a table of the manifest.
@@ -187,6 +192,10 @@ impl TableDir {
         table.outline = outline;
         Ok((table, keys))
     }
+}
+
+fn table_name(id: u64) -> String {
+    format!("{id:016x}")
 }
 
 /// The function that appends an entry to a table of either format.

@@ -77,7 +77,9 @@ fn a_snapshot_keeps_no_filter_or_index_of_a_removed_table_in_memory() {
         io_counter("syscr") - before
     };
     let resident = reads();
-    (store.remove_ranges(&[(Space::Rows, Span::ALL)])).expect("a wipe");
+    store
+        .remove_ranges(&[(Space::Rows, Span::ALL)])
+        .expect("a wipe");
     compact(&store).expect("a compaction");
     assert!(borrowed > 80 << 10 && store.borrowed_bytes() < 4 << 10);
     assert_eq!(reads(), resident + 2);

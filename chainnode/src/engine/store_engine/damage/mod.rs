@@ -8,6 +8,8 @@
 //! The ranges belong to keys and not to shards, so splits and merges leave them alone.
 
 #[cfg(test)]
+mod faults;
+#[cfg(test)]
 mod tests;
 
 use std::ops::ControlFlow;
@@ -20,10 +22,11 @@ use catena_proto::internal::salvage::Salvage;
 
 use super::view::StoreView;
 use super::{StoreEngine, put_row, span_of, walk_prefix};
+use crate::engine::mutant::Mutant;
 use crate::engine::range_set::{RangeSet, single_key};
 use crate::engine::store::{ChangeList, Reads, Space, Store, placeholder_seq};
 use crate::engine::types::covered;
-use crate::engine::{Engine, EngineError, RepairOutcome, StoredRow, View, meta};
+use crate::engine::{Engine, EngineError, RepairOutcome, RowChange, View, meta};
 
 /// Returns the error of a read that needs an unknown key. It names no row for the scrub to repair.
 fn unknown() -> EngineError {
@@ -35,7 +38,7 @@ fn unknown() -> EngineError {
 
 /// Records that a key is deleted, if it is in a damaged range.
 pub(super) fn note_delete(changes: &mut ChangeList, damaged: &RangeSet, key: &[u8]) {
-    if damaged.contains(key) {
+    if damaged.contains(key) && !Mutant::DeleteLeavesNoNote.is_active() {
         changes.meta(&meta::deleted_key(key), Some(&[]));
     }
 }
@@ -131,23 +134,21 @@ impl<S: Store> StoreEngine<S> {
         }
         let mut repaired: RangeSet = view.damaged.within(&from.covered).collect();
         for shared in &from.damaged {
-            repaired.remove(shared);
+            if !Mutant::RepairEndsSharedDamage.is_active() {
+                repaired.remove(shared);
+            }
         }
         let mut outcome = RepairOutcome::Done;
         for row in &from.rows {
             match view.unknown_since(&row.key)? {
                 None => {}
-                Some(appended) if appended > as_of => {
+                Some(appended) if appended > as_of && !Mutant::RepairIgnoresAppends.is_active() => {
                     repaired.remove(&single_key(&row.key));
                     outcome = RepairOutcome::Overtaken;
                 }
                 Some(_) => {
-                    let stored = StoredRow {
-                        value: row.value.clone(),
-                        version: row.version,
-                        expires: row.expires,
-                    };
-                    put_row(&mut changes, &view.shifts, shard, &row.key, Some(&stored));
+                    let stored = RowChange::copy_of(row).row;
+                    put_row(&mut changes, &view.shifts, shard, &row.key, stored.as_ref());
                 }
             }
         }

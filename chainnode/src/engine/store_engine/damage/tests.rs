@@ -17,7 +17,7 @@ use crate::engine::store::SURVEY_KEYS_MAX;
 use crate::engine::store_engine::transfer::tests::{
     EVERYTHING, Lsm, SHARD, key, new_engine, open, range, rows_of, write,
 };
-use crate::engine::{Batch, PageLimit, RowChange};
+use crate::engine::{Batch, PageLimit, StoredRow};
 
 const KEYS: u64 = 1500;
 const CHUNK: PageLimit = PageLimit {
@@ -27,7 +27,7 @@ const CHUNK: PageLimit = PageLimit {
 
 type Rows = Vec<(Bytes, StoredRow)>;
 
-fn tables(dir: &TempDir) -> Vec<PathBuf> {
+pub(super) fn tables(dir: &TempDir) -> Vec<PathBuf> {
     let files = fs::read_dir(dir.path()).expect("a directory").flatten();
     let tables = files.filter(|file| file.file_name().len() == 16);
     tables.map(|file| file.path()).collect()
@@ -35,7 +35,7 @@ fn tables(dir: &TempDir) -> Vec<PathBuf> {
 
 /// Flips a bit at the offset that `choose` picks from those of the filter, the leaves, the root, the
 /// dictionaries and the footer.
-fn flip(table: &std::path::Path, choose: impl FnOnce([usize; 5]) -> usize) {
+pub(super) fn flip(table: &std::path::Path, choose: impl FnOnce([usize; 5]) -> usize) {
     let mut bytes = fs::read(table).expect("a table");
     let mut offsets = [bytes.len() - 24; 5];
     let (footer, _) = bytes[bytes.len() - 24..].as_chunks();
@@ -82,17 +82,8 @@ fn transfer(source: &dyn Engine, target: &dyn Engine) {
         let chunk = salvage(source, &KeyRange { start, end: None }, CHUNK);
         assert!(chunk.damaged.len() < DAMAGED_RANGES_MAX);
         target.mark_damaged(&chunk.damaged).expect("marked");
-        let rows = chunk.rows.into_iter().map(|row| RowChange {
-            key: row.key,
-            seq: row.version,
-            row: Some(StoredRow {
-                value: row.value,
-                version: row.version,
-                expires: row.expires,
-            }),
-        });
         let batch = Batch {
-            rows: rows.collect(),
+            rows: chunk.rows.iter().map(RowChange::copy_of).collect(),
             ..Batch::default()
         };
         target.apply(SHARD, batch).expect("applied");
@@ -252,21 +243,24 @@ fn a_flipped_bit_in_any_part_of_a_table_costs_only_the_rows_that_need_it() {
     let rows = rows_of(&engine, &KeyRange::all());
     drop(engine);
     let table = tables(&dir).pop().expect("a table");
-    // The offset from the start of a section, and the most rows that may be lost.
-    for (part, section, offset, lost_max) in [
-        ("the sample", 0, -12, 20),
-        ("a filter page", 0, 5, 0),
-        ("the last leaf", 2, -12, 1200),
-        ("the root", 2, 5, 0),
-        ("the length of a dictionary", 3, 3, 1500),
-        ("a dictionary", 4, -3000, 150),
-        ("the footer", 4, 5, 0),
+    // The distances of the flipped bits from the start of a section, and the most rows to be lost.
+    for (part, section, distances, lost_max) in [
+        ("the sample", 0, &[-12][..], 20),
+        ("a filter page", 0, &[5], 0),
+        ("the last leaf", 2, &[-12], 1200),
+        ("the root", 2, &[5], 0),
+        ("the length of a dictionary", 3, &[3], 0),
+        ("the header of a dictionary", 3, &[20], 0),
+        ("a dictionary, beyond correction", 4, &[-3000, -1], 150),
+        ("the footer", 4, &[5], 0),
     ] {
         let intact = fs::read(&table).expect("a table");
-        flip(&table, |offsets| {
-            assert!(offsets[4] - offsets[3] > 4000, "no dictionary was trained");
-            offsets[section].saturating_add_signed(offset)
-        });
+        for distance in distances {
+            flip(&table, |offsets| {
+                assert!(offsets[4] - offsets[3] > 4000, "no dictionary was trained");
+                offsets[section].saturating_add_signed(*distance)
+            });
+        }
         let source = open(&dir);
         refused(&source, &rows);
         assert!(section < 3 || source.corruption().is_some(), "{part}");
@@ -310,4 +304,16 @@ fn one_read_passes_a_bounded_number_of_corrupt_rows() {
     append_without_base(&engine, &Vec::from_iter(0..KEYS), 0);
     let read = salvage(&engine, &KeyRange::all(), EVERYTHING);
     assert_eq!(read.covered.end, Some(key(SURVEY_KEYS_MAX as u64)));
+}
+
+#[test]
+fn a_split_voids_a_repair_that_would_give_the_parent_the_deadlines_of_the_child() {
+    let ((_peer_dir, peer), (_dir, copy)) = (new_engine(), new_engine());
+    write(&peer, 0..10, 1);
+    copy.mark_damaged(&[range(0, 10)]).expect("marked");
+    let (fetched, wipes) = (salvage(&peer, &range(0, 10), EVERYTHING), copy.wipes());
+    copy.split(SHARD, Batch::default(), ShardId::new(2), &range(5, 10))
+        .expect("split");
+    let outcome = copy.repair_range(SHARD, &fetched, Seq::ZERO, wipes);
+    assert_eq!(outcome.ok(), Some(RepairOutcome::Overtaken));
 }

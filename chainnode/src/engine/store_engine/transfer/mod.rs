@@ -64,7 +64,8 @@ impl<S: Store> StoreEngine<S> {
         progress: &Progress,
     ) -> Result<(), EngineError> {
         let writer = self.writer.lock();
-        let range = (chunks.first().zip(chunks.last())).map(|(first, last)| KeyRange {
+        let ends = chunks.first().zip(chunks.last());
+        let range = ends.map(|(first, last)| KeyRange {
             start: first.first_key.clone(),
             end: Some(key_after(&last.last_key)),
         });

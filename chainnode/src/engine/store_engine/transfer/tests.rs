@@ -120,7 +120,9 @@ fn varied_source() -> (TempDir, Lsm) {
     write(&source, (0..1200).step_by(50), 3000);
     let mut shifts = Shifts::default();
     shifts.add(&range(500, 700), 30_000);
-    (source.commit_with_shifts(ChangeList::default(), shifts)).expect("shifted");
+    source
+        .commit_with_shifts(ChangeList::default(), shifts)
+        .expect("shifted");
     (dir, source)
 }
 

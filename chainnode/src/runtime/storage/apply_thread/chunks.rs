@@ -12,7 +12,7 @@ use catena_proto::message::StateRow;
 use super::ApplyThread;
 use crate::engine::range_set::RangeSet;
 use crate::engine::{
-    Batch, EngineError, Progress, RowChange, SessionRowChange, StoredRow, TransferProgress, packed,
+    Batch, EngineError, Progress, RowChange, SessionRowChange, TransferProgress, packed,
 };
 use crate::replica::{Apply, StateProgress};
 
@@ -38,7 +38,10 @@ impl ApplyThread {
         rows: &PackedRows,
         progress: &StateProgress,
     ) -> Result<(), EngineError> {
-        let bytes_max = (self.storage.memtable_bytes).min(self.space.plan().transfer_bytes);
+        let bytes_max = self
+            .storage
+            .memtable_bytes
+            .min(self.space.plan().transfer_bytes);
         while self.held.values().map(HeldChunks::plain_bytes).sum::<u64>() + rows.plain_bytes
             > bytes_max
             && let Some((&largest, _)) = self.held.iter().max_by_key(|(_, held)| held.plain_bytes())
@@ -80,18 +83,9 @@ impl ApplyThread {
         progress: &StateProgress,
     ) -> Result<(), EngineError> {
         self.ingest(shard)?;
-        let rows = rows.iter().map(|row| RowChange {
-            key: row.key.clone(),
-            seq: row.version,
-            row: Some(StoredRow {
-                value: row.value.clone(),
-                version: row.version,
-                expires: row.expires,
-            }),
-        });
         self.progress.insert(shard, stored(progress));
         let batch = Batch {
-            rows: rows.collect(),
+            rows: rows.iter().map(RowChange::copy_of).collect(),
             sessions,
             progress: stored(progress),
             ..Batch::default()

@@ -7,10 +7,10 @@ mod chunks;
 mod dependencies;
 mod merges;
 mod newest_rows;
-mod rescue;
 mod session_rows;
 mod splits;
 mod steps;
+mod wipes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -18,13 +18,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_proto::config::KeyRange;
 use catena_proto::ids::{LogTime, Seq, ShardId};
 use catena_proto::record::{AppendDelta, Effect, Group, NewValue};
 use catena_proto::time::Mono;
 use chunks::HeldChunks;
 use newest_rows::NewestRows;
 use session_rows::SessionRows;
+pub(crate) use wipes::Wipe;
 
 use super::Storage;
 use super::backlog::{ApplyBacklog, BacklogShare};
@@ -45,8 +45,8 @@ use crate::runtime::state::work::{DriverInbox, Work};
 #[derive(Debug)]
 pub(crate) struct ApplyWork {
     pub(crate) shard: ShardId,
-    /// The shard's key range; set for a wipe.
-    pub(crate) range: Option<Box<KeyRange>>,
+    /// The details of an [`Apply::Wipe`].
+    wipe: Option<Box<Wipe>>,
     pub(crate) apply: Apply,
     _share: BacklogShare,
 }
@@ -67,19 +67,14 @@ impl ApplyQueue {
     }
 
     /// Creates a unit of work, whose records count toward the backlog until it is dropped.
-    pub(crate) fn work(
-        &self,
-        shard: ShardId,
-        range: Option<Box<KeyRange>>,
-        apply: Apply,
-    ) -> ApplyWork {
+    pub(crate) fn work(&self, shard: ShardId, wipe: Option<Box<Wipe>>, apply: Apply) -> ApplyWork {
         let bytes = match &apply {
             Apply::Groups { groups, .. } => groups.iter().map(Group::weight).sum(),
             _ => 0,
         };
         ApplyWork {
             shard,
-            range,
+            wipe,
             apply,
             _share: self.backlog.add(bytes),
         }
@@ -349,7 +344,7 @@ impl ApplyThread {
     ) -> Result<Option<Bytes>, EngineError> {
         if let Some(newest) = into.unknown.get_mut(key) {
             *newest = seq;
-            return Ok(None);
+            return Ok(self.add_to_tail(key, seq, delta));
         }
         let row = match into.rows.get_mut(key).map(|change| &mut change.row) {
             // Take the value out, so that it has one owner and grows in place.
@@ -364,8 +359,7 @@ impl ApplyThread {
                     row.map(|row| (row.value, row.version))
                 }
                 Err(why @ EngineError::Damaged { .. }) => {
-                    self.mark_unknown(key, seq, &why, into);
-                    return Ok(None);
+                    return Ok(self.append_without_base(key, seq, delta, &why, into));
                 }
                 Err(why) => return Err(why),
             },
@@ -377,16 +371,37 @@ impl ApplyThread {
                     key: format!("key \"{}\": {missing}", key.escape_ascii()),
                     row: Some(key.clone()),
                 };
-                self.mark_unknown(key, seq, &why, into);
-                Ok(None)
+                Ok(self.append_without_base(key, seq, delta, &why, into))
             }
         }
     }
 
-    fn mark_unknown(&self, key: &Bytes, seq: Seq, why: &EngineError, into: &mut BatchBuilder) {
-        tracing::error!(%why, "cannot apply an append: its base value is missing; the row will be repaired from a peer");
-        into.unknown.insert(key.clone(), seq);
-        self.corruption.suspect(why);
+    /// Records an append to a lost value. Returns the new value if a repair has supplied its start.
+    fn add_to_tail(&self, key: &Bytes, seq: Seq, delta: &AppendDelta) -> Option<Bytes> {
+        let value = self.corruption.appends.add(key, seq, delta)?;
+        self.metrics.repaired.inc();
+        tracing::warn!(key = %key.escape_ascii(), "repaired a row from a peer and later appends");
+        Some(value)
+    }
+
+    /// Like [`Self::add_to_tail`], but marks the key as unknown if its value is still incomplete.
+    fn append_without_base(
+        &self,
+        key: &Bytes,
+        seq: Seq,
+        delta: &AppendDelta,
+        why: &EngineError,
+        into: &mut BatchBuilder,
+    ) -> Option<Bytes> {
+        let value = self.add_to_tail(key, seq, delta);
+        if value.is_none() {
+            if self.corruption.is_log_due(clock::now()) {
+                tracing::error!(%why, "cannot apply an append: its base value is missing; the row will be repaired from a peer");
+            }
+            into.unknown.insert(key.clone(), seq);
+            self.corruption.suspect(why);
+        }
+        value
     }
 
     fn write(&mut self, shard: ShardId, builder: BatchBuilder) -> Result<(), EngineError> {
@@ -463,7 +478,8 @@ impl ApplyThread {
         let flushed = reserve.lend_to_engine(self.unflushed_bytes as u64, flush);
         let is_full = matches!(flushed, Err(EngineError::Full { .. }));
         if let Err(why) = &flushed {
-            (self.space.lacks_descriptors).store(why.lacks_descriptors(), Ordering::Relaxed);
+            let lacks_descriptors = &self.space.lacks_descriptors;
+            lacks_descriptors.store(why.lacks_descriptors(), Ordering::Relaxed);
         }
         if failed.swap(is_full, Ordering::Relaxed) != is_full
             && let Err(why) = &flushed

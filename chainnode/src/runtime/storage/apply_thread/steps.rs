@@ -4,7 +4,6 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use catena_proto::config::KeyRange;
 use catena_proto::ids::ShardId;
 use catena_proto::record::Effect;
 
@@ -51,7 +50,7 @@ impl ApplyThread {
     ) -> Result<(), EngineError> {
         loop {
             self.apply_leading_groups(shard, items)?;
-            let Some(ApplyWork { range, apply, .. }) = items.front_mut() else {
+            let Some(ApplyWork { wipe, apply, .. }) = items.front_mut() else {
                 return Ok(());
             };
             // Report progress before a step that may take long.
@@ -74,32 +73,18 @@ impl ApplyThread {
                 }
                 Apply::Hurry => {}
                 Apply::Staging(op) => {
-                    let input = Input::Staging(Box::new(self.run_staging(shard, op)));
+                    let room_bytes = self.space.plan().transfer_bytes;
+                    let result = self
+                        .staged_files
+                        .run(shard, op.as_ref().clone(), room_bytes);
+                    let input = Input::Staging(Box::new(result));
                     self.pending_inputs.inputs.push((shard, input));
                 }
-                Apply::Wipe => {
-                    let range = range.as_deref().cloned().unwrap_or_else(KeyRange::all);
-                    let range = self.range_to_wipe(range)?;
-                    // The first chunk of a transfer follows its wipe.
-                    if let Some(Apply::Page {
-                        damaged, progress, ..
-                    }) = items.get(1).map(|next| &next.apply)
-                        && let Err(why) = self.rescue_rows(shard, damaged, progress.log_time)
-                    {
-                        tracing::error!(%shard, %why, "cannot rescue all old rows of a damaged range");
-                    }
-                    self.wipe_held(shard, &range)?;
-                    // Without an entry the next flush makes the wipe durable, even if no record
-                    // follows.
-                    self.flushed.remove(&shard);
-                    let wipe = || self.storage.engine.wipe(shard, &range, Progress::default());
-                    self.storage.data_dir.reserve().lend_to_engine(0, wipe)?;
-                    self.progress.insert(shard, Progress::default());
-                }
+                Apply::Wipe => self.apply_wipe(shard, wipe.get_or_insert_default())?,
                 // The replica requests no further chunk until this one is applied.
                 Apply::Page { rows, packed, .. }
                     if (!rows.is_empty() || packed.is_some())
-                        && !self.space.plan().may_transfer =>
+                        && !self.has_space_for_chunk(shard) =>
                 {
                     return Ok(());
                 }
