@@ -42,9 +42,12 @@ impl LogRun {
 impl Catalog {
     /// Drops all that comes after `last`.
     pub(crate) fn truncate(&mut self, last: Position) {
-        let kept = (self.segments).partition_point(|segment| segment.name.position() <= last);
+        let kept = self
+            .segments
+            .partition_point(|segment| segment.name.position() <= last);
         self.segments.truncate(kept);
-        (self.copies).retain(|copy| (copy.id.recovered, copy.ceiling) <= last);
+        self.copies
+            .retain(|copy| (copy.id.recovered, copy.ceiling) <= last);
         self.checkpoints.retain(|entry| position_of(entry) <= last);
         self.truncate_jumps(last);
     }

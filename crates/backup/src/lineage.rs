@@ -81,7 +81,9 @@ impl History {
         let own_start = self.own.extents().map(|(first, _)| first).min();
         let mut last = split.or(own_start).unwrap_or(END);
         let (mut catalog, owners) = (parent.catalog, parent.owners);
-        (catalog.copies).retain(|copy| (copy.id.recovered, copy.ceiling) < last);
+        catalog
+            .copies
+            .retain(|copy| (copy.id.recovered, copy.ceiling) < last);
         if catalog.copies.is_empty() {
             return;
         }
@@ -95,8 +97,9 @@ impl History {
         };
         // Only the split record leads from one log to the other.
         let is_inherited = |at: Position| at < last || Some(at) == split;
-        let kept =
-            (catalog.segments).partition_point(|segment| is_inherited(segment.name.position()));
+        let kept = catalog
+            .segments
+            .partition_point(|segment| is_inherited(segment.name.position()));
         catalog.segments.truncate(kept);
         catalog.truncate_jumps(last);
         // A parent that is idle at the split record is no evidence that its child is.

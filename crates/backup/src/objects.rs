@@ -311,6 +311,10 @@ pub(crate) struct ShardCheckpoint {
     /// The latest jumps of the writer's wall clock, oldest first. Releases before 0.6 ignore them.
     #[prost(message, repeated, tag = "13")]
     pub(crate) jumps: Vec<ClockJump>,
+    /// The step of the clock that a later one may undo, also under another writer: a jump, or the
+    /// time between two writers, which may hide a jump forward. Only writers read it.
+    #[prost(message, optional, tag = "14")]
+    pub(crate) open_step: Option<ClockJump>,
 }
 
 /// Two consecutive rounds of a shard's tail, between which the wall clock has jumped.
@@ -363,9 +367,9 @@ pub(crate) struct Idle {
     /// The Unix time less the log time, at the first record.
     #[prost(int64, tag = "4")]
     pub(crate) offset_ms: i64,
-    /// False if the last record has no time stamp, so that `wall_ms` is the time of its read.
+    /// False if the last record has no timestamp, so that `wall_ms` is the time of its read.
     #[prost(bool, tag = "5")]
-    pub(crate) is_stamped: bool,
+    pub(crate) has_timestamp: bool,
 }
 
 /// The facts about its backup that a node keeps on its own disk, for a start without the store.

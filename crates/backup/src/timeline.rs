@@ -13,7 +13,7 @@ use crate::objects::{ClockJump, ClockReading, ShardCheckpoint};
 
 /// The largest disagreement of two readings that counts as skew, and not as a jump.
 pub(crate) const SKEW_MS_MAX: u64 = 1000;
-/// A step forward that no writer has measured may be an idle time. It counts as half of a pair only
+/// A step forward that no writer has recorded may be an idle time. It counts as half of a pair only
 /// if it is this many times longer than the time that the pair leaves out.
 const UNMEASURED_RATIO: u64 = 32;
 /// The number of later jumps among which the one that cancels a jump is looked for.
@@ -33,6 +33,8 @@ pub(crate) struct Step {
     pub(crate) after: Reading,
     /// The size of the jump between them, if a writer has measured one. Negative is backward.
     measured_ms: Option<i64>,
+    /// True if a writer has recorded the step, so that no round lies between the readings.
+    is_recorded: bool,
 }
 
 impl Step {
@@ -46,6 +48,7 @@ impl Step {
             before: reading(jump.before),
             after: reading(jump.after),
             measured_ms: jump.measured_ms,
+            is_recorded: true,
         }
     }
 
@@ -255,12 +258,13 @@ fn steps(mut objects: Vec<Reading>, mut recorded: Vec<Step>, newest: Option<Read
     // A stable sort, because all jumps of an idle shard have one position.
     recorded.sort_by_key(|jump| (jump.before.position, jump.after.position));
     let (mut steps, mut last) = (Vec::new(), None::<Reading>);
-    let mut push = |after: Reading, measured_ms| {
+    let mut push = |after: Reading, jump: Option<Step>| {
         if after.at_ms > 0 && last.is_none_or(|last| last.position <= after.position) {
             steps.extend(last.replace(after).map(|before| Step {
                 before,
                 after,
-                measured_ms,
+                measured_ms: jump.and_then(|jump| jump.measured_ms),
+                is_recorded: jump.is_some(),
             }));
         }
     };
@@ -273,7 +277,7 @@ fn steps(mut objects: Vec<Reading>, mut recorded: Vec<Step>, newest: Option<Read
             }
         }
         push(jump.before, None);
-        push(jump.after, jump.measured_ms);
+        push(jump.after, Some(jump));
     }
     for reading in objects.chain(newest) {
         push(reading, None);
@@ -284,7 +288,7 @@ fn steps(mut objects: Vec<Reading>, mut recorded: Vec<Step>, newest: Option<Read
 /// Returns the indexes of the jumps, and of the steps that may be their unmeasured counterparts.
 fn suspects(steps: &[Step]) -> Vec<usize> {
     let is_steady = |at: &usize| !steps[*at].is_jump();
-    let mut suspects = Vec::new();
+    let mut suspects = Vec::from_iter((0..steps.len()).filter(|at| steps[*at].is_recorded));
     for (at, jump) in steps.iter().enumerate().filter(|(_, step)| step.is_jump()) {
         let mut earlier = (0..at).rev().take_while(is_steady);
         let mut later = (at + 1..steps.len()).take_while(is_steady);
@@ -312,7 +316,10 @@ fn pairs(steps: &[Step]) -> Vec<(usize, usize)> {
             let left_ms = error_ms.saturating_add(back.size_ms());
             let away_ms = back.after.at_ms.abs_diff(out.before.at_ms);
             let is_guess = !out.is_jump() || !back.is_jump();
-            let away_ms_max = size_ms / if is_guess { UNMEASURED_RATIO } else { 1 };
+            let may_be_idle = [out, back]
+                .iter()
+                .any(|step| !step.is_jump() && !step.is_recorded);
+            let away_ms_max = size_ms / if may_be_idle { UNMEASURED_RATIO } else { 1 };
             if left_ms.unsigned_abs() < size_ms / 2 && away_ms < away_ms_max {
                 candidates.push((is_guess, away_ms, first, last));
             }

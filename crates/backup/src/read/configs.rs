@@ -19,7 +19,7 @@ impl Backup {
     /// Returns the timeline of the config objects that `node` has written.
     fn config_timeline(&self, node: NodeId) -> Timeline {
         let own = self.configs.iter().filter(|name| name.node == node);
-        let objects = own.map(|name| Reading {
+        let objects = own.clone().map(|name| Reading {
             position: position(name.number),
             at_ms: name.written_ms,
         });
@@ -31,7 +31,16 @@ impl Backup {
             (reached, entry.jumps.len(), entry.complete_ms)
         });
         let jumps = entry.iter().flat_map(|entry| &entry.jumps);
-        let jumps = jumps.map(|jump| Step::of(jump, |reading| position(reading.config)));
+        let jumps = jumps.map(|jump| {
+            let mut step = Step::of(jump, |reading| position(reading.config));
+            if !jump.is_certain() {
+                // A new writer does not know the config object of its predecessor's last round.
+                let mut earlier = own.clone().filter(|name| name.number <= jump.before.config);
+                let last = earlier.rfind(|name| name.written_ms <= jump.before.wall_ms);
+                step.before.position = position(last.map_or(0, |name| name.number));
+            }
+            step
+        });
         // An entry's time is no reading of this log: it may precede the last config object.
         Timeline::new(u64::MAX, objects.collect(), jumps.collect(), None)
     }

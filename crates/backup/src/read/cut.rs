@@ -96,7 +96,8 @@ impl Cut {
             start: held.end.clone()?,
             end: std::mem::replace(&mut self.plan.range, held).end,
         };
-        (self.end(&self.ledger)).zip(Some(released).filter(|keys| !keys.is_empty()))
+        self.end(&self.ledger)
+            .zip(Some(released).filter(|keys| !keys.is_empty()))
     }
 
     /// Returns the position of a merge record that brings keys of `range` from a broken backup.
@@ -215,9 +216,9 @@ impl Backup {
                     named.extend(positions());
                     return Ok(ControlFlow::Continue(()));
                 };
-                let stamp = view.wall_ms().map(|at_ms| at_ms.min(segment.read_ms));
+                let timestamp = view.wall_ms().map(|at_ms| at_ms.min(segment.read_ms));
                 let complete_ms =
-                    stamp.map_or(segment.pending_until_ms, |at_ms| at_ms.saturating_sub(1));
+                    timestamp.map_or(segment.pending_until_ms, |at_ms| at_ms.saturating_sub(1));
                 found = Some((view.seq.prev(), view.header.at, complete_ms, missing.shard));
                 Ok(ControlFlow::Break(()))
             };
@@ -293,7 +294,8 @@ impl Backup {
         for owner in owners.all() {
             let mut own = self.catalog(owner).await?;
             own.copies.retain(|copy| owners.of_copy(*copy) == owner);
-            (own.segments).retain(|segment| owners.of_segment(segment.name) == owner);
+            own.segments
+                .retain(|segment| owners.of_segment(segment.name) == owner);
             history.copies.extend(own.copies);
             history.segments.extend(own.segments);
         }

@@ -139,7 +139,10 @@ fn bypassed(
             let (_, last) = member.last().max(split)?;
             return Some((*shard, (last < plan.position).then_some(ALL)));
         }
-        let earlier = (member.endings.iter()).filter(|ending| ending.segment.last <= plan.position);
+        let earlier = member
+            .endings
+            .iter()
+            .filter(|ending| ending.segment.last <= plan.position);
         Some((*shard, earlier.map(|ending| ending.seal.recovered).max()))
     });
     members.collect()

@@ -70,7 +70,7 @@ pub(super) struct Member {
     /// The merge records in its own log.
     pub(super) merges: Vec<SegmentName>,
     /// The eras of its own log.
-    timeline: Timeline,
+    pub(super) timeline: Timeline,
     /// The listing, if there was room for it.
     pub(super) catalog: Option<Catalog>,
 }
@@ -164,7 +164,8 @@ impl Family {
         }
         for chain in config.chains.values() {
             let claim = (chain.epoch, chain.range.end.clone());
-            (self.entry(chain.shard)).mention(chain.range.start.clone(), claim);
+            self.entry(chain.shard)
+                .mention(chain.range.start.clone(), claim);
         }
         for (shard, retired) in &config.retired {
             // Nothing may be left of it.
@@ -214,13 +215,17 @@ impl Family {
                 self.entry(child.shard).mention(child.range.start, claim);
             } else if let Some(seal) = name.merged {
                 let range = group.and_then(Group::merge).map(|merge| merge.range);
-                let is_unstamped =
+                let lacks_timestamps =
                     |group: &Group| group.views().all(|view| view.wall_ms().is_none());
-                let unstamped = segment.as_ref().filter(|_| group.is_some_and(is_unstamped));
-                let read_ms = unstamped.map_or(0, |segment| segment.read_ms);
+                let undated = segment
+                    .as_ref()
+                    .filter(|_| group.is_some_and(lacks_timestamps));
+                let read_ms = undated.map_or(0, |segment| segment.read_ms);
                 let right = self.entry(seal.shard);
-                right.start =
-                    (right.start.take()).or(range.as_ref().map(|range| range.start.clone()));
+                right.start = right
+                    .start
+                    .take()
+                    .or(range.as_ref().map(|range| range.start.clone()));
                 right.endings.push(Ending {
                     left: shard,
                     segment: name,
@@ -256,7 +261,11 @@ impl Family {
             member.is_configured &= !has_ended(*shard) && !superseded.contains(shard);
             // The seal is uploaded before the merge record, but may be listed before that.
             let last = member.last();
-            if (member.endings.iter()).any(|ending| last < Some(ending.seal.position())) {
+            if member
+                .endings
+                .iter()
+                .any(|ending| last < Some(ending.seal.position()))
+            {
                 member.catalog = None;
             }
         }
@@ -289,11 +298,15 @@ impl Family {
         for (shard, member) in &self.members {
             let recovered = match to_ms {
                 None => member.last().map(|(recovered, _)| recovered),
-                Some(to_ms) => (member.copies.iter().rfind(|copy| copy.finished_ms <= to_ms))
+                Some(to_ms) => member
+                    .copies
+                    .iter()
+                    .rfind(|copy| copy.finished_ms <= to_ms)
                     .map(|copy| copy.id.recovered),
             };
-            let is_merged =
-                (self.endings(member)).any(|ending| Some(ending.seal.recovered) >= recovered);
+            let is_merged = self
+                .endings(member)
+                .any(|ending| Some(ending.seal.recovered) >= recovered);
             if let Some(start) = &member.start
                 && member.is_configured
                 && !is_merged
@@ -364,8 +377,10 @@ impl Family {
             .filter(|ending| ending.segment.last > position);
         let ending = later.min_by_key(|ending| ending.segment.last);
         let recovered = member.last().map(|(recovered, _)| recovered);
-        let is_merged =
-            (member.endings.iter()).any(|ending| Some(ending.seal.recovered) >= recovered);
+        let is_merged = member
+            .endings
+            .iter()
+            .any(|ending| Some(ending.seal.recovered) >= recovered);
         (ending.is_some() || !is_merged).then_some((shard, ending))
     }
 }

@@ -132,9 +132,13 @@ impl Family {
             .and_then(|member| member.oldest_ms)
             .unwrap_or(u64::MAX);
         let catalog = &mut parent.catalog;
-        (catalog.copies).retain(|copy| copy.finished_ms < existed_ms);
-        (catalog.segments).retain(|segment| segment.name.complete_ms < existed_ms);
-        (catalog.checkpoints).retain(|entry| entry.complete_ms < existed_ms);
+        catalog.copies.retain(|copy| copy.finished_ms < existed_ms);
+        catalog
+            .segments
+            .retain(|segment| segment.name.complete_ms < existed_ms);
+        catalog
+            .checkpoints
+            .retain(|entry| entry.complete_ms < existed_ms);
         // The parent's keys may have been fewer before it took over the child's.
         let endings = self.members.values().flat_map(|member| &member.endings);
         let merges = endings.filter(|ending| {

@@ -141,7 +141,11 @@ impl Ledger {
     }
 
     fn add_to_span(&mut self, seq: Seq, named: impl IntoIterator<Item = LogPosition>) {
-        if (self.spans.last()).is_none_or(|span| span.records >= SPAN_RECORDS) {
+        if self
+            .spans
+            .last()
+            .is_none_or(|span| span.records >= SPAN_RECORDS)
+        {
             let are_alike = |three: &[Span]| three[0].records == three[2].records;
             while let Some(at) = self.spans.windows(3).position(are_alike) {
                 let (later, span) = (self.spans.remove(at + 1), &mut self.spans[at]);

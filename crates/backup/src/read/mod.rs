@@ -19,8 +19,8 @@ mod rights;
 mod shard_plan;
 mod sort;
 mod sources;
-mod stamps;
 mod summary;
+mod timestamps;
 mod transactions;
 mod verify;
 
@@ -39,7 +39,7 @@ pub use self::summary::{CopySummary, ShardSummary, Summary};
 use crate::Metadata;
 use crate::catalog::Catalog;
 use crate::names::{CHECKPOINTS, ConfigName, CopyName, checkpoint_path};
-use crate::objects::Checkpoint;
+use crate::objects::{Checkpoint, ClockJump};
 use crate::store::{BackupError, BackupStore, ClusterStore};
 use crate::timeline::Step;
 
@@ -144,6 +144,15 @@ impl Backup {
         });
         all.sort_by_key(|operation| operation.started_ms);
         all
+    }
+
+    /// Returns the jumps of the wall clock that any writer has recorded.
+    pub(crate) fn clock_jumps(&self) -> Vec<ClockJump> {
+        let checkpoints = self.checkpoints.values().flatten();
+        let entries = checkpoints.flat_map(|checkpoint| &checkpoint.shards);
+        entries
+            .flat_map(|entry| entry.jumps.iter().copied())
+            .collect()
     }
 
     async fn catalog(&self, shard: ShardId) -> Result<Catalog, BackupError> {

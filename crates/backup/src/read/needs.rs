@@ -148,7 +148,11 @@ impl Family {
                     copy.id.floor > last.1
                         || (last.0 < self.epochs.start && copy.id.recovered >= self.epochs.start)
                 });
-                copies.extend(later.map(|copy| (copy.finished_ms, *shard, *copy)));
+                for copy in later {
+                    let ceiling = (copy.id.recovered, copy.ceiling);
+                    let finished_ms = other.timeline.corrected_ms(ceiling, copy.finished_ms);
+                    copies.push((finished_ms, *shard, *copy));
+                }
             }
         }
         copies.sort_unstable();

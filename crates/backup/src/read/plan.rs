@@ -107,7 +107,8 @@ impl Backup {
         Box::pin(planner.plan_pieces(pieces.collect(), &mut found)).await?;
         // Shards that end in one log count as one, also if they do so only after the lowering.
         sort(&mut found.cuts);
-        (found.cuts)
+        found
+            .cuts
             .dedup_by(|next, cut| next.serves(range) && cut.serves(range) && cut.absorb(next));
         Box::pin(planner.complete_transactions(&mut found, thaws)).await?;
         sort(&mut found.cuts);
@@ -115,7 +116,8 @@ impl Backup {
         found.problems.extend(doubt);
         for Cut { plan: shard, .. } in found.cuts {
             let requested = shard.range.overlap(range);
-            (plan.shards).extend(requested.map(|range| ShardPlan { range, ..shard }));
+            plan.shards
+                .extend(requested.map(|range| ShardPlan { range, ..shard }));
         }
         plan.shards.dedup_by(|next, shard| shard.absorb(next));
         let omitted = found

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use super::fetch::{CopyCheck, LogSegment};
 use super::ledger::{InvalidTransaction, Ledger, Merge};
-use super::stamps::{Stamps, writes_nothing};
+use super::timestamps::{Date, Timestamps, writes_nothing};
 use super::{Backup, unless_unavailable};
 use crate::catalog::{Catalog, LogRun, log_time_before};
 use crate::lineage::{History, Owners};
@@ -121,8 +121,8 @@ struct Scan {
     ledger: Ledger,
     /// The era of the requested time.
     era: Era,
-    stamps: Stamps,
-    /// True if an earlier record follows the one at which the scan ended.
+    timestamps: Timestamps,
+    /// True if a record after the end of the scan may be earlier than the requested time.
     is_ambiguous: bool,
     /// True if the scan ended at a record that is later than the requested time.
     has_passed_target: bool,
@@ -144,49 +144,56 @@ impl Scan {
     ) -> Result<(), InvalidTransaction> {
         let (plan, era) = (&mut self.plan, self.era);
         self.writer = segment.writer;
-        let mut previous = plan.position;
-        // The segment's writes were committed after that time, whatever their stamps show.
+        self.timestamps.begin(segment);
+        // The segment's writes were committed after that time, whatever their timestamps show.
         let is_late = to_ms.is_some_and(|to| is_clearly_before(to, segment.pending_until_ms));
         for record in segment.groups.iter().flat_map(|group| group.views()) {
             if record.seq <= plan.position {
                 continue;
             }
             let position = (segment.name.recovered, record.seq);
-            let stamp = if era.contains(position) {
-                // An idle run is uploaded long after its commit.
-                let is_run = record.seq > previous.next() && writes_nothing(&record);
-                let pending_ms = (!is_run).then_some(segment.pending_until_ms);
-                let date = self.stamps.date(&record, pending_ms, segment.read_ms);
-                if is_late && (self.has_passed_target || !writes_nothing(&record)) {
-                    date.map(|at_ms| at_ms.max(segment.pending_until_ms))
-                } else {
-                    date
-                }
+            let date = if era.contains(position) {
+                self.timestamps.date(&record)
             } else {
-                Some(era.date(position, record.wall_ms().unwrap_or(0)))
+                Some(Date::exactly(
+                    era.date(position, record.wall_ms().unwrap_or(0)),
+                ))
             };
-            previous = record.seq;
+            let mut timestamp = date.map(|date| date.earliest_ms);
+            if is_late
+                && era.contains(position)
+                && (self.has_passed_target || !writes_nothing(&record))
+            {
+                timestamp = timestamp.map(|at_ms| at_ms.max(segment.pending_until_ms));
+            }
             if self.has_passed_target {
-                self.is_ambiguous |= stamp
+                self.is_ambiguous |= timestamp
                     .zip(to_ms)
                     .is_some_and(|(at, to)| is_clearly_before(at, to));
                 continue;
             }
-            // A head without a backup stamps no records.
-            let passed = to_ms.filter(|to| stamp.unwrap_or(segment.read_ms) > *to);
+            // A head without a backup writes no timestamps.
+            let passed = to_ms.filter(|to| timestamp.unwrap_or(segment.read_ms) > *to);
             let known_ms = plan.complete_ms.max(segment.pending_until_ms);
+            let is_unsure = date.zip(to_ms).is_some_and(|(date, to)| date.straddles(to));
+            if is_unsure && record.seq > plan.copy.ceiling && !writes_nothing(&record) {
+                (plan.complete_ms, self.is_ambiguous, self.has_passed_target) =
+                    (known_ms, true, true);
+                break;
+            }
             match passed.filter(|_| record.seq > plan.copy.ceiling) {
                 None => self.undated = None,
-                Some(to) if stamp.is_none() && known_ms < to && writes_nothing(&record) => {
+                Some(to) if timestamp.is_none() && known_ms < to && writes_nothing(&record) => {
                     self.undated.get_or_insert((plan.position, plan.log_time));
                 }
                 Some(to) => {
-                    plan.complete_ms = stamp.map_or(known_ms, |_| to);
+                    plan.complete_ms = timestamp.map_or(known_ms, |_| to);
                     // One record that covers several positions stands for a time in which the shard
                     // was idle, and its TTLs ran down.
-                    if let Some(stamp) = stamp.filter(|_| record.seq > plan.position.next()) {
+                    if let Some(timestamp) = timestamp.filter(|_| record.seq > plan.position.next())
+                    {
                         plan.log_time =
-                            log_time_before(record.header.at, stamp, to_ms).max(plan.log_time);
+                            log_time_before(record.header.at, timestamp, to_ms).max(plan.log_time);
                     }
                     self.has_passed_target = true;
                     continue;
@@ -235,20 +242,20 @@ impl Backup {
     }
 
     /// Returns the state of dating at the floor of `copy`. A restore can do without that segment.
-    async fn stamps_at(
+    async fn timestamps_at(
         &self,
         history: &History,
         copy: CopyName,
         era: Era,
-    ) -> Result<Stamps, BackupError> {
+    ) -> Result<Timestamps, BackupError> {
         let before = history.catalog.segment_before(copy);
         let Some(name) = before.filter(|name| era.contains(name.position())) else {
-            return Ok(Stamps::default());
+            return Ok(Timestamps::default());
         };
         let read = self.segment(history.owners.of_segment(name), name).await;
         Ok(unless_unavailable(read)?
             .as_ref()
-            .map(Stamps::after)
+            .map(|segment| Timestamps::default().after(segment))
             .unwrap_or_default())
     }
 
@@ -279,9 +286,9 @@ impl Backup {
                     continue;
                 }
             };
-            let stamps = match to_ms {
-                Some(_) => self.stamps_at(history, copy, era).await?,
-                None => Stamps::default(),
+            let timestamps = match to_ms {
+                Some(_) => self.timestamps_at(history, copy, era).await?,
+                None => Timestamps::default(),
             };
             let start = Scan {
                 plan: ShardPlan {
@@ -300,7 +307,7 @@ impl Backup {
                 },
                 ledger: Ledger::new(manifest),
                 era,
-                stamps,
+                timestamps,
                 is_ambiguous: false,
                 has_passed_target: false,
                 undated: None,
@@ -383,6 +390,9 @@ impl Backup {
             match unless_unavailable(segment)? {
                 Ok(segment) => {
                     let owner = owners.of_segment(segment.name);
+                    if to_ms.is_some_and(|to_ms| scan.timestamps.is_unsure(&segment, to_ms)) {
+                        Box::pin(self.look_ahead(&mut scan, run, &segment)).await?;
+                    }
                     if let Err(why) = scan.advance(&segment, to_ms) {
                         scan.broken = Some(self.store.corrupt(&segment.name.path(owner), why));
                     } else if scan.has_passed_target {
@@ -393,6 +403,29 @@ impl Backup {
             }
         }
         Ok(scan)
+    }
+
+    /// Narrows the dates in `segment` by the last record that was uploaded in the same round.
+    async fn look_ahead(
+        &self,
+        scan: &mut Scan,
+        run: &LogRun,
+        segment: &LogSegment,
+    ) -> Result<(), BackupError> {
+        let mut ahead = scan.timestamps.after(segment);
+        let next = run
+            .segments
+            .partition_point(|listed| listed.name.last <= segment.name.last);
+        let mut rest = self.segments(&scan.plan.owners, &run.segments[next..]);
+        while let Some(read) = rest.next().await
+            && let Ok(later) = unless_unavailable(read)?
+            && later.read_ms == segment.read_ms
+            && later.name.merged.is_none()
+        {
+            ahead = ahead.after(&later);
+        }
+        scan.timestamps.limit_by(&ahead);
+        Ok(())
     }
 
     /// Completes a scan from the checkpoints. Returns its plan, and the reasons why the plan does
@@ -422,7 +455,7 @@ impl Backup {
             problems.push(ambiguous(plan.shard));
         } else if is_short {
             problems.push(BackupError::NotCovered(format!(
-                "the writes to shard {} around that time have no time stamps, because its head had \
+                "the writes to shard {} around that time have no timestamps, because its head had \
                  no backup_store or the cluster was below level 3; --partial restores the last \
                  upload before it",
                 plan.shard

@@ -58,7 +58,10 @@ impl Backup {
             return Ok(true);
         };
         let family = self.family(&metadata.config, NO_LATER_THAW, 0).await?;
-        Ok((family.members.values()).any(|member| member.position_max > Seq::ZERO))
+        Ok(family
+            .members
+            .values()
+            .any(|member| member.position_max > Seq::ZERO))
     }
 
     /// Lists the backup without reading its data.
@@ -143,7 +146,9 @@ impl Backup {
         for part in self.store.list_shard::<PartName>(shard, None).await? {
             *sizes.entry(part.name.copy).or_insert(0) += part.bytes;
         }
-        let incomplete = (copies.iter()).filter(|copy| sizes.get(&copy.id) < Some(&copy.bytes));
+        let incomplete = copies
+            .iter()
+            .filter(|copy| sizes.get(&copy.id) < Some(&copy.bytes));
         Ok(incomplete.map(|copy| (shard, *copy)).collect())
     }
 }
@@ -163,7 +168,9 @@ impl Usable<'_> {
             mut catalog,
             ..
         } = self.family.history(shard, to_ms).await?;
-        (catalog.copies).retain(|copy| !self.incomplete.contains(&(owners.of_copy(*copy), *copy)));
+        catalog
+            .copies
+            .retain(|copy| !self.incomplete.contains(&(owners.of_copy(*copy), *copy)));
         Ok(catalog)
     }
 

@@ -37,7 +37,12 @@ impl Planner<'_> {
         self.lower_all(found, thaws).await?;
         let has_dropped = apply_decisions(&mut found.cuts, self.range);
         // A shard outside the range that ends early matters only if it may hold the others back.
-        if has_dropped || (found.cuts.iter()).any(|cut| cut.is_lowered && self.is_asked(cut)) {
+        if has_dropped
+            || found
+                .cuts
+                .iter()
+                .any(|cut| cut.is_lowered && self.is_asked(cut))
+        {
             found.problems.append(&mut found.elsewhere);
             let unmerged = found.cuts.iter_mut().flat_map(|cut| cut.unmerged.drain(..));
             found.problems.extend(unmerged);

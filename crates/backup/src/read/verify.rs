@@ -39,7 +39,11 @@ impl Backup {
             ended.remove(&shard);
             jobs.push(self.verify_history(&family, shard, false));
         }
-        jobs.extend((ended.into_iter()).map(|shard| self.verify_history(&family, shard, true)));
+        jobs.extend(
+            ended
+                .into_iter()
+                .map(|shard| self.verify_history(&family, shard, true)),
+        );
         let shards = stream::iter(jobs).buffered(SHARDS_AT_ONCE);
         problems.extend(shards.try_concat().await?);
         dedup(&mut problems);
@@ -57,7 +61,9 @@ impl Backup {
         // With many copies of its own, a shard's history does without its parent.
         let inherits = history.catalog.copies.len() > catalog.copies.len()
             || (!catalog.copies.is_empty()
-                && (family.members.get(&shard))
+                && family
+                    .members
+                    .get(&shard)
                     .is_some_and(|member| family.creation(member).is_some()));
         let mut found = self.verify_shard(shard, catalog, inherits).await?;
         if !found.is_empty() {

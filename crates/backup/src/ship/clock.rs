@@ -2,6 +2,7 @@
 //! nor retention. No I/O.
 
 use super::Source;
+use crate::catalog::Expiry;
 use crate::objects::{ClockJump, ClockReading, RetentionClock};
 use crate::timeline::{SKEW_MS_MAX, is_clearly_before};
 
@@ -39,14 +40,17 @@ pub(super) struct JumpLog {
     /// The previous round since then.
     previous: Option<(ClockReading, Now)>,
     pub(super) jumps: Vec<ClockJump>,
+    /// The step that a later one may undo.
+    pub(super) open_step: Option<ClockJump>,
 }
 
 impl JumpLog {
-    pub(super) const fn new(position: u64, complete_ms: u64) -> Self {
+    pub(super) const fn new(position: u64, complete_ms: u64, open_step: Option<ClockJump>) -> Self {
         Self {
             stored: (position, complete_ms),
             previous: None,
             jumps: Vec::new(),
+            open_step,
         }
     }
 
@@ -58,18 +62,77 @@ impl JumpLog {
             config,
         };
         let after = reading((commit, now.wall_ms));
-        let (before, measured_ms) = match self.previous.replace((after, now)) {
-            Some((before, then)) => (before, now.jump_since(then)),
-            None => (reading(self.stored), None),
+        let previous = self.previous.replace((after, now));
+        let step = ClockJump {
+            before: previous.map_or(reading(self.stored), |(before, _)| before),
+            after,
+            measured_ms: previous.and_then(|(_, then)| now.jump_since(then)),
         };
-        if measured_ms.is_some() || is_clearly_before(after.wall_ms, before.wall_ms) {
-            let jump = ClockJump {
-                before,
-                after,
-                measured_ms,
-            };
-            self.jumps = joined(&self.jumps, &[jump], 0);
+        // A reader pairs two steps only if the clock was wrong for less time than it was wrong by.
+        self.open_step
+            .take_if(|open| step.before.wall_ms.abs_diff(open.after.wall_ms) > open.span_ms());
+        let is_takeover = previous.is_none() && step.before.wall_ms > 0;
+        if !step.is_certain() && !is_takeover {
+            return;
         }
+        // The time between two writers looks like an outage, until the clock shows otherwise.
+        let undone = self.open_step.take_if(|open| step.undoes(*open));
+        let hidden = undone.filter(|open| !open.is_certain());
+        self.jumps.extend(hidden);
+        if step.is_certain() || undone.is_some() {
+            self.jumps = joined(&self.jumps, &[step], 0);
+        }
+        if self
+            .open_step
+            .is_none_or(|open| open.span_ms() < step.span_ms())
+            && undone.is_none_or(|open| !open.is_certain())
+        {
+            self.open_step = Some(step);
+        }
+    }
+}
+
+impl ClockJump {
+    fn is_backward(self) -> bool {
+        is_clearly_before(self.after.wall_ms, self.before.wall_ms)
+    }
+
+    /// Returns false if an outage would explain the step too.
+    pub(crate) fn is_certain(self) -> bool {
+        self.measured_ms.is_some() || self.is_backward()
+    }
+
+    const fn span_ms(self) -> u64 {
+        self.before.wall_ms.abs_diff(self.after.wall_ms)
+    }
+
+    /// Returns true if this step goes about as far as `earlier`, in the other direction.
+    fn undoes(self, earlier: Self) -> bool {
+        let (ours_ms, theirs_ms) = (self.span_ms(), earlier.span_ms());
+        self.is_backward() != earlier.is_backward()
+            && ours_ms.abs_diff(theirs_ms) < ours_ms.min(theirs_ms) / 2
+    }
+}
+
+/// Moves the cutoff before the times that one of `jumps` has made a clock show again. An object
+/// with such a time may be as new as that jump.
+pub(super) fn before_repeats(expiry: Expiry, jumps: &[ClockJump]) -> Expiry {
+    // A jump from the future has only corrected a clock that was ahead.
+    let unexpired = jumps.iter().filter(|jump| {
+        jump.is_backward() && (expiry.cutoff_ms..=expiry.now_ms).contains(&jump.before.wall_ms)
+    });
+    let starts = unexpired.map(|jump| {
+        let landed_ms = jump
+            .before
+            .wall_ms
+            .saturating_add_signed(jump.measured_ms.unwrap_or(0));
+        landed_ms
+            .min(jump.after.wall_ms)
+            .saturating_sub(SKEW_MS_MAX)
+    });
+    Expiry {
+        cutoff_ms: starts.fold(expiry.cutoff_ms, u64::min),
+        ..expiry
     }
 }
 

@@ -229,7 +229,9 @@ impl Shipper {
         let id = CopyId {
             recovered: progress.recovered,
             floor: progress.position,
-            started_ms: (self.source.wall_ms())
+            started_ms: self
+                .source
+                .wall_ms()
                 .max(earlier.map_or(0, |id| id.started_ms.saturating_add(1))),
         };
         Ok(Some(FullCopy::new(id, Vec::new(), Some(start))))

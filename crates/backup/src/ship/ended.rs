@@ -18,7 +18,10 @@ pub(super) const ENDED_MAX: usize = 256;
 /// Drops the entries of ended shards that have expired, and the oldest beyond [`ENDED_MAX`].
 pub(super) fn trim(checkpoint: &mut Checkpoint, config: &ClusterConfig) {
     let has_ended = has_ended(config);
-    let ended = (checkpoint.shards.iter()).filter(|entry| has_ended(ShardId::new(entry.shard)));
+    let ended = checkpoint
+        .shards
+        .iter()
+        .filter(|entry| has_ended(ShardId::new(entry.shard)));
     let mut times = Vec::from_iter(ended.map(|entry| entry.complete_ms));
     times.sort_unstable();
     let excess_ms = times
@@ -27,7 +30,8 @@ pub(super) fn trim(checkpoint: &mut Checkpoint, config: &ClusterConfig) {
         .nth(ENDED_MAX)
         .map(|at_ms| at_ms.saturating_add(1));
     let from_ms = checkpoint.cutoff_ms.max(excess_ms.unwrap_or(0));
-    (checkpoint.shards)
+    checkpoint
+        .shards
         .retain(|entry| entry.complete_ms >= from_ms || !has_ended(ShardId::new(entry.shard)));
 }
 
@@ -78,7 +82,11 @@ impl Shipper {
     pub(super) async fn has_no_objects(&self, shard: ShardId) -> Result<bool, BackupError> {
         let copies = self.store.list_shard::<CopyName>(shard, None).await?;
         Ok(copies.is_empty()
-            && (self.store.list_shard::<SegmentName>(shard, None).await?).is_empty())
+            && self
+                .store
+                .list_shard::<SegmentName>(shard, None)
+                .await?
+                .is_empty())
     }
 }
 

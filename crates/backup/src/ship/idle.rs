@@ -46,13 +46,13 @@ fn extend(run: Option<Idle>, record: &RecordView<'_>, read_ms: u64) -> Option<Id
         log_time: header.at.get(),
         wall_ms,
         offset_ms: first_offset_ms,
-        is_stamped: record.wall_ms().is_some(),
+        has_timestamp: record.wall_ms().is_some(),
     })
 }
 
 /// Returns the skip that stands for the records of `idle` after `position`.
 pub(super) fn skip(idle: Idle, position: Seq) -> Group {
     let mut builder = GroupBuilder::new(ORIGIN_NONE, position.next());
-    builder.set_wall_ms(idle.is_stamped.then_some(idle.wall_ms));
+    builder.set_wall_ms(idle.has_timestamp.then_some(idle.wall_ms));
     builder.skip_to(Seq::new(idle.last), LogTime::new(idle.log_time))
 }

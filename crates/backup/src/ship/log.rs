@@ -144,7 +144,8 @@ impl Shipper {
         let mut progress =
             Progress::resume(replica, self.is_child(shard), &catalog, unfinished, now_ms);
         let named = entry.and_then(|entry| CopyName::parse(&entry.copy));
-        let mut loss = (named.filter(|named| Some(named) > catalog.copies.last()))
+        let mut loss = named
+            .filter(|named| Some(named) > catalog.copies.last())
             .map(|named| (named, self.store.missing(&named.path(shard))));
         if let Some(base) = base.filter(|_| loss.is_none()) {
             loss = self
@@ -268,7 +269,8 @@ impl Shipper {
                 ..gap
             });
             let merges = filled.segments.iter().map(|segment| segment.name);
-            (progress.unchecked)
+            progress
+                .unchecked
                 .extend(merges.filter(|name| name.merged.is_some() && name.last <= end));
             if after >= end && progress.log_start == end {
                 progress.log_start = gap.log_start;
@@ -322,7 +324,7 @@ impl Shipper {
         };
         // Later records were executed, and so acknowledged, no earlier than the last one here.
         let executed_ms = last.views().last().and_then(|record| record.wall_ms());
-        // A stamp from the future does not show that, but a change of the range needs some time.
+        // A future timestamp does not show that, but a change of the range needs some time.
         let executed_ms = executed_ms
             .filter(|at| last.changes_range() || !is_clearly_before(context.read_ms, *at));
         let executed_ms = executed_ms.map_or(0, |at| at.min(context.read_ms).saturating_sub(1));

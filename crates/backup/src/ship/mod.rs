@@ -52,7 +52,10 @@ use self::status::Loss;
 pub use self::status::Stale;
 use crate::catalog::Expiry;
 use crate::names::{ConfigName, checkpoint_path};
-use crate::objects::{Checkpoint, FORMAT, LocalState, RetentionClock, ShardCheckpoint, Split};
+use crate::objects::{
+    Checkpoint, ClockJump, FORMAT, LocalState, RetentionClock, ShardCheckpoint, Split,
+};
+use crate::read::Backup;
 use crate::store::{BackupError, BackupStore, ClusterStore, MountGuard};
 
 /// Interval between checks for new duties and for changed settings or users.
@@ -136,6 +139,8 @@ struct State {
     audit: AuditSchedule,
     /// The time at which the node last looked for the objects of ended shards.
     swept_ms: Option<u64>,
+    /// The clock jumps of all writers, as of the last attempt to delete expired objects.
+    jumps: Vec<ClockJump>,
     loss: Option<Loss>,
     /// The source's operations as of the last checkpoint.
     operations: Vec<RecordedOperation>,
@@ -377,17 +382,20 @@ impl Shipper {
         let now_ms = self.source.wall_ms();
         let announced = self.announced_cutoff_ms.load(Ordering::Relaxed);
         let cutoff_ms = self.retention_start().min(announced);
-        Expiry { cutoff_ms, now_ms }
+        clock::before_repeats(Expiry { cutoff_ms, now_ms }, &self.state.lock().jumps)
     }
 
     /// Returns the expiry of objects by both this node's clock and the store's, so that one clock
-    /// that is ahead deletes nothing.
+    /// that is ahead deletes nothing. Nor does another writer's clock that was behind.
     async fn confirmed_expiry(&self) -> Result<Expiry, BackupError> {
         let store_ms = self.store.modified_ms(&checkpoint_path(self.node)).await?;
+        let jumps = Backup::read(self.store.clone()).await?.clock_jumps();
         let mut expiry = self.expiry();
         expiry.cutoff_ms = expiry
             .cutoff_ms
             .min(store_ms.saturating_sub(millis(self.options.retention)));
+        let expiry = clock::before_repeats(expiry, &jumps);
+        self.state.lock().jumps = jumps;
         Ok(expiry)
     }
 

@@ -103,12 +103,13 @@ impl Progress {
         let entries = catalog.checkpoints.iter();
         let entries = entries.filter(|entry| entry.recovered == recovered.get());
         let complete_ms = segment.map_or(0, |name| name.complete_ms);
+        let open_step = entries.clone().find_map(|entry| entry.open_step);
         let clock = match entries
             .clone()
             .find(|entry| entry.position == position.get())
         {
-            Some(entry) => JumpLog::new(entry.reached().get(), entry.complete_ms),
-            None => JumpLog::new(position.get(), complete_ms),
+            Some(entry) => JumpLog::new(entry.reached().get(), entry.complete_ms, open_step),
+            None => JumpLog::new(position.get(), complete_ms, open_step),
         };
         let entries = entries.filter(|entry| entry.position <= position.get());
         let idle = entries
@@ -244,6 +245,7 @@ impl Progress {
             epoch: 0,
             end: None,
             jumps: self.clock.jumps.clone(),
+            open_step: self.clock.open_step,
         }
     }
 }

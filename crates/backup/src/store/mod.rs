@@ -214,7 +214,9 @@ async fn read_body(found: GetResult, activity: &Activity) -> Result<Bytes, Error
                 source: why.into(),
             };
             let mut file = file.take(found.meta.size);
-            while (file.by_ref().take(FILE_CHUNK_BYTES))
+            while file
+                .by_ref()
+                .take(FILE_CHUNK_BYTES)
                 .read_to_end(&mut body)
                 .map_err(failed)?
                 > 0

@@ -289,3 +289,103 @@ async fn a_checkpoint_from_before_the_last_config_object_is_no_jump() {
     let plan = run.rig.restore(Some(at_ms)).await.0;
     assert_eq!(plan.settings.lease_ms, lease_ms);
 }
+
+#[tokio::test]
+async fn a_write_of_unknown_time_is_never_restored_too_early() {
+    // The third error hides in the stop of log time, and the fourth between two rounds.
+    let cases = [
+        (-EIGHT_HOURS, true),
+        (EIGHT_HOURS, true),
+        (-600_000, true),
+        (-2500, false),
+    ];
+    for (error_ms, stops) in cases {
+        let mut run = Run::start(100).await;
+        run.busy(1).await;
+        run.idle(1).await;
+        let before_ms = run.rig.now_ms();
+        run.set_clocks(error_ms, 0);
+        run.rig.world.lock().log_stopped_ms = if stops { HOUR_MS + 4000 } else { 0 };
+        run.rig.wait(4000);
+        run.rig.write(4);
+        ship(&run.node).await;
+        run.set_clocks(0, 0);
+        run.busy(1).await;
+
+        let (plan, rows) = run.rig.restore(Some(before_ms + 2000)).await;
+        assert_eq!(rows, run.rig.world.lock().rows_at(before_ms), "{error_ms}");
+        assert!(plan.problems[0].to_string().contains("ambiguous"));
+        run.check(0..0, &error_ms.to_string()).await;
+    }
+}
+
+#[tokio::test]
+async fn steady_skew_of_the_head_makes_no_time_ambiguous() {
+    for error_ms in [-8000, 8000] {
+        let rig = Rig::new(1);
+        rig.world.lock().has_true_log_time = true;
+        rig.world.lock().head_error_ms = error_ms;
+        let node = rig.start_with(1, Options::default());
+        settle(&node).await;
+        for _ in 0..3 {
+            rig.write(4);
+            rig.interval(&[&node]).await;
+            assert_eq!(rig.restore(Some(rig.now_ms() - 2500)).await.0.problems, []);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_jump_during_a_restart_is_found_in_a_nearly_idle_shard() {
+    for error_ms in [EIGHT_HOURS, -EIGHT_HOURS] {
+        let mut run = Run::start(100).await;
+        run.busy(1).await;
+        run.idle(2).await;
+        let since_ms = run.rig.now_ms();
+        run.set_clocks(error_ms, error_ms);
+        for _ in 0..2 {
+            run.restart().await;
+            run.busy(1).await;
+        }
+        run.rig.world.lock().set_lease(700);
+        run.idle(1).await;
+        run.restart().await;
+        let ambiguous = run.correct(since_ms).await;
+        run.idle(10).await;
+        run.check(ambiguous, &error_ms.to_string()).await;
+    }
+}
+
+#[tokio::test]
+async fn a_node_deletes_nothing_early_that_another_has_dated_with_a_slow_clock() {
+    for has_gap in [false, true] {
+        let mut run = Run::start(24).await;
+        let right = run.rig.split(SHARD, "k08");
+        run.busy(1).await;
+        run.rig.wait(6 * 24 * HOUR_MS);
+        run.note_time();
+        ship(&run.node).await;
+        // Only the last time is still retained at the end.
+        run.times.drain(..run.times.len() - 1);
+        let since_ms = run.rig.now_ms();
+        run.set_clocks(-6 * EIGHT_HOURS, -6 * EIGHT_HOURS);
+        ship(&run.node).await;
+        assert!(run.rig.world.lock().merge(right, Clock::Left));
+        run.rig.world.lock().publish();
+        run.rig.write(4);
+        if has_gap {
+            run.rig.world.lock().trim();
+        }
+        for _ in 0..6 {
+            run.rig.interval(&[&run.node]).await;
+        }
+        run.correct(since_ms).await;
+        run.rig.world.lock().tail = 2;
+        run.node = run.rig.start_with(2, run.options.clone());
+        run.busy(1).await;
+        run.idle(6 * 24).await;
+        run.check(0..0, &has_gap.to_string()).await;
+        run.idle(6 * 24).await;
+        assert!(run.rig.objects_in("shard-2/").is_empty());
+    }
+}

@@ -105,9 +105,9 @@ async fn an_older_copy_makes_up_for_a_corrupt_one() {
 }
 
 #[tokio::test]
-async fn a_time_among_writes_without_stamps_is_refused_and_one_between_them_is_not() {
+async fn a_time_among_writes_without_timestamps_is_refused_and_one_between_them_is_not() {
     let (rig, node) = Rig::with_default_schedule(4).await;
-    rig.world.lock().has_stamps = false;
+    rig.world.lock().has_timestamps = false;
     rig.interval(&[&node]).await;
     let idle_ms = rig.now_ms() - 1000;
     rig.world.lock().tick(100, 100);
@@ -121,7 +121,7 @@ async fn a_time_among_writes_without_stamps_is_refused_and_one_between_them_is_n
     );
     let problems = rig.restore(Some(busy_ms)).await.0.problems;
     assert!(
-        problems[0].to_string().contains("no time stamps"),
+        problems[0].to_string().contains("no timestamps"),
         "{problems:?}"
     );
 }

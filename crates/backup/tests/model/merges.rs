@@ -145,7 +145,7 @@ async fn a_merge_needs_no_new_copy_and_keeps_every_ttl_with_and_without_masters(
 }
 
 #[tokio::test]
-async fn skips_merges_and_splits_without_stamps_leave_every_time_restorable() {
+async fn skips_merges_and_splits_without_timestamps_leave_every_time_restorable() {
     for (clock, later_writes, splits) in [
         (Clock::Left, 0, false),
         (Clock::Left, 4, false),
@@ -161,9 +161,9 @@ async fn skips_merges_and_splits_without_stamps_leave_every_time_restorable() {
         rig.merge(OTHER, clock);
         rig.wait(20);
         if splits {
-            rig.world.lock().has_stamps = false;
+            rig.world.lock().has_timestamps = false;
             rig.split(SHARD, "k08");
-            rig.world.lock().has_stamps = true;
+            rig.world.lock().has_timestamps = true;
         }
         rig.publish();
         rig.write(later_writes);
@@ -421,7 +421,9 @@ async fn ended_shards_leave_the_store_once_no_retained_time_needs_them() {
     let cluster = rig.dir.path().join(CLUSTER.to_string());
     let directories = || {
         let names = std::fs::read_dir(&cluster).expect("a directory").flatten();
-        (names.filter(|entry| entry.file_name().to_string_lossy().starts_with("shard-"))).count()
+        names
+            .filter(|entry| entry.file_name().to_string_lossy().starts_with("shard-"))
+            .count()
     };
     assert!(directories() <= 16, "{}", directories());
     for _ in 0..8 {

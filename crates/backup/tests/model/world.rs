@@ -90,11 +90,13 @@ fn key(no: u64) -> Bytes {
 pub(crate) struct World {
     pub(crate) rng: Rng,
     pub(crate) now_ms: u64,
-    /// The errors of the wall clocks that stamp the records, and of those that back them up.
+    /// The errors of the wall clocks that date the records, and of those that back them up.
     pub(crate) head_error_ms: i64,
     pub(crate) tail_error_ms: i64,
     /// True if the log time of a write follows `now_ms`.
     pub(crate) has_true_log_time: bool,
+    /// The total time for which outages have stopped that log time.
+    pub(crate) log_stopped_ms: u64,
     /// The node that is the tail. The other one lags, and may still believe that it is.
     pub(crate) tail: u64,
     /// True if the shards with even IDs have the other node as their tail, and each node backs up
@@ -103,7 +105,7 @@ pub(crate) struct World {
     /// True if reads may fail, and writes may happen during a copy.
     pub(crate) has_faults: bool,
     /// False if the head has no backup, and so leaves the time out of its records.
-    pub(crate) has_stamps: bool,
+    pub(crate) has_timestamps: bool,
     pub(crate) config: ClusterConfig,
     shards: BTreeMap<ShardId, Shard>,
     timeline: Vec<(u64, Vec<RestoredRow>)>,
@@ -116,7 +118,7 @@ pub(crate) struct World {
     pub(crate) split_after_read: Option<Bytes>,
     /// The shard that is merged while a copy reads its next part.
     pub(crate) merge_during_read: Option<(ShardId, Clock)>,
-    /// The length of an outage that follows the next seal. The left records then have no stamps.
+    /// The length of an outage after the next seal. The left records then have no timestamps.
     pub(crate) outage_after_seal_ms: Option<u64>,
     /// The last merge, until a split follows: its right shard, and the left one as it was before.
     undoable: Option<(ShardId, Shard)>,
@@ -175,10 +177,11 @@ impl World {
             head_error_ms: 0,
             tail_error_ms: 0,
             has_true_log_time: false,
+            log_stopped_ms: 0,
             tail: 1,
             is_spread: false,
             has_faults: false,
-            has_stamps: true,
+            has_timestamps: true,
             config,
             shards: BTreeMap::from([(SHARD, first)]),
             timeline: vec![(0, Vec::new())],
@@ -253,7 +256,7 @@ impl World {
         );
         let mut state = shard.state().clone();
         state.log_time = if self.has_true_log_time {
-            LogTime::new(self.now_ms)
+            LogTime::new(self.now_ms - self.log_stopped_ms)
         } else {
             state.log_time.plus_ms(3)
         };
@@ -264,7 +267,7 @@ impl World {
             .map(|key| self.change(&mut state, key, seq))
             .collect();
         let mut builder = GroupBuilder::new(ORIGIN_NONE, seq);
-        builder.set_wall_ms(Some(self.head_ms()).filter(|_| self.has_stamps));
+        builder.set_wall_ms(Some(self.head_ms()).filter(|_| self.has_timestamps));
         builder.push(&Record {
             at: state.log_time,
             request: None,
@@ -280,12 +283,12 @@ impl World {
     /// Lets `ms` pass, and commits a record that only advances log time, by `log_ms`.
     pub(crate) fn tick(&mut self, ms: u64, log_ms: u64) {
         self.now_ms += ms - 1;
-        let stamp = self.has_stamps.then_some(self.head_ms());
+        let timestamp = self.has_timestamps.then_some(self.head_ms());
         let shard = self.shard(SHARD);
         let (seq, mut state) = (Seq::new(shard.states.len() as u64), shard.state().clone());
         state.log_time = state.log_time.plus_ms(log_ms);
         let mut builder = GroupBuilder::new(ORIGIN_NONE, seq);
-        builder.set_wall_ms(stamp);
+        builder.set_wall_ms(timestamp);
         builder.push(&Record {
             at: state.log_time,
             request: None,
@@ -356,13 +359,16 @@ impl World {
     /// Commits a split record. The nodes' config does not change.
     pub(crate) fn split(&mut self, parent: ShardId, at: &[u8]) -> ShardId {
         self.now_ms += 1;
-        let (id, stamp) = (self.next_id(), self.has_stamps.then_some(self.head_ms()));
+        let (id, timestamp) = (
+            self.next_id(),
+            self.has_timestamps.then_some(self.head_ms()),
+        );
         let (at, config) = (Bytes::copy_from_slice(at), self.child_config(parent, at));
         self.undoable = None;
         let shard = self.shard(parent);
         shard.epochs += 1;
         let mut builder = GroupBuilder::new(ORIGIN_NONE, Seq::new(shard.states.len() as u64));
-        builder.set_wall_ms(stamp);
+        builder.set_wall_ms(timestamp);
         let mut lower = shard.state().clone();
         shard.log.push(builder.split(&config, lower.log_time));
         shard.split_at = shard.log.len();
@@ -547,6 +553,8 @@ impl World {
         } else {
             0
         };
-        (commit.saturating_sub(lag)).max(shard.created_at.max(merged_at))
+        commit
+            .saturating_sub(lag)
+            .max(shard.created_at.max(merged_at))
     }
 }

@@ -114,20 +114,25 @@ impl World {
             shifted_from,
         };
         state.rows.append(&mut right.rows);
-        let named = (state.dependencies.positions()).chain(right.dependencies.positions());
+        let named = state
+            .dependencies
+            .positions()
+            .chain(right.dependencies.positions());
         let mut dependencies = Dependencies::default();
         dependencies.extend(named.filter(|position| position.shard != right_id));
         (state.log_time, state.end, state.dependencies) = (log_time, right.end, dependencies);
 
         let outage_ms = self.outage_after_seal_ms.take();
         self.now_ms += outage_ms.unwrap_or(3);
-        let stamp = outage_ms.is_none().then_some(self.head_ms());
+        let timestamp = outage_ms.is_none().then_some(self.head_ms());
         let left = self.shard(left_id);
         while left.log.len() < seal {
             let next = Seq::new(left.states.len() as u64);
-            left.append(stamp, before.state().clone(), |log| log.skip_to(next, at));
+            left.append(timestamp, before.state().clone(), |log| {
+                log.skip_to(next, at)
+            });
         }
-        left.append(stamp, state, |log| log.merge(&record, at));
+        left.append(timestamp, state, |log| log.merge(&record, at));
         (left.split_at, left.merged_at) = (left.log.len(), left.log.len());
         left.epochs = left.epochs.max(epochs) + 8;
         self.undoable = Some((right_id, before));

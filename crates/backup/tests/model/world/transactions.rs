@@ -121,7 +121,9 @@ impl World {
     fn prepare(&mut self, transaction: &mut Transaction) {
         let id = self.owner(&transaction.unprepared[0].key);
         let range = self.range(id);
-        let own = (transaction.unprepared).extract_if(.., |effect| range.contains(&effect.key));
+        let own = transaction
+            .unprepared
+            .extract_if(.., |effect| range.contains(&effect.key));
         let own: Effects = own.collect();
         let lock = |effect: &Effect| (effect.key.clone(), LockMode::Exclusive);
         let mut prepare = Prepare {
@@ -161,7 +163,7 @@ impl World {
         effects: Effects,
     ) -> LogPosition {
         self.now_ms += 1;
-        let stamp = Some(self.now_ms);
+        let timestamp = Some(self.now_ms);
         let shard = self.shard(id);
         let (seq, mut state) = (Seq::new(shard.states.len() as u64), shard.state().clone());
         state.log_time = state.log_time.plus_ms(3);
@@ -191,7 +193,7 @@ impl World {
             session: SessionChange::None,
         };
         let (mut builder, bytes) = (GroupBuilder::new(ORIGIN_NONE, seq), &record.encode());
-        builder.set_wall_ms(stamp);
+        builder.set_wall_ms(timestamp);
         builder.push_transaction(&logged, TransactionPayload { closes, bytes });
         if let Some(opened) = closes {
             state.open.remove(&opened);
