@@ -11,6 +11,9 @@ use catena_daemon::clock::wall_ms;
 use catena_proto::internal::VERSION_MARGIN;
 use catena_proto::limits::VERSION_FLOOR_MAX;
 
+use crate::cli::exit::Failure;
+use crate::commands::admin::timestamp::rfc3339;
+
 /// The start of 2026. A clock that shows an earlier time is wrong.
 const CLOCK_MIN_MS: u64 = 1_767_225_600_000;
 /// The first version with 15 digits, which Lua's JSON library rounds.
@@ -30,6 +33,8 @@ pub(super) struct VersionFloor {
     position: Seq,
     pub(super) floor: Seq,
     follows_clock: bool,
+    /// The Unix time of the clock, if no floor can follow from it.
+    unusable_clock_ms: Option<u64>,
 }
 
 impl VersionFloor {
@@ -78,7 +83,23 @@ impl VersionFloor {
             position,
             floor: Seq::new(known + margin),
             follows_clock,
+            unusable_clock_ms: (!is_clock_usable).then_some(clock_ms),
         }
+    }
+
+    /// Refuses an unusable clock, unless the operator has stated the version to stay `above`.
+    pub(super) fn check(self, what: &str, above: Option<u64>) -> Result<(), Failure> {
+        let Some(clock_ms) = self.unusable_clock_ms.filter(|_| above.is_none()) else {
+            return Ok(());
+        };
+        let shown = rfc3339(clock_ms).unwrap_or_else(|| format!("{clock_ms} ms since 1970"));
+        let why = format!(
+            "this machine's clock shows {shown}, so new versions could repeat those of another \
+             restore"
+        );
+        let help = "correct the clock, or pass --above with the highest version that a client may \
+                    have seen; nothing was changed";
+        Err(Failure::usage(what, why, help))
     }
 
     /// Returns a warning if the floor covers lost writes only, and one if it has too many digits.
@@ -88,7 +109,7 @@ impl VersionFloor {
              the known ones, but may repeat those that followed an earlier restore",
         );
         let is_long = (self.floor.get() >= LONG_VERSION).then_some(
-            "the versions already had more than 14 digits, which etcd clients in Lua round; \
+            "the new versions have more than 14 digits, which etcd clients in Lua round; \
              `catena backup restore --new-versions` into a new cluster starts them again",
         );
         may_repeat.into_iter().chain(is_long).map(str::to_owned)
@@ -173,6 +194,15 @@ mod tests {
             let floor = VersionFloor::at(Seq::new(position), clock_ms, clock_ms);
             assert_eq!(floor.floor.get(), position + margin);
             assert!(floor.warnings().any(|warning| warning.contains("clock")));
+        }
+    }
+
+    #[test]
+    fn only_an_unusable_clock_without_a_stated_version_is_refused() {
+        for clock_ms in [0, NOW, NOW + 30 * YEAR_MS] {
+            let next = VersionFloor::at(Seq::new(LONG_VERSION / 2), NOW, clock_ms);
+            assert_eq!(next.check("restore", None).is_ok(), clock_ms == NOW);
+            assert!(next.check("restore", Some(5)).is_ok());
         }
     }
 }

@@ -50,6 +50,11 @@ impl Claim {
         }
     }
 
+    /// Returns true if the claim at `key` is a Redis client's key, which need not be a lock.
+    pub(crate) fn may_be_data(self, key: &[u8]) -> bool {
+        self == Self::RedisLock && !key.starts_with(INTERNAL_PREFIX.as_bytes())
+    }
+
     const fn plural(self) -> &'static str {
         match self {
             Self::Lock => "locks",

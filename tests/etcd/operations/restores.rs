@@ -119,6 +119,10 @@ async fn a_copy_with_new_versions_shortens_the_revisions_of_catena_0_5() {
     let raise = ["chain", "raise-versions", "1", "--above", &long.to_string()];
     assert!(source.cluster.json(&raise)["floor"].as_u64() > Some(long));
     source.cluster.run(&["put", "plain", "own"]).ended(0);
+    source
+        .cluster
+        .run(&["put", "resp/0/cached", "1", "--ttl", "10m"])
+        .ended(0);
     let mut seen = Seen::write(&Port::of(&source.cluster, 1).await).await;
     let time = source.restorable_time();
 
@@ -132,6 +136,10 @@ async fn a_copy_with_new_versions_shortens_the_revisions_of_catena_0_5() {
         "--new-versions",
     ]);
     assert!(report["warnings"].to_string().contains("fencing tokens"));
+    new.run(&["get", "resp/0/cached"]).ended(0);
+    let restore = ["backup", "restore", &source.store, "--to", &time];
+    let planned = new.json(&[&restore[..], &["--dry-run", "--new-versions"]].concat());
+    assert_eq!(planned["skipped"], report["skipped"]);
     let port = Port::of(&new, 1).await;
     let copied = port.once_served(get("*")).await.kvs;
     seen.kvs.retain(|kv| kv.lease == 0);
@@ -144,7 +152,6 @@ async fn a_copy_with_new_versions_shortens_the_revisions_of_catena_0_5() {
 
     new.run(&["del", "--all", "--yes"]).ended(0);
     new.run(&["put", "plain", "foreign"]).ended(0);
-    let restore = ["backup", "restore", &source.store, "--to", &time];
     let resumed = new.run(&[&restore[..], &["--resume", "--new-versions"]].concat());
     assert!(
         resumed.stderr.contains("another version of"),

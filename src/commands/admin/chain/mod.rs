@@ -120,8 +120,8 @@ Examples:
     RaiseVersions {
         /// ID of the shard
         shard: u64,
-        /// A version that clients have seen. Needed only if the recovery has lost a raise by catena
-        /// 0.5, whose versions have 16 digits
+        /// The highest version that clients may have seen. Needed only if the clock is wrong,
+        /// or if the recovery has lost a raise by catena 0.5, whose versions have 16 digits
         #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(..catena_proto::limits::VERSION_FLOOR_MAX))]
         above: Option<u64>,
     },

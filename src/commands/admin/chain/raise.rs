@@ -58,6 +58,7 @@ pub(super) async fn run(
     };
     let highest = view.status().chains.iter().filter_map(last_seq).max();
     let floor = VersionFloor::above(Seq::new(highest_seen(last, above, highest)), wall_ms());
+    floor.check(&what, above)?;
     let range = KeyRange {
         start: chain.start,
         end: chain.end,

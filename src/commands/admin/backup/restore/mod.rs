@@ -19,6 +19,7 @@ use catena_client::admin::restore::{OperationRecord, RestoredRow};
 use catena_client::{Client, KeyRange, Options};
 use catena_daemon::clock::wall_ms;
 use catena_proto::ids::{ClusterId, Seq};
+use catena_proto::limits::VERSION_FLOOR_MAX;
 
 use self::metadata::MetadataChanges;
 use self::report::Report;
@@ -93,6 +94,11 @@ pub(crate) struct Args {
     /// and etcd revisions. Locks and leases are skipped
     #[arg(long, conflicts_with_all = ["put_back", "to_file"])]
     new_versions: bool,
+    /// The highest version that clients may have seen. Needed only if this machine's clock is wrong,
+    /// or if an earlier restore has warned of its clock
+    #[arg(long, value_name = "VERSION", conflicts_with_all = ["new_versions", "to_file"])]
+    #[arg(value_parser = clap::value_parser!(u64).range(..VERSION_FLOOR_MAX))]
+    above: Option<u64>,
     #[command(flatten)]
     encoding: Encoding,
 }
@@ -143,7 +149,8 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     };
     let (from, backup) = choose(what, &args.source, &store, &clusters).await?;
     let plan = &check(what, &backup, &range, &args).await?;
-    let floor = VersionFloor::above(plan.position_max, plan.newest_ms().unwrap_or(u64::MAX));
+    let seen = plan.position_max.max(Seq::new(args.above.unwrap_or(0)));
+    let floor = VersionFloor::above(seen, plan.newest_ms().unwrap_or(u64::MAX));
     let reported = if args.new_versions {
         Seq::ZERO
     } else {
@@ -158,8 +165,13 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     };
     match target {
         Target::DryRun => {
+            if !args.new_versions && !args.puts_back() && args.to_file.is_none() {
+                floor.check(what, args.above)?;
+            }
             let deleted = Box::pin(source.deleted_values(args.to, &range)).await?;
-            report.count(source.count(deleted).await?);
+            let (count, skipped) = source.count(deleted, args.new_versions).await?;
+            report.count(count);
+            report.skip(skipped);
         }
         Target::File(file) => {
             let deleted = Box::pin(source.deleted_values(args.to, &range)).await?;
@@ -243,6 +255,8 @@ impl Job<'_> {
         rows.retain(|row| {
             let ttl = row.ttl.map(|ttl| ttl.saturating_sub(age));
             let claim = Claim::of(&row.key, &row.value, ttl);
+            let claim =
+                claim.filter(|claim| !(self.args.new_versions && claim.may_be_data(&row.key)));
             claim
                 .inspect(|claim| skipped.add(*claim, &row.key))
                 .is_none()
@@ -268,6 +282,7 @@ impl Job<'_> {
         }
         let keeps_floor = self.args.new_versions || (self.args.puts_back() && self.is_in_place());
         if !keeps_floor {
+            self.floor.check(what, self.args.above)?;
             report.warnings.extend(self.floor.warnings());
         }
         let has_begun =

@@ -15,6 +15,7 @@ use crate::cli::exit::Failure;
 use crate::cli::output::{Output, format_bytes, format_keys, note};
 use crate::commands::admin::backup::store::StoreArgs;
 use crate::commands::admin::progress::Spinner;
+use crate::commands::data::claims::{Claim, Skipped};
 use crate::commands::data::dump::Destination;
 
 /// A number of keys, and the size of their keys and values.
@@ -115,12 +116,24 @@ impl<'a> RowSource<'a> {
         batches.inspect_ok(show).boxed()
     }
 
-    pub(super) async fn count(self, deleted: DeletedValues) -> Result<Count, Failure> {
+    pub(super) async fn count(
+        self,
+        deleted: DeletedValues,
+        skips_claims: bool,
+    ) -> Result<(Count, Skipped), Failure> {
         let (mut batches, mut count) = (without(deleted, self.unordered()), Count::default());
-        while let Some(batch) = batches.try_next().await? {
+        let mut skipped = Skipped::default();
+        while let Some(mut batch) = batches.try_next().await? {
+            batch.retain(|row| {
+                let claim = Claim::of(&row.key, &row.value, row.ttl);
+                let claim = claim.filter(|claim| skips_claims && !claim.may_be_data(&row.key));
+                claim
+                    .inspect(|claim| skipped.add(*claim, &row.key))
+                    .is_none()
+            });
             count.add(Count::of(&batch));
         }
-        Ok(count)
+        Ok((count, skipped))
     }
 
     /// Returns the filter for the rows of `range` at the time `to`.
