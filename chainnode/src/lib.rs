@@ -39,4 +39,5 @@ pub mod internal {
     pub use crate::control::readiness::{
         ReadinessFacts, ReplicaFacts, StartPhase, Unready, readiness,
     };
+    pub use crate::runtime::base::memory::scale_to_memory;
 }

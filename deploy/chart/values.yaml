@@ -41,7 +41,7 @@ nodes:
   # Its admission limits follow the limit too: see docs/operations/kubernetes.md#memory.
   resources:
     requests: {cpu: 250m, memory: 1Gi}
-    limits: {memory: 2Gi}
+    limits: {memory: 1Gi}
   config: {}
   # The field of the pod that names its failure domain. Kubernetes 1.35 and later copy this label
   # from the machine. With `spec.nodeName`, each machine is a zone.

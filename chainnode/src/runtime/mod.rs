@@ -37,7 +37,7 @@
 mod access;
 mod admin;
 mod backup;
-mod base;
+pub(crate) mod base;
 mod config;
 mod control;
 mod driver;

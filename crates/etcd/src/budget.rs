@@ -142,6 +142,34 @@ impl Budget {
 }
 
 impl Charge {
+    fn held_bytes(&self) -> usize {
+        self.permit
+            .as_ref()
+            .map_or(0, OwnedSemaphorePermit::num_permits)
+    }
+
+    fn hold(&mut self, more: OwnedSemaphorePermit) {
+        match &mut self.permit {
+            Some(permit) => permit.merge(more),
+            None => self.permit = Some(more),
+        }
+    }
+
+    /// Keeps only `bytes`. An oversized charge becomes an ordinary one if those fit into the budget.
+    fn shrink_to(&mut self, bytes: usize) {
+        if let Some(permit) = &mut self.permit {
+            drop(permit.split(permit.num_permits().saturating_sub(bytes)));
+        }
+        if self.oversized.is_some()
+            && bytes <= self.budget.share_bytes_max
+            && let Ok(missing) = u32::try_from(bytes - self.held_bytes())
+            && let Ok(more) = Arc::clone(&self.budget.free).try_acquire_many_owned(missing)
+        {
+            self.hold(more);
+            self.oversized = None;
+        }
+    }
+
     /// Reserves more memory, and waits for it if needed. The first frame is free.
     pub(crate) async fn add(&mut self, bytes: usize) -> Result<()> {
         let total = self.bytes.saturating_add(bytes);
@@ -153,10 +181,7 @@ impl Charge {
         } else {
             total
         };
-        let held = self
-            .permit
-            .as_ref()
-            .map_or(0, OwnedSemaphorePermit::num_permits);
+        let held = self.held_bytes();
         let budget = &self.budget;
         if needed > budget.share_bytes_max {
             if self.oversized.is_none() {
@@ -170,10 +195,7 @@ impl Charge {
             // Small calls, such as the renewal of a lease, must not queue behind large responses.
             let more =
                 Box::pin(budget.acquire(&budget.free, needed - held, self.is_patient)).await?;
-            match &mut self.permit {
-                Some(permit) => permit.merge(more),
-                None => self.permit = Some(more),
-            }
+            self.hold(more);
         }
         self.bytes = total;
         Ok(())
@@ -218,9 +240,7 @@ impl Chunk {
     /// Leaves the chunk with its budget, from which [`Sending`] takes it frame by frame.
     pub(crate) fn send(mut self) -> Sending {
         // The memory for building it is free again, however slowly it is read.
-        if let Some(permit) = &mut self.charge.permit {
-            drop(permit.split(permit.num_permits().saturating_sub(self.bytes.len())));
-        }
+        self.charge.shrink_to(self.bytes.len());
         let budget = Arc::clone(&self.charge.budget);
         let id = {
             let mut unsent = budget.unsent.lock();
@@ -327,5 +347,10 @@ mod tests {
         drop(first);
         assert_eq!(second.add(MIB).await, Ok(()));
         assert_eq!(budget.used_bytes(), 9 * MIB);
+        let _small = second.holding(vec![7; MIB]).send();
+        let mut third = budget.charge();
+        assert_eq!(third.add(RESPONSE_BYTES_MAX).await, Ok(()));
+        let _also_small = third.holding(vec![7; MIB]).send();
+        assert_eq!(budget.used_bytes(), 2 * MIB);
     }
 }

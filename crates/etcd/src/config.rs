@@ -29,6 +29,8 @@ pub struct Config {
     pub history: Option<Duration>,
     /// The memory that the index may take.
     pub index_bytes_max: usize,
+    /// Returns the part of a memory budget, in bytes, that the process can afford.
+    pub scale_to_memory: fn(usize) -> usize,
     /// Maximum comparisons of a transaction, and operations in each of its branches.
     pub txn_ops_max: usize,
     /// The source of the cluster's protocol level.

@@ -19,6 +19,8 @@ pub struct Node {
     pub rejected: Arc<AtomicU64>,
     /// Returns the resident memory of the process.
     pub resident_bytes: fn() -> Option<u64>,
+    /// Returns the part of a memory budget, in bytes, that the process can afford.
+    pub scale_to_memory: fn(usize) -> usize,
 }
 
 impl Node {
@@ -31,6 +33,7 @@ impl Node {
             clients_max: None,
             rejected: Arc::default(),
             resident_bytes: || None,
+            scale_to_memory: std::convert::identity,
         }
     }
 }

@@ -28,7 +28,7 @@ pub struct Server {
 #[must_use]
 pub fn server_of(internal: Store, node: Node) -> Server {
     Server {
-        resources: Arc::new(Resources::new(internal.clone())),
+        resources: Arc::new(Resources::new(internal.clone(), node.scale_to_memory)),
         listener: Arc::new(Listener::new(internal, node)),
         is_draining: watch::Sender::new(false),
     }

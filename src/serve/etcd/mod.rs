@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use catena_chainnode::internal::scale_to_memory;
 use catena_chainnode::runtime::{LocalPipes, TESTING, default_memory_budget};
 use catena_daemon::essential;
 use catena_etcd::internal::{
@@ -111,6 +112,7 @@ impl BoundListener {
             history: etcd.history,
             index_bytes_max: usize::try_from(memory_bytes).unwrap_or(usize::MAX),
             txn_ops_max: etcd.txn_ops_max,
+            scale_to_memory,
             level: Arc::new(cluster.clone()),
             defers_all_deletions: TESTING
                 && std::env::var_os("CATENA_TESTING_ETCD_DEFER").is_some(),

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use catena_chainnode::internal::scale_to_memory;
 use catena_chainnode::runtime::{ProbeHandler, Prober};
 use catena_daemon::essential;
 use catena_platform::process::Process;
@@ -95,6 +96,7 @@ impl BoundListener {
             host,
             port,
             clients_max: Some(clients),
+            scale_to_memory,
             rejected: Arc::clone(&rejected),
             resident_bytes: || Process::current().resident_memory_bytes(),
         };

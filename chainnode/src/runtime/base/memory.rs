@@ -28,6 +28,12 @@ pub fn default_memory_budget() -> u64 {
     (available.unwrap_or(UNKNOWN_MEMORY_BYTES) / DEFAULT_DIVISOR).max(MEMORY_BUDGET_BYTES_MIN)
 }
 
+/// Returns the part of a limit of `full_bytes` that suits this process's memory.
+#[must_use]
+pub fn scale_to_memory(full_bytes: usize) -> usize {
+    AdmissionLimits::of_this_process().scale(full_bytes)
+}
+
 /// The limits on the writes that a node holds. They shrink in proportion to its memory, so that an
 /// overloaded node refuses requests before the kernel kills it. The largest request always fits.
 #[derive(Clone, Copy, Debug)]

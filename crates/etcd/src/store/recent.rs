@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use crate::index::Record;
-use crate::limits::RECENT_BYTES_MAX;
 
 /// The memory of an entry beside its key and value.
 const ENTRY_BYTES: usize = 128;
@@ -17,9 +16,17 @@ pub(crate) struct Recent {
     entries: BTreeMap<(i64, u16), Bytes>,
     order: VecDeque<(i64, u16)>,
     bytes: usize,
+    bytes_max: usize,
 }
 
 impl Recent {
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        Self {
+            bytes_max,
+            ..Self::default()
+        }
+    }
+
     pub(crate) fn get(&self, key: &[u8], record: &Record) -> Option<Bytes> {
         let entry = self.entries.get(&(record.modified, record.position))?;
         // Rows that were imported in one batch can share both numbers.
@@ -36,7 +43,7 @@ impl Recent {
         self.bytes += ENTRY_BYTES + key.len() + value.len();
         self.entries.insert(id, [key, value].concat().into());
         self.order.push_back(id);
-        while self.bytes > RECENT_BYTES_MAX
+        while self.bytes > self.bytes_max
             && let Some(oldest) = self.order.pop_front()
         {
             self.bytes -= ENTRY_BYTES + self.entries.remove(&oldest).map_or(0, |entry| entry.len());
