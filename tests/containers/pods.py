@@ -180,7 +180,8 @@ class PodRunner:
         words += [f"--group-add={user['fsGroup']}", "--security-opt=no-new-privileges"]
         words += [f"--read-only={limits['readOnlyRootFilesystem']}", "--read-only-tmpfs=false"]
         words += [f"--cap-drop={name}" for name in limits["capabilities"]["drop"]]
-        words += [f"--env={name}={value}" for name, value in environment(pod).items()]
+        variables = environment(pod, self._objects)
+        words += [f"--env={name}={value}" for name, value in variables.items()]
         sources = {
             volume["name"]: self._source(pod, volume) for volume in pod["spec"].get("volumes", [])
         }
@@ -194,11 +195,15 @@ class PodRunner:
         return [*words, container["image"], *command[1:], *container.get("args", [])]
 
 
-def environment(pod: Object) -> dict[str, str]:
+def environment(pod: Object, objects: dict[str, Object]) -> dict[str, str]:
     values: dict[str, str] = {}
     for variable in pod["spec"]["containers"][0]["env"]:
         if "valueFrom" not in variable:
             value = re.sub(r"\$\((\w+)\)", lambda found: values[found[1]], variable["value"])
+        elif source := variable["valueFrom"].get("configMapKeyRef"):
+            if (config := objects.get(f"configmaps/{source['name']}")) is None:
+                continue
+            value = config["data"][source["key"]]
         elif "[" not in (field := variable["valueFrom"]["fieldRef"]["fieldPath"]):
             part, name = field.split(".")
             value = pod[part][name]

@@ -10,6 +10,8 @@ from pods import PodRunner
 
 from commands import Finished, attempt, output_of, run, wait_until
 
+SYNC_PHASES = ("pre-upgrade", "", "post-upgrade")
+
 
 def objects_of(text: str) -> list[Object]:
     """Parses the output of `helm template`."""
@@ -40,14 +42,14 @@ class Release:
         flags += ["--wait"] if wait else []
         output_of(self.helm("upgrade", "catena", str(self.chart), *flags))
 
-    def sync(self, *values: str) -> None:
+    def sync(self, *values: str, phases: tuple[str, ...] = SYNC_PHASES) -> None:
         """Applies exactly these values in the way of Argo CD.
 
         It renders without an API server, and runs the hooks of an upgrade even the first time.
         """
         flags = (f"--set={value}" for value in values)
         items = objects_of(output_of(self.helm("template", "catena", str(self.chart), *flags)))
-        for phase in ("pre-upgrade", "", "post-upgrade"):
+        for phase in phases:
             chosen = [item for item in items if phase in hooks_of(item).split(",")]
             text = "".join(map(json.dumps, chosen))
             subprocess.run(["kubectl", "apply", "--filename=-"], input=text, text=True, check=True)

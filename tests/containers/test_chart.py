@@ -80,7 +80,8 @@ def test_scaling_and_a_rolling_upgrade_lose_no_request(release: Release) -> None
         assert not first & release.servers(), "a new config restarts every pod"
         assert len(cli.records("master list")) == 5
         cli.wait_healthy(masters=5)
-        assert release.runner.exits == exits
+        # A master that had not noticed its removal restarts once.
+        assert set((release.runner.exits - exits).values()) <= {1}
     events = cli.records("events")
     permitted = {event["subject"] for event in events if event["action"] == "permit-stop"}
     assert {"node 1", "master 1"} <= permitted, "each pod asks before it stops"
@@ -143,3 +144,25 @@ def test_one_master_and_one_node_restart_grow_and_shrink(release: Release) -> No
         cli = release.cli()
         cli.wait_healthy(masters=count, nodes=count)
         assert cli.run("get greeting").strip() == "hello"
+
+
+@pytest.mark.long
+def test_a_surplus_master_stays_out_in_a_pod_from_before_the_scale_down(release: Release) -> None:
+    small = (*QUICK, "nodes.count=1", "masters.config.replicas=1")
+    release.sync(*small)
+    cli = release.cli()
+    cli.wait_healthy(nodes=1)
+    release.sync(*small, "masters.count=1", phases=("pre-upgrade",))
+    release.kubectl("delete", "pod", "catena-master-2")
+    exits = release.runner.exits["catena-master-2"]
+
+    def has_stayed_out() -> bool:
+        assert len(cli.records("master list")) == 1
+        return release.runner.exits["catena-master-2"] >= exits + 2
+
+    wait_until("the new pod has tried twice", has_stayed_out)
+    release.sync(*small, "masters.count=1")
+    release.cli().wait_healthy(masters=1, nodes=1)
+    wait_until("the surplus pods are gone", lambda: len(release.pods("master")) == 1)
+    release.sync(*small)
+    release.cli().wait_healthy(nodes=1)

@@ -1,6 +1,6 @@
 {{- /*
 Kubernetes stops surplus pods at once, so their replicas move to other nodes before an upgrade, and
-they are forgotten after it. An upgrade that is known to change no count has no hook. The change is
+they are forgotten after it. An upgrade that is known to change no count runs no job. The change is
 unknown without an API server, as under Argo CD, and to a rollback, which uses the hooks of its
 target. The first hook then finds out by itself whether there is anything to do.
 */}}
@@ -41,3 +41,16 @@ spec:
   backoffLimit: 2
   template: {{- toYaml $pod | nindent 4 }}
 {{- end }}
+---
+# The desired count, published before any master is removed. A surplus master whose pod is created
+# again before the scale-down reads it, and stays out.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "catena.metadata" (list . "resize" "resize") | nindent 2 }}
+  annotations:
+    helm.sh/hook: pre-install,pre-rollback,pre-upgrade
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation
+data:
+  masters: {{ int .Values.masters.count | quote }}

@@ -80,6 +80,12 @@ spec:
             - name: CATENA_POD_UID
               valueFrom:
                 fieldRef: {fieldPath: metadata.uid}
+            - name: CATENA_POD_COUNT
+              valueFrom:
+                configMapKeyRef:
+                  name: {{ include "catena.name" $ }}-resize
+                  key: masters
+                  optional: true
             {{- end }}
             {{- with $values.zoneField }}
             - name: CATENA_ZONE

@@ -57,6 +57,9 @@ pub(crate) struct MasterFlags {
     /// sets its Raft state aside and joins again
     #[arg(long, env = "CATENA_POD_UID", value_name = "UID")]
     pod_uid: Option<String>,
+    /// With --pod-uid: desired number of masters. A removed master with a higher ID stays out
+    #[arg(long, env = "CATENA_POD_COUNT", value_name = "N")]
+    pod_count: Option<u64>,
     /// Restore from this backup after all masters were lost; ignored unless the data directory is
     /// empty
     #[arg(long, value_name = "FILE")]
@@ -97,6 +100,8 @@ pub(crate) struct MasterStartup {
     pub(crate) auto_join: bool,
     /// The UID of the pod, if a master that was removed in another one joins again.
     pub(crate) pod_uid: Option<String>,
+    /// The highest ID with which a removed master joins again.
+    pub(crate) pod_count: Option<u64>,
     /// Raft's heartbeat interval and election timeout.
     pub(crate) timing: Timing,
 }
@@ -145,6 +150,7 @@ fn merge(flags: MasterFlags, file: &str) -> Result<MasterStartup, Failure> {
         beginning,
         auto_join,
         pod_uid: flags.pod_uid.filter(|_| auto_join),
+        pod_count: flags.pod_count,
         timing,
     })
 }

@@ -260,7 +260,7 @@ fn not_a_member(me: MasterId, membership_status: MembershipStatus) -> Fatal {
         MembershipStatus::Superseded => format!(
             "master {me} has a data directory from before the other masters were restored or \
              replaced: to bring it back, start it on an empty directory, with `auto_join` or with \
-             --join and `catena master add`"
+             --join, and add it again"
         ),
         _ => format!(
             "master {me} was removed from the cluster: delete its data directory; to bring it \

@@ -107,16 +107,25 @@ pub(crate) enum MembershipStatus {
 
 /// Returns the status of `me` in the newest membership among its own and its peers' handshakes.
 ///
-/// The ages of two groups cannot be compared, so another group counts only while it has a quorum.
+/// The logs of two groups cannot be compared. Another group prevails if its generation is newer, or
+/// if the generations are equal and only that group has a quorum.
 pub(crate) fn membership_status(me: &Handshake, handshakes: &[Handshake]) -> MembershipStatus {
-    let mut running = handshakes
-        .iter()
-        .filter(|peer| peer.has_quorum_in(handshakes));
+    let responses = [handshakes, std::slice::from_ref(me)].concat();
+    let rank = |one: &Handshake| (one.generation, one.has_quorum_in(&responses));
+    // A master that is still catching up has the rank of those that have added it.
+    let own = handshakes.iter().filter(|peer| peer.has_member(&me.node));
+    let own_rank = own.map(rank).fold(rank(me), Ord::max);
+    let prevails = |peer: &Handshake| {
+        !peer.is_new()
+            && !peer.shares_group_with(me)
+            && peer.supersedes(me)
+            && rank(peer) > own_rank
+    };
     let group = if me.is_new() {
-        running.next()
-    } else if !running.clone().any(|peer| peer.has_member(&me.node))
-        && running.any(|peer| !peer.shares_group_with(me) && peer.supersedes(me))
-    {
+        handshakes
+            .iter()
+            .find(|peer| peer.has_quorum_in(handshakes))
+    } else if handshakes.iter().any(prevails) {
         return MembershipStatus::Superseded;
     } else {
         Some(me)
@@ -298,7 +307,7 @@ mod tests {
         let earlier = [(1, 10), (2, 20), (3, 30), (4, 40), (5, 50)];
         let current = [(1, 11), (2, 21), (3, 31)];
         let live = current.map(|(id, disk)| handshake(id, disk, (2, 4), &current));
-        for age in [(1, 1), (2, 90), (7, 1)] {
+        for age in [(1, 1), (1, 90), (2, 90)] {
             let left = earlier.map(|(id, disk)| handshake(id, disk, age, &earlier));
             for peers in [&left[3..], &left[1..2]] {
                 assert_eq!(membership_status(&live[0], peers), MembershipStatus::Member);
@@ -319,5 +328,21 @@ mod tests {
                 MembershipStatus::Member
             );
         }
+    }
+
+    #[test]
+    fn a_quorum_yields_only_to_a_newer_generation_that_has_replaced_a_member() {
+        let ours = [(1, 10), (2, 20), (3, 30)];
+        let status = |other: Handshake| {
+            let peers = [other, handshake(3, 30, (2, 4), &ours)];
+            membership_status(&handshake(2, 20, (2, 4), &ours), &peers)
+        };
+        let restored = handshake(1, 11, (3, 0), &[(1, 11), (4, 41), (5, 51)]);
+        assert_eq!(status(restored), MembershipStatus::Superseded);
+        let single = handshake(1, 11, (2, 90), &[(1, 11)]);
+        assert_eq!(status(single), MembershipStatus::Member);
+        // Until its thaw, a new group may have a lower generation than a surplus leftover.
+        let surplus = handshake(4, 41, (7, 1), &[(1, 11), (2, 21), (3, 31), (4, 41)]);
+        assert_eq!(status(surplus), MembershipStatus::Member);
     }
 }
