@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use catena_jepsen::live::disks::DiskFault;
+use catena_jepsen::live::disks::{DiskFault, FaultyDisk};
 use catena_testkit::wait_until;
 
 use crate::disks::can_mount;
@@ -61,4 +61,34 @@ fn a_member_with_a_slow_disk_is_reported_and_evicted_until_it_recovers() {
     cluster.wait_healthy();
     assert!(load.finish() > 0);
     drop(disk);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_config_that_takes_long_to_store_does_not_end_the_subscription() {
+    if !can_mount() {
+        return;
+    }
+    let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "2", "--replicas", "1"]);
+    let id = 2;
+    cluster.kill(id);
+    // With an empty directory, the node takes its first config from the snapshot store. Storing it
+    // outlasts the second for which the node waits for that store.
+    let dir = cluster.node(id).dir.join("config");
+    let disk = FaultyDisk::mount(&dir, 1).expect("mounted");
+    disk.set(DiskFault::Slow(Duration::from_millis(900)));
+    let logged = cluster.log(id).len();
+    cluster.restart(id);
+    wait_until("the node stores a config", || {
+        dir.read_dir().expect("a directory").next().is_some()
+    });
+    cluster
+        .run(&["chain", "split", "1", "--at", "m", "--yes"])
+        .ended(0);
+    wait_until("the node has the newer config", || {
+        cluster.log(id)[logged..].matches("config accepted").count() >= 2
+    });
+    cluster.kill(id);
+    let log = &cluster.log(id)[logged..];
+    assert!(!log.contains("a push was missed"), "{log}");
 }

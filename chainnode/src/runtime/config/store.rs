@@ -35,6 +35,10 @@ use crate::runtime::storage::Storage;
 /// shard is being created.
 const POLL_EVERY: Duration = Duration::from_secs(1);
 const POLL_CREATING_EVERY: Duration = Duration::from_millis(100);
+/// The longest wait for a config that is being stored. It covers the syncs of a slow disk, and is
+/// half of the time that a new leader gives the nodes to subscribe.
+const STORING_WAIT_MAX: Duration = Duration::from_millis(1_500);
+const STORING_POLL: Duration = Duration::from_millis(5);
 /// The file that holds the restore fence: the generation beyond which the restored masters
 /// continue. It exists only while the node waits for their first config.
 const RESTORE_FENCE_FILE: &str = "testimony";
@@ -212,6 +216,14 @@ impl ConfigStore {
             self.ctx.inbox.push(Work::Config(held));
         }
         self.apply_decision(decision, "push")
+    }
+
+    /// Waits for a config that is being stored, for at most [`STORING_WAIT_MAX`].
+    pub(crate) async fn wait_until_stored(&self) {
+        let until = clock::now().plus(STORING_WAIT_MAX);
+        while self.gate.is_locked() && clock::now() < until {
+            tokio::time::sleep(STORING_POLL).await;
+        }
     }
 
     fn rules<'a>(&self, held: &'a ClusterConfig) -> acceptor::Acceptor<'a> {

@@ -229,6 +229,9 @@ impl Control {
     }
 
     async fn subscribe(&mut self, client: &mut Client, channel: Channel, addr: &str) -> Ended {
+        // A config from the snapshot store would outdate the position that the master pushes from.
+        // That ends the subscription, which the masters take as a sign of a failure.
+        self.configs.wait_until_stored().await;
         let (frames, waiting) = mpsc::channel(MASTER_FRAMES_MAX);
         let now = clock::now();
         let first = self.reporter.next(now);
