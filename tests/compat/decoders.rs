@@ -16,6 +16,9 @@ use self::targets::Decoder;
 
 /// Mutations per corpus input.
 const MUTATIONS: u64 = 200;
+/// The same for tables, except in a long run. Opening one with a corrupt dictionary searches it for
+/// a flipped bit, which takes far longer than any decoding.
+const TABLE_MUTATIONS: u64 = 20;
 
 /// A deterministic byte mutator.
 #[derive(Debug)]
@@ -70,10 +73,16 @@ fn assert_no_panic(name: &str, decoder: Decoder, bytes: &[u8]) {
 fn no_decoder_panics_on_the_corpus_or_its_mutations() {
     let mut mutator = Mutator(Rng::new(0x0dec_0de5));
     for (name, decoder) in targets::ALL {
+        let is_sampled = *name == "table" && !catena_testkit::require::is_long_run();
+        let mutations = if is_sampled {
+            TABLE_MUTATIONS
+        } else {
+            MUTATIONS
+        };
         for input in corpus(name) {
             assert_no_panic(name, *decoder, &input);
             let mut mutated = input.clone();
-            for _ in 0..MUTATIONS {
+            for _ in 0..mutations {
                 mutator.mutate(&mut mutated);
                 assert_no_panic(name, *decoder, &mutated);
                 if mutated.len() > 4 * input.len() + 64 {
