@@ -7,11 +7,14 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::Bytes;
 use catena_chainnode::runtime::LocalPipes;
 use catena_client::internal::LocalPipe;
 use catena_client::{ByteStream, Client, Connector, Options, Transport};
 use catena_proto::access::Identity;
+use catena_proto::call::CallResponse;
 use catena_proto::codec::Frame;
+use catena_proto::conversion::frames::Route;
 use catena_proto::errors::Refusal;
 use catena_proto::ids::{ClusterId, NodeId};
 use catena_security::Security;
@@ -136,6 +139,16 @@ impl LocalPipe for NodePipe {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame, Refusal>>> {
         self.handler.poll_response(requests, context)
+    }
+
+    fn get_directly(
+        &mut self,
+        route: Route,
+        keys: &[&Bytes],
+        on_response: &mut dyn FnMut(usize, CallResponse),
+        context: &mut Context<'_>,
+    ) -> Result<(), Refusal> {
+        self.handler.get_directly(route, keys, on_response, context)
     }
 
     fn is_disk_busy(&self) -> bool {

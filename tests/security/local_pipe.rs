@@ -5,8 +5,9 @@ use std::task::{Context, Poll, Waker};
 
 use catena_proto::access::{AccessTable, Identity, User};
 use catena_proto::codec::Frame;
+use catena_proto::conversion::frames::Route;
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::ids::ClusterId;
+use catena_proto::ids::{ClusterId, Epoch, ShardId};
 use catena_security::internal::present_own_certificate;
 use catena_security::{AuthMode, Presented, Security, TlsMode};
 use catena_testkit::Certificates;
@@ -75,6 +76,21 @@ fn a_local_pipe_needs_a_known_user_and_ends_with_that_user() {
     let refusal = refusal(&mut *pipe).expect("the pipe has ended");
     assert_eq!(refusal.reason, Reason::Unauthenticated);
     assert!(refusal.indefinite, "writes in flight may still commit");
+}
+
+#[test]
+fn a_get_without_a_frame_notices_a_revocation() {
+    let (security, _files) = node(AuthMode::Enforce);
+    let mut pipe = open(&security, "user/alice").expect("admitted");
+    let mut get = || {
+        let (shard, epoch) = (ShardId::new(1), Epoch::new(1));
+        let mut context = Context::from_waker(Waker::noop());
+        let served = pipe.get_directly(Route { shard, epoch }, &[], &mut |_, _| {}, &mut context);
+        served.err().map(|refusal| refusal.reason)
+    };
+    assert_eq!(get(), None);
+    change_table(&security, |table| table.users.clear());
+    assert_eq!(get(), Some(Reason::Unauthenticated));
 }
 
 #[test]

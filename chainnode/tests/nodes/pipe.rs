@@ -58,15 +58,6 @@ impl Pipe {
         }
     }
 
-    /// Declares the client's protocol levels, which only the first frame may do.
-    pub(crate) async fn declare(&self, speaks: Option<wire::Speaks>) {
-        let frame = wire::PipeRequest {
-            speaks,
-            ..Default::default()
-        };
-        self.frames.send(frame).await.expect("the node lives");
-    }
-
     /// Sends one frame, and returns the responses in the order of the calls.
     pub(crate) async fn call(&mut self, bodies: Vec<CallBody>) -> Vec<CallResponse> {
         let first = self.next;

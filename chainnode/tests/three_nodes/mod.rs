@@ -6,8 +6,8 @@
 )]
 
 mod costs;
+mod direct_gets;
 mod idle_log;
-mod missing_keys;
 mod short_scans;
 
 use catena_chainnode::engine::EngineKind;

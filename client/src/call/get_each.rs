@@ -1,8 +1,9 @@
-//! Reads of several keys whose first attempts share one route, one lock and one frame.
+//! Reads of several keys whose first attempts share one route, one lock and one frame. A node in
+//! this process needs no frame for the rows that it has in memory.
 
 use bytes::Bytes;
 use catena_proto::call::CallResponse;
-use catena_proto::conversion::frames::CallBodyRef;
+use catena_proto::conversion::frames::{CallBodyRef, Route};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
@@ -50,22 +51,8 @@ pub async fn get_each<E: From<Error>>(
     if let Some((chain, node)) = target {
         let belongs = |key: &&&Bytes| check_key(key).is_ok() && chain.range.contains(key);
         sent = keys.iter().take_while(belongs).count();
-        let until = op.patient_deadline(now);
-        let requests = keys[..sent].iter().map(|key| {
-            let weight = key.len() + REQUEST_OVERHEAD_BYTES_MAX;
-            pipe_request(chain, CallBodyRef::Get(key, None), weight, now..until)
-        });
-        let calls = node.pipe(&env.io).send_all(requests);
-        for (index, call) in calls.into_iter().enumerate() {
-            // A node in this process responds at once, so nothing else would make this task yield.
-            tokio::task::consume_budget().await;
-            let response = match call {
-                Ok(call) => shared.finish_call(chain, node, call).await,
-                Err(failure) => {
-                    node.want();
-                    Err(failure)
-                }
-            };
+        let (pipe, mut is_served, mut result) = (node.pipe(&env.io), vec![false; sent], Ok(()));
+        let mut accept = |index, response: Result<_, _>| {
             let unchanged_since = match &response {
                 Ok(CallResponse::Row { row, .. }) => Some((chain.shard, row.version)),
                 Ok(CallResponse::Absent { freshness }) if freshness.applied > Seq::ZERO => {
@@ -78,14 +65,53 @@ pub async fn get_each<E: From<Error>>(
             });
             match value {
                 Ok(value) => {
-                    let read = KeyRead {
-                        value,
-                        unchanged_since,
-                    };
-                    on_read(index, read)?;
+                    return on_read(
+                        index,
+                        KeyRead {
+                            value,
+                            unchanged_since,
+                        },
+                    );
                 }
                 Err(failure) => failed.push((index, Some((failure, chain, node)))),
             }
+            Ok(())
+        };
+        let mut on_response = |index: usize, response| {
+            is_served[index] = true;
+            if result.is_ok() {
+                result = accept(index, Ok(response));
+            }
+        };
+        let (shard, epoch) = (chain.shard, chain.epoch);
+        pipe.get_directly(Route { shard, epoch }, &keys[..sent], &mut on_response);
+        result?;
+        let until = op.patient_deadline(now);
+        let requests = keys
+            .iter()
+            .zip(&is_served)
+            .filter(|(_, is_served)| !**is_served)
+            .map(|(key, _)| {
+                let weight = key.len() + REQUEST_OVERHEAD_BYTES_MAX;
+                pipe_request(chain, CallBodyRef::Get(key, None), weight, now..until)
+            });
+        let calls = is_served.contains(&false).then(|| pipe.send_all(requests));
+        let mut calls = calls.unwrap_or_default().into_iter();
+        for (index, is_served) in is_served.into_iter().enumerate() {
+            // A node in this process responds at once, so nothing else would make this task yield.
+            tokio::task::consume_budget().await;
+            if is_served {
+                continue;
+            }
+            let response = match calls.next() {
+                Some(Ok(call)) => shared.finish_call(chain, node, call).await,
+                Some(Err(failure)) => {
+                    node.want();
+                    Err(failure)
+                }
+                None => unreachable!("each key that was not served has a call"),
+            };
+            accept(index, response)?;
         }
     }
     failed.extend((sent..keys.len()).map(|index| (index, None)));

@@ -6,7 +6,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_proto::call::CallResponse;
 use catena_proto::codec::Frame;
+use catena_proto::conversion::frames::Route;
 use catena_proto::errors::Refusal;
 use catena_proto::ids::NodeId;
 use futures::future::BoxFuture;
@@ -31,6 +33,19 @@ pub trait LocalPipe: Send {
         requests: &mut dyn FnMut(&mut Context<'_>) -> Poll<Option<Bytes>>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame, Refusal>>>;
+
+    /// Serves those linearizable gets that need no wait, and calls `on_response` with the index and
+    /// the response of each. The caller sends the others in a frame.
+    ///
+    /// # Errors
+    /// The reason why the pipe has ended.
+    fn get_directly(
+        &mut self,
+        route: Route,
+        keys: &[&Bytes],
+        on_response: &mut dyn FnMut(usize, CallResponse),
+        context: &mut Context<'_>,
+    ) -> Result<(), Refusal>;
 
     /// Returns true while the node's reads queue up for its disk.
     fn is_disk_busy(&self) -> bool;

@@ -5,10 +5,13 @@ use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
+use bytes::Bytes;
+use catena_proto::call::CallResponse;
 use catena_proto::codec::Frame;
+use catena_proto::conversion::frames::Route;
 use parking_lot::{Mutex, MutexGuard};
 use tokio_stream::Stream;
 
@@ -29,6 +32,8 @@ pub(super) struct Local {
     connection: Mutex<Option<Box<Connection>>>,
     /// The requests that had no response when the node last ran out of work, if its disk was busy.
     backlog: AtomicUsize,
+    /// The gets that were served without a frame. They earn retries like any request.
+    pub(super) direct_gets: AtomicU64,
 }
 
 impl fmt::Debug for Local {
@@ -54,6 +59,36 @@ impl Pipe {
     pub(super) fn drive_local(&self) -> bool {
         let slot = self.local.connection.try_lock();
         slot.is_some_and(|mut slot| self.drive(&mut slot, true))
+    }
+
+    /// Lets the node in this process serve those linearizable gets that need no wait, without a
+    /// frame. Calls `on_response` with the index and the response of each.
+    pub(crate) fn get_directly(
+        &self,
+        route: Route,
+        keys: &[&Bytes],
+        on_response: &mut dyn FnMut(usize, CallResponse),
+    ) {
+        let Some(mut slot) = self.local.connection.try_lock() else {
+            return;
+        };
+        // As in `drive`, a panic drops the connection.
+        let Some(mut connection) = slot.take_if(|connection| connection.end.is_none()) else {
+            return;
+        };
+        let mut context = Context::from_waker(&connection.task);
+        let mut count = 0;
+        let mut on_response = |index, response| {
+            count += 1;
+            on_response(index, response);
+        };
+        let served = (connection.node).get_directly(route, keys, &mut on_response, &mut context);
+        self.local.direct_gets.fetch_add(count, Ordering::Relaxed);
+        if let Err(refusal) = served {
+            connection.end = Some(describe(&refusal));
+            connection.task.wake_by_ref();
+        }
+        *slot = Some(connection);
     }
 
     /// Returns the number of requests that wait at the node in this process while its disk is busy.

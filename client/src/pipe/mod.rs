@@ -170,7 +170,7 @@ impl Pipe {
 
     /// Returns the number of requests ever submitted.
     pub(crate) fn submitted(&self) -> u64 {
-        self.in_flight.lock().submitted()
+        self.in_flight.lock().submitted() + self.local.direct_gets.load(Ordering::Relaxed)
     }
 
     /// Fails the requests that were sent as lost, with `lost`, and all others with `not_sent`.

@@ -60,6 +60,22 @@ impl LocalPipe for FakeNode {
         }
         Poll::Ready(Some(Ok(frame)))
     }
+
+    fn get_directly(
+        &mut self,
+        _: Route,
+        keys: &[&Bytes],
+        on_response: &mut dyn FnMut(usize, CallResponse),
+        _: &mut Context<'_>,
+    ) -> Result<(), Refusal> {
+        if std::mem::take(&mut self.0.lock().is_revoked) {
+            return Err(Refusal::new(Reason::Unauthenticated, "revoked"));
+        }
+        for index in 0..keys.len() {
+            on_response(index, CallResponse::Outcome(Outcome::SessionClosed));
+        }
+        Ok(())
+    }
 }
 
 fn setup() -> (Arc<Pipe>, Dial, Arc<Mutex<State>>) {
@@ -138,4 +154,22 @@ async fn an_end_that_a_caller_finds_reaches_the_task_and_tells_sent_from_unsent(
     pipe.disconnect(&"lost".into(), &"not sent".into());
     assert!(matches!(sent.await, Err(AttemptError::Lost(_))));
     assert!(matches!(unsent.await, Err(AttemptError::NotSent(_))));
+}
+
+#[tokio::test]
+async fn an_end_that_a_direct_get_finds_closes_the_pipe() {
+    let (pipe, dial, state) = setup();
+    let mut task = pin!(run(&pipe, &dial, Box::new(FakeNode(Arc::clone(&state)))));
+    assert!(task.as_mut().now_or_never().is_none());
+    let served = || {
+        let (shard, epoch, mut count) = (ShardId::new(1), Epoch::new(1), 0);
+        let key = Bytes::from_static(b"key");
+        pipe.get_directly(Route { shard, epoch }, &[&key; 2], &mut |_, _| count += 1);
+        count
+    };
+    assert_eq!((served(), pipe.submitted()), (2, 2));
+    // The node reports this once.
+    state.lock().is_revoked = true;
+    assert_eq!([served(), served()], [0, 0]);
+    assert!(task.now_or_never().is_some());
 }

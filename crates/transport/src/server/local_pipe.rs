@@ -3,8 +3,11 @@
 
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use catena_proto::access::Rule;
+use catena_proto::call::CallResponse;
 use catena_proto::codec::Frame;
+use catena_proto::conversion::frames::Route;
 use catena_proto::errors::Refusal;
 use catena_security::internal::present_own_certificate;
 use catena_security::{Caller, PeerWatch, Presented, Security};
@@ -66,5 +69,16 @@ impl<H: PipeHandler> PipeHandler for Checked<H> {
             Ok(()) => self.handler.poll_response(requests, context),
             Err(refusal) => Poll::Ready(Some(Err(refusal))),
         }
+    }
+
+    fn get_directly(
+        &mut self,
+        route: Route,
+        keys: &[&Bytes],
+        on_response: &mut dyn FnMut(usize, CallResponse),
+        context: &mut Context<'_>,
+    ) -> Result<(), Refusal> {
+        self.check(context)?;
+        self.handler.get_directly(route, keys, on_response, context)
     }
 }

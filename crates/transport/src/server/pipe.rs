@@ -46,8 +46,8 @@ pub trait PipeHandler {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame, Refusal>>>;
 
-    /// Serves no get, so the caller sends all of them in a frame. Catena does not call this method,
-    /// which remains because release 0.5 exported it.
+    /// Serves those linearizable gets that need no wait, and calls `on_response` with the index and
+    /// the response of each. The caller sends the others in a frame.
     ///
     /// # Errors
     /// The reason why the pipe has ended.

@@ -8,6 +8,7 @@
 
 mod aliases;
 mod delay;
+mod direct;
 mod get;
 mod held;
 mod misses;
@@ -30,7 +31,7 @@ use catena_proto::access::SessionOwner;
 use catena_proto::call::CallResponse;
 use catena_proto::codec::Frame;
 use catena_proto::conversion::ParseError;
-use catena_proto::conversion::frames::{Calls, put_response};
+use catena_proto::conversion::frames::{Calls, Route, put_response};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::ShardId;
 use catena_proto::internal::transaction::batch_of;
@@ -123,6 +124,8 @@ struct Connection {
     pending: PendingWrites,
     /// Reads that wait for room in the response queue. No frame is read meanwhile.
     reads: Vec<WaitingGet>,
+    /// An empty buffer for `direct`.
+    direct_gets: Vec<Get>,
     /// Reads that wait for a commit. They block no other request.
     commit_waits: FuturesUnordered<BoxFuture<'static, (WaitingGet, Result<(), Refusal>)>>,
     misses: Misses,
@@ -191,6 +194,17 @@ impl PipeHandler for Connection {
         }
         Poll::Pending
     }
+
+    fn get_directly(
+        &mut self,
+        route: Route,
+        keys: &[&Bytes],
+        on_response: &mut dyn FnMut(usize, CallResponse),
+        _: &mut Context<'_>,
+    ) -> Result<(), Refusal> {
+        self.serve_directly(route, keys, on_response);
+        Ok(())
+    }
 }
 
 /// True if a frame contained writes, which are now in the driver's inbox.
@@ -211,6 +225,7 @@ impl Connection {
             frame_delay: FrameDelay::default(),
             queue_delay: QueueDelay::default(),
             reads: Vec::new(),
+            direct_gets: Vec::new(),
             pending: PendingWrites::default(),
             commit_waits: FuturesUnordered::new(),
             replies: Vec::new(),

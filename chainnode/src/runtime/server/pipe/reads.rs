@@ -97,6 +97,15 @@ impl Connection {
     /// are postponed once the response queue is full.
     pub(super) fn get_all(&mut self, mut gets: Vec<Get>) {
         gets.sort_by_key(|get| (get.stale.is_some(), get.shard));
+        let (done, waits, misses) = self.read_from_memory(&gets);
+        self.reads.extend(gets.drain(done..).map(Get::wait));
+        self.misses.add_gets(misses);
+        self.wait_for_commits(waits);
+    }
+
+    /// Queues the responses that need no wait. Returns the number of reads processed, and those
+    /// among them that wait for a commit or need the disk.
+    pub(super) fn read_from_memory(&mut self, gets: &[Get]) -> (usize, Vec<CommitWait>, Vec<Get>) {
         if gets.len() > 1 {
             let keys = gets.iter().take(READS_AT_ONCE).map(|get| &get.key[..]);
             self.ctx.reads.prefetch(&keys.collect::<Vec<_>>());
@@ -109,11 +118,7 @@ impl Connection {
             waits: Vec::new(),
             misses: Vec::new(),
         };
-        let done = reader.read(&gets);
-        let Reader { waits, misses, .. } = reader;
-        self.reads.extend(gets.drain(done..).map(Get::wait));
-        self.misses.add_gets(misses);
-        self.wait_for_commits(waits);
+        (reader.read(gets), reader.waits, reader.misses)
     }
 
     pub(super) fn wait_for_commits(&mut self, waits: Vec<CommitWait>) {
