@@ -237,7 +237,8 @@ fn a_node_that_missed_a_split_rescues_the_rows_of_the_child_whichever_half_it_jo
         // A member that the masters remove by themselves would return to both halves.
         run(&cluster, "controller pause membership");
         cluster.kill(stale);
-        run(
+        // M2 refuses this until the other member's next report.
+        run_once_possible(
             &cluster,
             &format!("chain remove-member 1 {stale} --yes --no-wait"),
         );
