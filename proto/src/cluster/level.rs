@@ -148,6 +148,7 @@ pub const LEVELS: &[(Level, &[&str])] = &[
             "the service `History`, a node's directory `history`, and `history_retained_ms`",
             "packed rows in state transfers, and an automatic `repair_bytes_per_s`",
             "damaged ranges: in state transfers, repairs and the engine",
+            "a node's directory `old-rows`, and the age of detached rows in a replica's metadata",
             "puts that keep a TTL, in the parts of a transaction",
         ],
     ),
