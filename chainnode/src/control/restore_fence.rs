@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, ConfigPosition};
 use catena_proto::ids::{Generation, NodeId};
+use catena_proto::message::{Body, Message};
 use catena_proto::time::Mono;
 
 /// Duration of the fence after the last message from the restored masters, which rely on only half
@@ -80,6 +81,22 @@ impl RestoreFence {
     pub fn admits_peer_config(&self, now: Mono, from: NodeId, held: Option<&ChainConfig>) -> bool {
         let is_member = |chain: &ChainConfig| chain.position(from).is_some();
         self.active(now).is_none() || held.is_some_and(is_member)
+    }
+
+    /// Returns true if the config in `message` may be accepted. One that its sender has yet to
+    /// persist (J3) may not: after a crash, it would be missing from that member's report.
+    pub(crate) fn admits_message(
+        &self,
+        now: Mono,
+        from: NodeId,
+        message: &Message,
+        held: Option<&ChainConfig>,
+    ) -> bool {
+        match &message.body {
+            Body::Refuse(chain) if chain.epoch > message.epoch => !self.is_engaged(now),
+            Body::Refuse(_) => self.admits_peer_config(now, from, held),
+            _ => true,
+        }
     }
 
     /// Returns true if the node has reported its configs, and must not derive a newer one.

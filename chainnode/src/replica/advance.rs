@@ -27,9 +27,12 @@ impl Replica {
             .update_pause(&self.config, &self.meta, self.mutant);
         self.advance_deletion(out);
         self.advance_staging(out);
-        let epoch = self.epoch();
-        self.lease_waits
-            .advance(now, epoch, &mut self.meta, &mut self.timers, out);
+        self.lease_waits.advance(now, &mut self.timers, out);
+        // The mark only shortens a restart. A sync of its own would delay that of a merge record.
+        if !self.awaits_merge_record() {
+            self.lease_waits
+                .mark_paid(self.epoch(), &mut self.meta, out);
+        }
         self.advance_in_sync(out);
         self.sync
             .advance_suffix(self.role(), self.level, self.mutant);

@@ -76,22 +76,29 @@ impl LeaseWaits {
         self.waits.retain(|(node, _)| *node != peer);
     }
 
-    /// R3: drops expired waits. Once none is left in `epoch`, persists that in `Meta::paid`.
+    /// R3: drops expired waits.
     pub(in crate::replica) fn advance(
         &mut self,
         now: Mono,
-        epoch: Epoch,
-        meta: &mut MetaWrites,
         timers: &mut Timers,
         out: &mut Outputs,
     ) {
         self.expire(now);
         if let Some(at) = self.next_end() {
-            return timers.arm(Timer::Debt, at, out);
+            timers.arm(Timer::Debt, at, out);
         }
+    }
+
+    /// Persists in `Meta::paid` that no wait is left in `epoch`, once that is so.
+    pub(in crate::replica) fn mark_paid(
+        &self,
+        epoch: Epoch,
+        meta: &mut MetaWrites,
+        out: &mut Outputs,
+    ) {
         // Only for the current epoch: a newer one that is being persisted has its own lease waits.
         let is_unmarked = |meta: &Meta| meta.chain.epoch == epoch && meta.paid != epoch;
-        if epoch > Epoch::ZERO && meta.newest().is_some_and(is_unmarked) {
+        if self.is_empty() && epoch > Epoch::ZERO && meta.newest().is_some_and(is_unmarked) {
             // R4: a restart in this epoch then needs no lease wait.
             meta.change(out, |meta| meta.paid = epoch);
             out.events.push(Event::DebtsPaid { epoch });

@@ -24,7 +24,10 @@ impl Replica {
                 let timeout = self.transactions.closing_timeout();
                 self.merges.right.begin_drain(now, timeout);
             }
-            MergeInput::Adopt(chain) => self.on_config(now, chain, out),
+            MergeInput::Adopt(chain) => {
+                self.on_config(now, chain.clone(), out);
+                self.spread_merged_config(&chain, out);
+            }
             MergeInput::Offer(right, offer) => self.on_offer(right, offer, out),
             MergeInput::Take(taken) => self.on_take(now, taken, out),
             // A later split may have given the shard its keys back, and its own chain then decides.
@@ -201,6 +204,8 @@ impl Replica {
             let mut batch = self.begin_batch(at);
             self.push_merge_record(seal.add_merge_record(&mut batch, self.mutant));
             self.append_batch(batch, out);
+            self.lease_waits
+                .mark_paid(self.epoch(), &mut self.meta, out);
             self.advance_merge_record(now, out);
         }
     }

@@ -6,8 +6,11 @@
 
 use std::collections::BTreeMap;
 
+use catena_proto::config::{ChainConfig, Role};
 use catena_proto::ids::{LogTime, Seq, ShardId};
 use catena_proto::internal::merge::{MergePlan, MergeRecord};
+use catena_proto::level::Level;
+use catena_proto::message::Body;
 use catena_proto::record::Group;
 
 use super::{MergeRequest, Merges, Offer, PastMerge, Seal, Taken};
@@ -411,10 +414,34 @@ impl Replica {
         }
     }
 
+    /// J3: sends the merged config to the other members while this head persists it, so that all
+    /// sync it at the same time. It follows from the committed seal, even if this head crashes now.
+    pub(super) fn spread_merged_config(&self, merged: &ChainConfig, out: &mut Outputs) {
+        let is_persisting = self.newest_config() == Some(merged) && self.epoch() < merged.epoch;
+        // The restore fence of an earlier release would admit such a config.
+        if is_persisting && self.is_head() && self.level() >= Level::RELEASE_0_6 {
+            let nodes = merged.members.iter().map(|member| member.node);
+            for peer in nodes.filter(|node| *node != self.id.node) {
+                self.send(peer, Body::Refuse(Box::new(merged.clone())), out);
+            }
+        }
+    }
+
+    /// Returns true from the merged config until the log has the merge record.
+    #[inline]
+    pub(in crate::replica) fn awaits_merge_record(&self) -> bool {
+        self.is_paused_by_merge() && !self.merges.left.has_record() && self.is_taking_over()
+    }
+
     /// Returns the seal for which this head must log the merge record now, if there is one.
     #[inline]
     pub(super) fn seal_to_merge(&self) -> Option<Seal> {
         if !self.is_paused_by_merge() || self.log_refusal().is_some() {
+            return None;
+        }
+        // S2: a record from before the handshake is below the barrier, so the members would sync it
+        // one after the other.
+        if self.role() == Some(Role::Head) && self.links.down().live_successor().is_none() {
             return None;
         }
         let meta = self

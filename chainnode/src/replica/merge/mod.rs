@@ -14,6 +14,8 @@ pub(super) mod host;
 pub(super) mod left;
 pub(super) mod retired;
 pub(super) mod right;
+#[cfg(test)]
+mod tests;
 
 use bytes::Bytes;
 use catena_proto::config::ChainConfig;
@@ -139,9 +141,11 @@ impl Merges {
     ) {
         let both = config.chain().zip(meta.newest());
         // J5: the merged config comes into force before the right shard's rows are taken over, and
-        // a read would find those keys missing or outdated.
-        let lacks_keys =
-            both.is_some_and(|(chain, meta)| is_wider(&chain.range.end, &meta.data_end));
+        // a read would find those keys missing or outdated. The pause begins while that config is
+        // being persisted, because each member would have to sync later writes before its handshake.
+        let lacks_keys = both.is_some_and(|(chain, meta)| {
+            is_wider(&chain.range.end, &meta.data_end) || meta.lacks_keys()
+        });
         let is_sealed = self.right.seal.is_some() && !mutant.is(Mutant::SealedMemberServes);
         let is_waiting = lacks_keys && !mutant.is(Mutant::UndoneSplitIgnored);
         self.is_paused = is_sealed || is_waiting || self.left.awaits_engine();

@@ -112,13 +112,14 @@ impl Replica {
     }
 
     /// J2: logs the forgets that would wait for the next tick. Returns true if no record is open,
-    /// which the seal requires, because the right shard of a merge hands over none.
+    /// which the seal requires, because the right shard of a merge hands over none. A forget need
+    /// not be committed: nothing waits for it, and it commits with the seal.
     pub(in crate::replica) fn drain_transactions(&mut self, now: Mono, out: &mut Outputs) -> bool {
         self.write(now, out, |writer, _| {
             writer.renew_expiry();
             writer.forget_resolved();
         });
-        self.transactions.table.is_empty()
+        self.transactions.table.has_only_forgotten_decisions()
     }
 }
 

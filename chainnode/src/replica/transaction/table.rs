@@ -143,6 +143,13 @@ impl Table {
         self.entries.is_empty()
     }
 
+    /// Returns true if no prepare is left, and the log has a forget for every decision.
+    pub(super) fn has_only_forgotten_decisions(&self) -> bool {
+        self.entries.values().all(|entry| {
+            entry.closed_at.is_some() && matches!(entry.record, TransactionRecord::Decision(_))
+        })
+    }
+
     /// Returns the position of the first record whose closing is not committed.
     pub(super) fn oldest(&self) -> Option<Seq> {
         self.entries.keys().next().copied()

@@ -420,7 +420,7 @@ impl Driver {
         };
         matches!(message.body, Body::Refuse(_)) && {
             let fence = *self.ctx.restore_fence.lock();
-            !fence.admits_peer_config(clock::now(), *from, replica.newest_config())
+            !fence.admits_message(clock::now(), *from, message, replica.newest_config())
         }
     }
 

@@ -19,7 +19,7 @@ use catena_proto::limits;
 use super::topology::{Shard, Topology};
 use crate::runtime::base::clock;
 
-/// Time for which requests wait for a split, a merge or another new epoch. It takes up to a dozen
+/// Time for which requests wait for a split, a merge or another new epoch. It takes up to about ten
 /// log syncs, or one lease if a member has just failed.
 pub(crate) const SPLIT_WAIT_MAX: Duration = limits::LEASE_MAX.saturating_mul(2);
 

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use catena_daemon::atomic_file::{replace, temporary_path};
@@ -30,6 +31,14 @@ pub(crate) struct EpochFiles {
     dir: PathBuf,
     reserve: Arc<Reserve>,
     stored: BTreeMap<ShardId, Epoch>,
+    /// The thread that syncs the directory after the last renames.
+    dir_sync: Option<JoinHandle<std::io::Result<()>>>,
+}
+
+impl Drop for EpochFiles {
+    fn drop(&mut self) {
+        self.finish_dir_sync();
+    }
 }
 
 impl EpochFiles {
@@ -38,6 +47,7 @@ impl EpochFiles {
             dir,
             reserve,
             stored: BTreeMap::new(),
+            dir_sync: None,
         }
     }
 
@@ -70,12 +80,16 @@ impl EpochFiles {
     /// Runs `sync_log`, which makes `metas` durable in the log, and then stores their newer epochs.
     ///
     /// The node logs nothing else meanwhile, and each file would take two fsyncs. So the files are
-    /// written beside `sync_log`, under temporary names, and share one fsync of their directory.
+    /// written beside `sync_log`, under temporary names, and share one fsync of their directory,
+    /// which runs beside the log's next sync.
     pub(crate) fn persist_after<E>(
         &mut self,
         metas: &BTreeMap<ShardId, Meta>,
         sync_log: impl FnOnce() -> Result<(), E>,
     ) -> Result<(), E> {
+        if self.dir_sync.as_ref().is_some_and(JoinHandle::is_finished) {
+            self.finish_dir_sync();
+        }
         let newer = Vec::from_iter(
             metas
                 .iter()
@@ -103,7 +117,7 @@ impl EpochFiles {
         let rename = |name: String| std::fs::rename(temporary_path(dir, &name), dir.join(name));
         let are_stored = are_written
             && newer.iter().all(|(shard, _)| rename(name(**shard)).is_ok())
-            && File::open(dir).and_then(|dir| dir.sync_all()).is_ok();
+            && self.begin_dir_sync().is_ok();
         for (shard, meta) in newer {
             if are_stored {
                 self.stored.insert(*shard, meta.chain.epoch);
@@ -113,6 +127,22 @@ impl EpochFiles {
             }
         }
         Ok(())
+    }
+
+    fn begin_dir_sync(&mut self) -> std::io::Result<()> {
+        self.finish_dir_sync();
+        let dir = File::open(&self.dir)?;
+        self.dir_sync = Some(std::thread::Builder::new().spawn(move || dir.sync_all())?);
+        Ok(())
+    }
+
+    /// Waits for the directory's sync. If that has failed, each replica's next metadata is stored
+    /// again.
+    fn finish_dir_sync(&mut self) {
+        if let Some(Ok(Err(why))) = self.dir_sync.take().map(JoinHandle::join) {
+            tracing::warn!(%why, "cannot sync the epoch files; an epoch may be only in the log");
+            self.stored.clear();
+        }
     }
 
     /// Removes the file of a shard that has ended.

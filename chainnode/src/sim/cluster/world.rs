@@ -230,8 +230,9 @@ impl World {
                 // For a missing replica, the host checks the fence.
                 let fence = self.testimonies.get(&n).filter(|_| replica.is_some());
                 ignores_configs
-                    || fence
-                        .is_some_and(|fence| !fence.admits_peer_config(self.clock(n), *from, held))
+                    || fence.is_some_and(|fence| {
+                        !fence.admits_message(self.clock(n), *from, message, held)
+                    })
             }
             _ => false,
         }

@@ -96,6 +96,9 @@ impl Model for Rules {
                     });
                 } else {
                     steps.push(Step::Replicate { node, shard });
+                    // J3: another member can persist the merged config before the head does.
+                    let is_member = shard == RIGHT && state.replica(node, shard).config.has(node);
+                    steps.extend(is_member.then_some(Step::Derive { node }));
                 }
                 steps.extend((state.removals > 0).then_some(Step::Remove { node, shard }));
             }

@@ -197,9 +197,10 @@ impl ApplyThread {
                 };
                 let is_large = self.unflushed_bytes >= FLUSH_BYTES
                     && !space.flush_failed.load(Ordering::Relaxed);
-                let is_due = self.flush_at.take_if(|at| *at <= clock::now()).is_some();
-                if is_large || is_due || clock::now().since(flushed_at) >= every {
-                    flushed_at = clock::now();
+                let due_at = self.flush_at.unwrap_or(flushed_at.plus(every));
+                let may_wait = || !space.is_tight() && self.has_paused_replica();
+                if is_large || merges::is_flush_due(clock::now(), due_at, may_wait) {
+                    (flushed_at, self.flush_at) = (clock::now(), None);
                     self.flush()?;
                 }
                 Ok(())
