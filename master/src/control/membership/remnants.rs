@@ -4,8 +4,10 @@
 //! ended since. So they are found by key range, and compared by recency: the epochs and positions of
 //! a key only rise, whichever shard has it.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
-use catena_proto::config::KeyRange;
+use catena_proto::config::{ClusterConfig, KeyRange};
 use catena_proto::ids::{Epoch, NodeId, Seq};
 use catena_proto::level::Level;
 use catena_proto::range::printable;
@@ -36,6 +38,20 @@ pub(super) struct Remnants<'a> {
     start: &'a Bytes,
     /// True from level 6, at which orphans fork and every node reports the epoch of its last record.
     can_divide: bool,
+    /// See [`fork_records_max`].
+    fork_records_max: Option<u64>,
+}
+
+/// Returns the most split records that earlier recoveries can have added to a replica's log, which
+/// is one for each other shard. Returns `None` if no shard can have been recovered.
+fn fork_records_max(config: &ClusterConfig) -> Option<u64> {
+    let others = (config.chains.len() + config.retired.len()).saturating_sub(1);
+    let is_any_recovered = config
+        .chains
+        .values()
+        .any(|chain| chain.recovered > Epoch::ZERO);
+    // The config does not show whether a retired shard was recovered.
+    (others > 0 && (is_any_recovered || !config.retired.is_empty())).then_some(others as u64)
 }
 
 impl<'a> Remnants<'a> {
@@ -79,7 +95,27 @@ impl<'a> Remnants<'a> {
             all,
             start: &chain.range.start,
             can_divide,
+            fork_records_max: recovery
+                .desired
+                .config()
+                .and_then(|config| fork_records_max(config)),
         }
+    }
+
+    /// P8: returns true if `other` may have newer rows than `preferred`, whatever their ranks.
+    ///
+    /// Below level 6, a recovery does not record the age of the rows that it detaches. They then
+    /// have the epoch of its split record, and nearly their own position. Reports cannot distinguish
+    /// them from the rows of a member that went on without a deposed head, whose log is longer.
+    fn may_be_misranked(&self, preferred: &Remnant<'_>, other: &Remnant<'_>) -> bool {
+        let replica = preferred.replica;
+        let is_age_known =
+            replica.detached_at.is_some() || (replica.synced && is_member_replica(replica));
+        let may_be_shorter =
+            |added| replica.last.get().saturating_sub(added) < other.recency.1.get();
+        !is_age_known
+            && other.node != preferred.node
+            && self.fork_records_max.is_some_and(may_be_shorter)
     }
 
     /// Returns the remnant of `node` that has the chain's first key.
@@ -131,6 +167,48 @@ impl<'a> Remnants<'a> {
 }
 
 impl Recovery<'_> {
+    /// Returns a warning for each pair of nodes of which only the operator can know the newer one.
+    pub(crate) fn ranking_warnings(&self) -> Vec<String> {
+        let (remnants, range) = (Remnants::of(self), &self.chain.range);
+        let mut keys = BTreeSet::from([&range.start]);
+        for remnant in &remnants.all {
+            keys.insert(&remnant.rows.start);
+            keys.extend(&remnant.rows.end);
+        }
+        let first = self.best().and_then(|(node, _)| remnants.first_on(node));
+        let mut warnings = BTreeMap::new();
+        for key in keys.into_iter().filter(|key| range.contains(key)) {
+            let kept = first.filter(|first| {
+                let boundary = remnants.boundary_after(&range.start, Some(*first));
+                boundary.is_none_or(|boundary| key < boundary)
+            });
+            let Some(preferred) = kept.or_else(|| remnants.newest_at(key)) else {
+                continue;
+            };
+            let rivals = remnants.all.iter().filter(|other| {
+                other.rows.contains(key) && remnants.may_be_misranked(&preferred, other)
+            });
+            let Some(rival) = rivals.max_by_key(|rival| rival.recency.1) else {
+                continue;
+            };
+            let (node, other) = (preferred.node, rival.node);
+            let remedy = if *key == range.start {
+                format!("recover on node {other}")
+            } else {
+                format!("stop node {node} for this recovery, which then uses none of its rows")
+            };
+            warnings.entry((node, other)).or_insert(format!(
+                "node {node} (seq {}) ranks above node {other} (seq {}) for the rows from `{}` on, \
+                 which may be wrong if another shard was recovered on node {node} below protocol \
+                 level 6: if so, and node {other} was a member more recently, {remedy}",
+                preferred.replica.last,
+                rival.recency.1,
+                printable(key)
+            ));
+        }
+        warnings.into_values().collect()
+    }
+
     /// Returns a warning for each orphan with rows at `key`, for a shard that starts empty there.
     /// Below level 6, an orphan cannot hand its rows to another shard.
     pub(crate) fn orphan_warnings(&self, key: &Bytes) -> Vec<String> {

@@ -178,6 +178,7 @@ fn recovery(
         return explanation.to_do.push(line.to_owned());
     };
     explanation.to_do.extend(recovery.absent_warnings(node));
+    explanation.to_do.extend(recovery.ranking_warnings());
     let mut loss = match remains {
         RemainingData::Data(last) => {
             format!("the shard keeps what node {node} has, up to seq {last}")

@@ -247,6 +247,7 @@ fn recovery(
             "node {other} is running and has more of shard {shard}, up to seq {last}, which it will discard: see `catena why chain/{shard}`"
         ));
     }
+    effects.extend(recovery.ranking_warnings());
     effects.extend(orphans);
     // Only running nodes were compared, and one that is down may have the last acknowledged writes.
     effects.extend(recovery.absent_warnings(node));
@@ -296,67 +297,134 @@ mod tests {
     use std::time::Duration;
 
     use catena_proto::config::{KeyRange, Settings};
-    use catena_proto::ids::{ClusterId, DiskId, Seq};
+    use catena_proto::ids::{ClusterId, DiskId, Epoch, Seq};
     use catena_proto::report::ReplicaReport;
 
     use super::*;
     use crate::internal::NodeModel;
+    use crate::state::bootstrap::serving_config;
 
-    /// Returns the effects of recovering shard 1 on node 2, which has its rows in an orphan.
-    fn effects_at(level: Level) -> String {
-        let (cluster, now) = (ClusterId::new(7), Mono::ZERO);
-        let model = |id: u64| {
-            NodeModel::new(
-                cluster,
-                NodeId::new(id),
-                DiskId::new(id.into()),
-                format!("n{id}:1"),
-            )
-        };
-        let register = |node: NodeModel| Change::RegisterNode {
+    const CLUSTER: ClusterId = ClusterId::new(7);
+
+    fn model(id: u64) -> NodeModel {
+        NodeModel::new(
+            CLUSTER,
+            NodeId::new(id),
+            DiskId::new(id.into()),
+            format!("n{id}:1"),
+        )
+    }
+
+    fn apply(state: &mut MasterState, change: Change) {
+        state.apply(&Command {
+            at: WallMs(1),
+            by: Controller::Operator,
+            cause: String::new(),
+            change,
+        });
+    }
+
+    /// Returns a cluster of three nodes, whose chains have only node 1.
+    fn cluster(level: Level, split_keys: Vec<bytes::Bytes>) -> MasterState {
+        let mut changes = vec![Change::CreateCluster {
+            cluster: CLUSTER,
+            split_keys,
+            replicas: 1,
+            nodes: 1,
+            settings: Settings::default(),
+        }];
+        changes.extend((1..=3).map(model).map(|node| Change::RegisterNode {
             node: node.id,
             disk: node.disk,
             addr: node.addr,
             http: String::new(),
             zone: node.zone,
-        };
-        let create = Change::CreateCluster {
-            cluster,
-            split_keys: Vec::new(),
-            replicas: 1,
-            nodes: 1,
-            settings: Settings::default(),
-        };
+        }));
+        changes.push(Change::RaiseLevel { level });
         let mut state = MasterState::new();
-        for change in [
-            create,
-            register(model(1)),
-            register(model(2)),
-            Change::RaiseLevel { level },
-        ] {
-            state.apply(&Command {
-                at: WallMs(1),
-                by: Controller::System,
-                cause: String::new(),
-                change,
-            });
+        for change in changes {
+            apply(&mut state, change);
         }
-        let chain = &state.config().expect("a cluster").chains[&ShardId::new(1)];
-        let (mut stale, mut observed) = (model(2), Observed::new(now));
-        let mut report = stale.next_report(Duration::ZERO);
-        report.replicas.push(ReplicaReport {
-            shard: ShardId::new(9),
-            data_range: Some(KeyRange::all()),
-            ..stale.replica(chain, Seq::new(5))
-        });
-        observed.on_open(now, &stale.open());
-        observed.on_report(now, stale.id, report);
+        let serving = serving_config(state.config().expect("a cluster"));
+        MasterState::from_config(serving.expect("new chains"))
+    }
+
+    fn chain(state: &MasterState, shard: u64) -> &ChainConfig {
+        &state.config().expect("a cluster").chains[&ShardId::new(shard)]
+    }
+
+    /// Returns the report of a former member, whose last record has this epoch and position.
+    fn stale(state: &MasterState, shard: u64, (epoch, last): (u64, u64)) -> ReplicaReport {
+        ReplicaReport {
+            last_epoch: Epoch::new(epoch),
+            ..model(2).replica(chain(state, shard), Seq::new(last))
+        }
+    }
+
+    /// Plans the recovery of `shard` on a node. The nodes from 2 on report one of `replicas` each.
+    fn plan_on(
+        node_id: u64,
+        state: &MasterState,
+        shard: u64,
+        replicas: &[&ReplicaReport],
+    ) -> PlannedChanges {
+        let now = Mono::ZERO;
+        let mut observed = Observed::new(now);
+        for (mut node, &replica) in (2..).map(model).zip(replicas) {
+            let mut report = node.next_report(Duration::ZERO);
+            report.replicas.push(replica.clone());
+            observed.on_open(now, &node.open());
+            observed.on_report(now, node.id, report);
+        }
         let request = wire::Recover {
-            node_id: 2,
+            node_id,
             accept_data_loss: true,
         };
-        let (_, effects) = recovery(&state, &observed, chain, &request, now).expect("a plan");
-        effects.join("\n")
+        recovery(state, &observed, chain(state, shard), &request, now).expect("a plan")
+    }
+
+    /// Returns the effects of recovering shard 1 on node 2, which has its rows in an orphan.
+    fn effects_at(level: Level) -> String {
+        let state = cluster(level, Vec::new());
+        let orphan = ReplicaReport {
+            shard: ShardId::new(9),
+            data_range: Some(KeyRange::all()),
+            ..stale(&state, 1, (0, 5))
+        };
+        plan_on(2, &state, 1, &[&orphan]).1.join("\n")
+    }
+
+    #[test]
+    fn a_recovery_warns_if_it_prefers_rows_that_another_may_have_forked_below_level_6() {
+        for level in [Level::RELEASE_0_5, Level::RELEASE_0_6] {
+            let mut state = cluster(level, vec!["m".into()]);
+            // Nodes 2 and 3 have missed the split. The recovery of shard 1 on node 2 forks its rows,
+            // which end at position 5, with a record of epoch 9.
+            let fork = stale(&state, 2, (9, 6));
+            let [equal, newer] = [5, 6].map(|last| ReplicaReport {
+                data_range: Some(KeyRange::all()),
+                ..stale(&state, 1, (3, last))
+            });
+            let warns = |node, state: &MasterState, replicas: [&ReplicaReport; 2]| {
+                let (_, effects) = plan_on(node, state, 2, &replicas);
+                effects
+                    .iter()
+                    .any(|line| line.ends_with("more recently, recover on node 3"))
+            };
+            assert!(!warns(2, &state, [&fork, &newer]), "nothing was recovered");
+            for (_, change) in plan_on(2, &state, 1, &[&equal]).0 {
+                apply(&mut state, change);
+            }
+            assert!(chain(&state, 1).recovered > Epoch::ZERO);
+            assert!(warns(2, &state, [&fork, &newer]));
+            assert!(warns(3, &state, [&fork, &newer]));
+            assert!(!warns(2, &state, [&fork, &equal]));
+            let dated = ReplicaReport {
+                detached_at: Some((Epoch::new(4), Seq::new(5))),
+                ..fork
+            };
+            assert!(!warns(2, &state, [&dated, &newer]));
+        }
     }
 
     #[test]
