@@ -44,7 +44,7 @@ groups:
             Troubleshooting page.
 
       - alert: CatenaMasterAlarm
-        expr: catena_master_open_alarms > 0
+        expr: catena_master_open_alarms{alarm!~"QUOTA_LOW|QUOTA_FULL"} > 0
         for: 1m
         labels:
           severity: warning
@@ -294,6 +294,27 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} will soon refuse the puts of etcd clients."
           action: Delete keys, or raise the node's `memory_budget`.
+
+  - name: catena-quotas
+    rules:
+      # Both alarms count, because a prefix at its limit can alternate between them.
+      - alert: CatenaQuotaLow
+        expr: max by (cluster) (catena_master_open_alarms{alarm=~"QUOTA_LOW|QUOTA_FULL"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A prefix or user of {{ $labels.cluster }} is at 80% of its limit or more.
+          action: Run `catena quota list`. Reduce the use, or raise the limit with `catena quota set`.
+
+      - alert: CatenaQuotaFull
+        expr: max by (cluster) (catena_master_open_alarms{alarm="QUOTA_FULL"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: A prefix of {{ $labels.cluster }} is over its quota, and refuses new data.
+          action: Run `catena quota list`. Delete keys, or raise the limit with `catena quota set`.
 
   - name: catena-security
     rules:

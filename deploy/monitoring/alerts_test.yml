@@ -565,3 +565,37 @@ tests:
         eval_time: 2m
         exp_samples:
           - {labels: '{instance="a"}', value: 1}
+
+  - name: CatenaQuotaLow
+    interval: 1m
+    input_series:
+      - series: catena_master_open_alarms{cluster="a", alarm="QUOTA_LOW"}
+        values: 0 1x8
+      - series: catena_master_open_alarms{cluster="b", alarm="CONTROL_ALARM"}
+        values: 1x9
+    alert_rule_test:
+      - {alertname: CatenaQuotaLow, eval_time: 5m, exp_alerts: []}
+    promql_expr_test:
+      - expr: >-
+          count without (alertname, alertstate, severity)
+          (ALERTS{alertname="CatenaQuotaLow", alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{cluster="a"}', value: 1}
+
+  - name: CatenaQuotaFull
+    interval: 1m
+    input_series:
+      - series: catena_master_open_alarms{cluster="a", alarm="QUOTA_FULL"}
+        values: 0 1x8
+      - series: catena_master_open_alarms{cluster="b", alarm="QUOTA_LOW"}
+        values: 1x9
+    alert_rule_test:
+      - {alertname: CatenaQuotaFull, eval_time: 1m, exp_alerts: []}
+    promql_expr_test:
+      - expr: >-
+          count without (alertname, alertstate, severity)
+          (ALERTS{alertname="CatenaQuotaFull", alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{cluster="a"}', value: 1}

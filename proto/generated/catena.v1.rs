@@ -321,6 +321,9 @@ pub struct ClusterConfig {
     /// The short chains, each with the members that it has lost. Empty below level 6.
     #[prost(message, repeated, tag = "16")]
     pub lost_members: ::prost::alloc::vec::Vec<LostMembers>,
+    /// Absent below level 6, and until a quota is set.
+    #[prost(message, optional, tag = "17")]
+    pub quotas: ::core::option::Option<QuotaTable>,
 }
 impl ::prost::Name for ClusterConfig {
     const NAME: &'static str = "ClusterConfig";
@@ -330,6 +333,72 @@ impl ::prost::Name for ClusterConfig {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.ClusterConfig".into()
+    }
+}
+/// The limits on the size of key prefixes and on the rates of users.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QuotaTable {
+    /// The configuration version at which the table last changed.
+    #[prost(message, optional, tag = "1")]
+    pub changed_at: ::core::option::Option<ConfigPosition>,
+    /// Sorted by prefix.
+    #[prost(message, repeated, tag = "2")]
+    pub prefixes: ::prost::alloc::vec::Vec<PrefixQuota>,
+    /// Sorted by name.
+    #[prost(message, repeated, tag = "3")]
+    pub users: ::prost::alloc::vec::Vec<UserLimit>,
+}
+impl ::prost::Name for QuotaTable {
+    const NAME: &'static str = "QuotaTable";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.QuotaTable".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.QuotaTable".into()
+    }
+}
+/// The limit on the size of all keys that start with a prefix.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PrefixQuota {
+    /// 1 to 128 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// Absent means no limit. In a change, absent keeps the limit, and 0 removes it.
+    #[prost(uint64, optional, tag = "2")]
+    pub bytes: ::core::option::Option<u64>,
+    #[prost(enumeration = "QuotaPolicy", tag = "3")]
+    pub policy: i32,
+}
+impl ::prost::Name for PrefixQuota {
+    const NAME: &'static str = "PrefixQuota";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.PrefixQuota".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.PrefixQuota".into()
+    }
+}
+/// The limits on a user's rates in the whole cluster. An absent rate has no limit. In a change, an
+/// absent rate keeps its limit, and 0 removes it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UserLimit {
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(uint64, optional, tag = "2")]
+    pub requests_per_s: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "3")]
+    pub bytes_per_s: ::core::option::Option<u64>,
+}
+impl ::prost::Name for UserLimit {
+    const NAME: &'static str = "UserLimit";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.UserLimit".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.UserLimit".into()
     }
 }
 /// The nodes that a chain has lost since it last had its desired length.
@@ -507,7 +576,7 @@ impl ::prost::Name for ShardParent {
 pub struct DeltaItem {
     #[prost(
         oneof = "delta_item::Item",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16"
     )]
     pub item: ::core::option::Option<delta_item::Item>,
 }
@@ -558,6 +627,9 @@ pub mod delta_item {
         /// Replaces the lost members of one shard. Sent only at level 6.
         #[prost(message, tag = "15")]
         LostMembers(super::LostMembers),
+        /// Sent only at level 6.
+        #[prost(message, tag = "16")]
+        Quotas(super::QuotaTable),
     }
 }
 impl ::prost::Name for DeltaItem {
@@ -621,6 +693,47 @@ impl ChainPhase {
             "CHAIN_PHASE_UNSPECIFIED" => Some(Self::Unspecified),
             "CHAIN_PHASE_CREATING" => Some(Self::Creating),
             "CHAIN_PHASE_SERVING" => Some(Self::Serving),
+            _ => None,
+        }
+    }
+}
+/// What a prefix does when it reaches its quota.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum QuotaPolicy {
+    /// In a change, keeps the current policy.
+    Unspecified = 0,
+    /// Refuses new data.
+    Refuse = 1,
+    /// Evicts the keys that expire soonest, and no key without a TTL.
+    SoonestExpiry = 2,
+    /// Evicts roughly the least recently used keys.
+    Lru = 3,
+    /// Evicts roughly the least recently used of the keys with a TTL.
+    LruWithTtl = 4,
+}
+impl QuotaPolicy {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "QUOTA_POLICY_UNSPECIFIED",
+            Self::Refuse => "QUOTA_POLICY_REFUSE",
+            Self::SoonestExpiry => "QUOTA_POLICY_SOONEST_EXPIRY",
+            Self::Lru => "QUOTA_POLICY_LRU",
+            Self::LruWithTtl => "QUOTA_POLICY_LRU_WITH_TTL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "QUOTA_POLICY_UNSPECIFIED" => Some(Self::Unspecified),
+            "QUOTA_POLICY_REFUSE" => Some(Self::Refuse),
+            "QUOTA_POLICY_SOONEST_EXPIRY" => Some(Self::SoonestExpiry),
+            "QUOTA_POLICY_LRU" => Some(Self::Lru),
+            "QUOTA_POLICY_LRU_WITH_TTL" => Some(Self::LruWithTtl),
             _ => None,
         }
     }
@@ -4774,7 +4887,7 @@ pub struct PartVote {
     pub attempt: ::core::option::Option<AttemptId>,
     #[prost(uint32, tag = "2")]
     pub part_no: u32,
-    #[prost(oneof = "part_vote::Vote", tags = "3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "part_vote::Vote", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub vote: ::core::option::Option<part_vote::Vote>,
 }
 /// Nested message and enum types in `PartVote`.
@@ -4800,6 +4913,12 @@ pub mod part_vote {
         /// Needs protocol level 5.
         #[prost(message, tag = "9")]
         Stalled(super::PartStalled),
+        /// The prefix that has reached its quota. Needs protocol level 6.
+        #[prost(bytes, tag = "10")]
+        OverQuota(::prost::bytes::Bytes),
+        /// The prefix for which the shard awaits more room. Needs protocol level 6.
+        #[prost(bytes, tag = "11")]
+        AwaitsQuota(::prost::bytes::Bytes),
     }
 }
 impl ::prost::Name for PartVote {
@@ -6103,6 +6222,265 @@ pub mod recovery_server {
     pub const SERVICE_NAME: &str = "catena.v1.Recovery";
     impl<T> tonic::server::NamedService for RecoveryServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LightClientReport {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// The client's bytes in the last second, plus 1,024 for each request.
+    #[prost(uint64, tag = "2")]
+    pub cost: u64,
+}
+impl ::prost::Name for LightClientReport {
+    const NAME: &'static str = "LightClientReport";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.LightClientReport".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.LightClientReport".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LightClientResponse {}
+impl ::prost::Name for LightClientResponse {
+    const NAME: &'static str = "LightClientResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.LightClientResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.LightClientResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IdleTimesRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// The XXH3 hash of each key, in 8 little-endian bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key_hashes: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for IdleTimesRequest {
+    const NAME: &'static str = "IdleTimesRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.IdleTimesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.IdleTimesRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IdleTimesResponse {
+    /// The milliseconds for each key, in 8 little-endian bytes. All bits are set if no use is known.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub idle_ms: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for IdleTimesResponse {
+    const NAME: &'static str = "IdleTimesResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.IdleTimesResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.IdleTimesResponse".into()
+    }
+}
+/// A report without prefixes and users only tests the connection.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UsageReport {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub prefixes: ::prost::alloc::vec::Vec<usage_report::Prefix>,
+    #[prost(message, repeated, tag = "4")]
+    pub rates: ::prost::alloc::vec::Vec<usage_report::Rate>,
+}
+/// Nested message and enum types in `UsageReport`.
+pub mod usage_report {
+    /// The keys of a prefix in one replica.
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct Part {
+        #[prost(bytes = "bytes", tag = "1")]
+        pub start_key: ::prost::bytes::Bytes,
+        /// Empty means the end of the key space.
+        #[prost(bytes = "bytes", tag = "2")]
+        pub end_key: ::prost::bytes::Bytes,
+        #[prost(uint64, tag = "3")]
+        pub bytes: u64,
+        /// The growth since the previous report, without subtracting deletions.
+        #[prost(uint64, tag = "4")]
+        pub added_bytes: u64,
+        /// The growth that the previous grant still allows.
+        #[prost(uint64, tag = "5")]
+        pub room_bytes: u64,
+        #[prost(bool, tag = "6")]
+        pub is_head: bool,
+        #[prost(bool, tag = "7")]
+        pub has_lease: bool,
+        /// True if the size is only a first estimate.
+        #[prost(bool, tag = "8")]
+        pub is_rough: bool,
+        /// The relative weight of each byte when evictions are divided; 0 if nothing can be evicted.
+        #[prost(double, tag = "9")]
+        pub coldness: f64,
+    }
+    impl ::prost::Name for Part {
+        const NAME: &'static str = "Part";
+        const PACKAGE: &'static str = "catena.v1";
+        fn full_name() -> ::prost::alloc::string::String {
+            "catena.v1.UsageReport.Part".into()
+        }
+        fn type_url() -> ::prost::alloc::string::String {
+            "/catena.v1.UsageReport.Part".into()
+        }
+    }
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct Prefix {
+        #[prost(bytes = "bytes", tag = "1")]
+        pub prefix: ::prost::bytes::Bytes,
+        #[prost(uint64, tag = "2")]
+        pub limit_bytes: u64,
+        #[prost(bool, tag = "3")]
+        pub evicts: bool,
+        /// The cluster's use according to the last summary.
+        #[prost(uint64, tag = "4")]
+        pub known_bytes: u64,
+        #[prost(uint64, tag = "5")]
+        pub evicted_keys: u64,
+        #[prost(message, repeated, tag = "6")]
+        pub parts: ::prost::alloc::vec::Vec<Part>,
+    }
+    impl ::prost::Name for Prefix {
+        const NAME: &'static str = "Prefix";
+        const PACKAGE: &'static str = "catena.v1";
+        fn full_name() -> ::prost::alloc::string::String {
+            "catena.v1.UsageReport.Prefix".into()
+        }
+        fn type_url() -> ::prost::alloc::string::String {
+            "/catena.v1.UsageReport.Prefix".into()
+        }
+    }
+    /// One limit of a user.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Rate {
+        #[prost(string, tag = "1")]
+        pub user: ::prost::alloc::string::String,
+        /// False if the limit counts requests.
+        #[prost(bool, tag = "2")]
+        pub counts_bytes: bool,
+        #[prost(uint64, tag = "3")]
+        pub limit_per_s: u64,
+        /// The amount since the previous report.
+        #[prost(uint64, tag = "4")]
+        pub spent: u64,
+    }
+    impl ::prost::Name for Rate {
+        const NAME: &'static str = "Rate";
+        const PACKAGE: &'static str = "catena.v1";
+        fn full_name() -> ::prost::alloc::string::String {
+            "catena.v1.UsageReport.Rate".into()
+        }
+        fn type_url() -> ::prost::alloc::string::String {
+            "/catena.v1.UsageReport.Rate".into()
+        }
+    }
+}
+impl ::prost::Name for UsageReport {
+    const NAME: &'static str = "UsageReport";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.UsageReport".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.UsageReport".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UsageSummary {
+    /// Prefixes whose use is not known yet are left out.
+    #[prost(message, repeated, tag = "1")]
+    pub prefixes: ::prost::alloc::vec::Vec<usage_summary::Prefix>,
+    /// In the order of the report's rates, or empty.
+    #[prost(message, repeated, tag = "2")]
+    pub rates: ::prost::alloc::vec::Vec<usage_summary::Rate>,
+}
+/// Nested message and enum types in `UsageSummary`.
+pub mod usage_summary {
+    /// The sizes of a part at which its head delays writes, and above which it evicts.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Grant {
+        #[prost(uint64, tag = "1")]
+        pub ceiling_bytes: u64,
+        #[prost(uint64, tag = "2")]
+        pub keep_bytes: u64,
+    }
+    impl ::prost::Name for Grant {
+        const NAME: &'static str = "Grant";
+        const PACKAGE: &'static str = "catena.v1";
+        fn full_name() -> ::prost::alloc::string::String {
+            "catena.v1.UsageSummary.Grant".into()
+        }
+        fn type_url() -> ::prost::alloc::string::String {
+            "/catena.v1.UsageSummary.Grant".into()
+        }
+    }
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct Prefix {
+        #[prost(bytes = "bytes", tag = "1")]
+        pub prefix: ::prost::bytes::Bytes,
+        #[prost(uint64, tag = "2")]
+        pub used_bytes: u64,
+        /// True if the prefix makes room by evicting.
+        #[prost(bool, tag = "3")]
+        pub can_evict: bool,
+        #[prost(uint64, tag = "4")]
+        pub evicted_keys: u64,
+        /// In the order of the report's parts.
+        #[prost(message, repeated, tag = "5")]
+        pub grants: ::prost::alloc::vec::Vec<Grant>,
+    }
+    impl ::prost::Name for Prefix {
+        const NAME: &'static str = "Prefix";
+        const PACKAGE: &'static str = "catena.v1";
+        fn full_name() -> ::prost::alloc::string::String {
+            "catena.v1.UsageSummary.Prefix".into()
+        }
+        fn type_url() -> ::prost::alloc::string::String {
+            "/catena.v1.UsageSummary.Prefix".into()
+        }
+    }
+    /// A node's share of a user's token bucket.
+    #[derive(Clone, Copy, PartialEq, ::prost::Message)]
+    pub struct Rate {
+        #[prost(double, tag = "1")]
+        pub balance: f64,
+        #[prost(double, tag = "2")]
+        pub refill_per_s: f64,
+    }
+    impl ::prost::Name for Rate {
+        const NAME: &'static str = "Rate";
+        const PACKAGE: &'static str = "catena.v1";
+        fn full_name() -> ::prost::alloc::string::String {
+            "catena.v1.UsageSummary.Rate".into()
+        }
+        fn type_url() -> ::prost::alloc::string::String {
+            "/catena.v1.UsageSummary.Rate".into()
+        }
+    }
+}
+impl ::prost::Name for UsageSummary {
+    const NAME: &'static str = "UsageSummary";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.UsageSummary".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.UsageSummary".into()
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -8270,6 +8648,1387 @@ pub mod sentinels_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// Generated client implementations.
+pub mod shares_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Fair shares across nodes. Internal: clients do not call it. Since catena 0.6.
+    #[derive(Debug, Clone)]
+    pub struct SharesClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> SharesClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> SharesClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            SharesClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Reports that the sender has a light client, which the receiver's writes may delay.
+        pub async fn report_light_client(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LightClientReport>,
+        ) -> std::result::Result<
+            tonic::Response<super::LightClientResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Shares/ReportLightClient",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Shares", "ReportLightClient"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod shares_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with SharesServer.
+    #[async_trait]
+    pub trait Shares: std::marker::Send + std::marker::Sync + 'static {
+        /// Reports that the sender has a light client, which the receiver's writes may delay.
+        async fn report_light_client(
+            &self,
+            request: tonic::Request<super::LightClientReport>,
+        ) -> std::result::Result<
+            tonic::Response<super::LightClientResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Fair shares across nodes. Internal: clients do not call it. Since catena 0.6.
+    #[derive(Debug)]
+    pub struct SharesServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> SharesServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for SharesServer<T>
+    where
+        T: Shares,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Shares/ReportLightClient" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportLightClientSvc<T: Shares>(pub Arc<T>);
+                    impl<T: Shares> tonic::server::UnaryService<super::LightClientReport>
+                    for ReportLightClientSvc<T> {
+                        type Response = super::LightClientResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::LightClientReport>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Shares>::report_light_client(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportLightClientSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for SharesServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Shares";
+    impl<T> tonic::server::NamedService for SharesServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod recency_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The last uses of keys, for eviction. Internal: clients do not call it. Since catena 0.6.
+    #[derive(Debug, Clone)]
+    pub struct RecencyClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> RecencyClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> RecencyClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            RecencyClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the time since each of some keys was last read or written at this node.
+        pub async fn idle_times(
+            &mut self,
+            request: impl tonic::IntoRequest<super::IdleTimesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::IdleTimesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Recency/IdleTimes",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Recency", "IdleTimes"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod recency_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with RecencyServer.
+    #[async_trait]
+    pub trait Recency: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the time since each of some keys was last read or written at this node.
+        async fn idle_times(
+            &self,
+            request: tonic::Request<super::IdleTimesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::IdleTimesResponse>,
+            tonic::Status,
+        >;
+    }
+    /// The last uses of keys, for eviction. Internal: clients do not call it. Since catena 0.6.
+    #[derive(Debug)]
+    pub struct RecencyServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> RecencyServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for RecencyServer<T>
+    where
+        T: Recency,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Recency/IdleTimes" => {
+                    #[allow(non_camel_case_types)]
+                    struct IdleTimesSvc<T: Recency>(pub Arc<T>);
+                    impl<T: Recency> tonic::server::UnaryService<super::IdleTimesRequest>
+                    for IdleTimesSvc<T> {
+                        type Response = super::IdleTimesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::IdleTimesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Recency>::idle_times(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = IdleTimesSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for RecencyServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Recency";
+    impl<T> tonic::server::NamedService for RecencyServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod usage_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The use of quotas, which one node collects for all. Internal: clients do not call it. Since catena
+    /// 0.6.
+    #[derive(Debug, Clone)]
+    pub struct UsageClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> UsageClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> UsageClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            UsageClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Takes a node's use, and returns the cluster's totals and the node's share of what is left.
+        pub async fn exchange(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UsageReport>,
+        ) -> std::result::Result<tonic::Response<super::UsageSummary>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/catena.v1.Usage/Exchange");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("catena.v1.Usage", "Exchange"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod usage_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with UsageServer.
+    #[async_trait]
+    pub trait Usage: std::marker::Send + std::marker::Sync + 'static {
+        /// Takes a node's use, and returns the cluster's totals and the node's share of what is left.
+        async fn exchange(
+            &self,
+            request: tonic::Request<super::UsageReport>,
+        ) -> std::result::Result<tonic::Response<super::UsageSummary>, tonic::Status>;
+    }
+    /// The use of quotas, which one node collects for all. Internal: clients do not call it. Since catena
+    /// 0.6.
+    #[derive(Debug)]
+    pub struct UsageServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> UsageServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for UsageServer<T>
+    where
+        T: Usage,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Usage/Exchange" => {
+                    #[allow(non_camel_case_types)]
+                    struct ExchangeSvc<T: Usage>(pub Arc<T>);
+                    impl<T: Usage> tonic::server::UnaryService<super::UsageReport>
+                    for ExchangeSvc<T> {
+                        type Response = super::UsageSummary;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UsageReport>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Usage>::exchange(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ExchangeSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for UsageServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Usage";
+    impl<T> tonic::server::NamedService for UsageServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeQuotaRequest {
+    /// The expected cluster, 16 bytes. Optional.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// The caller for whom a node makes the change, such as `user/alice`. Ignored from anyone else.
+    #[prost(string, tag = "4")]
+    pub actor: ::prost::alloc::string::String,
+    /// An entry that is left with no limit and no eviction policy is removed.
+    #[prost(oneof = "change_quota_request::Change", tags = "2, 3")]
+    pub change: ::core::option::Option<change_quota_request::Change>,
+}
+/// Nested message and enum types in `ChangeQuotaRequest`.
+pub mod change_quota_request {
+    /// An entry that is left with no limit and no eviction policy is removed.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Change {
+        #[prost(message, tag = "2")]
+        Prefix(super::PrefixQuota),
+        #[prost(message, tag = "3")]
+        User(super::UserLimit),
+    }
+}
+impl ::prost::Name for ChangeQuotaRequest {
+    const NAME: &'static str = "ChangeQuotaRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ChangeQuotaRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ChangeQuotaRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChangeQuotaResponse {
+    /// A version of the cluster configuration that has the change.
+    #[prost(message, optional, tag = "1")]
+    pub position: ::core::option::Option<ConfigPosition>,
+    /// All quotas after the change.
+    #[prost(message, optional, tag = "2")]
+    pub quotas: ::core::option::Option<QuotaTable>,
+}
+impl ::prost::Name for ChangeQuotaResponse {
+    const NAME: &'static str = "ChangeQuotaResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ChangeQuotaResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ChangeQuotaResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListQuotasRequest {
+    /// The expected cluster, 16 bytes. Optional.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for ListQuotasRequest {
+    const NAME: &'static str = "ListQuotasRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ListQuotasRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ListQuotasRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListQuotasResponse {
+    #[prost(message, optional, tag = "1")]
+    pub quotas: ::core::option::Option<QuotaTable>,
+    /// The use in the whole cluster.
+    #[prost(message, optional, tag = "2")]
+    pub used: ::core::option::Option<QuotaUse>,
+}
+impl ::prost::Name for ListQuotasResponse {
+    const NAME: &'static str = "ListQuotasResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ListQuotasResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ListQuotasResponse".into()
+    }
+}
+/// The use of quotas. A prefix that has not been measured yet is not listed.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QuotaUse {
+    #[prost(message, repeated, tag = "1")]
+    pub prefixes: ::prost::alloc::vec::Vec<PrefixUse>,
+    #[prost(message, repeated, tag = "2")]
+    pub users: ::prost::alloc::vec::Vec<UserUse>,
+}
+impl ::prost::Name for QuotaUse {
+    const NAME: &'static str = "QuotaUse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.QuotaUse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.QuotaUse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PrefixUse {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// The estimated size of the prefix in all shards.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// True if new data is refused.
+    #[prost(bool, tag = "3")]
+    pub refusing: bool,
+    /// The keys that the reporting nodes have evicted since they started.
+    #[prost(uint64, tag = "4")]
+    pub evicted_keys: u64,
+}
+impl ::prost::Name for PrefixUse {
+    const NAME: &'static str = "PrefixUse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.PrefixUse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.PrefixUse".into()
+    }
+}
+/// The rates that the reporting nodes have recently admitted for a user.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UserUse {
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub requests_per_s: u64,
+    #[prost(uint64, tag = "3")]
+    pub bytes_per_s: u64,
+}
+impl ::prost::Name for UserUse {
+    const NAME: &'static str = "UserUse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.UserUse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.UserUse".into()
+    }
+}
+/// Generated client implementations.
+pub mod quotas_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Masters serve it, with the errors of `Admin`; those before 0.6 return UNIMPLEMENTED.
+    #[derive(Debug, Clone)]
+    pub struct QuotasClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> QuotasClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> QuotasClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            QuotasClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Sets or removes the quota of a prefix or the limits of a user. A node may change only the quota
+        /// of a Redis database, for an admin who is connected to its listener.
+        pub async fn change_quota(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeQuotaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeQuotaResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Quotas/ChangeQuota",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Quotas", "ChangeQuota"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns all quotas, and their use as the nodes have last reported it.
+        pub async fn list_quotas(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListQuotasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListQuotasResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Quotas/ListQuotas",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Quotas", "ListQuotas"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod quotas_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with QuotasServer.
+    #[async_trait]
+    pub trait Quotas: std::marker::Send + std::marker::Sync + 'static {
+        /// Sets or removes the quota of a prefix or the limits of a user. A node may change only the quota
+        /// of a Redis database, for an admin who is connected to its listener.
+        async fn change_quota(
+            &self,
+            request: tonic::Request<super::ChangeQuotaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeQuotaResponse>,
+            tonic::Status,
+        >;
+        /// Returns all quotas, and their use as the nodes have last reported it.
+        async fn list_quotas(
+            &self,
+            request: tonic::Request<super::ListQuotasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListQuotasResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Masters serve it, with the errors of `Admin`; those before 0.6 return UNIMPLEMENTED.
+    #[derive(Debug)]
+    pub struct QuotasServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> QuotasServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for QuotasServer<T>
+    where
+        T: Quotas,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Quotas/ChangeQuota" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeQuotaSvc<T: Quotas>(pub Arc<T>);
+                    impl<
+                        T: Quotas,
+                    > tonic::server::UnaryService<super::ChangeQuotaRequest>
+                    for ChangeQuotaSvc<T> {
+                        type Response = super::ChangeQuotaResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeQuotaRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Quotas>::change_quota(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeQuotaSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Quotas/ListQuotas" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListQuotasSvc<T: Quotas>(pub Arc<T>);
+                    impl<T: Quotas> tonic::server::UnaryService<super::ListQuotasRequest>
+                    for ListQuotasSvc<T> {
+                        type Response = super::ListQuotasResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListQuotasRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Quotas>::list_quotas(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListQuotasSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for QuotasServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Quotas";
+    impl<T> tonic::server::NamedService for QuotasServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetScalingRequest {
     /// The expected cluster, 16 bytes. Optional.
@@ -9509,6 +11268,9 @@ pub struct MasterStatusResponse {
     /// Leader only. Absent before catena 0.3.
     #[prost(message, optional, tag = "20")]
     pub scaling: ::core::option::Option<ScalingStatus>,
+    /// The use of the quotas in `config`. Only the leader has it. Since catena 0.6.
+    #[prost(message, optional, tag = "21")]
+    pub quota_use: ::core::option::Option<QuotaUse>,
 }
 impl ::prost::Name for MasterStatusResponse {
     const NAME: &'static str = "MasterStatusResponse";
@@ -14139,6 +15901,9 @@ pub struct Report {
     /// The nodes that may have history which this node has yet to copy. Since catena 0.6.
     #[prost(uint64, repeated, tag = "16")]
     pub history_source_ids: ::prost::alloc::vec::Vec<u64>,
+    /// Absent if the cluster has no quotas. Since catena 0.6.
+    #[prost(message, optional, tag = "17")]
+    pub quota_use: ::core::option::Option<QuotaUse>,
 }
 impl ::prost::Name for Report {
     const NAME: &'static str = "Report";

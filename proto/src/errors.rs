@@ -96,7 +96,8 @@ reasons! {
     Interrupted, "INTERRUPTED", Unknown;
     /// The request names another cluster. Check the endpoints.
     ForeignCluster, "FOREIGN_CLUSTER", FailedPrecondition;
-    /// A member's disk is full, or its storage engine rejects writes. Retry once that is resolved.
+    /// A member's disk is full, its storage engine rejects writes, or a prefix is over its quota.
+    /// Retry once that is resolved.
     ReadOnly, "READ_ONLY", ResourceExhausted;
     /// The node cannot meet the bound of a stale read. Try another member.
     TooStale, "TOO_STALE", Unavailable;

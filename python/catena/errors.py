@@ -27,6 +27,15 @@ class UnavailableError(FailedError):
     """The cluster could not serve the operation in time. A retry is safe, and can succeed."""
 
 
+class QuotaExceededError(UnavailableError):
+    """A prefix is over its quota. A retry can succeed once it has room or a higher limit."""
+
+    @property
+    def prefix(self) -> bytes:
+        """The prefix of the quota."""
+        return bytes(self.args[-1])
+
+
 class InvalidError(FailedError, ValueError):
     """The request or a setting is invalid, or the stored value does not allow the operation."""
 

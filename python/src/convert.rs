@@ -16,11 +16,15 @@ const SECONDS_MAX: f64 = 1e10;
 import_exception!(catena.errors, FailedError);
 import_exception!(catena.errors, InvalidError);
 import_exception!(catena.errors, PositionLostError);
+import_exception!(catena.errors, QuotaExceededError);
 import_exception!(catena.errors, SecurityError);
 import_exception!(catena.errors, UnavailableError);
 import_exception!(catena.errors, UnknownOutcomeError);
 
 pub(crate) fn exception(error: Error) -> PyErr {
+    if let Some(prefix) = error.exceeded_quota().filter(|_| !error.is_unknown()) {
+        return QuotaExceededError::new_err((error.to_string(), error.code(), prefix.to_vec()));
+    }
     let new = match error.cause() {
         _ if error.is_unknown() => UnknownOutcomeError::new_err,
         _ if error.security().is_some() => SecurityError::new_err,

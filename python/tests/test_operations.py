@@ -169,3 +169,14 @@ def test_mypy_knows_the_types_of_both_clients(blocking: Client, aio: catena.Asyn
 
 def test_the_version_is_the_servers(cluster: Cluster) -> None:
     assert catena.__version__ == cluster.cli("version")["version"]
+
+
+def test_a_full_prefix_raises_an_error_that_names_it(blocking: Client, cluster: Cluster) -> None:
+    blocking.put("limited/large", b"x" * (3 << 20))
+    try:
+        wait_until(lambda: "error" not in cluster.cli("quota", "set", "limited/", "--bytes=1MiB"))
+        with pytest.raises(catena.QuotaExceededError) as raised:
+            wait_until(lambda: blocking.append("limited/more", b"x") is None)
+        assert (raised.value.prefix, raised.value.code) == (b"limited/", "quota_exceeded")
+    finally:
+        cluster.cli("quota", "remove", "limited/")

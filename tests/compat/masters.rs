@@ -52,6 +52,8 @@ const ADDED_LATER: &[&str] = &[
     "Change::CreateWithFloor",
     "Change::SetMinCopies",
     "Change::AdoptFloors",
+    "Change::ChangeQuota",
+    "Change::AdoptQuotas",
 ];
 
 /// Returns the state that the release had when it closed the directory.

@@ -9,6 +9,18 @@ use serde_json::Value;
 use super::{Cluster, Process, recorded_command};
 
 impl Cluster {
+    /// Runs `catena quota set` until the masters accept it, which needs level 6, and returns its
+    /// result.
+    pub(crate) fn set_quota(&self, args: &str) -> Value {
+        let line = format!("quota set {args} --output json --timeout 60s");
+        let mut result = None;
+        wait_until(&line, || {
+            result = self.run(&Vec::from_iter(line.split(' '))).lines().pop();
+            result.is_some()
+        });
+        result.unwrap_or_default()
+    }
+
     /// Starts a new master with an empty directory and `--join`. It uses master 1's ports on its
     /// own loopback address.
     #[track_caller]

@@ -86,8 +86,10 @@ fn the_metrics_reference_matches_a_running_cluster() {
     provoke_refusal(&tail.addr);
     let etcd = tail.etcd.expect("a port for etcd clients").to_string();
     http::post(&etcd, "/v3/maintenance/status");
+    cluster.set_quota("cache/ --bytes 1GiB --evict lru");
+    let master = scrape(&cluster.master(1).http, "catena_master_quota_used");
+    scrape(&tail.http, "catena_quota_used_bytes");
     let node = scrape(&tail.http, "catena_refusals_total");
-    let master = scrape(&cluster.master(1).http, "catena_master_node_config_version");
     check(
         "docs/reference/metrics.md",
         &[("node", families(&node)), ("master", families(&master))],

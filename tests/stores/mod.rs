@@ -7,6 +7,7 @@
 //! - `drill`: continuous backup and restore, on a directory and on S3;
 //! - `holes`: drains, lost objects, the backup's age and its requests;
 //! - `bad_day`: a store that fails, and a machine without temporary files;
+//! - `quotas`: restores and imports of prefixes that are over their quotas;
 //! - `undo`: finding and undoing a mistake in a running cluster.
 
 #![allow(
@@ -22,5 +23,6 @@ mod contract;
 mod directory;
 mod drill;
 mod holes;
+mod quotas;
 mod s3;
 mod undo;

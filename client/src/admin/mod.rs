@@ -9,6 +9,7 @@
 //! | Split a shard | [`Masters::split_shard`], [`ClusterMonitor::wait_for_split`] |
 //! | Merge two shards | [`Masters::merge_shards`], [`ClusterMonitor::wait_for_merge`] |
 //! | Manage users and roles | [`Masters::change_access`], [`generate_token`] |
+//! | Limit prefixes and users | [`Masters::change_quota`], [`Masters::quotas`] |
 //! | Load rows from a backup with their versions | [`restore`] |
 //! | Query or compact a single process | [`status_at`], [`compact_at`] |
 //!
@@ -23,6 +24,7 @@ mod leader;
 mod masters;
 mod monitor;
 mod process;
+mod quotas;
 pub mod restore;
 mod sample;
 mod scaling;

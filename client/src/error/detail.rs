@@ -1,10 +1,12 @@
-//! The distinctions within a [`Cause`] that other crates of the workspace act on.
+//! The distinctions within a [`Cause`] that callers act on.
 //!
 //! [`Cause`] cannot gain variants or fields, so its text carries them. Only this module reads it.
 
+use bytes::Bytes;
 use catena_proto::internal::refusal_marks;
 
-use super::Cause;
+use super::security::starts_with;
+use super::{Cause, Error};
 
 /// The text of [`CauseDetail::NoRoute`].
 pub(crate) const NO_ROUTE: &str = "the chain that holds the key is not known yet";
@@ -30,9 +32,47 @@ impl CauseDetail {
     }
 }
 
+impl Cause {
+    /// Returns the prefix whose quota refused the write, if that is the cause.
+    #[must_use]
+    pub fn exceeded_quota(&self) -> Option<Bytes> {
+        match self {
+            Self::ReadOnly(why) => refusal_marks::quota_prefix(why),
+            _ => None,
+        }
+    }
+
+    pub(super) const fn is_over_quota(&self) -> bool {
+        let mark = refusal_marks::OVER_QUOTA.as_bytes();
+        matches!(self, Self::ReadOnly(why) if starts_with(why.as_bytes(), mark))
+    }
+}
+
+impl Error {
+    /// Returns the prefix whose quota refused the write. The cause is then [`Cause::ReadOnly`], with
+    /// the code `quota_exceeded`.
+    #[must_use]
+    pub fn exceeded_quota(&self) -> Option<Bytes> {
+        self.cause().exceeded_quota()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_quota_error_names_any_prefix_and_differs_from_a_full_disk() {
+        let (ascii, others) = (Vec::from_iter(0..128), Vec::from_iter(128..=255));
+        for prefix in [b"cache/".to_vec(), br#"\x41"\"#.to_vec(), ascii, others] {
+            let message = refusal_marks::over_quota(&prefix).message;
+            let error = Error::Failed(Cause::ReadOnly(message));
+            assert_eq!(error.exceeded_quota(), Some(prefix.into()));
+            assert_eq!(error.code(), "quota_exceeded");
+        }
+        let full = Error::Failed(Cause::ReadOnly("the disk is full".into()));
+        assert_eq!((full.exceeded_quota(), full.code()), (None, "read_only"));
+    }
 
     #[test]
     fn a_detail_needs_both_its_cause_and_its_text() {

@@ -91,8 +91,9 @@ pub enum Cause {
     /// An endpoint belongs to a different cluster than this client.
     #[error("foreign cluster: {0}")]
     ForeignCluster(String),
-    /// The chain rejects writes because a member's disk is full or its storage engine refuses them.
-    #[error("read-only: {0}")]
+    /// The chain rejects writes because a member's disk is full or its storage engine refuses them,
+    /// or a prefix is over its quota; see [`Error::exceeded_quota`].
+    #[error("{label}{0}", label = if self.is_over_quota() { "" } else { "read-only: " })]
     ReadOnly(String),
     /// No member could meet the bound of a stale read.
     #[error("too stale: {0}")]
@@ -202,6 +203,7 @@ impl Cause {
             Self::ValueTooLarge => "value_too_large",
             Self::CrossShard(_) => "cross_shard",
             Self::ForeignCluster(_) => "foreign_cluster",
+            Self::ReadOnly(_) if self.is_over_quota() => "quota_exceeded",
             Self::ReadOnly(_) => "read_only",
             Self::TooStale(_) => "too_stale",
             Self::Compacted { .. } => "compacted",
@@ -265,6 +267,9 @@ impl Cause {
                  below 4; `catena chain list` shows the shard boundaries"
             }
             Self::ForeignCluster(_) => "use the endpoints of one cluster only",
+            Self::ReadOnly(_) if self.is_over_quota() => {
+                "`catena quota list` shows the use, and `catena quota set` changes the limit"
+            }
             Self::ReadOnly(_) => {
                 "free space on that node's disk, or delete keys; writes then resume automatically"
             }

@@ -123,7 +123,7 @@ impl SecurityFailure {
 }
 
 /// `<[u8]>::starts_with` is not `const`, and [`Cause::code`] is.
-const fn starts_with(text: &[u8], prefix: &[u8]) -> bool {
+pub(super) const fn starts_with(text: &[u8], prefix: &[u8]) -> bool {
     let mut at = 0;
     while at < prefix.len() && at < text.len() && text[at] == prefix[at] {
         at += 1;

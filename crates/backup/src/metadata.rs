@@ -85,6 +85,7 @@ impl Metadata {
         self.access.version == other.access.version
             && ours.settings == theirs.settings
             && ours.split_policy == theirs.split_policy
+            && ours.quotas == theirs.quotas
             && ours.forced_thaw == theirs.forced_thaw
             && disks(ours).eq(disks(theirs))
             && shards(ours) == shards(theirs)

@@ -8,6 +8,7 @@ import { showEvents } from "./events.js";
 import { Feed } from "./feed.js";
 import { showNodes } from "./nodes.js";
 import { showPlots } from "./plots.js";
+import { showQuotas } from "./quotas.js";
 import { showHeader, showSummary } from "./summary.js";
 import { choices, pages } from "./widgets.js";
 
@@ -24,6 +25,7 @@ function draw() {
   showControlPlane(state);
   showChains(state, filter.value);
   showNodes(state);
+  showQuotas(state);
   showPlots(state);
   showAlarms(state);
   showEvents(state);

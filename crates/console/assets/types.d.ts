@@ -36,6 +36,7 @@ export interface State extends Collection {
   /** Newest first. */
   events: ControlEvent[];
   rollout: Rollout | null;
+  quotas: Quota[];
   /** The time at which the events and the rollout were last current. */
   details_as_of_ms: number | null;
   /** The reason why they are not current now. */
@@ -159,6 +160,17 @@ export interface ControlEvent {
   action: string;
   subject: string;
   cause: string;
+}
+
+export interface Quota {
+  kind: "prefix" | "user";
+  name: string;
+  measure: "bytes" | "requests_per_second" | "bytes_per_second";
+  used: number | null;
+  limit: number | null;
+  state: string;
+  evict: string | null;
+  evicted_keys: number | null;
 }
 
 export interface Rollout {

@@ -13,7 +13,7 @@ const URGENCY = ["bad", "warn", "busy", "ok"];
 
 /** @type {Record<Exclude<Tone, "warn">, string[]>} Any other state is a warning. */
 const STATES = {
-  ok: ["healthy", "up", "leader", "follower", "done"],
+  ok: ["ok", "healthy", "up", "leader", "follower", "done"],
   busy: ["reconfiguring", "draining", "drained", "learner", "running"],
   bad: ["blocked", "down", "unreachable", "full", "rolled-back"],
 };

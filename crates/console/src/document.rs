@@ -6,6 +6,7 @@
 use catena_client::admin::{
     ChainSummary, ClusterStatus, ClusterView, DiskState, MasterSummary, NodeSummary, StopSummary,
 };
+use catena_proto::internal::quota::{Policy, QuotaUse, Quotas};
 use catena_proto::range::printable;
 use catena_proto::wire;
 use serde_json::{Value, json};
@@ -56,6 +57,7 @@ pub(crate) fn build(
         .map(|summary| node(summary, view, traffic))
         .collect();
     document["chains"] = status.chains.iter().map(chain).collect();
+    document["quotas"] = quotas(view);
     document["alarms"] = alarms.collect();
     document["explanations"] = Value::Object(explanations.collect());
     document["events"] = details.events.iter().rev().map(event).collect();
@@ -202,6 +204,27 @@ fn event(event: &wire::ControlEvent) -> Value {
         "subject": event.subject,
         "cause": event.cause,
     })
+}
+
+/// Lists the limits, which the nodes know too, with their use if there is a leader.
+fn quotas(view: &ClusterView) -> Value {
+    let table = view.config.quotas.clone().unwrap_or_default();
+    let quotas = Quotas::try_from(table).unwrap_or_default();
+    let used = view.leader().and_then(|leader| leader.quota_use.clone());
+    let used = used.and_then(|used| QuotaUse::try_from(used).ok());
+    let limits = quotas.statuses(used.as_ref()).into_iter().map(|status| {
+        json!({
+            "kind": status.measure.kind(),
+            "name": printable(status.subject),
+            "measure": status.measure.name(),
+            "used": status.used,
+            "limit": status.limit,
+            "state": status.state.name(),
+            "evict": status.policy.map(Policy::name),
+            "evicted_keys": status.evicted_keys,
+        })
+    });
+    limits.collect()
 }
 
 fn rollout(rollout: &wire::Rollout) -> Value {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use catena_proto::config::{ChainConfig, ConfigPosition, Learner};
 use catena_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, Seq, ShardId};
+use catena_proto::internal::quota::QuotaUse;
 use catena_proto::level::ProtocolRange;
 use catena_proto::report::{
     LinkReport, NodeOpen, PeerLatency, ReplicaReport, ReplicaRole, Report, SettingsReport,
@@ -171,6 +172,7 @@ impl NodeModel {
             links: Vec::new(),
             forwarded: Vec::new(),
             history_sources: Vec::new(),
+            quota_use: QuotaUse::default(),
             read_only: false,
             uptime,
             alarms: Vec::new(),

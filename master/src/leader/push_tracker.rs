@@ -189,6 +189,7 @@ pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
         .map(|shard| DeltaItem::LostMembers(*shard, config.lost_members_of(*shard).to_vec()));
     let forced_thaw = Some(config.forced_thaw).filter(|epoch| epoch.get() > 0);
     let floors = Some(&config.floors).filter(|floors| !floors.is_unset());
+    let quotas = Some(&config.quotas).filter(|quotas| !quotas.is_unset());
     Delta {
         cluster: config.cluster,
         base,
@@ -206,6 +207,7 @@ pub fn full_delta(config: &ClusterConfig, base: ConfigPosition) -> Delta {
             .chain(config.split_policy.clone().map(DeltaItem::SplitPolicy))
             .chain(forced_thaw.map(DeltaItem::ForcedThaw))
             .chain(floors.cloned().map(DeltaItem::Floors))
+            .chain(quotas.cloned().map(DeltaItem::Quotas))
             .collect(),
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use catena_proto::config::{ClusterConfig, Settings};
 use catena_proto::ids::{ClusterId, DiskId, Incarnation, Seq, ShardId};
+use catena_proto::internal::quota::QuotaUse;
 use catena_proto::level::ProtocolRange;
 use catena_proto::report::{
     LinkReport, NodeHealth, PushOutcome, ReplicaReport, ReplicaRole, Report,
@@ -191,6 +192,7 @@ impl Cluster {
             leaving: false,
             forwarded: Vec::new(),
             history_sources: Vec::new(),
+            quota_use: QuotaUse::default(),
             health: Some(NodeHealth::default()),
             load: Default::default(),
         };

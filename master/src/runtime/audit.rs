@@ -23,6 +23,11 @@ impl Operator {
         Self(Caller::of(request).identity().cloned())
     }
 
+    /// Returns the caller that a node has authenticated.
+    pub(crate) const fn relayed(identity: Option<Identity>) -> Self {
+        Self(identity)
+    }
+
     /// Replicates and applies a command on this operator's behalf.
     pub(crate) async fn propose(
         &self,

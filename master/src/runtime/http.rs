@@ -232,6 +232,10 @@ fn metrics(context: &MasterContext, view: &LeaderView) -> String {
         if let Some(status) = &view.scaling {
             register_scaling(status, &mut registry);
         }
+        if let Some(quotas) = &view.quotas {
+            super::quota_metrics::register(&quotas.statuses(), &mut registry);
+            open.extend(quotas.alarms());
+        }
         open.extend(logged.into_iter().chain(view.rollout_hold.clone()));
         open.extend(unreachable_alarms(context));
     }

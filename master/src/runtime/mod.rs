@@ -29,6 +29,7 @@ mod inbox;
 mod leader;
 mod limits;
 mod plan;
+mod quota_metrics;
 mod relay;
 mod replication;
 mod snapshots;
@@ -60,6 +61,7 @@ use self::access::{AccessService, SyncService};
 use self::admin::AdminService;
 use self::admin::audit_log::AuditLogService;
 use self::admin::copies::CopiesService;
+use self::admin::quotas::QuotasService;
 use self::admin::scaling::ScalingService;
 use self::context::MasterContext;
 use self::discovery::DiscoveryService;
@@ -486,6 +488,10 @@ async fn serve(
         context: Arc::clone(&context),
         inbox: inbox.clone(),
     });
+    let quotas = wire::quotas_server::QuotasServer::new(QuotasService {
+        context: Arc::clone(&context),
+        inbox: inbox.clone(),
+    });
     let copies = wire::copies_server::CopiesServer::new(CopiesService(Arc::clone(&context)));
     let stops = admin::stops::StopsService::new(Arc::clone(&context), inbox.clone());
     let stops = wire::stops_server::StopsServer::new(stops);
@@ -521,6 +527,7 @@ async fn serve(
         .add_service(admission.guard(audit_log, Callers::Clients))
         .add_service(admission.guard(access, Callers::Clients))
         .add_service(admission.guard(copies, Callers::Clients))
+        .add_service(admission.guard(quotas, Callers::Clients))
         .add_service(admission.guard(scaling, Callers::Clients))
         .add_service(admission.guard(stops, Callers::Clients))
         .add_service(admission.guard(discovery, Callers::Clients))

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use catena_proto::access::{AccessChange, AccessError, AccessTable};
+use catena_proto::internal::quota::QuotaChange;
 use catena_proto::level::Level;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -79,7 +80,15 @@ impl MasterState {
             let (action, subject) = action_and_subject(change);
             self.log(command, action, &subject);
         }
-        Ok(Applied::Kept)
+        match change {
+            // A later user with the same name must not inherit the limits.
+            AccessChange::RemoveUser(user)
+                if self.created_config().quotas.users.contains_key(user) =>
+            {
+                self.change_quota(command, &QuotaChange::remove_user(user.clone()))
+            }
+            _ => Ok(Applied::Kept),
+        }
     }
 
     /// Replaces the table with a node's, if that is newer. The level does not matter: a backup may

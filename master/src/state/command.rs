@@ -12,6 +12,7 @@ use catena_proto::config::{ChainConfig, ConfigPosition, Delta, MasterInfo, NodeI
 use catena_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, SettingsVersion, ShardId};
 use catena_proto::internal::floor::Floors;
 use catena_proto::internal::merge::RetiredShard;
+use catena_proto::internal::quota::{QuotaChange, Quotas};
 use catena_proto::internal::stop::Process;
 use catena_proto::level::Level;
 use serde::{Deserialize, Serialize};
@@ -434,6 +435,12 @@ pub enum Change {
     /// level 6 has any, so this raises the state to that level.
     #[doc(hidden)]
     AdoptFloors(Floors),
+    /// Changes the quota of a prefix or the limits of a user. Refused below level 6.
+    #[doc(hidden)]
+    ChangeQuota(QuotaChange),
+    /// Like [`Change::AdoptFloors`], for quotas.
+    #[doc(hidden)]
+    AdoptQuotas(Quotas),
 }
 
 /// One reconfiguration of a chain (M1).

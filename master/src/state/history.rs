@@ -42,8 +42,28 @@ impl History {
             "the history has no gap: {last:?} is followed by {:?}",
             delta.base
         );
+        self.drop_replaced_quotas(&delta);
         self.deltas.insert(delta.base.version, Arc::new(delta));
         self.trim();
+    }
+
+    /// Drops the quotas that `newest` replaces, which no merged delta would have. A full table in
+    /// each delta would exceed the size of a Raft snapshot.
+    fn drop_replaced_quotas(&mut self, newest: &Delta) {
+        let is_quotas = |item: &DeltaItem| matches!(item, DeltaItem::Quotas(_));
+        if !newest.items.iter().any(is_quotas) {
+            return;
+        }
+        let replaced = self
+            .deltas
+            .values()
+            .rfind(|delta| delta.items.iter().any(is_quotas));
+        if let Some(mut delta) = replaced.cloned() {
+            Arc::make_mut(&mut delta)
+                .items
+                .retain(|item| !is_quotas(item));
+            self.deltas.insert(delta.base.version, delta);
+        }
     }
 
     /// Records that a snapshot of `position` is stored. Returns false if that is not newer.
@@ -145,6 +165,7 @@ struct Merged<'a> {
     split_policy: Option<&'a DeltaItem>,
     forced_thaw: Option<&'a DeltaItem>,
     floors: Option<&'a DeltaItem>,
+    quotas: Option<&'a DeltaItem>,
 }
 
 impl<'a> Merged<'a> {
@@ -183,6 +204,7 @@ impl<'a> Merged<'a> {
             DeltaItem::SplitPolicy(_) => self.split_policy.get_or_insert(item),
             DeltaItem::ForcedThaw(_) => self.forced_thaw.get_or_insert(item),
             DeltaItem::Floors(_) => self.floors.get_or_insert(item),
+            DeltaItem::Quotas(_) => self.quotas.get_or_insert(item),
         };
     }
 
@@ -212,6 +234,7 @@ impl<'a> Merged<'a> {
             .chain(self.split_policy)
             .chain(self.forced_thaw)
             .chain(self.floors)
+            .chain(self.quotas)
     }
 
     fn len(&self) -> usize {

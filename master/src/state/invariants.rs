@@ -267,6 +267,8 @@ fn touched(change: &Change) -> Touched<'_> {
         | Change::Rollout(_)
         | Change::ChangeAccess(_)
         | Change::AdoptAccess(_)
+        | Change::ChangeQuota(_)
+        | Change::AdoptQuotas(_)
         | Change::AddKeepTogether { .. }
         | Change::RemoveKeepTogether { .. }
         | Change::PermitStop { .. }

@@ -20,6 +20,7 @@
 //! - `restore`: freezing and thawing a restored state;
 //! - `backed_up`: the state that a restore of keys carries;
 //! - `access`: users, roles and revoked certificates;
+//! - `quotas`: the limits of prefixes and users;
 //! - [`history`], [`event`], `audit`: the delta history, the event log and its actors;
 //! - `ledger`: the past failures and removals that budgets and waits depend on;
 //! - `lost_members`, `stop_permits`: what readiness and planned stops depend on;
@@ -47,6 +48,7 @@ mod invariants;
 pub(crate) mod ledger;
 mod lost_members;
 mod mutant;
+mod quotas;
 mod restore;
 pub mod rollout;
 mod settings;
@@ -310,6 +312,8 @@ impl MasterState {
                 self.set_min_copies(command, *shard, *min_copies)
             }
             Change::AdoptFloors(floors) => self.adopt_floors(command, floors),
+            Change::ChangeQuota(change) => self.change_quota(command, change),
+            Change::AdoptQuotas(quotas) => self.adopt_quotas(command, quotas),
             Change::AddKeepTogether { pattern } => self.add_keep_together(command, pattern),
             Change::RemoveKeepTogether { pattern } => self.remove_keep_together(command, pattern),
             Change::ForgetNode { node } => self.forget_node(command, *node),

@@ -155,6 +155,19 @@ impl MasterState {
         state
     }
 
+    /// Publishes an item that a node holds and that exists only from level 6. A lower level of the
+    /// backup is therefore outdated.
+    pub(super) fn adopt_at_level_6(&mut self, command: &Command, item: DeltaItem) -> Applied {
+        let held = self.created_config().level;
+        let level = held.max(Level::RELEASE_0_6);
+        let mut items = vec![item];
+        items.extend((level > held).then_some(DeltaItem::Level(level)));
+        items.extend(self.split_policy_item(level));
+        let delta = self.publish(items);
+        self.log(command, "adopt", "cluster");
+        Applied::Changed(delta)
+    }
+
     /// Returns the condition for thawing, or `None` if the state is not frozen.
     #[must_use]
     pub const fn frozen(&self) -> Option<Frozen> {
@@ -175,6 +188,7 @@ impl MasterState {
                 | Change::AdoptForcedThaw(_)
                 | Change::AdoptMerges(_)
                 | Change::AdoptFloors(_)
+| Change::AdoptQuotas(_)
                 | Change::Thaw { .. }
                 | Change::StopWaiting
                 | Change::AdoptAccess(_)

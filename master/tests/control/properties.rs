@@ -7,6 +7,7 @@ use catena_master::control::{DiscrepancyAges, Observed, act, compare};
 use catena_master::state::{Applied, Change, DesiredNodeState, WallMs};
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{DiskId, Epoch, Incarnation, NodeId, Seq, ShardId};
+use catena_proto::internal::quota::QuotaUse;
 use catena_proto::level::Level;
 use catena_proto::report::{LinkReport, NodeOpen, PeerLatency, ReplicaReport, ReplicaRole, Report};
 use catena_proto::time::Mono;
@@ -423,6 +424,7 @@ fn observe(world: &World, all: &[Observation], now: u64) -> Observed {
                 health: None,
                 forwarded: Vec::new(),
                 history_sources: Vec::new(),
+                quota_use: QuotaUse::default(),
                 load: Default::default(),
             },
         );

@@ -20,6 +20,7 @@ use catena_master::leader::{Leader, StepInput, SubscriptionId};
 use catena_master::state::{Applied, Change, Command, Controller, MasterState, WallMs};
 use catena_proto::config::{ChainPhase, ConfigPosition, Settings};
 use catena_proto::ids::{ClusterId, DiskId, NodeId, Seq};
+use catena_proto::internal::quota::QuotaUse;
 use catena_proto::internal::reachability::lost_peers;
 use catena_proto::level::Level;
 use catena_proto::report::{
@@ -475,6 +476,7 @@ impl World {
             links,
             forwarded,
             history_sources: node.history_sources.clone(),
+            quota_use: QuotaUse::default(),
             read_only: node.space == Space::Full,
             alarms: match node.space {
                 Space::Ok => Vec::new(),

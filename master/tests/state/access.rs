@@ -46,7 +46,7 @@ pub(crate) fn show(state: &MasterState) -> String {
     format!("access table {}: [{}]", table.version, users.join(" "))
 }
 
-fn run(script: &mut Script, lines: &str) -> MasterState {
+pub(crate) fn run(script: &mut Script, lines: &str) -> MasterState {
     for line in lines.split(';') {
         script.line(line).expect("a valid line");
     }

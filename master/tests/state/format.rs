@@ -68,6 +68,11 @@ pub(crate) fn format_item(item: &DeltaItem) -> String {
             let others: String = shards.chain(splits).collect();
             format!("min_copies {}{others}", floors.min_copies)
         }
+        DeltaItem::Quotas(quotas) => format!(
+            "quotas of {} prefixes and {} users",
+            quotas.prefixes.len(),
+            quotas.users.len()
+        ),
         DeltaItem::LostMembers(shard, nodes) => {
             let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
             format!("shard {shard} has lost [{}]", nodes.join(" "))

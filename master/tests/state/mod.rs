@@ -8,6 +8,7 @@ mod format;
 mod keep_together;
 mod merge;
 mod properties;
+mod quotas;
 mod replays;
 mod scenarios;
 mod script;

@@ -16,6 +16,7 @@ use catena_proto::ids::{
     SettingsVersion, ShardId,
 };
 
+use catena_proto::internal::quota::{Policy, QuotaChange};
 use catena_proto::level::Level;
 
 use crate::state::access;
@@ -236,6 +237,16 @@ impl Script {
                 shard: option(words, "shard")?.map(ShardId::new),
                 min_copies: number(first)? as usize,
             },
+            "quota" => Change::ChangeQuota(QuotaChange::Prefix {
+                prefix: words[0].to_owned().into(),
+                bytes: option(words, "bytes")?,
+                policy: words.contains(&"lru").then_some(Policy::Lru),
+            }),
+            "limit" => Change::ChangeQuota(QuotaChange::User {
+                user: words[0].parse().or(Err("limit USER"))?,
+                requests_per_s: option(words, "requests")?,
+                bytes_per_s: option(words, "bytes")?,
+            }),
             "access" => access::change(words)?,
             "stop-waiting" => Change::StopWaiting,
             "thaw" => Change::Thaw {

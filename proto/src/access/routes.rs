@@ -134,6 +134,8 @@ routes! {
     "/catena.v1.Admin/Backup" Admin stream;
     "/catena.v1.Admin/ChangeRollout" Admin;
     "/catena.v1.Copies/SetMinCopies" Admin;
+    "/catena.v1.Quotas/ChangeQuota" AdminOrProcess;
+    "/catena.v1.Quotas/ListQuotas" Status;
     "/catena.v1.Stops/CheckStop" Status;
     "/catena.v1.Stops/TakeStopPermit" AdminOrProcess;
     "/catena.v1.Stops/ReleaseStopPermit" AdminOrProcess;
@@ -162,7 +164,10 @@ routes! {
     "/catena.v1.Chain/FetchRow" Node;
     "/catena.v1.History/List" Node;
     "/catena.v1.History/Read" Node;
+    "/catena.v1.Recency/IdleTimes" Node;
     "/catena.v1.Sentinels/Probe" Node;
+    "/catena.v1.Shares/ReportLightClient" Node;
+    "/catena.v1.Usage/Exchange" Node;
     "/catena.v1.Snapshots/Hold" Node stream;
     "/catena.v1.Control/Subscribe" Node stream;
     "/catena.v1.Control/FetchConfig" Node;

@@ -10,6 +10,7 @@ pub use crate::candidate::Candidate;
 use crate::ids::{ClusterId, ConfigVersion, DiskId, Epoch, Generation, NodeId, ShardId};
 use crate::internal::floor::Floors;
 use crate::internal::merge::{MergePlan, RETIRED_MAX, RetiredShard};
+use crate::internal::quota::Quotas;
 use crate::level::Level;
 use crate::limits;
 pub use crate::masters::MasterInfo;
@@ -308,6 +309,10 @@ pub struct ClusterConfig {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
     pub lost_members: SharedMap<ShardId, Vec<NodeId>>,
+    /// The limits of prefixes and users. Unset below level 6.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Quotas::is_unset")]
+    pub quotas: Quotas,
 }
 
 fn is_zero(epoch: &Epoch) -> bool {
@@ -372,6 +377,7 @@ impl ClusterConfig {
             retired: SharedMap::new(),
             floors: Floors::default(),
             lost_members: SharedMap::new(),
+            quotas: Quotas::default(),
         }
     }
 
@@ -455,6 +461,7 @@ impl ClusterConfig {
             }
         }
         self.floors.check()?;
+        self.quotas.check()?;
         self.settings.check()?;
         let candidate = self.candidate.as_ref();
         candidate.map_or(Ok(()), |candidate| candidate.settings.check())

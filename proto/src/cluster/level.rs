@@ -150,6 +150,8 @@ pub const LEVELS: &[(Level, &[&str])] = &[
             "damaged ranges: in state transfers, repairs and the engine",
             "a node's directory `old-rows`, and the age of detached rows in a replica's metadata",
             "puts that keep a TTL, in the parts of a transaction",
+            "`Shares.ReportLightClient` between nodes",
+            "quotas: in the cluster config, the masters' log and the messages between nodes",
         ],
     ),
 ];

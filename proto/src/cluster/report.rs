@@ -11,6 +11,7 @@ use crate::ids::{
     ClusterId, DiskId, Epoch, Generation, Incarnation, MasterId, NodeId, Seq, SettingsVersion,
     ShardId,
 };
+use crate::internal::quota::QuotaUse;
 use crate::internal::replica_data::ReplicaData;
 use crate::level::ProtocolRange;
 use crate::load::NodeLoad;
@@ -311,6 +312,9 @@ pub struct Report {
     /// The nodes that may have history which this node has yet to copy.
     #[doc(hidden)]
     pub history_sources: Vec<NodeId>,
+    /// The use of quotas, for display and alarms only.
+    #[doc(hidden)]
+    pub quota_use: QuotaUse,
 }
 
 /// A delta item that a node rejected.

@@ -355,6 +355,7 @@ impl From<&ClusterConfig> for wire::ClusterConfig {
                 .collect(),
             floors: (!config.floors.is_unset()).then(|| wire::Floors::from(&config.floors)),
             lost_members: lost_members::encode_all(&config.lost_members),
+            quotas: (!config.quotas.is_unset()).then(|| (&config.quotas).into()),
         }
     }
 }
@@ -425,6 +426,7 @@ impl TryFrom<wire::ClusterConfig> for ClusterConfig {
                 .floors
                 .map_or(Ok(Floors::default()), Floors::try_from)?,
             lost_members: lost_members::parse_all(from.lost_members)?,
+            quotas: from.quotas.unwrap_or_default().try_into()?,
         };
         config.check()?;
         Ok(config)
@@ -465,6 +467,7 @@ impl From<&DeltaItem> for wire::DeltaItem {
                 DeltaItem::SplitPolicy(policy) => Item::SplitPolicy(policy.into()),
                 DeltaItem::ForcedThaw(epoch) => Item::ForcedThawEpoch(epoch.get()),
                 DeltaItem::Floors(floors) => Item::Floors(floors.into()),
+                DeltaItem::Quotas(quotas) => Item::Quotas(quotas.into()),
                 DeltaItem::LostMembers(shard, nodes) => {
                     Item::LostMembers(lost_members::encode(*shard, nodes))
                 }
@@ -510,6 +513,7 @@ impl TryFrom<wire::DeltaItem> for DeltaItem {
             Item::SplitPolicy(policy) => Self::SplitPolicy(policy.into()),
             Item::ForcedThawEpoch(epoch) => Self::ForcedThaw(Epoch::new(epoch)),
             Item::Floors(floors) => Self::Floors(floors.try_into()?),
+            Item::Quotas(quotas) => Self::Quotas(quotas.try_into()?),
             Item::LostMembers(from) => {
                 let (shard, nodes) = lost_members::parse(from)?;
                 Self::LostMembers(shard, nodes)

@@ -8,6 +8,7 @@ use crate::config::{ChainConfig, ClusterConfig, ConfigPosition, Delta, KeyRange,
 use crate::ids::{
     ClusterId, DiskId, Epoch, Generation, Incarnation, NodeId, Seq, SettingsVersion, ShardId,
 };
+use crate::internal::quota::QuotaUse;
 use crate::internal::reachability::LOST_PEERS_MAX;
 use crate::level::ProtocolRange;
 use crate::report::{
@@ -303,6 +304,7 @@ impl From<Report> for wire::Report {
             leaving: report.leaving,
             load: Some(report.load.into()),
             health: report.health.map(Into::into),
+            quota_use: (report.quota_use != QuotaUse::default()).then(|| report.quota_use.into()),
             history_source_ids: report
                 .history_sources
                 .into_iter()
@@ -340,6 +342,7 @@ impl TryFrom<wire::Report> for Report {
             leaving: from.leaving,
             load: from.load.unwrap_or_default().try_into()?,
             health: from.health.map(Into::into),
+            quota_use: from.quota_use.unwrap_or_default().try_into()?,
             history_sources: counted(
                 "history_source_ids",
                 from.history_source_ids,

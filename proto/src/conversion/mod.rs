@@ -16,6 +16,7 @@ mod load;
 mod lost_members;
 mod merge;
 pub mod pipe;
+mod quota;
 pub mod repair;
 mod replica_data;
 mod restore;

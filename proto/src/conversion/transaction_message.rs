@@ -124,6 +124,8 @@ fn vote_out(vote: Vote) -> part_vote::Vote {
         Vote::Failed(failed) => return part_vote::Vote::Failed(failed_out(failed)),
         Vote::DiskFull(node) => return part_vote::Vote::DiskFull(node.get()),
         Vote::LogFull(node) => return part_vote::Vote::LogFull(node.get()),
+        Vote::OverQuota(prefix) => return part_vote::Vote::OverQuota(prefix),
+        Vote::AwaitsQuota(prefix) => return part_vote::Vote::AwaitsQuota(prefix),
         Vote::Conflict(awaited) => return part_vote::Vote::Conflict(awaited.get()),
         Vote::Stuck { awaited, key } => {
             return part_vote::Vote::Stalled(wire::PartStalled {
@@ -156,6 +158,8 @@ fn vote_in(from: part_vote::Vote) -> Result<Vote, ParseError> {
         part_vote::Vote::Failed(failed) => Vote::Failed(failed_in(failed)?),
         part_vote::Vote::DiskFull(node) => Vote::DiskFull(NodeId::new(node)),
         part_vote::Vote::LogFull(node) => Vote::LogFull(NodeId::new(node)),
+        part_vote::Vote::OverQuota(prefix) => Vote::OverQuota(prefix),
+        part_vote::Vote::AwaitsQuota(prefix) => Vote::AwaitsQuota(prefix),
         part_vote::Vote::Conflict(awaited) => Vote::Conflict(ShardId::new(awaited)),
         part_vote::Vote::Stalled(stuck) => Vote::Stuck {
             awaited: ShardId::new(stuck.awaited_shard_id),

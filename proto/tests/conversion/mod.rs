@@ -5,6 +5,7 @@ mod config;
 mod links;
 mod malformed;
 mod pipes;
+mod quotas;
 mod refusals;
 mod released_forms;
 mod strategies;

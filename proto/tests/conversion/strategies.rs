@@ -25,6 +25,8 @@ use catena_proto::report::{Report, SettingsReport};
 use catena_proto::split_policy::SplitPolicy;
 use catena_proto::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
 use proptest::prelude::*;
+
+use super::quotas::{quota_use, quotas};
 use std::time::Duration;
 
 pub(crate) fn bytes(max: usize) -> impl Strategy<Value = Bytes> {
@@ -221,6 +223,7 @@ pub(crate) fn cluster_config() -> impl Strategy<Value = ClusterConfig> {
                 Floors::default()
             },
             lost_members: (5..rest.4.into()).map(lost_members).collect(),
+            quotas: quotas(rest.4.into()),
         },
     )
 }
@@ -272,6 +275,7 @@ pub(crate) fn delta_item() -> impl Strategy<Value = DeltaItem> {
         (1..9_u32).prop_map(|level| DeltaItem::Level(Level::new(level))),
         (0..9_u64).prop_map(|seed| DeltaItem::SplitPolicy(split_policy(seed))),
         (0..9_u64).prop_map(|seed| DeltaItem::Floors(floors(seed))),
+        (0..9_u64).prop_map(|seed| DeltaItem::Quotas(quotas(seed))),
         (0..9_u64)
             .prop_map(lost_members)
             .prop_map(|(shard, nodes)| DeltaItem::LostMembers(shard, nodes)),
@@ -302,6 +306,7 @@ pub(crate) fn report() -> impl Strategy<Value = Report> {
             replicas: Vec::new(),
             links: Vec::new(),
             history_sources: vec![NodeId::new(version)],
+            quota_use: quota_use(version),
             forwarded: Vec::from_iter(version.is_multiple_of(4).then(|| {
                 let lost = vec![NodeId::new(1), NodeId::new(version.max(2))];
                 catena_proto::report::ForwardedLinks::new(NodeId::new(7), lost)

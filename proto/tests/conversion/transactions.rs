@@ -242,6 +242,8 @@ proptest! {
             Vote::TooLarge,
             Vote::DiskFull(NodeId::new(2)),
             Vote::LogFull(NodeId::new(2)),
+            Vote::OverQuota("cache/".into()),
+            Vote::AwaitsQuota("cache/".into()),
         ];
         let votes = votes.map(|vote| TransactionBody::Vote { attempt, part_no: 1, vote });
         let others = [

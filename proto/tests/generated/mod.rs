@@ -14,7 +14,7 @@ use std::path::Path;
 
 use prost::Message;
 
-const FILES: [&str; 10] = [
+const FILES: [&str; 11] = [
     "config",
     "chain",
     "kv",
@@ -25,6 +25,7 @@ const FILES: [&str; 10] = [
     "scaling",
     "audit",
     "transaction",
+    "quota",
 ];
 
 /// Rare and large variants. Unboxed, they would enlarge every message of a pipe or a link.

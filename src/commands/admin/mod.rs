@@ -13,6 +13,7 @@ mod master;
 mod may_stop;
 mod node;
 mod progress;
+mod quota;
 mod resize;
 mod rollout;
 mod scaling;
@@ -76,6 +77,12 @@ pub(crate) enum Command {
         after_help = "Examples:\n  catena scaling status\n  catena scaling enable"
     )]
     Scaling(scaling::Command),
+    /// Limit the size of key prefixes and the rates of users
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  catena quota set logs/ --bytes 10GiB\n  catena quota list"
+    )]
+    Quota(quota::Command),
     /// Show and change cluster settings
     #[command(
         subcommand,
@@ -108,6 +115,7 @@ pub(crate) fn run(command: Command, global: &Global, output: &mut Output) -> Res
         Command::Why(args) => block_on(why::run(args, global, output)),
         Command::Controller(command) => block_on(controller::run(command, global, output)),
         Command::Scaling(command) => block_on(scaling::run(command, global, output)),
+        Command::Quota(command) => block_on(quota::run(command, global, output)),
         Command::Settings(command) => block_on(settings::run(command, global, output)),
         Command::Rollout(command) => block_on(rollout::run(command, global, output)),
         Command::Access(command) => block_on(access::run(command, global, output)),

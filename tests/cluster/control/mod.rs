@@ -7,6 +7,7 @@ mod healing;
 mod master_membership;
 mod masters;
 mod placement;
+mod quotas;
 mod recovery;
 mod relay;
 mod resize;

@@ -1,4 +1,4 @@
-//! Waiting for a new value of `min_copies` to take effect.
+//! Waiting for a new value of `min_copies`, or a new quota, to take effect.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -31,6 +31,16 @@ impl ClusterMonitor {
             };
             position = self.poll_until(&mut on_progress, check).await;
         }
+    }
+
+    /// Waits, without a time limit, until the change of a quota that the masters have accepted with
+    /// `response` is in effect on the running members of all chains.
+    pub async fn wait_for_quota(&self, response: &wire::ChangeQuotaResponse) {
+        let check = |view: &ClusterView| match view.leader() {
+            Some(leader) => check(leader, None, response.position, true),
+            None => ControlFlow::Continue(Progress::no_leader()),
+        };
+        self.poll_until(&mut |_: &Progress| {}, check).await;
     }
 }
 

@@ -7,6 +7,7 @@ use catena_proto::access::{AccessTable, Name};
 use catena_proto::config::{ClusterConfig, KeyRange};
 use catena_proto::ids::{Seq, ShardId};
 use catena_proto::internal::VERSION_MARGIN;
+use catena_proto::internal::quota::Quotas;
 use catena_proto::settings::Settings;
 use catena_proto::split_policy::SplitPolicy;
 
@@ -37,6 +38,9 @@ pub struct Plan {
     pub settings: Settings,
     /// The split policy at the requested time; `None` if the cluster was never at level 4.
     pub split_policy: Option<SplitPolicy>,
+    /// The quotas at the requested time.
+    #[doc(hidden)]
+    pub quotas: Quotas,
     /// The users and roles at the requested time, without anything that was revoked later.
     pub access: AccessTable,
     /// The users that `access` lacks, or lacks a token of, because of a later revocation. All
@@ -174,6 +178,7 @@ impl Plan {
         let ClusterConfig {
             settings,
             split_policy,
+            quotas,
             // Not carried: settings in a rollout are not known to be good.
             candidate: _,
             // Not carried: the restored cluster has its own identity, processes and shards.
@@ -204,6 +209,7 @@ impl Plan {
             settings,
             // The masters had a policy before the nodes began to back it up.
             split_policy: split_policy.or_else(|| newest.config.split_policy.clone()),
+            quotas,
             source: newest,
             access,
             revoked_later: revoked.credentials,

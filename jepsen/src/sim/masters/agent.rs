@@ -10,6 +10,7 @@ use catena_chainnode::replica::Input;
 use catena_chainnode::sim::World;
 use catena_proto::config::{ClusterConfig, ConfigPosition, Delta};
 use catena_proto::ids::{DiskId, Epoch, Incarnation, NodeId, Seq, ShardId};
+use catena_proto::internal::quota::QuotaUse;
 use catena_proto::internal::reachability::lost_peers;
 use catena_proto::level::ProtocolRange;
 use catena_proto::report::{
@@ -400,6 +401,7 @@ impl Agent {
             replicas,
             forwarded: self.forwarded(&links),
             history_sources: Vec::new(),
+            quota_use: QuotaUse::default(),
             links,
             read_only: false,
             uptime: now.since(self.started),

@@ -6,6 +6,7 @@ use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, NodeInfo}
 use catena_proto::ids::{DiskId, Epoch, Generation, NodeId, SettingsVersion, ShardId};
 use catena_proto::internal::floor::Floors;
 use catena_proto::internal::merge::RetiredShard;
+use catena_proto::internal::quota::Quotas;
 use catena_proto::level::Level;
 use catena_proto::time::Mono;
 
@@ -31,6 +32,8 @@ pub struct HeldConfigs {
     pub(crate) forced_thaw: Epoch,
     /// The floors that were changed last.
     pub(crate) floors: Floors,
+    /// The quotas that were changed last.
+    pub(crate) quotas: Quotas,
     /// The generation that these masters announced to the nodes. They must thaw in a higher one.
     beyond: Option<Generation>,
 }
@@ -64,6 +67,9 @@ impl HeldConfigs {
         self.forced_thaw = self.forced_thaw.max(config.forced_thaw);
         if config.floors.changed_at > self.floors.changed_at {
             self.floors.clone_from(&config.floors);
+        }
+        if config.quotas.changed_at > self.quotas.changed_at {
+            self.quotas.clone_from(&config.quotas);
         }
         // A rollout has used up its version too, and the thaw must not issue that one again.
         let candidate = config

@@ -70,6 +70,7 @@ impl Observed {
 mod tests {
     use catena_proto::config::{ChainPhase, KeyRange};
     use catena_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, ShardId};
+    use catena_proto::internal::quota::QuotaUse;
     use catena_proto::level::ProtocolRange;
     use catena_proto::report::{NodeOpen, ReplicaReport, ReplicaRole, Report};
 
@@ -149,6 +150,7 @@ mod tests {
             leaving: false,
             forwarded: Vec::new(),
             history_sources: Vec::new(),
+            quota_use: QuotaUse::default(),
             load: NodeLoad {
                 shards: vec![load],
                 ..NodeLoad::default()

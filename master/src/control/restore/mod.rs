@@ -196,6 +196,10 @@ fn adopt(round: &mut Round<'_>, layout: Option<&Layout>) -> bool {
     if floors.changed_at > config.floors.changed_at {
         round.propose(cause(), Change::AdoptFloors(floors.clone()));
     }
+    let quotas = &round.observed.held_configs().quotas;
+    if quotas.changed_at > config.quotas.changed_at {
+        round.propose(cause(), Change::AdoptQuotas(quotas.clone()));
+    }
     round.action_count() > before
 }
 

@@ -4,6 +4,7 @@ pub(super) mod audit_log;
 pub(super) mod copies;
 pub(super) mod masters;
 mod propose;
+pub(super) mod quotas;
 mod rollouts;
 pub(super) mod scaling;
 mod settings;
@@ -79,6 +80,7 @@ impl wire::admin_server::Admin for AdminService {
             alarms: view::alarms(&state)
                 .into_iter()
                 .chain(view.rollout_hold)
+                .chain(view.quotas.iter().flat_map(view::quotas::QuotaView::alarms))
                 .chain(masters::unreachable_alarms(context))
                 .chain(masters::security_alarms(context))
                 .chain(masters::bootstrap_alarm(context))
@@ -90,6 +92,7 @@ impl wire::admin_server::Admin for AdminService {
                 .collect(),
             chains: view.chains,
             scaling: view.scaling,
+            quota_use: view.quotas.map(|quotas| quotas.used.into()),
             master_stops: view.master_stops,
             uptime_ms: u64::try_from(clock::now().since(self.started).as_millis())
                 .unwrap_or(u64::MAX),

@@ -1,5 +1,6 @@
 //! Builds the leader's view of nodes, chains and alarms for `catena status` and the metrics.
 
+pub(super) mod quotas;
 pub(super) mod rollout;
 pub(super) mod scaling;
 pub(super) mod stops;
@@ -12,6 +13,7 @@ use catena_proto::internal::replica_data::ReplicaData;
 use catena_proto::time::Mono;
 use catena_proto::wire;
 
+use self::quotas::QuotaView;
 use super::clock;
 use crate::control::{
     self, AlarmEvent, Discrepancy, DiscrepancyAges, Observed, ObservedNode, Target,
@@ -31,6 +33,7 @@ pub(crate) struct LeaderView {
     /// The alarm for a stuck rollout.
     pub(crate) rollout_hold: Option<wire::Alarm>,
     pub(crate) scaling: Option<wire::ScalingStatus>,
+    pub(crate) quotas: Option<QuotaView>,
 }
 
 impl LeaderView {
@@ -139,6 +142,7 @@ impl LeaderView {
             rollout: rollout::view(state, Some(progress)),
             rollout_hold: rollout::hold(state, progress, now),
             scaling: Some(scaling::view(state, observed, now)),
+            quotas: Some(QuotaView::new(&config.quotas, observed, now)),
         }
     }
 

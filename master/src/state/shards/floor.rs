@@ -106,15 +106,9 @@ impl MasterState {
         }
         let checked = floors.check();
         checked.map_err(|error| Refused::Invalid(error.to_string()))?;
-        // Floors exist only from level 6, so the backup's level is outdated.
-        let level = held.level.max(Level::RELEASE_0_6);
-        let mut items = vec![DeltaItem::Floors(floors.clone())];
-        items.extend((level > held.level).then_some(DeltaItem::Level(level)));
-        items.extend(self.split_policy_item(level));
-        let delta = self.publish(items);
+        let applied = self.adopt_at_level_6(command, DeltaItem::Floors(floors.clone()));
         self.want_enough_replicas();
-        self.log(command, "adopt", "cluster");
-        Ok(Applied::Changed(delta))
+        Ok(applied)
     }
 
     /// Raises the desired number of members to the highest floor. A state that was built from a

@@ -9,6 +9,7 @@ use super::{
 use crate::ids::{ClusterId, Epoch, NodeId, ShardId};
 use crate::internal::floor::Floors;
 use crate::internal::merge::{MergePlan, RetiredShard};
+use crate::internal::quota::Quotas;
 use crate::level::Level;
 use crate::split_policy::SplitPolicy;
 
@@ -55,6 +56,9 @@ pub enum DeltaItem {
     /// The complete list of the members that a short chain has lost. Sent only at level 6.
     #[doc(hidden)]
     LostMembers(ShardId, Vec<NodeId>),
+    /// All quotas. Sent only at level 6.
+    #[doc(hidden)]
+    Quotas(Quotas),
 }
 
 /// The changes from one version of the cluster configuration to a later one.
@@ -121,6 +125,10 @@ impl ClusterConfig {
             DeltaItem::Floors(floors) => {
                 floors.check()?;
                 self.floors.clone_from(floors);
+            }
+            DeltaItem::Quotas(quotas) => {
+                quotas.check()?;
+                self.quotas.clone_from(quotas);
             }
             DeltaItem::LostMembers(shard, nodes) if nodes.is_empty() => {
                 self.lost_members.remove(shard);
@@ -280,6 +288,9 @@ impl ClusterConfig {
         }
         if self.floors != later.floors {
             items.push(DeltaItem::Floors(later.floors.clone()));
+        }
+        if self.quotas != later.quotas {
+            items.push(DeltaItem::Quotas(later.quotas.clone()));
         }
         Delta {
             cluster: self.cluster,

@@ -120,6 +120,10 @@ pub enum Vote {
     DiskFull(NodeId),
     /// This member's log has no room for any record (D1).
     LogFull(NodeId),
+    /// The part would add data to this prefix, which has reached its quota. It needs level 6.
+    OverQuota(Bytes),
+    /// The shard awaits more room under the quota of this prefix. It needs level 6.
+    AwaitsQuota(Bytes),
 }
 
 /// The evaluation of a locked part.

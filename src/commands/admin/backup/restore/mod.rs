@@ -7,6 +7,7 @@ mod load;
 mod logged;
 mod metadata;
 mod put_back;
+mod quotas;
 mod report;
 mod rows;
 
@@ -87,7 +88,7 @@ pub(crate) struct Args {
     /// Continue an interrupted restore: accept a cluster that has keys, and leave those as they are
     #[arg(long, conflicts_with_all = ["put_back", "to_file"])]
     resume: bool,
-    /// Restore no settings, users, roles, keep-together patterns or scaling policy
+    /// Restore no settings, users, roles, quotas, keep-together patterns or scaling policy
     #[arg(long)]
     keys_only: bool,
     /// Copy the keys into a new cluster with versions that start again at 1, as do fencing tokens
@@ -310,10 +311,18 @@ impl Job<'_> {
             if let Some(changes) = &changes {
                 changes.apply_split_policy(self, report).await?;
             }
+            // A cluster that is in use keeps its quotas in force.
+            let lifts_quotas = changes.is_some() && (has_begun || !self.args.resume);
+            if lifts_quotas {
+                quotas::lift(self).await?;
+            }
             match load::run(self, &mut record, report, has_begun).await {
                 Ok(loaded) => report.count(loaded),
                 // Every missing key is loaded, so there is nothing to resume.
                 Err(failure) if failure.code == load::NOT_EMPTY => {
+                    if lifts_quotas {
+                        quotas::apply(self, report).await?;
+                    }
                     exclusive::end(what, self.client).await?;
                     return Err(failure);
                 }
@@ -322,6 +331,7 @@ impl Job<'_> {
             // Last, so that the applications' credentials work only once the data is there.
             if let Some(changes) = &changes {
                 changes.apply_access(self, report).await?;
+                quotas::apply(self, report).await?;
             }
             exclusive::end(what, self.client).await
         };

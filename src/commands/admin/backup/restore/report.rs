@@ -45,6 +45,7 @@ pub(super) struct Report {
     shards: Vec<ShardLine>,
     pub(super) settings_changed: usize,
     pub(super) users_changed: usize,
+    pub(super) quotas_changed: usize,
     pub(super) patterns_changed: usize,
     pub(super) scaling_changed: bool,
     pub(super) warnings: Vec<String>,
@@ -80,6 +81,7 @@ impl Report {
             shards: shards.collect(),
             settings_changed: 0,
             users_changed: 0,
+            quotas_changed: 0,
             patterns_changed: 0,
             scaling_changed: false,
             warnings: warnings(plan, args),
@@ -148,10 +150,11 @@ impl Report {
             );
         }
         format!(
-            "restored {source}\n{keys}\nsettings changed: {}\nusers changed: {}\n\
+            "restored {source}\n{keys}\nsettings changed: {}\nusers changed: {}\nquotas set: {}\n\
              keep-together patterns changed: {}\nscaling policy: {}\nnew versions: above {}",
             self.settings_changed,
             self.users_changed,
+            self.quotas_changed,
             self.patterns_changed,
             if self.scaling_changed {
                 "changed"

@@ -1,0 +1,213 @@
+//! `catena quota`: limits on the size of key prefixes and on the rates of users.
+
+#![allow(clippy::disallowed_methods, reason = "runtime: a timeout")]
+
+mod args;
+
+use catena_client::{Cause, Error};
+use catena_proto::conversion::ParseError;
+use catena_proto::internal::quota::{LimitStatus, Measure, Policy, QuotaChange, QuotaUse, Quotas};
+use catena_proto::wire;
+use serde::Serialize;
+use serde_json::json;
+
+pub(super) use self::args::Command;
+use super::cluster;
+use crate::cli::Global;
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::output::{Format, JsonBytes, Output, format_bytes, warn};
+use crate::commands::data::Encoding;
+
+/// A line of `catena quota list`.
+#[derive(Serialize)]
+struct LimitLine {
+    kind: &'static str,
+    name: JsonBytes,
+    measure: &'static str,
+    used: Option<u64>,
+    limit: Option<u64>,
+    state: &'static str,
+    evict: Option<&'static str>,
+    evicted_keys: Option<u64>,
+}
+
+/// Runs a `catena quota` command.
+pub(super) async fn run(
+    command: Command,
+    global: &Global,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let (what, wanted) = match command {
+        Command::List(encoding) => return list(encoding, global, output).await,
+        Command::Set(args) => {
+            let (what, wanted) = ("quota set", args.change()?);
+            if matches!(&wanted, QuotaChange::Prefix { prefix, .. } if prefix.contains(&b'*')) {
+                warn(
+                    "`*` is no wildcard in the prefix of a quota",
+                    output.is_json(),
+                );
+            }
+            (what, wanted)
+        }
+        Command::Remove(subject) => {
+            let (what, wanted) = ("quota remove", subject.removal()?);
+            if !wanted.has_entry_in(&fetch(what, global).await?.0) {
+                let why = format!("{} has no quota", wanted.subject());
+                let help = "`catena quota list` shows the existing quotas";
+                return Err(Failure::new(Exit::NotFound, "not_found", what, why, help));
+            }
+            (what, wanted)
+        }
+    };
+    let quotas = change(what, wanted.clone(), global).await?;
+    print_entry(&wanted, &quotas, output)
+}
+
+/// Makes a change, waits for the nodes, and returns all quotas.
+pub(super) async fn change(
+    what: &str,
+    change: QuotaChange,
+    global: &Global,
+) -> Result<Quotas, Failure> {
+    let checked = Quotas::default().apply(&change);
+    checked.map_err(|error| Failure::usage(what, error.to_string(), ""))?;
+    let masters = cluster::masters(global).await?;
+    let response = masters.change_quota(change.into(), global.timeout).await;
+    let response = response.map_err(|error| match error {
+        // The masters' message has the fix, and the general help is about chains.
+        Error::Failed(Cause::Refused(_)) if error.security().is_none() => Failure {
+            help: String::new(),
+            ..Failure::write(what, &error)
+        },
+        _ => Failure::write(what, &error),
+    })?;
+    wait(&response, global).await?;
+    parse(what, response.quotas)
+}
+
+/// Waits until the nodes have a change. It is stored, so a late node is only a warning.
+pub(super) async fn wait(
+    response: &wire::ChangeQuotaResponse,
+    global: &Global,
+) -> Result<(), Failure> {
+    let monitor = cluster::monitor(global)?;
+    let waited = tokio::time::timeout(global.timeout, monitor.wait_for_quota(response)).await;
+    if waited.is_err() {
+        let why = "some nodes have yet to apply the quota; `catena config versions` shows them";
+        warn(why, global.output == Format::Json);
+    }
+    Ok(())
+}
+
+/// Validates a field of a response.
+pub(super) fn parse<W: Default, T>(what: &str, field: Option<W>) -> Result<T, Failure>
+where
+    T: TryFrom<W, Error = ParseError>,
+{
+    let parsed = T::try_from(field.unwrap_or_default());
+    parsed.map_err(|why| Failure::write(what, &Error::Failed(Cause::Internal(why.to_string()))))
+}
+
+async fn fetch(what: &str, global: &Global) -> Result<(Quotas, QuotaUse), Failure> {
+    let listed = cluster::masters(global).await?.quotas(global.timeout).await;
+    let listed = listed.map_err(|error| Failure::read(what, &error))?;
+    Ok((parse(what, listed.quotas)?, parse(what, listed.used)?))
+}
+
+async fn list(encoding: Encoding, global: &Global, output: &mut Output) -> Result<(), Failure> {
+    let (quotas, used) = fetch("quota list", global).await?;
+    let statuses = quotas.statuses(Some(&used));
+    if !output.is_json() {
+        let headers = [
+            "kind", "name", "used", "limit", "use", "state", "evict", "evicted",
+        ];
+        let rows = statuses.iter().map(|status| row(status, encoding));
+        return output.table(&headers, rows.collect());
+    }
+    statuses.iter().try_for_each(|status| {
+        output.json(&LimitLine {
+            kind: status.measure.kind(),
+            name: status.subject.into(),
+            measure: status.measure.name(),
+            used: status.used,
+            limit: status.limit,
+            state: status.state.name(),
+            evict: status.policy.map(Policy::name),
+            evicted_keys: status.evicted_keys,
+        })
+    })
+}
+
+fn row(status: &LimitStatus<'_>, encoding: Encoding) -> Vec<String> {
+    let name = match status.measure {
+        Measure::Bytes => encoding.show(status.subject),
+        _ => String::from_utf8_lossy(status.subject).into_owned(),
+    };
+    let percent = |(used, limit): (u64, u64)| format!("{}%", used.saturating_mul(100) / limit);
+    let cells = [
+        Some(status.measure.kind().to_owned()),
+        Some(name),
+        status.used.map(|used| amount(status.measure, used)),
+        status.limit.map(|limit| amount(status.measure, limit)),
+        status.used.zip(status.limit).map(percent),
+        Some(status.state.name().to_owned()),
+        status.policy.map(|policy| policy.name().to_owned()),
+        status.evicted_keys.map(|keys| keys.to_string()),
+    ];
+    cells
+        .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
+        .into()
+}
+
+fn amount(measure: Measure, value: u64) -> String {
+    match measure {
+        Measure::Bytes => format_bytes(value),
+        Measure::RequestsPerS => format!("{value} requests/s"),
+        Measure::BytesPerS => format!("{}/s", format_bytes(value)),
+    }
+}
+
+/// Prints the entry that `change` has left in `quotas`.
+fn print_entry(change: &QuotaChange, quotas: &Quotas, output: &mut Output) -> Result<(), Failure> {
+    let mut statuses = quotas.statuses(None);
+    statuses.retain(|status| change.concerns(status));
+    let policy = statuses
+        .iter()
+        .find_map(|status| status.policy)
+        .unwrap_or_default();
+    if output.is_json() {
+        let limit = |measure| {
+            statuses
+                .iter()
+                .find(|status| status.measure == measure)?
+                .limit
+        };
+        return output.json(&match change {
+            QuotaChange::Prefix { prefix, .. } => json!({
+                "prefix": JsonBytes::from(&prefix[..]),
+                "bytes": limit(Measure::Bytes),
+                "evict": policy.name(),
+            }),
+            QuotaChange::User { user, .. } => json!({
+                "user": user,
+                "requests_per_second": limit(Measure::RequestsPerS),
+                "bytes_per_second": limit(Measure::BytesPerS),
+            }),
+        });
+    }
+    let limits = statuses
+        .iter()
+        .filter_map(|status| Some(amount(status.measure, status.limit?)));
+    let mut text = match &Vec::from_iter(limits)[..] {
+        [] => format!("{} has no limit", change.subject()),
+        limits => format!(
+            "{} is limited to {}",
+            change.subject(),
+            limits.join(" and ")
+        ),
+    };
+    if policy.evicts() {
+        text += &format!("; its eviction policy is {}", policy.name());
+    }
+    output.line(text.as_bytes())
+}
