@@ -8,6 +8,8 @@
 //! | [`control`] | acceptance of configs, settings and peer processes |
 //! | [`repair`] | anti-entropy decisions and rate limits for state transfer |
 //! | `history` | finding the records from before a node joined a chain, for watches |
+//! | `quota` | accounting for the quotas of prefixes and users |
+//! | `eviction` | the choice of the keys that a prefix over its quota deletes |
 //! | `space` | disk space policy |
 //! | [`runtime`] | threads, tasks, files, sockets and the clock |
 //! | `sim` | deterministic simulation harness (feature `sim`) |
@@ -17,8 +19,10 @@
 mod compat;
 pub mod control;
 pub mod engine;
+mod eviction;
 mod history;
 pub mod node_log;
+mod quota;
 pub mod repair;
 pub mod replica;
 #[allow(
@@ -40,4 +44,5 @@ pub mod internal {
         ReadinessFacts, ReplicaFacts, StartPhase, Unready, readiness,
     };
     pub use crate::runtime::base::memory::scale_to_memory;
+    pub use crate::runtime::control::leader_quotas::{QuotaChangeError, QuotaChanger};
 }

@@ -70,11 +70,12 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
         () = stop.next() => return Ok(()),
     };
     cluster.pipes.get_or_init(|| node.local_pipes());
+    cluster.rates.connect(node.quotas());
     let mut is_held = node.is_cut_off();
     if resp.is_some() || etcd.is_some() {
         is_held = super::hold::follow(&cluster, is_held).await;
     }
-    let resp = resp.map(|bound| bound.start(is_held.clone(), node.prober()));
+    let resp = resp.map(|bound| bound.start(is_held.clone(), &node));
     let etcd = etcd.map(|bound| bound.start(is_held));
     tracing::info!(addr = %node.addr, http = %node.http, "{what} is listening");
     notify(

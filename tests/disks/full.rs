@@ -174,6 +174,8 @@ fn redis_reads_and_deletes(redis: &mut Connection) {
     let expected = [Value::bulk("1"), Value::Integer(1), Value::Integer(0)];
     assert_eq!([got, deleted, left], expected);
 
+    assert_eq!(redis.run("PEXPIRE a 900000"), Value::Integer(1));
+    assert_eq!(redis.run("SET a 1 XX PX 900000"), Value::ok());
     let loaded = redis.call(&["SCRIPT", "LOAD", "return redis.call('del', 'a')"]);
     let call = ["EVALSHA", &loaded.text(), "0"];
     assert_eq!(redis.call(&call), Value::Integer(1), "{loaded:?}");
@@ -352,4 +354,39 @@ fn the_warning_threshold_is_configurable_and_refuses_nothing() {
     wait_accepted(&cluster);
     let metrics = cluster.http_get(1, "/metrics").body;
     assert!(metrics.contains("catena_disk_space_level 1"), "{metrics}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_stale_member_is_refilled_although_its_old_and_new_rows_do_not_fit_together() {
+    if catena_testkit::require::skips_long_check() || !can_mount() {
+        return;
+    }
+    let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "2", "--replicas", "2"]);
+    let run = |cluster: &Cluster, line: &str| {
+        let args = Vec::from_iter(line.split(' '));
+        wait_until(line, || cluster.run(&args).status == 0);
+    };
+    run(&cluster, "controller pause placement");
+    let disks = on_small_disks(&mut cluster, &[2]);
+    for no in 0..30 {
+        wait_until("the value is written", || {
+            put_large(&cluster, &format!("k/{no}"), &[]).status == 0
+        });
+    }
+    run(&cluster, "chain split 1 --at m --yes");
+    cluster.wait_healthy();
+    // A member that has missed a merge needs a full copy.
+    cluster.kill(2);
+    run(&cluster, "chain merge 1 --yes");
+    cluster.restart(2);
+    let old_rows = cluster.node(2).dir.join("old-rows");
+    wait_until("the old rows are released", || {
+        std::fs::read_dir(&old_rows).is_ok_and(|copies| copies.count() == 0)
+    });
+    run(&cluster, "chain remove-member 1 1 --yes");
+    for no in 0..30 {
+        run(&cluster, &format!("get k/{no}"));
+    }
+    drop((cluster, disks));
 }

@@ -7,7 +7,7 @@ use crate::harness::wire::{Connection, Value};
 use crate::harness::{Cluster, signal};
 
 /// Returns the value of a field of `INFO ALL`, or an empty text.
-fn info(connection: &mut Connection, name: &str) -> String {
+pub(super) fn info(connection: &mut Connection, name: &str) -> String {
     let (text, start) = (connection.run("INFO ALL").text(), format!("{name}:"));
     let value = text.lines().find_map(|line| line.strip_prefix(&start));
     value.unwrap_or_default().to_owned()

@@ -14,6 +14,7 @@ mod failures;
 mod interop;
 mod introspection;
 mod listener;
+mod maxmemory;
 mod sentinel;
 mod shards;
 mod watch;

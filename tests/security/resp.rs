@@ -466,3 +466,51 @@ fn a_revoked_token_does_not_finish_the_pipeline_that_it_has_sent() {
         "{at_revocation} {at_end}"
     );
 }
+
+#[test]
+#[ignore = "slow"]
+fn only_an_admin_changes_maxmemory() {
+    let cluster = SecureCluster::start();
+    let token = cluster.add_user("alice", "--read-write resp/0/");
+    let mut alice = cluster.logged_in(NODES[0], &token);
+    assert_eq!(alice.run("CONFIG SET maxmemory 0"), Value::ok());
+    alice.run("CONFIG SET maxmemory 1gb").expect_error("NOPERM");
+    let mut admin = cluster.redis(NODES[0], &cluster.holder("admin/root"));
+    for (select, shown) in [("SELECT 0", "2000000"), ("SELECT 1", "0")] {
+        admin.run(select);
+        wait_until("the quota is set", || {
+            admin.run("CONFIG SET maxmemory 2m") == Value::ok()
+        });
+        alice.run(select);
+        alice.run("CONFIG SET maxmemory 0").expect_error("NOPERM");
+        let expected = Value::bulks(&["maxmemory", shown]);
+        assert_eq!(alice.run("CONFIG GET maxmemory"), expected);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_user_above_its_rate_is_refused_and_can_still_release_a_lock() {
+    let cluster = SecureCluster::start();
+    let [mut alice, mut holder, mut bob] = {
+        let [alice, bob] =
+            ["alice", "bob"].map(|name| cluster.add_user(name, "--read-write resp/"));
+        [&alice, &alice, &bob].map(|token| cluster.logged_in(NODES[0], token))
+    };
+    assert_eq!(holder.run("SET lock mine"), Value::ok());
+    assert_eq!(
+        bob.call(&["SET", "large", &"v".repeat(1 << 20)]),
+        Value::ok()
+    );
+    cluster.admin("quota set --user alice --bytes-per-second 1KiB");
+    // One reply uses up a quarter of an hour.
+    wait_until("the limit applies", || {
+        alice.run("GET large").text().contains("per second")
+    });
+    alice.send_raw(b"MULTI\nGETDEL large\nEXEC\n");
+    assert_eq!(alice.read(), Value::ok());
+    alice.read().expect_error("UNAVAILABLE");
+    alice.read().expect_error("EXECABORT");
+    assert_eq!(holder.run("DEL lock"), Value::Integer(1));
+    assert_eq!(bob.run("EXISTS large"), Value::Integer(1));
+}

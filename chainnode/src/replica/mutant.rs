@@ -237,6 +237,8 @@ catena_proto::named! {
         KeptTtlRemoved = "kept-ttl-removed",
         /// H1: a history continues in any log that has its position, whatever the origin there.
         HistoryOfAnyOrigin = "history-of-any-origin",
+        /// D1: a put that makes its row longer counts as a renewal.
+        RenewalGrowsRow = "renewal-grows-row",
     }
 }
 

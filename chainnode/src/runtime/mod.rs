@@ -20,11 +20,13 @@
 //! | 7 | `control` | the subscription to the masters; reports and alarms |
 //! | 6 | `backup` | the continuous backup's access to replicas, log and engine |
 //! | 5 | `server` | client services and admission control |
+//! | 5 | `eviction` | deleting the keys of prefixes that are over their quotas |
 //! | 4 | `peer` | links between nodes; failure detection; state transfer |
 //! | 4 | `read` | the read path |
 //! | 3 | `access` | storing and exchanging the table of users and roles |
 //! | 3 | `config` | accepting and persisting configs and settings |
 //! | 3 | `history` | reading and copying the records from before the node joined a chain |
+//! | 3 | `quota` | measuring the use of quotas, and exchanging it among nodes |
 //! | 3 | `repair` | scrub and row repair |
 //! | 2 | `storage` | data directory, log thread, apply thread, read pool, disk monitors |
 //! | 1 | `state` | replica table, driver inbox, reply routing, shutdown signals |
@@ -39,11 +41,13 @@ mod admin;
 mod backup;
 pub(crate) mod base;
 mod config;
-mod control;
+pub(crate) mod control;
 mod driver;
+mod eviction;
 mod history;
 mod node;
 mod peer;
+mod quota;
 mod read;
 mod repair;
 mod server;

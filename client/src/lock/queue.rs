@@ -12,7 +12,7 @@ use super::rules::ticket;
 use super::{not_a_lock, runtime};
 use crate::limits::LOCK_WAITER_TTL_MAX;
 use crate::node::Task;
-use crate::{Client, Error, ScanRange};
+use crate::{Batch, Cause, Client, Error, Expect, ScanRange};
 
 /// The queue of one lock, as one contender uses it.
 #[derive(Debug)]
@@ -62,7 +62,13 @@ impl Queue {
             loop {
                 tokio::time::sleep(ttl / RENEWALS_PER_TTL).await;
                 // A failure can only cost this waiter its turn.
-                drop(client.put_with_ttl(entry.clone(), "", ttl).await);
+                let written = client.put_with_ttl(entry.clone(), "", ttl).await;
+                if matches!(written, Err(Error::Failed(Cause::ReadOnly(_)))) {
+                    // A full disk or quota accepts the put only if it cannot create the row.
+                    let renewal = Batch::new().expect(entry.clone(), Expect::Present);
+                    let renewal = renewal.put_with_ttl(entry.clone(), "", ttl);
+                    drop(client.batch(renewal.within_one_shard()).await);
+                }
             }
         };
         self.entry = Some((key, Task::spawn(runtime(&self.client), refresh)));

@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::namespace::{Namespace, RAFT_TERM};
 use crate::rows::{self, scan_of};
 use crate::space;
-use crate::store::Store;
+use crate::store::{Store, write_own_rows};
 use crate::wire::alarm_request::AlarmAction;
 use crate::wire::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentResponse, DowngradeInfo, Member,
@@ -42,7 +42,8 @@ pub(crate) async fn announce(store: &Store) {
     let renewal = put.clone().expect(row, Expect::Value(contents));
     let _ = store.exists.subscribe().wait_for(|exists| *exists).await;
     loop {
-        let mut result = store.client.batch(put.clone()).await.map_err(Error::from);
+        let written = write_own_rows(&store.client, store.rows(), put.clone()).await;
+        let mut result = written.map_err(Error::from);
         if matches!(result, Err(Error::NoSpace)) {
             result = store
                 .client
@@ -145,6 +146,7 @@ pub(crate) async fn status(call: &Call) -> Result<StatusResponse> {
         errors.push(Error::NoSpace.to_string());
         // etcd lists its alarms in this form, and tools look for the name.
         errors.push(format!("memberID:{} alarm:NOSPACE ", config.node.get()));
+        errors.extend(space::quota_error(store).await);
     }
     let bytes = store.index()?.totals().stored_bytes.max(DB_BYTES_MIN);
     let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);

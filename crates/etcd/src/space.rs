@@ -1,4 +1,4 @@
-//! The alarm `NOSPACE`: whether puts are refused because the index or a member's disk is full.
+//! The alarm `NOSPACE`: whether puts are refused because the index, a disk or a quota is full.
 //!
 //! The full disk may be any member's, and only the head of the chain knows of them all. It refuses
 //! a put before it checks the conditions, so a put whose condition never holds finds out and
@@ -9,7 +9,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::{Batch, Client, Expect, Options};
+use catena_client::{Batch, Cause, Client, Expect, Options};
 use tokio::time::{Instant, timeout};
 
 use crate::error::{Error, Result};
@@ -29,6 +29,8 @@ pub(crate) struct DiskProbe {
     pub(crate) client: Option<Client>,
     ended_at: Option<Instant>,
     is_full: bool,
+    /// The message of the quota that has refused the last probe, if one has.
+    quota_refusal: Option<String>,
 }
 
 impl fmt::Debug for DiskProbe {
@@ -42,7 +44,15 @@ impl fmt::Debug for DiskProbe {
 
 /// Returns true if puts fail with `database space exceeded`.
 pub(crate) async fn is_exceeded(store: &Store) -> bool {
-    store.is_full().unwrap_or(false) || is_disk_full(store).await
+    // The probe always runs, so that `quota_error` is current.
+    is_disk_full(store).await || store.is_full().unwrap_or(false)
+}
+
+/// Returns the text that names a full quota. The error of a put cannot, because clients know it by
+/// its exact text.
+pub(crate) async fn quota_error(store: &Store) -> Option<String> {
+    let probe = store.namespace.disk_probe.lock().await;
+    Some(format!("catena: {}", probe.quota_refusal.as_ref()?))
 }
 
 async fn is_disk_full(store: &Store) -> bool {
@@ -76,7 +86,15 @@ impl DiskProbe {
         // The row of a member is never empty.
         let batch = Batch::new().expect(member.clone(), Expect::Value(Bytes::new()));
         let batch = batch.put(member, Bytes::new()).within_one_shard();
-        client.batch(batch).await?;
+        let result = client.batch(batch).await;
+        match result.as_ref().map_err(catena_client::Error::cause) {
+            Err(cause @ Cause::ReadOnly(why)) => {
+                self.quota_refusal = cause.exceeded_quota().map(|_| why.clone());
+            }
+            Err(_) => {}
+            Ok(_) => self.quota_refusal = None,
+        }
+        result?;
         Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! The interface through which the process that owns a socket authenticates its connection.
 
 use std::fmt::Debug;
+use std::time::Duration;
 
 use catena_proto::range::KeyRange;
 
@@ -51,6 +52,21 @@ pub trait Access: Debug + Send {
     /// Returns true if the user may see the node's statistics, and other users' connections.
     fn is_monitor(&self) -> bool {
         false
+    }
+
+    /// Returns true if the user may change the quota of a database.
+    fn is_admin(&self) -> bool {
+        false
+    }
+
+    /// Counts commands, and their bytes or those of replies, against the user's rate limits.
+    #[doc(hidden)]
+    fn charge_rates(&self, _commands: u64, _bytes: u64) {}
+
+    /// Returns the time after which to ask again, while the user is above a rate limit.
+    #[doc(hidden)]
+    fn rate_delay(&self) -> Option<Duration> {
+        None
     }
 
     /// Returns true if the client is another node. The listener does not ask, since nodes do not
@@ -123,6 +139,10 @@ impl Access for OpenAccess {
     }
 
     fn is_monitor(&self) -> bool {
+        true
+    }
+
+    fn is_admin(&self) -> bool {
         true
     }
 

@@ -17,6 +17,7 @@
 mod access;
 mod commands;
 mod connection;
+mod database_quotas;
 mod info;
 mod keyspace;
 mod limits;
@@ -41,8 +42,9 @@ pub use self::store::Store;
 /// Items for the `catena` binary, which the compatibility promises do not cover.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::database_quotas::DatabaseQuotas;
     pub use crate::keyspace::database_prefix;
     pub use crate::node::Node;
     pub use crate::sentinel::{Address, Peers, Report};
-    pub use crate::server::{on_probe, server_of, watch_peers};
+    pub use crate::server::{on_probe, server_of, set_database_quotas, watch_peers};
 }

@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use crate::connection::{self, Socket};
+use crate::database_quotas::DatabaseQuotas;
 use crate::info::Listener;
 use crate::node::Node;
 use crate::sentinel::{Address, Peers, Report};
@@ -41,6 +42,11 @@ pub fn watch_peers(server: &Server, peers: Box<dyn Peers>) -> BoxFuture<'static,
     let listener = Arc::clone(&server.listener);
     listener.sentinel.set_peers(peers);
     async move { listener.sentinel.run().await }.boxed()
+}
+
+/// Gives `server` the quotas of its node. Without them, `maxmemory` is zero and cannot change.
+pub fn set_database_quotas(server: &Server, quotas: Box<dyn DatabaseQuotas>) {
+    server.listener.database_quotas.get_or_init(|| quotas);
 }
 
 /// Handles a probe in which the node `from` names `master`. Returns a report if `server` serves.

@@ -287,6 +287,7 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(DetachedRowsLookNew, "detached-rows-look-new", "a lost disk"),
     schedule!(KeptTtlRemoved, "kept-ttl-removed", "a key expires"),
     schedule!(HistoryOfAnyOrigin, "history-of-any-origin", "H1"),
+    schedule!(RenewalGrowsRow, "renewal-grows-row", "D1"),
     schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",

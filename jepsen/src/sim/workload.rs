@@ -89,7 +89,7 @@ impl Workload {
         })
     }
 
-    /// Draws a batch of markers, one that only resembles it, or the deletion of a marker (D1).
+    /// Draws a batch of markers, one that only resembles it, a renewal or a deletion (D1).
     fn markers(world: &Cluster, rng: &mut Rng) -> Option<String> {
         let head = world.chain_of(world.shard_of(b"t"))?.head()?.node;
         let (key, declaration) = (format!("t{}", rng.below(4)), "if t9 absent + del t9");
@@ -98,6 +98,8 @@ impl Workload {
             1 => format!("del t9 + put {key} m"),
             2 => format!("{declaration} + put {key} {}", "m".repeat(65)),
             3 => format!("{declaration} + if {key} present + put {key} m"),
+            4 => format!("if {key} present + live {key} m 3000"),
+            5 => format!("if {key} present + live {key} mm 3000"),
             _ => format!("{declaration} + put {key} m"),
         };
         Some(format!("at {head} batch {batch}"))

@@ -1,6 +1,7 @@
 //! The access of a Redis client to a node with TLS: its credentials select the user's store.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use catena_proto::access::{Action, Identity, Rights};
 use catena_proto::errors::{Reason, Refusal};
@@ -28,6 +29,18 @@ impl UserAccess {
             security,
             stores,
             last: Weak::new(),
+        }
+    }
+
+    fn has_role(&self, is_granted: fn(&Rights) -> bool) -> bool {
+        match self.login.caller().data_identity() {
+            _ if self.security.auth() != AuthMode::Enforce => true,
+            Some(Identity::Admin(_)) => true,
+            Some(Identity::User(name)) => self.security.table().is_some_and(|table| {
+                let user = table.users.get(name);
+                user.is_some_and(|user| is_granted(&Rights::of(user, &table)))
+            }),
+            _ => false,
         }
     }
 }
@@ -67,6 +80,16 @@ impl Access for UserAccess {
         self.login.record_refusal();
     }
 
+    fn charge_rates(&self, commands: u64, bytes: u64) {
+        self.stores
+            .rates()
+            .charge(self.login.caller(), commands, bytes);
+    }
+
+    fn rate_delay(&self) -> Option<Duration> {
+        self.stores.rates().delay(self.login.caller())
+    }
+
     fn script_owner(&self) -> Option<String> {
         Some(self.login.caller().data_identity()?.to_string())
     }
@@ -89,15 +112,11 @@ impl Access for UserAccess {
     }
 
     fn is_monitor(&self) -> bool {
-        match self.login.caller().data_identity() {
-            _ if self.security.auth() != AuthMode::Enforce => true,
-            Some(Identity::Admin(_)) => true,
-            Some(Identity::User(name)) => self.security.table().is_some_and(|table| {
-                let user = table.users.get(name);
-                user.is_some_and(|user| Rights::of(user, &table).is_monitor())
-            }),
-            _ => false,
-        }
+        self.has_role(Rights::is_monitor)
+    }
+
+    fn is_admin(&self) -> bool {
+        self.has_role(Rights::is_admin)
     }
 }
 

@@ -4,6 +4,7 @@
 mod access;
 mod metrics;
 mod peers;
+mod quotas;
 mod stores;
 
 use std::net::SocketAddr;
@@ -12,10 +13,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use catena_chainnode::internal::scale_to_memory;
-use catena_chainnode::runtime::{ProbeHandler, Prober};
+use catena_chainnode::runtime::{ProbeHandler, RunningNode};
 use catena_daemon::essential;
 use catena_platform::process::Process;
-use catena_resp::internal::{Node, server_of, watch_peers};
+use catena_resp::internal::{Node, server_of, set_database_quotas, watch_peers};
 use catena_resp::{Access, OpenAccess, Server};
 use catena_security::{Security, TlsMode};
 use catena_transport::{Login, RespConnection, RespLimits, RespService, open_files_max};
@@ -28,6 +29,7 @@ use tokio::time::timeout;
 
 use self::access::UserAccess;
 use self::peers::OtherListeners;
+use self::quotas::LocalQuotas;
 use self::stores::Stores;
 use super::advertise;
 use super::client_port::REDIS;
@@ -129,9 +131,10 @@ impl BoundListener {
     pub(super) fn start(
         self,
         mut is_held: watch::Receiver<bool>,
-        prober: Arc<Prober>,
+        node: &RunningNode,
     ) -> RunningListener {
         let service = self.service;
+        set_database_quotas(&service.server, Box::new(LocalQuotas::of(node)));
         let followed = Arc::clone(&service);
         // A Redis client moves to another node only when its connection fails.
         let hold = move |is_held: bool| {
@@ -139,7 +142,7 @@ impl BoundListener {
             followed.server.set_closing(is_held);
         };
         hold(*is_held.borrow_and_update());
-        let watching = watch_peers(&service.server, Box::new(OtherListeners(prober)));
+        let watching = watch_peers(&service.server, Box::new(OtherListeners(node.prober())));
         let (security, served) = (&service.security, Arc::clone(&service));
         let accepting = catena_transport::serve_resp(self.socket, self.limits, security, served);
         let following = async move {

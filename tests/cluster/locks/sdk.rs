@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use catena_client::{
-    Batch, BatchOutcome, Cause, Client, Error, Expect, LockLoss, Options, WatchRange,
+    Batch, BatchOutcome, Cause, Client, Error, Expect, LockLoss, Options, ScanRange, WatchRange,
 };
 use catena_testkit::{eventually, soon};
 use tokio::sync::mpsc;
@@ -188,4 +188,42 @@ async fn an_expired_key_is_not_renewed(client: &Client) {
     let checked = checked.await.unwrap().done;
     assert!(matches!(checked, BatchOutcome::Mismatch { .. }));
     assert_eq!(client.get("expired").await, Ok(None));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_waiter_keeps_its_position_under_a_full_quota() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
+    let cluster = crate::harness::Cluster::start(&["--nodes", "1", "--masters", "1"]);
+    let client = &connect(&cluster, Options::default()).await;
+    for key in ["q/a", "q/b"] {
+        client.put(key, vec![0; 1_000_000]).await.unwrap();
+    }
+    let request = client.lock("q/lock").ttl(HOUR);
+    let _held = request.clone().acquire().await.unwrap();
+    let waiting = tokio::spawn(request.acquire());
+    let entry = async || {
+        let mut scan = client.scan(ScanRange::prefix("q/lock/"));
+        scan.next().await.unwrap().map(|row| row.version)
+    };
+    // A pause of this process lets the entry expire, and the attempt is then repeated.
+    eventually("the entry is renewed", async || {
+        cluster.set_quota("q/ --bytes 1GiB");
+        eventually("the entry exists", async || entry().await.is_some()).await;
+        cluster.set_quota("q/ --bytes 1MiB");
+        eventually("the quota is full", async || {
+            client.put("q/c", "").await.is_err()
+        })
+        .await;
+        let before = entry().await;
+        eventually("the entry changes", async || {
+            before.is_none() || entry().await != before
+        })
+        .await;
+        entry().await.is_some()
+    })
+    .await;
+    waiting.abort();
 }

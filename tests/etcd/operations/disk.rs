@@ -30,14 +30,14 @@ const DISK_BYTES: u64 = 200 << 20;
 const RESERVE_BYTES_MIN: u64 = 12 << 20;
 /// More files than a new node has.
 const FILES: u64 = 500;
-const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
+pub(super) const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
 fn member_version(cluster: &Cluster) -> serde_json::Value {
     cluster.json(&["get", "etcd/default/members/1"])["version"].clone()
 }
 
 /// Waits until a node's alarms are as expected, and checks that its other reports agree.
-async fn assert_alarm(cluster: &Cluster, node: u64, is_raised: bool) {
+pub(super) async fn assert_alarm(cluster: &Cluster, node: u64, is_raised: bool) {
     let port = Port::of(cluster, node).await;
     let expected = Vec::from_iter(is_raised.then_some(AlarmType::Nospace));
     eventually(&format!("the alarms are {expected:?}"), async || {
@@ -95,7 +95,7 @@ fn fill(cluster: &Cluster) -> File {
     foreign
 }
 
-async fn connect(cluster: &Cluster) -> Client {
+pub(super) async fn connect(cluster: &Cluster) -> Client {
     let client = Client::connect(cluster.ready().endpoints.clone(), Options::default());
     client.await.expect("connected")
 }

@@ -6,6 +6,7 @@ mod deletions;
 mod disk;
 mod namespaces;
 mod pressure;
+mod quotas;
 mod readers;
 mod restores;
 mod upgrades;

@@ -237,7 +237,7 @@ impl Writer<'_> {
             self.queue_or_coordinate(now, Submission { request, caller }, out)?;
             return Ok(None);
         }
-        self.check_space(&request.command)?;
+        self.check_space(&request.command, request.prior.as_ref())?;
         if let Some(id) = request.id {
             // E1: a write is executed only if its result has a slot. Otherwise its retry would look
             // new.
@@ -477,6 +477,7 @@ impl Writer<'_> {
             self.overlay,
             self.expiry,
             self.stamps,
+            self.allowances,
         )
     }
 

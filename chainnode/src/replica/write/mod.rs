@@ -2,15 +2,18 @@
 
 pub(super) mod append_delta;
 pub(super) mod appender;
+pub(super) mod backlog;
 pub(super) mod batch;
 pub(super) mod decide;
 pub(super) mod head;
 mod maintenance;
 pub(super) mod preread;
+mod quotas;
 pub(super) mod record_batch;
 pub(super) mod refusal;
 pub(super) mod restore;
 pub(super) mod shortage;
+pub(super) mod space_need;
 pub(super) mod stamps;
 mod unlogged;
 pub(super) mod waiters;

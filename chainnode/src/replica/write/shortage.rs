@@ -4,29 +4,18 @@
 //! `Commit`. The head refuses what that member could not store, so the chain does not fill with
 //! records that cannot commit and that deletes would have to wait behind.
 //!
-//! A layer that keeps a history, such as the listener for etcd clients, deletes by putting a small
-//! *marker*, and removes the data later. Each member reports whether it has room for markers. It
-//! measures that on its disk (`crate::space`), so the bound covers all its shards and outlives a
-//! restart or a new head.
+//! Each member also reports whether it has room for markers (`space_need`). It measures that on its
+//! disk (`crate::space`), so the bound covers all its shards and outlives a restart or a new head.
 
-use std::collections::BTreeSet;
-
-use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
+use catena_proto::batch::Batch;
 use catena_proto::ids::NodeId;
-use catena_proto::internal::turn::is_stamp;
 use catena_proto::message::Shortage;
-use catena_proto::op::{Command, Expect, WriteOp};
+use catena_proto::op::Command;
 
+use super::preread::PrereadRows;
+use super::space_need::SpaceNeed;
 use crate::replica::writer::Writer;
 use crate::replica::{Mutant, Refusal, Replica};
-
-/// The largest value that a renewal may write on a full disk. It exceeds the largest row of a lock.
-const RENEWAL_BYTES_MAX: usize = 8 << 10;
-/// The largest value of a marker.
-const MARKER_BYTES_MAX: usize = 64;
-/// The markers in a batch that need no room, because their rows must exist. A layer writes a few
-/// rows of its own when it removes data, and that must work when the room for markers is used up.
-const FREE_OVERWRITES_MAX: usize = 2;
 
 /// A replica's knowledge of full disks in its chain.
 #[derive(Clone, Copy, Debug, Default)]
@@ -58,15 +47,6 @@ impl Shortages {
     pub(in crate::replica) const fn on_commit(&mut self, downstream: Option<Shortage>) {
         self.downstream = downstream;
     }
-}
-
-/// The disk space that a command needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum SpaceNeed {
-    /// The command only deletes rows, or overwrites small ones.
-    Nothing,
-    Markers,
-    Data,
 }
 
 impl Replica {
@@ -116,204 +96,42 @@ impl Replica {
 }
 
 impl Writer<'_> {
-    /// Refuses a command for which a member has no space.
-    pub(super) fn check_space(&self, command: &Command) -> Result<(), Refusal> {
+    /// Refuses a command for which a member or a quota has no space.
+    pub(super) fn check_space(
+        &self,
+        command: &Command,
+        prior: Option<&PrereadRows>,
+    ) -> Result<(), Refusal> {
+        self.check_disks(|| self.need_of(command, prior, |_| true))?;
+        self.check_quotas(|counts| self.need_of(command, prior, counts))
+    }
+
+    /// Like [`Self::check_space`], for one shard's part of a transaction.
+    pub(in crate::replica) fn check_space_of_part(
+        &self,
+        part: &Batch,
+        prior: Option<&PrereadRows>,
+    ) -> Result<(), Refusal> {
+        self.check_disks(|| self.need_of_batch(part, prior, |_| true))?;
+        self.check_quotas(|counts| self.need_of_batch(part, prior, counts))
+    }
+
+    fn check_disks(
+        &self,
+        need: impl FnOnce() -> Result<SpaceNeed, Refusal>,
+    ) -> Result<(), Refusal> {
         let Some(shortage) = self.shortage else {
             return Ok(());
         };
-        self.check_space_for(match space_need(command) {
-            SpaceNeed::Nothing => false,
-            SpaceNeed::Markers if self.mutant.is(Mutant::MarkersNotBounded) => false,
-            SpaceNeed::Markers => !shortage.accepts_markers,
-            SpaceNeed::Data => true,
-        })
-    }
-
-    /// Like [`Self::check_space`], for any write.
-    pub(in crate::replica) fn check_space_for(&self, adds_data: bool) -> Result<(), Refusal> {
-        match self.shortage {
-            Some(Shortage { node, .. })
-                if adds_data || self.mutant.is(Mutant::FullDiskRefusesDeletes) =>
-            {
-                Err(Refusal::ReadOnly { node })
+        let has_room = match need()? {
+            SpaceNeed::Nothing => !self.mutant.is(Mutant::FullDiskRefusesDeletes),
+            SpaceNeed::Markers => {
+                shortage.accepts_markers || self.mutant.is(Mutant::MarkersNotBounded)
             }
-            _ => Ok(()),
-        }
-    }
-}
-
-fn space_need(command: &Command) -> SpaceNeed {
-    if !adds_data(command) {
-        return SpaceNeed::Nothing;
-    }
-    // Ordinary small writes must not use up the room for markers.
-    let markers = match command {
-        Command::Transaction(whole) if whole.has_markers() => new_markers(&whole.batch),
-        _ => None,
-    };
-    match markers {
-        Some(0) => SpaceNeed::Nothing,
-        Some(_) => SpaceNeed::Markers,
-        None => SpaceNeed::Data,
-    }
-}
-
-/// Returns true if a command can add data. A new TTL counts, because it rewrites a row of any size.
-fn adds_data(command: &Command) -> bool {
-    match command {
-        Command::Write { op, .. } => *op != WriteOp::Delete,
-        Command::Batch(batch) => batch_adds_data(batch),
-        Command::Transaction(transaction) => batch_adds_data(&transaction.batch),
-        Command::LoadRows(_) => true,
-        Command::OpenSession
-        | Command::CloseSession(_)
-        | Command::RaiseVersions(_)
-        | Command::Turn(_) => false,
-    }
-}
-
-pub(in crate::replica) fn batch_adds_data(batch: &Batch) -> bool {
-    let mut changes = batch.changes.iter().chain(&batch.otherwise);
-    changes.any(|change| change.op != ChangeOp::Delete) && !is_renewal(batch)
-}
-
-/// Returns true if a batch only puts one small row again with a TTL, and cannot make it larger.
-/// Locks and etcd leases are renewed so, and expiry goes on while a disk is full.
-fn is_renewal(batch: &Batch) -> bool {
-    let ([Change { key, op }], []) = (&batch.changes[..], &batch.otherwise[..]) else {
-        return false;
-    };
-    let ChangeOp::Put { value, ttl } = op else {
-        return false;
-    };
-    let keeps_size = |condition: &Condition| match &condition.expect {
-        _ if condition.key != key => false,
-        Expect::Value(old) => old == value,
-        Expect::Present => value.is_empty(),
-        Expect::Version(_) | Expect::Absent => false,
-    };
-    ttl.is_some() && value.len() <= RENEWAL_BYTES_MAX && batch.conditions.iter().any(keeps_size)
-}
-
-/// Returns the number of markers in a batch that need room, or `None` if it has other changes than
-/// deletes and small puts.
-fn new_markers(batch: &Batch) -> Option<usize> {
-    let is_allowed = |change: &Change| match &change.op {
-        ChangeOp::Put { value, ttl } => value.len() <= MARKER_BYTES_MAX && ttl.is_none(),
-        op => *op == ChangeOp::Delete,
-    };
-    if !batch.otherwise.is_empty() || !batch.changes.iter().all(is_allowed) {
-        return None;
-    }
-    let mut present = BTreeSet::new();
-    for Condition { key, expect } in &batch.conditions {
-        match expect {
-            Expect::Absent => continue,
-            Expect::Version(version) if is_stamp(*version) => continue,
-            Expect::Present | Expect::Version(_) | Expect::Value(_) => present.insert(key),
+            // These would use up the small room that deletions need.
+            SpaceNeed::Rewrite | SpaceNeed::Upkeep | SpaceNeed::Data => false,
         };
-    }
-    let puts = batch
-        .changes
-        .iter()
-        .filter(|change| change.op != ChangeOp::Delete);
-    let overwrites = puts.clone().filter(|put| present.contains(&put.key));
-    Some(puts.count() - overwrites.take(FREE_OVERWRITES_MAX).count())
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use bytes::Bytes;
-    use catena_proto::internal::markers;
-    use catena_proto::internal::turn::stamp_from;
-
-    use super::*;
-
-    /// Returns a batch that puts `k`, deletes `flag`, and has these conditions.
-    fn marking(value_bytes: usize, conditions: &[(&'static str, Expect)]) -> Command {
-        let condition = |(key, expect): &(&'static str, Expect)| Condition {
-            key: (*key).into(),
-            expect: expect.clone(),
-        };
-        let put = ChangeOp::Put {
-            value: vec![0; value_bytes].into(),
-            ttl: None,
-        };
-        let changes = [("k", put), ("flag", ChangeOp::Delete)];
-        let change = |(key, op): (&'static str, ChangeOp)| Change {
-            key: key.into(),
-            op,
-        };
-        let batch = Batch {
-            conditions: conditions.iter().map(condition).collect(),
-            changes: changes.map(change).into(),
-            ..Batch::default()
-        };
-        markers::parse_batch(batch)
-    }
-
-    #[test]
-    fn only_small_puts_in_a_declared_batch_are_markers() {
-        let declared = [("flag", Expect::Absent)];
-        let marker = marking(MARKER_BYTES_MAX, &declared);
-        assert_eq!(space_need(&marker), SpaceNeed::Markers);
-        let overwriting = marking(0, &[declared[0].clone(), ("k", Expect::Present)]);
-        assert_eq!(space_need(&overwriting), SpaceNeed::Nothing);
-        let stamp = ("k", Expect::Version(stamp_from(7)));
-        let creating = marking(0, &[declared[0].clone(), stamp]);
-        assert_eq!(space_need(&creating), SpaceNeed::Markers);
-        for other in [
-            marking(MARKER_BYTES_MAX + 1, &declared),
-            marking(0, &[]),
-            marking(0, &[("flag", Expect::Present), ("k", Expect::Absent)]),
-        ] {
-            assert_eq!(space_need(&other), SpaceNeed::Data);
-        }
-    }
-
-    #[test]
-    fn only_a_few_overwrites_in_a_batch_are_free() {
-        let Command::Batch(mut batch) = marking(0, &[]) else {
-            unreachable!("it is a batch");
-        };
-        let put = batch.changes.remove(0).op;
-        for key in (0..100).map(|number| Bytes::from(vec![number])) {
-            let (expect, op) = (Expect::Present, put.clone());
-            batch.changes.push(Change {
-                key: key.clone(),
-                op,
-            });
-            batch.conditions.push(Condition { key, expect });
-        }
-        assert_eq!(new_markers(&batch), Some(98));
-    }
-
-    #[test]
-    fn only_a_put_that_cannot_grow_its_row_is_a_renewal() {
-        let adds = |(checked, expect): (&'static str, Expect), value: &Bytes, has_ttl: bool| {
-            let ttl = has_ttl.then_some(Duration::from_secs(5));
-            let (key, value) = (checked.into(), value.clone());
-            batch_adds_data(&Batch {
-                conditions: vec![Condition { key, expect }],
-                changes: vec![Change {
-                    key: "k".into(),
-                    op: ChangeOp::Put { value, ttl },
-                }],
-                ..Batch::default()
-            })
-        };
-        let (empty, small) = (&Bytes::new(), &Bytes::from("holder"));
-        let large = &Bytes::from(vec![0; RENEWAL_BYTES_MAX + 1]);
-        let equals = |value: &Bytes| Expect::Value(value.clone());
-        assert!(!adds(("k", equals(small)), small, true));
-        assert!(!adds(("k", Expect::Present), empty, true));
-        assert!(adds(("k", equals(small)), small, false));
-        assert!(adds(("k", equals(empty)), small, true));
-        assert!(adds(("k", equals(large)), large, true));
-        assert!(adds(("k", Expect::Present), small, true));
-        assert!(adds(("k", Expect::Absent), empty, true));
-        assert!(adds(("other", equals(small)), small, true));
+        let node = shortage.node;
+        has_room.then_some(()).ok_or(Refusal::ReadOnly { node })
     }
 }

@@ -4,6 +4,7 @@
 pub(crate) mod alarms;
 mod leader_access;
 mod leader_audit;
+pub(crate) mod leader_quotas;
 mod leader_search;
 mod load_report;
 mod master_reach;

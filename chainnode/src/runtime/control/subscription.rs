@@ -141,6 +141,7 @@ impl Control {
                 () = ctx.disk.wait_hung() => Ended::Lost("this node's disk is hung".to_owned()),
                 () = ctx.lifecycle.closed() => return,
             };
+            *ctx.signals.master_channel.lock() = None;
             if ctx.signals.master_connected.swap(false, Ordering::Relaxed) {
                 logged.clear();
                 self.masters.reset_backoff();
@@ -252,6 +253,7 @@ impl Control {
             Ok(Ok(inbound)) => {
                 let reach = &self.ctx.reach;
                 reach.set_relayed(inbound.metadata().contains_key(RELAYED));
+                *self.ctx.signals.master_channel.lock() = Some(channel.clone());
                 let (access, audit) = (Arc::clone(&self.ctx.access), Arc::clone(&self.ctx.audit));
                 let operations =
                     leader_audit::run(&audit, self.ctx.identity.cluster, channel.clone());

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use catena_daemon::essential;
 use catena_proto::ids::{ClusterId, NodeId};
+use catena_proto::internal::node_quotas::NodeQuotas;
 use catena_proto::level::{Level, ProtocolRange};
 use catena_snapshots::{SnapshotStore, StoreError};
 use catena_wal::LogError;
@@ -32,6 +33,7 @@ use crate::engine::{EngineError, EngineKind};
 use crate::runtime::access::AccessStore;
 use crate::runtime::base::clock;
 use crate::runtime::config::settings::SettingsStore;
+use crate::runtime::control::leader_quotas::QuotaChanger;
 use crate::runtime::peer::sentinels::{ProbeHandler, Prober};
 use crate::runtime::server::pipe::LocalPipes;
 use crate::runtime::state::lifecycle::Fatal;
@@ -170,6 +172,8 @@ pub struct RunningNode {
     pub http: SocketAddr,
     pipes: LocalPipes,
     prober: Arc<Prober>,
+    quotas: Arc<dyn NodeQuotas>,
+    quota_changer: Arc<QuotaChanger>,
     stop: watch::Sender<bool>,
     threads: Vec<std::thread::JoinHandle<()>>,
     server: tokio::task::JoinHandle<()>,
@@ -308,6 +312,12 @@ impl Node {
             http,
             pipes,
             prober: Arc::new(prober),
+            quotas: parts.quotas.clone(),
+            quota_changer: Arc::new(QuotaChanger::new(
+                parts.identity.cluster,
+                Arc::clone(&parts.topology),
+                Arc::clone(&parts.signals),
+            )),
             stop,
             threads,
             server,
@@ -346,6 +356,20 @@ impl RunningNode {
     #[must_use]
     pub fn local_pipes(&self) -> LocalPipes {
         self.pipes.clone()
+    }
+
+    /// Returns the sender of quota changes for the listener for Redis clients.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn quota_changer(&self) -> Arc<QuotaChanger> {
+        Arc::clone(&self.quota_changer)
+    }
+
+    /// Returns the node's view of the quotas, for its listeners.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn quotas(&self) -> Arc<dyn NodeQuotas> {
+        Arc::clone(&self.quotas)
     }
 
     /// Returns the sender of probes for the listener for Redis clients.

@@ -2,7 +2,9 @@
 
 use std::sync::atomic::AtomicBool;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tonic::transport::Channel;
 
 /// Wake-ups for the control task, which is their only waiter, and its connection state.
 #[derive(Debug, Default)]
@@ -15,4 +17,6 @@ pub(crate) struct ControlSignals {
     pub(crate) master_connected: AtomicBool,
     /// True while a master is connected, or is likely to be within seconds.
     pub(crate) master_expected: AtomicBool,
+    /// The connection of the current subscription, if there is one.
+    pub(crate) master_channel: Mutex<Option<Channel>>,
 }

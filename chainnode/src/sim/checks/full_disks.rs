@@ -1,7 +1,7 @@
 //! The oracle's check of rule D1: the head admits a write only if the disks of all members have
 //! space for it.
 
-use catena_proto::batch::{Batch, ChangeOp};
+use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::internal::transaction::{Transaction, batch_of};
 use catena_proto::message::Shortage;
 use catena_proto::op::{Command, Expect, WriteOp};
@@ -11,6 +11,7 @@ use crate::sim::cluster::world::World;
 
 /// The numbers of rule D1, which the oracle does not take from the code that it checks.
 const MARKER_BYTES: usize = 64;
+const RENEWAL_BYTES: usize = 512;
 const FREE_OVERWRITES_MAX: usize = 2;
 
 impl World {
@@ -34,31 +35,56 @@ impl World {
         is_settled.then(|| members.iter().filter_map(|m| m.own_shortage()).collect())
     }
 
+    /// Returns true if a command does more than delete and renew rows, or `None` if that depends
+    /// on more than the rows that node `head` has applied.
+    pub(in crate::sim) fn adds_data(&self, head: u64, command: &Command) -> Option<bool> {
+        let batch = match command {
+            Command::Batch(batch) | Command::Transaction(Transaction { batch, .. }) => batch,
+            Command::Write { op, .. } => return Some(*op != WriteOp::Delete),
+            other => return Some(matches!(other, Command::LoadRows(_))),
+        };
+        let node = self.nodes.get(&head)?;
+        let replica = node.replica.as_ref()?;
+        let is_applied = replica.applied() == replica.last() && !replica.spans_shards(command);
+        let adds = |change: &Change| {
+            let is_guard =
+                |each: &Condition| each.key == change.key && each.expect != Expect::Absent;
+            let new_bytes = match &change.op {
+                ChangeOp::Delete => return Some(false),
+                ChangeOp::SetTtl { .. } => None,
+                ChangeOp::Put {
+                    value,
+                    ttl: Some(_),
+                } if batch.conditions.iter().any(is_guard) => Some(value.len()),
+                _ => return Some(true),
+            };
+            let is_decided = |each: &Condition| is_guard(each) && each.expect == Expect::Present;
+            let is_known =
+                is_applied && batch.otherwise.is_empty() && batch.conditions.iter().all(is_decided);
+            let old_bytes = node.disk.state.row(&change.key).map(|row| row.value.len());
+            let exceeds = |old: usize| new_bytes.unwrap_or(old) > old.min(RENEWAL_BYTES);
+            is_known.then(|| old_bytes.is_some_and(exceeds))
+        };
+        let verdicts = Vec::from_iter(batch.changes.iter().chain(&batch.otherwise).map(adds));
+        let does_add = verdicts.contains(&Some(true));
+        (does_add || !verdicts.contains(&None)).then_some(does_add)
+    }
+
     /// Checks the head's immediate response to a request that is not a retry.
     pub(in crate::sim) fn check_admission(
         &mut self,
         head: u64,
         request: u64,
+        adds_data: bool,
         shortages: &[Shortage],
     ) {
-        let writes_value = match self.requests.get(&request) {
-            Some(Command::Write { op, .. }) => !matches!(op, WriteOp::Delete),
-            Some(Command::Batch(batch) | Command::Transaction(Transaction { batch, .. })) => {
-                [&batch.changes, &batch.otherwise]
-                    .into_iter()
-                    .flatten()
-                    .any(|change| !matches!(change.op, ChangeOp::Delete))
-            }
-            Some(Command::LoadRows(_)) => true,
-            _ => false,
-        };
         let replica = self.nodes.get(&head).and_then(|node| node.replica.as_ref());
         let is_local = |command: &&Command| replica.is_some_and(|head| !head.spans_shards(command));
         let batch = self.requests.get(&request).filter(is_local);
         let markers = batch.and_then(batch_of).and_then(new_markers);
         let refuses = |member: &Shortage| match markers {
             Some(markers) => markers > 0 && !member.accepts_markers,
-            None => writes_value,
+            None => adds_data,
         };
         // A request that waits for a lock or for other shards is admitted later.
         let status = replica.map(|replica| replica.transaction_status(self.clock(head)));

@@ -62,6 +62,7 @@ impl World {
         let head = self.nodes.get(&n).and_then(|node| node.replica.as_ref());
         let is_new = !head.is_some_and(is_retry);
         let shortages = self.settled_shortages(n).filter(|_| is_new);
+        let adds_data = self.adds_data(n, &command);
         let must_refuse = is_new && self.is_short_head(n);
         if let Command::Transaction(transaction) = &command {
             self.ledger.on_request(number, id, transaction);
@@ -90,8 +91,8 @@ impl World {
         if must_refuse {
             self.check_floor_refusal(n, number);
         }
-        if let Some(shortages) = shortages {
-            self.check_admission(n, number, &shortages);
+        if let Some((shortages, adds_data)) = shortages.zip(adds_data) {
+            self.check_admission(n, number, adds_data, &shortages);
         }
         number
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_client::internal::{Claim, Contender};
 use futures::future::BoxFuture;
+use prost::Message;
 use tokio::time::{Instant, timeout};
 
 use super::attempt::{Attempt, Path, Step};
@@ -44,8 +45,10 @@ pub(crate) async fn txn(
     let store = &*call.store;
     let mut attempts = 1;
     loop {
+        let slot = call.enter(request.encoded_len()).await?;
         let deciding = timeout(WRITE_TIMEOUT, decide(call, request, &reach, charge));
         let (path, revision, is_written) = deciding.await.map_err(|_| Error::TimedOut)??;
+        drop(slot);
         // The reads of a write follow its commit, and need no condition (K6).
         match respond(store, path, revision, is_written, charge).await {
             Ok(response) => {
@@ -110,7 +113,7 @@ async fn decide<'r>(
         let mut attempt = Attempt::new(store, charge, revision, is_ranged, turn.as_ref(), disk);
         attempt.changes.gate = gate;
         let decided = attempt.run(request).await;
-        let has_puts = attempt.changes.has_puts();
+        let (has_puts, is_upkeep) = (attempt.changes.has_puts(), attempt.changes.is_upkeep());
         // Only puts are refused, because deletions are how a user makes room.
         let is_full = decided.is_ok() && has_puts && (disk == Disk::Full || store.is_full()?);
         let path = match (decided, revision) {
@@ -143,7 +146,7 @@ async fn decide<'r>(
         let keys = Vec::from_iter(keys.into_keys());
         // K17: the row of one of the keys may hold a deleted value, which must be moved first. On a
         // full disk the batch neither requires nor changes such a row.
-        let step = if disk == Disk::Free && !first_unmoved(store, keys.iter())?.is_empty() {
+        let step = if disk != Disk::Full && !first_unmoved(store, keys.iter())?.is_empty() {
             // The move is a write of these rows, and would wait behind this very turn.
             drop((turn, changes, path));
             *charge = call.charge();
@@ -180,6 +183,7 @@ async fn decide<'r>(
             Err(Error::NoSpace) if !has_puts && disk.has_fallback(store) => {
                 (disk, is_ranged) = (Disk::Full, true);
             }
+            Err(Error::NoSpace) if is_upkeep && disk.has_margin(store) => disk = Disk::Margin,
             step => step?,
         }
         is_at_revision = is_ranged;

@@ -8,6 +8,7 @@ use catena_client::internal::declare_markers;
 use catena_client::{Batch, Expect};
 
 use super::gate::Gate;
+use super::margin::is_upkeep_key;
 use super::{Entry, Footprint, Outcome, Store, version_of};
 use crate::budget::Charge;
 use crate::config::Mutant;
@@ -23,14 +24,22 @@ const GATE_PAUSE: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disk {
     Free,
-    /// A full disk has refused the write. Deletions then leave only tombstones, which such a disk
-    /// accepts (K21).
+    /// A full disk or quota has refused the write. Deletions then leave only tombstones, which both
+    /// accept (K21).
     Full,
+    /// An update that keeps a lock or leads to a compaction was refused, and asks for the margin of
+    /// a quota.
+    Margin,
 }
 
 impl Disk {
     /// Returns true if deletions that were refused for lack of space may pass as [`Self::Full`].
     pub(crate) fn has_fallback(self, store: &Store) -> bool {
+        self != Self::Full && store.namespace.has_rows_of_0_5()
+    }
+
+    /// Returns true if upkeep that was refused for lack of space may pass as [`Self::Margin`].
+    pub(crate) fn has_margin(self, store: &Store) -> bool {
         self == Self::Free && store.namespace.has_rows_of_0_5()
     }
 }
@@ -50,6 +59,8 @@ pub(crate) struct Changes<'a> {
     /// The leases that must not have ended.
     leases: Vec<i64>,
     has_puts: bool,
+    /// True if the last put has replaced the value of a key that may use the margin of a quota.
+    updates_upkeep_key: bool,
     /// The gate that holds back the other writers until these changes end.
     pub(crate) gate: Option<Gate>,
 }
@@ -77,6 +88,7 @@ impl<'a> Changes<'a> {
             required_revision: None,
             leases: Vec::new(),
             has_puts: false,
+            updates_upkeep_key: false,
             gate: None,
         }
     }
@@ -92,6 +104,11 @@ impl<'a> Changes<'a> {
 
     pub(crate) const fn has_puts(&self) -> bool {
         self.has_puts
+    }
+
+    /// Returns true if the changes may pass as [`Disk::Margin`].
+    pub(crate) const fn is_upkeep(&self) -> bool {
+        self.updates_upkeep_key && self.count() == 1
     }
 
     pub(crate) fn leases(&self) -> &[i64] {
@@ -161,6 +178,7 @@ impl<'a> Changes<'a> {
         let row = self.store.rows().key(key);
         self.with(|batch| batch.put(row, encode_value(&record, value)));
         self.has_puts = true;
+        self.updates_upkeep_key = old.is_some() && is_upkeep_key(key);
         if lease != 0 && !self.leases.contains(&lease) {
             self.leases.push(lease);
             self.footprint.add_op(&lease.to_be_bytes(), 0);
@@ -228,6 +246,15 @@ impl<'a> Changes<'a> {
         } else {
             encode_revision(deferred)
         };
+        let is_declared = match self.disk {
+            Disk::Free => false,
+            Disk::Full => true,
+            Disk::Margin => self.is_upkeep(),
+        };
+        assert!(
+            self.disk != Disk::Full || !self.has_puts,
+            "K21: a full disk gets no new value"
+        );
         let mut batch = self.batch;
         let is_revision = self.footprint.keys > 0 || self.required_revision.is_some();
         let (mut deferred_condition, mut gate_condition) = (None, None);
@@ -240,11 +267,10 @@ impl<'a> Changes<'a> {
             // A listener of release 0.4 takes no turns. It puts this row for a write of a range,
             // which would starve if the others did not wait.
             let heeds_gate = !store.namespace.has_rows_of_0_5() && self.gate.is_none();
-            if heeds_gate || self.disk == Disk::Full {
+            if heeds_gate || is_declared {
                 gate_condition = Some(batch.conditions().count());
             }
-            if self.disk == Disk::Full {
-                assert!(!self.has_puts, "K21: a full disk gets no new value");
+            if is_declared {
                 batch = declare_markers(batch, rows.gate.clone());
             } else if heeds_gate {
                 batch = batch.expect(rows.gate.clone(), Expect::Absent);

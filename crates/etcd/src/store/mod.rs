@@ -6,6 +6,7 @@ mod changes;
 mod footprint;
 mod gate;
 mod lead;
+mod margin;
 mod moves;
 mod pin;
 mod read;
@@ -21,6 +22,7 @@ use std::time::Duration;
 use catena_client::internal::Claim;
 use catena_client::{Batch, BatchOutcome, Client, Seq};
 use catena_proto::ids::Epoch;
+use catena_shares::internal::FairBudget;
 use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -28,6 +30,7 @@ use tokio::time::{Instant, sleep, timeout};
 pub(crate) use self::changes::{Changes, Commit, Disk};
 pub(crate) use self::footprint::Footprint;
 use self::lead::Lead;
+pub(crate) use self::margin::write_own_rows;
 pub(crate) use self::moves::{Vacate, first_batch};
 pub(crate) use self::pin::Pin;
 pub(crate) use self::read::{Entry, READS_PER_CALL, foreign_row};
@@ -71,7 +74,7 @@ pub(crate) struct Store {
     silent_seconds: AtomicU64,
     pub(crate) recent: Mutex<Recent>,
     value_reads: Semaphore,
-    pub(crate) selections: Semaphore,
+    pub(crate) selections: FairBudget,
     pub(crate) writers: Writers,
     /// True once the row `state` exists. Nothing is written before a client needs it.
     pub(crate) exists: watch::Sender<bool>,
@@ -122,7 +125,7 @@ impl Store {
             lead: Mutex::default(),
             silent_seconds: AtomicU64::new(0),
             value_reads: Semaphore::new(VALUE_READS_MAX),
-            selections: Semaphore::new(SELECTIONS_MAX),
+            selections: FairBudget::new(SELECTIONS_MAX),
             writers: Writers::default(),
             exists: watch::Sender::new(false),
             was_deleted: false,

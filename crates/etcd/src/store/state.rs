@@ -3,12 +3,14 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use catena_client::internal::declare_markers;
 use catena_client::{Batch, BatchOutcome, Client, Expect, Swap};
 use catena_proto::config::key_after;
 use catena_proto::ids::Epoch;
 use catena_proto::internal::ETCD_PREFIX;
 use catena_proto::range::KeyRange;
 
+use super::margin::write_own_rows;
 use super::{Changes, Commit, Disk, Outcome, Store, foreign_row, revision_of, version_of};
 use crate::error::{Error, Result};
 use crate::rows::{Compaction, DEFERRED_NOW, FORMAT, RAISED, Rows, State, scan_of};
@@ -52,11 +54,18 @@ async fn adopt(
     compaction: Option<Compaction>,
 ) -> Result<State> {
     // The anchor needs a write of its own, because `state` must record the version that it gets.
-    let created = client.compare_and_swap(rows.anchor.clone(), Expect::Absent, Bytes::new());
-    let anchor = match created.await? {
-        Swap::Swapped(written) => Some(written.version),
-        Swap::Mismatch { actual, .. } => actual,
-    };
+    // A full quota would refuse that write even if the anchor exists.
+    let mut anchor = client
+        .get(rows.anchor.clone())
+        .await?
+        .map(|row| row.version);
+    if anchor.is_none() {
+        let created = client.compare_and_swap(rows.anchor.clone(), Expect::Absent, Bytes::new());
+        anchor = match created.await? {
+            Swap::Swapped(written) => Some(written.version),
+            Swap::Mismatch { actual, .. } => actual,
+        };
+    }
     Ok(State {
         format: FORMAT,
         cluster: client.cluster().to_string(),
@@ -83,7 +92,7 @@ pub(crate) async fn reset(
         let batch = batch.expect(rows.deferred.clone(), Expect::Absent);
         batch.put(rows.revision.clone(), Bytes::new())
     };
-    if let BatchOutcome::Written(written) = client.batch(batch.within_one_shard()).await?.done {
+    if let BatchOutcome::Written(written) = write_own_rows(client, rows, batch).await?.done {
         let revision = written.version.get();
         tracing::info!(
             revision,
@@ -99,9 +108,10 @@ pub(crate) async fn reset(
 /// Those of a scan, a get or a put.
 pub async fn mark_raised(client: &Client, range: &KeyRange) -> Result<(), catena_client::Error> {
     for rows in namespaces_in(client, range).await? {
-        let state = client.get(rows.state).await?;
+        let state = client.get(rows.state.clone()).await?;
         if state.is_some_and(|row| State::decode(&row.value).is_some()) {
-            client.put(rows.anchor, RAISED).await?;
+            let batch = Batch::new().put(rows.anchor.clone(), RAISED);
+            write_own_rows(client, &rows, batch).await?;
         }
     }
     Ok(())
@@ -166,8 +176,8 @@ impl Store {
     }
 
     /// Makes `revision` the oldest one that can be read. The rows before it are deleted later.
-    /// Returns the compacted revision, which a full disk can raise.
-    pub(crate) async fn compact(&self, revision: i64) -> Result<i64> {
+    /// Returns the compacted revision, which a full disk or quota can raise.
+    pub(crate) async fn compact(&self, mut revision: i64) -> Result<i64> {
         let rows = self.rows();
         if revision > self.current_revision().await? {
             return Err(Error::FutureRevision);
@@ -176,9 +186,10 @@ impl Store {
         // The start of the remaining watches depends on the previous revision, which only the index
         // has.
         self.wait_for(revision).await?;
+        let mut disk = Disk::Free;
         for _ in 0..ATTEMPTS_MAX {
             let known = self.refresh_state().await?.ok_or(Error::NoLeader)?;
-            let (compacted, mut compaction) = {
+            let (compacted, compaction) = {
                 let index = self.index()?;
                 (index.compaction().revision, index.compaction_at(revision))
             };
@@ -193,20 +204,25 @@ impl Store {
                 compaction: Some(compaction),
                 ..known.state.clone()
             };
-            let batch = known.require(rows).put(rows.state.clone(), state.encode());
+            let mut batch = known.require(rows).put(rows.state.clone(), state.encode());
+            if disk == Disk::Margin {
+                batch = declare_markers(batch, rows.gate.clone());
+            }
             match self.execute(batch).await {
                 // Another listener may have compacted further, and a compaction must never move
                 // back.
                 Ok(Outcome::Conflict(_)) => continue,
                 Ok(Outcome::Written(_)) => {}
+                Err(Error::NoSpace) if disk.has_margin(self) => {
+                    let next = Box::pin(self.follow_with_empty(revision)).await;
+                    (disk, revision) = (Disk::Margin, next.unwrap_or(revision));
+                    continue;
+                }
                 // A full disk accepts only deletions. Without the anchor, a listener that starts
                 // does not trust the history.
                 Err(Error::NoSpace) => {
                     self.client.delete(rows.anchor.clone()).await?;
                     self.is_unanchored.store(true, Ordering::Relaxed);
-                    if let Some(next) = Box::pin(self.follow_with_empty(revision)).await {
-                        compaction = self.index()?.compaction_at(next);
-                    }
                 }
                 Err(error) => return Err(error),
             }
@@ -220,9 +236,6 @@ impl Store {
     /// Writes a revision without changes, if `revision` is the current one. A compaction keeps the
     /// values that its own revision has deleted, and on a full disk no later one might come (K21).
     async fn follow_with_empty(&self, revision: i64) -> Option<i64> {
-        if !self.namespace.has_rows_of_0_5() {
-            return None;
-        }
         let mut changes = Changes::new(self, Disk::Full);
         changes.require_revision(revision);
         let Ok(Commit::Done(next)) = changes.commit(None).await else {

@@ -1,19 +1,16 @@
 //! The commands that describe the server, and need no state.
 
 use bytes::Bytes;
-use catena_proto::limits::VALUE_BYTES_MAX;
 
 use super::numbers::integer;
-use super::{COMMANDS, Handler, Keys, Outcome, Spec, bad_subcommand, find, glob, quoted};
-use super::{word, wrong_arity};
-use crate::limits::DATABASES;
+use super::{COMMANDS, Handler, Keys, Outcome, Spec, bad_subcommand, find, word, wrong_arity};
 use crate::reply::Reply;
 use crate::transaction::Buffer;
 
 /// The version of Redis whose behavior the commands follow.
 pub(crate) const REDIS_VERSION: &str = "7.0.15";
 /// Maximum number of commands or settings that one command asks about, which bounds its time.
-const NAMES_MAX: usize = 512;
+pub(super) const NAMES_MAX: usize = 512;
 
 pub(super) fn ping(_: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     match args {
@@ -111,62 +108,6 @@ pub(crate) fn script_keys(args: &[Bytes]) -> Result<&[Bytes], Reply> {
     let count = count.map_err(|_| Reply::error("ERR Number of keys can't be negative"))?;
     let keys = args[3..].get(..count);
     keys.ok_or_else(|| Reply::error("ERR Number of keys can't be greater than number of args"))
-}
-
-/// Returns the settings of Redis that describe Catena's behavior.
-fn settings() -> [(&'static str, String); 9] {
-    [
-        ("appendfsync", "always".into()),
-        ("appendonly", "yes".into()),
-        ("databases", DATABASES.to_string()),
-        ("maxmemory", "0".into()),
-        ("maxmemory-policy", "noeviction".into()),
-        ("notify-keyspace-events", String::new()),
-        ("proto-max-bulk-len", VALUE_BYTES_MAX.to_string()),
-        ("save", String::new()),
-        ("timeout", "0".into()),
-    ]
-}
-
-pub(crate) fn config(args: &[Bytes]) -> Outcome {
-    match (word(&args[1]).as_str(), &args[2..]) {
-        ("get", patterns @ [_, ..]) if patterns.len() <= NAMES_MAX => {
-            let patterns: Vec<_> = patterns.iter().map(|pattern| word(pattern)).collect();
-            let is_wanted = |name: &str| {
-                patterns
-                    .iter()
-                    .any(|pattern| glob::matches(pattern.as_bytes(), name.as_bytes()))
-            };
-            let wanted = settings().into_iter().filter(|(name, _)| is_wanted(name));
-            let pairs = wanted.map(|(name, value)| (Reply::text(name), Reply::text(value)));
-            Ok(Reply::Map(pairs.collect()))
-        }
-        ("set", pairs @ [_, ..]) if pairs.len() % 2 == 0 => {
-            pairs
-                .chunks(2)
-                .try_for_each(|pair| check_setting(&pair[0], &pair[1]))?;
-            Ok(Reply::OK)
-        }
-        _ => Err(bad_subcommand(args, &["get", "set"])),
-    }
-}
-
-/// Accepts a setting only if Catena already behaves that way.
-fn check_setting(name: &[u8], value: &[u8]) -> Result<(), Reply> {
-    let lower = word(name);
-    let is_in_effect = settings().contains(&(lower.as_str(), word(value)));
-    let is_for_collections = ["hash-", "list-", "set-", "stream-", "zset-"];
-    if is_in_effect
-        || is_for_collections
-            .iter()
-            .any(|start| lower.starts_with(start))
-    {
-        return Ok(());
-    }
-    Err(Reply::error(format!(
-        "ERR CONFIG SET cannot change '{}' in Catena: see `catena settings` for its own settings",
-        quoted(name)
-    )))
 }
 
 /// `FUNCTION`: there are never any functions.

@@ -3,6 +3,7 @@
 //! Replies and error texts are those of Redis 7.0, and so is the order in which arguments are
 //! checked.
 
+pub(crate) mod config;
 mod expiry;
 pub(crate) mod glob;
 pub(crate) mod introspection;

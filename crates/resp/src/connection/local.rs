@@ -9,6 +9,7 @@ use crate::commands::{quoted, syntax_error, word};
 use crate::info::{DATABASE_ROWS, Viewer};
 use crate::keyspace::Database;
 use crate::reply::{Protocol, Reply};
+use crate::store::Kind;
 
 /// Returns true if `options` are those of a flush. It is always synchronous.
 pub(super) fn is_flush_mode(options: &[Bytes]) -> bool {
@@ -49,7 +50,7 @@ impl Connection {
                 self.session.client(args, clients, self.access.is_monitor())
             }
             Local::Command => introspection::command(args),
-            Local::Config => introspection::config(args),
+            Local::Config => Box::pin(self.config(args)).await,
             Local::Function => introspection::function(args),
             Local::Hello => self.hello(&args[1..]),
             Local::Info => {
@@ -57,6 +58,7 @@ impl Connection {
                     executor: self.executor()?.clone(),
                     readable: self.access.readable(&DATABASE_ROWS),
                     is_monitor: self.access.is_monitor(),
+                    quota: self.visible_quota(),
                 };
                 Ok(Box::pin(self.listener.info(&args[1..], viewer)).await)
             }
@@ -102,7 +104,13 @@ impl Connection {
                 Range::FlushDb | Range::FlushAll => executor.flush(flushed).await,
             }
         };
-        self.pipeline.scan(&executor, (database, args), scan).await
+        let kind = match range {
+            Range::Scan => Kind::Scan,
+            _ => Kind::Pass,
+        };
+        self.pipeline
+            .scan(&executor, kind, (database, args), scan)
+            .await
     }
 
     fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> Outcome {

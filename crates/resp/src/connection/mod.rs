@@ -3,8 +3,10 @@
 //! Commands that have arrived together are collected and executed together. A command that changes
 //! or shows the connection's state first waits for those before it.
 
+mod config;
 mod local;
 mod multi;
+mod rates;
 mod scripts;
 mod sentinel;
 mod session;
@@ -33,7 +35,7 @@ use crate::limits::{
 };
 use crate::reply::Reply;
 use crate::request::{Limits, Parser, ProtocolError};
-use crate::store::{Executor, Pipeline, Resources};
+use crate::store::{Executor, Meter, Pipeline, Resources};
 use crate::transaction::Unit;
 use crate::{Access, Denied};
 
@@ -52,6 +54,11 @@ struct Connection {
     pending: VecDeque<Unit>,
     pending_bytes: usize,
     pipeline: Pipeline,
+    meter: Arc<Meter>,
+    /// The time at which the last command arrived, or ended its wait for a rate limit.
+    active_at: Instant,
+    /// True if such a wait has timed out since the last read of the socket.
+    has_hit_rate: bool,
     recent_script: RecentScript,
     /// True until a command has been admitted.
     is_new: bool,
@@ -80,6 +87,9 @@ pub(crate) async fn serve(
         pending: VecDeque::new(),
         pending_bytes: 0,
         pipeline: Pipeline::default(),
+        meter: Arc::default(),
+        active_at: Instant::now(),
+        has_hit_rate: false,
         recent_script: None,
         is_new: true,
         is_closing: false,
@@ -125,6 +135,7 @@ impl Connection {
                 break;
             }
             self.authorize();
+            self.has_hit_rate = false;
             let arrived = Instant::now();
             while !self.is_closing {
                 // A client without credentials must not make the node buffer large commands.
@@ -191,8 +202,16 @@ impl Connection {
 
     /// Takes the user's current store, which also notices a revocation.
     fn authorize(&mut self) {
-        let (store, resources) = (self.access.store(), Arc::clone(&self.resources));
-        self.executor = store.map(|store| Executor { store, resources });
+        self.executor = self.access.store().map(|store| {
+            let party = store.party(self.session.id());
+            self.wire.assign(party);
+            Executor {
+                store,
+                resources: Arc::clone(&self.resources),
+                party,
+                meter: Arc::clone(&self.meter),
+            }
+        });
     }
 
     /// Shows the connection's user in `CLIENT LIST`.
@@ -214,7 +233,15 @@ impl Connection {
 
     async fn accept(&mut self, args: Vec<Bytes>, arrived: Instant) -> io::Result<()> {
         self.resources.counters.commands.increment();
-        let spec = match self.admit(&args) {
+        let bytes = args.iter().map(Bytes::len).sum();
+        let mut admitted = self.admit(&args);
+        if matches!(admitted, Ok(spec) if self.is_over_rate(spec, bytes, arrived)) {
+            Box::pin(self.execute_pending()).await?;
+            if !Box::pin(self.wait_for_rate()).await? {
+                admitted = Err(self.resources.over_rate());
+            }
+        }
+        let spec = match admitted {
             Ok(spec) => spec,
             Err(error) => {
                 commands::find(&args[0]).inspect(|spec| self.tally.on_rejected(spec));
@@ -222,6 +249,7 @@ impl Connection {
                 return Ok(());
             }
         };
+        self.access.charge_rates(1, bytes as u64);
         self.tally.on_admitted(spec, arrived);
         if !self.session.record_command(spec.name, arrived) {
             self.publish_user();
@@ -346,6 +374,19 @@ impl Connection {
             // none is stopped here before it causes more.
             if has_waited || self.wire.has_backlog() {
                 self.wire.make_room().await?;
+            }
+            // The commands were admitted before the size of their replies was known.
+            if self.charge_replies() > MEMORY_EXEMPT_BYTES
+                && !self.pending.is_empty()
+                && self.access.rate_delay().is_some()
+                && !Box::pin(self.wait_for_rate()).await?
+            {
+                let unexecuted = self
+                    .pending
+                    .iter_mut()
+                    .filter(|unit| !matches!(unit, Unit::Ready(_)));
+                unexecuted.for_each(|unit| *unit = Unit::Ready(self.resources.over_rate()));
+                continue;
             }
             // A pipeline may run for long after it has arrived.
             self.authorize();

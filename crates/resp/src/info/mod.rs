@@ -8,11 +8,12 @@ mod clients;
 mod replicas;
 mod tally;
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_proto::internal::node_quotas::PrefixStatus;
 use catena_proto::range::KeyRange;
 use tokio::time::Instant;
 
@@ -22,7 +23,9 @@ pub(crate) use self::clients::{Clients, Description, Registration};
 use self::replicas::Replicas;
 pub(crate) use self::tally::{Tally, Totals};
 use crate::Store;
+use crate::commands::config::Maxmemory;
 use crate::commands::introspection::REDIS_VERSION;
+use crate::database_quotas::DatabaseQuotas;
 use crate::node::Node;
 use crate::reply::Reply;
 use crate::sentinel::{Address, Sentinel};
@@ -40,6 +43,7 @@ pub(crate) struct Listener {
     pub(crate) clients: Arc<Clients>,
     pub(crate) totals: Arc<Totals>,
     pub(crate) sentinel: Sentinel,
+    pub(crate) database_quotas: OnceLock<Box<dyn DatabaseQuotas>>,
     census: Census,
     replicas: Replicas,
     started: Instant,
@@ -53,6 +57,8 @@ pub(crate) struct Viewer {
     pub(crate) readable: Vec<KeyRange>,
     /// True if the user may read the node's metrics.
     pub(crate) is_monitor: bool,
+    /// The quota of the selected database.
+    pub(crate) quota: Option<PrefixStatus>,
 }
 
 impl Listener {
@@ -67,6 +73,7 @@ impl Listener {
             internal,
             clients: Arc::default(),
             totals: Arc::default(),
+            database_quotas: OnceLock::new(),
             census: Census::default(),
             replicas: Replicas::default(),
             started: Instant::now(),
@@ -110,6 +117,25 @@ impl Listener {
         Reply::plain_text(text)
     }
 
+    fn memory_fields(&self, viewer: &Viewer) -> String {
+        let size = |name: &str, bytes: u64| {
+            let mib = bytes as f64 / f64::from(1 << 20);
+            format!(" {name}:{bytes} {name}_human:{mib:.2}M")
+        };
+        let maxmemory = Maxmemory::of(viewer.quota.as_ref());
+        let mut fields = size("maxmemory", maxmemory.bytes);
+        fields.extend([" maxmemory_policy:", maxmemory.policy_name()]);
+        if viewer.is_monitor {
+            let resident = (self.node.resident_bytes)();
+            // Dashboards divide `used_memory` by `maxmemory`, so both must measure the same thing.
+            let limited = viewer.quota.as_ref().filter(|_| maxmemory.bytes > 0);
+            let used = limited.map(|quota| quota.used_bytes).or(resident);
+            fields.extend(used.map(|bytes| size("used_memory", bytes)));
+            fields.extend(resident.map(|bytes| format!(" used_memory_rss:{bytes}")));
+        }
+        fields
+    }
+
     /// Returns each section's name, and its fields separated by spaces.
     fn sections(
         &self,
@@ -127,8 +153,11 @@ impl Listener {
             self.started.elapsed().as_secs(),
         );
         let mut clients = format!("connected_clients:{} blocked_clients:0", stats.connections);
-        let mut memory = "maxmemory:0 maxmemory_policy:noeviction".to_owned();
-        let mut totals = format!("total_commands_processed:{} evicted_keys:0", stats.commands);
+        let mut totals = format!(
+            "total_commands_processed:{} evicted_keys:{}",
+            stats.commands,
+            viewer.quota.as_ref().map_or(0, |quota| quota.evicted_keys),
+        );
         let mut commands = String::new();
         if viewer.is_monitor {
             clients.extend(
@@ -136,12 +165,6 @@ impl Listener {
                     .clients_max
                     .map(|max| format!(" maxclients:{max}")),
             );
-            if let Some(bytes) = (self.node.resident_bytes)() {
-                let mib = bytes as f64 / f64::from(1 << 20);
-                memory += &format!(
-                    " used_memory:{bytes} used_memory_human:{mib:.2}M used_memory_rss:{bytes}"
-                );
-            }
             totals += &format!(
                 " total_connections_received:{} rejected_connections:{} {}",
                 self.clients.accepted(),
@@ -156,7 +179,7 @@ impl Listener {
         [
             ("Server", server),
             ("Clients", clients),
-            ("Memory", memory),
+            ("Memory", self.memory_fields(viewer)),
             ("Persistence", persistence),
             ("Stats", totals),
             ("Replication", replication),

@@ -1,5 +1,6 @@
 //! The reasons why units were not executed, and their error replies.
 
+use bytes::Bytes;
 use catena_client::{Cause, Error, SecurityFailure};
 use catena_proto::limits::BATCH_BYTES_MAX;
 
@@ -25,6 +26,10 @@ pub(super) enum Failure {
     EarlierTimeout,
     /// A script did not get all the rows that it discovers in time.
     SlowReads,
+    /// A heavy connection has waited too long behind other heavy ones.
+    OverShare,
+    /// The user has been above its limit on requests or bytes for too long.
+    OverRate,
     /// No thread was free for a script.
     ScriptsBusy,
     /// A script of the group did not stop at its time limit.
@@ -50,8 +55,14 @@ impl Failure {
         self.kind() == ErrorKind::Rejected && !matches!(self, Self::ScriptQuota)
     }
 
-    pub(super) const fn is_disk_full(&self) -> bool {
-        matches!(self, Self::Sdk(Error::Failed(Cause::ReadOnly(_))))
+    /// Returns the prefix under which new data is refused. That of a full disk is empty.
+    pub(super) fn full_prefix(&self) -> Option<Bytes> {
+        match self {
+            Self::Sdk(Error::Failed(cause @ Cause::ReadOnly(_))) => {
+                Some(cause.exceeded_quota().unwrap_or_default())
+            }
+            _ => None,
+        }
     }
 
     /// Returns true if the keys may succeed in several smaller transactions. The SDK's errors are
@@ -92,6 +103,12 @@ impl Failure {
                      send it again: {cause}"
                 )
             }
+            // Clients know the first sentence from Redis.
+            Self::Sdk(Error::Failed(cause @ Cause::ReadOnly(why)))
+                if cause.exceeded_quota().is_some() =>
+            {
+                format!("OOM command not allowed when used memory > 'maxmemory'. Cause: {why}")
+            }
             Self::Sdk(error) => match error.security() {
                 Some(SecurityFailure::PermissionDenied) => format!("NOPERM {error}"),
                 Some(SecurityFailure::Unauthenticated) => format!("NOAUTH {error}"),
@@ -121,6 +138,12 @@ impl Failure {
                 "reading the script's keys one by one took over {RETRY_TIMEOUT:?}; pass them in KEYS"
             )),
             Self::ScriptsBusy | Self::ScriptStuck => unavailable("scripts keep this node busy"),
+            Self::OverShare => unavailable(
+                "this connection uses more than its share of a busy node; send less at once",
+            ),
+            Self::OverRate => unavailable(
+                "this user exceeds its requests or bytes per second; see `catena quota list`",
+            ),
             Self::ScriptQuota => format!(
                 "ERR this user's stored scripts would exceed {} MiB: delete them with SCRIPT FLUSH, \
                  and pass what varies in ARGV",
@@ -144,11 +167,15 @@ impl Failure {
     fn kind(&self) -> ErrorKind {
         match self {
             Self::Sdk(Error::Unknown(_)) => ErrorKind::Unknown,
+            Self::Sdk(error) if error.exceeded_quota().is_some() => ErrorKind::Rejected,
             Self::Sdk(error) if error.is_unavailable() => ErrorKind::Unavailable,
             Self::Contended | Self::Blocked | Self::EarlierTimeout => ErrorKind::Unavailable,
-            Self::NoMemory(_) | Self::SlowReads | Self::ScriptsBusy | Self::ScriptStuck => {
-                ErrorKind::NodeBusy
-            }
+            Self::NoMemory(_)
+            | Self::SlowReads
+            | Self::OverShare
+            | Self::OverRate
+            | Self::ScriptsBusy
+            | Self::ScriptStuck => ErrorKind::NodeBusy,
             Self::Listing(Reply::Error(_, kind)) => *kind,
             Self::Sdk(_)
             | Self::TooLarge

@@ -81,8 +81,8 @@ pub(crate) struct Buffer<'a> {
     pub(super) work_bytes: usize,
     /// The number of writes so far.
     pub(super) writes: usize,
-    /// The number of writes so far that are not deletes.
-    pub(super) sets: usize,
+    /// The row to which the running unit has last given a value.
+    last_put: Option<Bytes>,
 }
 
 impl<'a> Buffer<'a> {
@@ -95,7 +95,7 @@ impl<'a> Buffer<'a> {
             now_us,
             work_bytes: 0,
             writes: 0,
-            sets: 0,
+            last_put: None,
         }
     }
 
@@ -224,6 +224,7 @@ impl<'a> Buffer<'a> {
 
     pub(crate) fn put(&mut self, key: &Bytes, value: Bytes, ttl: Ttl) {
         self.work_bytes += value.len();
+        self.last_put = Some(key.clone());
         self.set(key, Some(value), ttl);
     }
 
@@ -246,6 +247,7 @@ impl<'a> Buffer<'a> {
         edit(&mut value);
         let length = value.len();
         self.work_bytes += length.saturating_sub(before);
+        self.last_put = Some(key.clone());
         self.set(key, Some(value.freeze()), Ttl::Kept);
         length
     }
@@ -263,6 +265,19 @@ impl<'a> Buffer<'a> {
         self.write(key, Write::Delete);
     }
 
+    /// Returns the row to which the last unit has last given a value, unless the head may take that
+    /// for a renewal. After a refusal, this saves the search for the units that caused it.
+    pub(super) fn take_row_with_new_data(&mut self) -> Option<Bytes> {
+        let key = self.last_put.take()?;
+        let Write::Set { value, ttl } = self.written(&key)? else {
+            return None;
+        };
+        let bytes = value.as_ref()?.len();
+        let fits = |row: &Row| bytes <= row.value.len();
+        let may_renew = matches!(ttl, Ttl::At(_)) && self.rows.get(&key).is_some_and(fits);
+        (!may_renew).then_some(key)
+    }
+
     fn set(&mut self, key: &Bytes, value: Option<Bytes>, ttl: Ttl) {
         let latest = self.now_ms() + TTL_MAX.as_millis() as i64;
         let ttl = match ttl {
@@ -274,7 +289,6 @@ impl<'a> Buffer<'a> {
             Ttl::Kept if self.has_ttl(key) => self.written_ttl(key),
             Ttl::Kept | Ttl::Never => Ttl::Never,
         };
-        self.sets += 1;
         self.write(key, Write::Set { value, ttl });
     }
 

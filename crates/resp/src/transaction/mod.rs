@@ -36,12 +36,13 @@ pub(crate) struct Run {
     pub(crate) bytes: usize,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Wrote {
     Nothing,
-    /// Only deletes, which a full disk accepts.
-    Deletes,
-    Data,
+    /// Changes that a full disk or quota may accept, such as deletes and renewals.
+    Changes,
+    /// New data in this row, and perhaps in others.
+    Data(Bytes),
 }
 
 /// The reason why a run must be discarded.
@@ -70,7 +71,7 @@ pub(crate) fn run(
     let mut buffer = Buffer::new(rows, now_us);
     let (mut replies, mut wrote, mut bytes) = (Vec::new(), Vec::new(), 0);
     for (index, unit) in units.iter().enumerate() {
-        let (writes, sets) = (buffer.writes, buffer.sets);
+        let writes = buffer.writes;
         let reply = match run_unit(unit, &mut buffer, &mut scripting) {
             Ok(reply) => reply,
             // A script that was given a guess may run for ever, and is not at fault.
@@ -87,10 +88,10 @@ pub(crate) fn run(
         }
         bytes += weight;
         replies.push(reply);
-        wrote.push(match (buffer.writes > writes, buffer.sets > sets) {
-            (_, true) => Wrote::Data,
-            (true, false) => Wrote::Deletes,
-            (false, false) => Wrote::Nothing,
+        wrote.push(match buffer.take_row_with_new_data() {
+            Some(row) => Wrote::Data(row),
+            None if buffer.writes > writes => Wrote::Changes,
+            None => Wrote::Nothing,
         });
         let is_slow = scripting
             .as_mut()

@@ -22,7 +22,6 @@ use super::io::{Rows, Sender};
 use super::queue::{Blocker, RANGE_LOCKS_MAX, Work};
 use super::tenure_log::TenureLog;
 use crate::replica::write::batch::RecordContext;
-use crate::replica::write::shortage::batch_adds_data;
 use crate::replica::writer::Writer;
 use crate::replica::{Mutant, Outputs, Refusal};
 
@@ -75,7 +74,8 @@ impl Writer<'_> {
         if self.transactions.table.prepare(prepare.attempt).is_some() {
             return Err(Refusal::OutOfRange { shard });
         }
-        self.check_space_for(batch_adds_data(&prepare.part.batch))?;
+        let preread = rows.and_then(|rows| rows.preread.as_ref());
+        self.check_space_of_part(&prepare.part.batch, preread)?;
         let ranges = self.transactions.table.locks.range_count() + locks.ranges.len();
         // Backpressure: votes pile up while the chain does not commit, and each range lock is
         // compared with every request.
@@ -165,6 +165,9 @@ impl Transactions {
                 // T3: the effects are logged with the locks, so that any later head can resolve the
                 // part without the request or the rows.
                 let seq = log.open(&mut self.table, log.empty_record(), &bytes);
+                for effect in evaluation.branches.iter().flatten().flatten() {
+                    log.records.allowances.on_prepared(seq, effect);
+                }
                 let mut branches = evaluation.branches.map(|branch| match branch {
                     Ok(effects) if effects.is_empty() => BranchResult::NoEffects,
                     Ok(_) => BranchResult::HasEffects,

@@ -24,7 +24,6 @@ use super::time_limit::{GRACE, TimeLimit};
 use super::{Executor, now_us};
 use crate::commands::Effect;
 use crate::limits::UNIT_OPS_MAX;
-use crate::memory::Charge;
 use crate::reply::Reply;
 use crate::transaction::{self, Needs, Rows, Run, Unit, Void, Wrote};
 
@@ -185,7 +184,11 @@ impl<'a> Transaction<'a> {
                 Err(failure) => {
                     // The handling of an error may take long, or end with other units.
                     self.contention.release_turn();
-                    self.progress().step_after_failure(failure)
+                    let progress = Progress {
+                        adds_refused_data: !self.refused_units(&failure).is_empty(),
+                        ..self.progress()
+                    };
+                    progress.step_after_failure(failure)
                 }
             };
             match step {
@@ -197,7 +200,7 @@ impl<'a> Transaction<'a> {
                 Step::AwaitMemory(bytes) => {
                     self.loader.clear();
                     self.count = self.count.div_ceil(2);
-                    let mut room = Charge::new(&self.executor.resources.budget);
+                    let mut room = self.executor.charge();
                     let is_late = Instant::now() >= self.limit.deadline();
                     if is_late || !room.set_before(bytes, self.limit.deadline()).await {
                         break Failure::NoMemory(bytes);
@@ -230,23 +233,31 @@ impl<'a> Transaction<'a> {
             is_past_deadline: self.limit.has_passed(Instant::now()),
             reads_one_by_one: self.discovery == Discovery::OneByOne,
             has_uncommitted_rows: self.loader.rows.has_logged(),
-            stores_data: self.wrote.contains(&Wrote::Data),
+            adds_refused_data: false,
         }
     }
 
-    /// Replaces each unit that stores data with its error reply.
+    /// Returns the positions of the units that are known to add data which `failure` refuses.
+    fn refused_units(&self, failure: &Failure) -> Vec<usize> {
+        let Some(prefix) = failure.full_prefix() else {
+            return Vec::new();
+        };
+        let is_refused =
+            |at: &usize| matches!(&self.wrote[*at], Wrote::Data(row) if row.starts_with(&prefix));
+        (0..self.wrote.len()).filter(is_refused).collect()
+    }
+
+    /// Replaces each unit that adds refused data with its error reply.
     fn fail_writers(&mut self, failure: &Failure) {
-        for (unit, wrote) in self.units.iter_mut().zip(&self.wrote) {
-            if *wrote == Wrote::Data {
-                *unit = Unit::Ready(self.executor.fail(unit, failure));
-            }
+        for at in self.refused_units(failure) {
+            self.units[at] = Unit::Ready(self.executor.fail(&self.units[at], failure));
         }
     }
 
     /// Returns the replies of the attempted units after `failure`.
     fn error_replies(&self, failure: &Failure) -> Vec<Reply> {
         let fail = |(index, unit)| match self.wrote.get(index) {
-            Some(Wrote::Deletes | Wrote::Data) => self.executor.fail(unit, failure),
+            Some(Wrote::Changes | Wrote::Data(_)) => self.executor.fail(unit, failure),
             // A unit that wrote nothing may safely be sent again, whatever became of the group's
             // batch.
             _ => self.executor.fail(unit, &failure.of_read()),
@@ -297,6 +308,7 @@ impl<'a> Transaction<'a> {
                 return Ok(Attempt::Again(Rerun::UnconfirmedRows));
             }
         }
+        self.executor.meter.add_rows(run.commit.ops(), run.bytes);
         let _permit = store.admit(run.commit.ops()).await?;
         self.wrote = std::mem::take(&mut run.wrote);
         let deletes_expired = run.commit.expired > 0;

@@ -37,8 +37,8 @@ pub(super) struct Progress {
     pub(super) reads_one_by_one: bool,
     /// True if a turn has delivered rows that are logged but not yet committed.
     pub(super) has_uncommitted_rows: bool,
-    /// True if a unit of the last run stores data, which a full disk refuses.
-    pub(super) stores_data: bool,
+    /// True if a unit of the last run adds data where a full disk or quota has refused it.
+    pub(super) adds_refused_data: bool,
 }
 
 /// The next step of a transaction. All but the last two are followed by another attempt.
@@ -47,7 +47,7 @@ pub(super) enum Step {
     RunAgain,
     /// Discards the rows, and takes no further turn.
     UseCommittedRows,
-    /// Fails the units that store data, so that the reads and deletes among the others succeed.
+    /// Fails the units that add refused data, so that the others succeed.
     FailWriters(Failure),
     /// Halves the group, and waits until the memory budget has room for this many bytes.
     AwaitMemory(usize),
@@ -73,18 +73,18 @@ impl Progress {
 
     /// Chooses the step after an attempt that failed.
     pub(super) fn step_after_failure(self, failure: Failure) -> Step {
-        let may_depend_on_rows = failure.is_specific() || failure.is_disk_full();
+        let may_depend_on_rows = failure.is_specific() || failure.full_prefix().is_some();
         match failure {
             Failure::Blocked => Step::GiveWay,
             // Uncommitted rows may show a state that never existed, which must cause no error.
             _ if may_depend_on_rows && self.has_uncommitted_rows => Step::UseCommittedRows,
             // Halving would run the script again, and get another thread stuck.
             Failure::ScriptStuck if self.units == 1 => Step::Fail(Failure::Script(Aborted::ByHost)),
-            _ if failure.is_disk_full() && self.stores_data => Step::FailWriters(failure),
+            _ if self.adds_refused_data => Step::FailWriters(failure),
             Failure::NoMemory(bytes) => Step::AwaitMemory(bytes),
             // One client's command must not fail those that only share its commit. An unknown
             // outcome is never specific, so nothing runs twice.
-            _ if failure.is_specific() && self.units > 1 => Step::Halve,
+            _ if may_depend_on_rows && self.units > 1 => Step::Halve,
             _ => Step::Fail(failure),
         }
     }

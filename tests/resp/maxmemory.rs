@@ -1,0 +1,111 @@
+//! `maxmemory`, which is the quota of a database: `OOM`, the locks that outlast it, and eviction.
+
+use catena_testkit::wait_until;
+
+use super::introspection::info;
+use crate::harness::Cluster;
+use crate::harness::wire::{Connection, Value};
+
+/// The renewals of lock libraries, which a script runs after it has compared the token.
+const RENEWALS: [&str; 4] = [
+    "redis.call('pexpire', KEYS[1], 900000)",
+    "redis.call('pexpire', KEYS[1], redis.call('pttl', KEYS[1]) + 1000)",
+    "redis.call('set', KEYS[1], ARGV[1], 'PX', 900000)",
+    "redis.call('set', KEYS[1], ARGV[1]) redis.call('expire', KEYS[1], 900)",
+];
+
+fn configure(client: &mut Connection, pairs: &str) {
+    wait_until(&format!("`{pairs}` is set"), || {
+        client.run(&format!("CONFIG SET {pairs}")) == Value::ok()
+    });
+}
+
+#[track_caller]
+fn assert_settings(client: &mut Connection, bytes: &str, policy: &str) {
+    let expected = Value::bulks(&["maxmemory", bytes, "maxmemory-policy", policy]);
+    assert_eq!(client.run("CONFIG GET maxmemory*"), expected);
+    assert_eq!(info(client, "maxmemory"), bytes);
+    assert_eq!(info(client, "maxmemory_policy"), policy);
+}
+
+fn as_holder(client: &mut Connection, action: &str) -> Value {
+    let script = format!("if redis.call('get', KEYS[1]) == ARGV[1] then {action} return 1 end");
+    client.call(&["EVAL", &script, "1", "lock", "me"])
+}
+
+/// Checks the commands on a full database 0. Those of one pipeline share a commit.
+fn assert_only_new_data_is_refused(client: &mut Connection) {
+    let (ok, one) = (Some(Value::ok()), Some(Value::Integer(1)));
+    let pipeline = [
+        ("SET new 1", None),
+        ("PEXPIRE lock 900000", one.clone()),
+        ("SET lock longer XX PX 900000", None),
+        ("SET lock me XX PX 900000", ok.clone()),
+        ("GETEX lock EX 900", Some(Value::bulk("me"))),
+        ("INCR counter", None),
+        ("EXPIRE cache:0:0 900", one.clone()),
+        ("DEL cache:0:1", one.clone()),
+        ("COPY lock copy DB 1", one),
+        ("SELECT 1", ok.clone()),
+        ("SET new 1", ok.clone()),
+        ("SELECT 0", ok.clone()),
+        ("WATCH lock", ok.clone()),
+        ("MULTI", ok),
+        ("SETEX lock 900 me", Some(Value::simple("QUEUED"))),
+        ("EXEC", Some(Value::Array(vec![Value::ok()]))),
+    ];
+    let lines = pipeline.iter().flat_map(|(line, _)| [*line, "\n"]);
+    client.send_raw(String::from_iter(lines).as_bytes());
+    for (line, expected) in pipeline {
+        let reply = client.read();
+        match expected {
+            Some(expected) => assert_eq!(reply, expected, "{line}"),
+            None => assert!(reply.expect_error("OOM").contains("\"resp/0/\""), "{line}"),
+        }
+    }
+    for action in RENEWALS.into_iter().chain(["redis.call('del', KEYS[1])"]) {
+        assert_eq!(as_holder(client, action), Value::Integer(1), "{action}");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_full_database_keeps_its_locks_and_evicts_once_it_has_a_policy() {
+    let mut cluster = Cluster::start(&["--nodes", "1", "--masters", "1"]);
+    let client = &mut Connection::open_when_serving(cluster.resp_addr(1));
+    let value = "v".repeat(1000);
+    for part in 0..8 {
+        let pairs = (0..250).map(|key| format!(" cache:{part}:{key} {value}"));
+        let line = format!("MSET{}", String::from_iter(pairs));
+        assert_eq!(client.run(&line), Value::ok());
+    }
+    assert_eq!(client.run("SET lock me NX EX 900"), Value::ok());
+    configure(client, "maxmemory 1mb");
+    client
+        .run("CONFIG SET maxmemory-policy allkeys-lru maxmemory 1")
+        .expect_error("ERR");
+    assert_settings(client, "1048576", "noeviction");
+    let used =
+        |client: &mut Connection| -> u64 { info(client, "used_memory").parse().expect("a size") };
+    wait_until("the database is full", || {
+        client.run("SET probe 1").is_error("OOM") && (1_800_000..2_300_000).contains(&used(client))
+    });
+    assert_only_new_data_is_refused(client);
+
+    configure(client, "maxmemory-policy allkeys-lru");
+    wait_until("keys are evicted", || {
+        info(client, "evicted_keys") != "0" && client.run("SET new 1") == Value::ok()
+    });
+    configure(client, "maxmemory 0");
+    assert_settings(client, "0", "allkeys-lru");
+
+    cluster.kill_master(1);
+    client.run("SELECT 1");
+    wait_until("the node misses the master", || {
+        client
+            .run("CONFIG SET maxmemory 1gb")
+            .is_error("UNAVAILABLE")
+    });
+    assert_eq!(client.run("CONFIG SET maxmemory 0"), Value::ok());
+    assert_settings(client, "0", "noeviction");
+}
