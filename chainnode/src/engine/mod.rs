@@ -21,6 +21,7 @@ mod mutant;
 pub mod open;
 pub(crate) mod packed;
 mod prefetch;
+mod prefix_sample;
 pub(crate) mod range_set;
 mod row_cache;
 mod row_sample;
@@ -52,6 +53,7 @@ pub use self::blocking::hold::hold_reads;
 pub use self::error::EngineError;
 use self::error::MIGRATION;
 pub use self::open::{EngineKind, EngineOptions};
+pub(crate) use self::prefix_sample::PrefixSizes;
 pub use self::rows::{digest, row_digest};
 pub use self::stats::EngineStats;
 pub(crate) use self::store_engine::read_checkpoint;
@@ -484,6 +486,12 @@ pub trait Engine: Send + Sync {
         _limit: PageLimit,
     ) -> Result<SizeProfile, EngineError> {
         Ok(self.estimate_size(range))
+    }
+
+    /// Returns the finer estimates that quotas need.
+    #[doc(hidden)]
+    fn prefix_sizes(&self) -> Option<&dyn PrefixSizes> {
+        None
     }
 
     /// Returns the engine's use of the disk, without reading from it.

@@ -8,12 +8,16 @@ use std::collections::{BTreeMap, HashSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
+use catena_proto::range::KeyRange;
 use foldhash::fast::FixedState;
 use parking_lot::Mutex;
-use xxhash_rust::xxh3::xxh3_64;
 
-use super::lsm::{ROWS_PREFIX, SAMPLE_UNIT_BYTES, row_bytes};
-use super::store::{ChangeList, Space, Span};
+use super::lsm::{SAMPLE_UNIT_BYTES, row_bytes};
+use super::prefix_sample::{PrefixSample, Step};
+use super::rows::data_bytes;
+use super::store::{ChangeList, Space, Span, span_of};
+use crate::quota::Limit;
+use crate::quota::sampling::hash_of;
 
 /// The number of levels. The sparsest has one key per GiB.
 const LEVELS: usize = 5;
@@ -31,16 +35,18 @@ struct Levels {
     levels: [BTreeMap<Bytes, u64>; LEVELS],
     /// The hashes of the keys, which spare almost every write a search of the first level.
     hashes: HashSet<u64, FixedState>,
-    /// A buffer for the table key, which is what the durable sample hashes.
-    table_key: Vec<u8>,
+    prefixes: Vec<PrefixSample>,
 }
 
 impl RowSample {
-    /// Adds keys of the durable sample, each with the bytes that it stands for.
-    pub(super) fn extend(&self, rows: Vec<(Bytes, u64)>) {
+    /// Adds the durable sample's keys of `span`, each with the bytes that it stands for.
+    pub(super) fn extend(&self, span: Span<'_>, rows: Vec<(Bytes, u64)>) {
         let mut sample = self.0.lock();
+        for prefix in &mut sample.prefixes {
+            prefix.add_rough(&span.to_range(), &rows);
+        }
         for (key, weight) in rows {
-            let hash = sample.hash(&key);
+            let hash = hash_of(&key);
             sample.insert(&key, hash, weight);
         }
     }
@@ -49,7 +55,13 @@ impl RowSample {
     pub(super) fn observe(&self, changes: &ChangeList) {
         let mut sample = self.0.lock();
         for change in changes.iter().filter(|change| change.space == Space::Rows) {
-            let hash = sample.hash(change.key);
+            let hash = hash_of(change.key);
+            for prefix in &mut sample.prefixes {
+                if change.key.starts_with(&prefix.prefix) {
+                    let bytes = change.value.map_or(0, |row| data_bytes(change.key, row));
+                    prefix.observe(change.key, hash, bytes);
+                }
+            }
             sample.remove(change.key, hash);
             let bytes = change
                 .value
@@ -63,30 +75,86 @@ impl RowSample {
     /// Removes the keys of a span.
     pub(super) fn remove(&self, span: Span<'_>) {
         let mut sample = self.0.lock();
+        for prefix in &mut sample.prefixes {
+            prefix.remove(&span.to_range());
+        }
         for (key, _) in within(&sample.levels[0], span) {
-            let hash = sample.hash(&key);
+            let hash = hash_of(&key);
             sample.remove(&key, hash);
         }
     }
 
     /// Returns ascending keys of `span`, each with the bytes that it stands for.
     pub(super) fn rows(&self, span: Span<'_>) -> Vec<(Bytes, u64)> {
-        let sample = self.0.lock();
-        let mut sparse = sample.levels[1..]
-            .iter()
-            .rev()
-            .map(|level| within(level, span));
-        let enough = sparse.find(|rows| rows.len() >= ESTIMATE_KEYS_MIN);
-        enough.unwrap_or_else(|| within(&sample.levels[0], span))
+        self.0.lock().rows(span)
+    }
+
+    /// See [`super::PrefixSizes::track`].
+    pub(super) fn track(&self, limits: &[Limit]) -> bool {
+        let mut levels = self.0.lock();
+        let mut old = std::mem::take(&mut levels.prefixes);
+        for Limit { prefix, bytes, .. } in limits {
+            let kept = old.extract_if(.., |sample| sample.prefix == prefix).next();
+            let mut sample = kept.unwrap_or_else(|| {
+                let rows = levels.rows(span_of(&KeyRange::prefix(prefix.clone())));
+                let held_bytes: u64 = rows.iter().map(|(_, weight)| weight).sum();
+                levels.sample_of(prefix, (held_bytes / 2).max(*bytes))
+            });
+            if let Some(bytes) = sample.outgrown(*bytes) {
+                sample = levels.sample_of(prefix, bytes);
+            }
+            levels.prefixes.push(sample);
+        }
+        levels.prefixes.iter().any(PrefixSample::is_rough)
+    }
+
+    pub(super) fn with_prefix<T>(
+        &self,
+        prefix: &[u8],
+        work: impl FnOnce(&mut PrefixSample) -> T,
+    ) -> Option<T> {
+        let mut levels = self.0.lock();
+        levels
+            .prefixes
+            .iter_mut()
+            .find(|sample| sample.prefix == prefix)
+            .map(work)
+    }
+
+    /// Begins a step for the smallest rough prefix, which is soonest done and least exact.
+    pub(super) fn begin_step(&self) -> Option<Step> {
+        let mut levels = self.0.lock();
+        let rough = levels
+            .prefixes
+            .iter_mut()
+            .filter(|sample| sample.is_rough());
+        rough.min_by_key(|sample| sample.unit)?.begin_step()
     }
 }
 
 impl Levels {
-    fn hash(&mut self, key: &[u8]) -> u64 {
-        self.table_key.clear();
-        self.table_key.push(ROWS_PREFIX);
-        self.table_key.extend_from_slice(key);
-        xxh3_64(&self.table_key)
+    /// Starts the sample of a prefix that holds about `bytes`.
+    fn sample_of(&self, prefix: &Bytes, bytes: u64) -> PrefixSample {
+        let (mut sample, keys) = (
+            PrefixSample::new(prefix.clone(), bytes),
+            KeyRange::prefix(prefix.clone()),
+        );
+        // This is the sparsest level that has every key which the sample can select.
+        let no = (sample.unit.bytes() / SAMPLE_UNIT_BYTES).max(1).ilog(8) as usize;
+        let mut rows = within(&self.levels[no.min(LEVELS - 1)], span_of(&keys));
+        rows.iter_mut()
+            .for_each(|(key, weight)| *weight = self.levels[0][key]);
+        sample.add_rough(&keys, &rows);
+        sample
+    }
+
+    fn rows(&self, span: Span<'_>) -> Vec<(Bytes, u64)> {
+        let mut sparse = self.levels[1..]
+            .iter()
+            .rev()
+            .map(|level| within(level, span));
+        let enough = sparse.find(|rows| rows.len() >= ESTIMATE_KEYS_MIN);
+        enough.unwrap_or_else(|| within(&self.levels[0], span))
     }
 
     fn insert(&mut self, key: &Bytes, hash: u64, bytes: u64) {
@@ -127,7 +195,7 @@ mod tests {
     fn an_estimate_visits_a_bounded_number_of_keys_at_any_size() {
         let (sample, key) = (RowSample::default(), |no: u64| no.to_be_bytes());
         let weighted = |no| (Bytes::copy_from_slice(&key(no)), SAMPLE_UNIT_BYTES);
-        sample.extend((0..100_000).map(weighted).collect());
+        sample.extend(Span::ALL, (0..100_000).map(weighted).collect());
         for keys in [10, 5_000, 20_000, 100_000] {
             let rows = sample.rows(Span {
                 start: &[],

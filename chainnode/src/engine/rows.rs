@@ -45,6 +45,12 @@ pub(super) fn row_len(row: &StoredRow) -> usize {
     HEAD_BYTES + row.expires.map_or(0, |_| 8) + row.value.len()
 }
 
+/// Returns the size of the key and the value of an encoded row, without checking it.
+pub(super) fn data_bytes(key: &[u8], raw: &[u8]) -> u64 {
+    let head_bytes = parse_head(raw).map_or(raw.len(), |head| row_len(&head));
+    (key.len() + raw.len() - head_bytes) as u64
+}
+
 /// Appends the encoded row.
 pub(super) fn put_row(buf: &mut BytesMut, key: &[u8], row: &StoredRow) {
     let start = buf.len();

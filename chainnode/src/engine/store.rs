@@ -14,6 +14,7 @@ use catena_proto::internal::packed_rows::PackedRows;
 use catena_proto::level::Level;
 use catena_table::internal::Value;
 
+use super::row_sample::RowSample;
 use super::{CompactionProgress, DiskUsage, EngineError, EngineStats, StoredRow, meta, rows};
 
 /// Longest key that a store accepts: the limit of a table less two prefix bytes, far above any
@@ -58,10 +59,24 @@ impl Span<'_> {
         end: None,
     };
 
+    pub(super) fn to_range(self) -> KeyRange {
+        KeyRange {
+            start: Bytes::copy_from_slice(self.start),
+            end: self.end.map(Bytes::copy_from_slice),
+        }
+    }
+
     /// Returns true if the span can hold no key. Some stores panic on reversed bounds, so check
     /// this first.
     pub(super) fn is_empty(&self) -> bool {
         self.end.is_some_and(|end| end <= self.start)
+    }
+}
+
+pub(super) fn span_of(range: &KeyRange) -> Span<'_> {
+    Span {
+        start: &range.start,
+        end: range.end.as_deref(),
     }
 }
 
@@ -272,8 +287,14 @@ pub(super) trait Store: Send + Sync {
 
     /// Returns a sample of the rows of `span` in key order, each with the bytes that it stands for.
     /// Never waits for the disk.
-    fn sampled_rows(&self, _span: Span<'_>) -> Vec<(Bytes, u64)> {
-        Vec::new()
+    fn sampled_rows(&self, span: Span<'_>) -> Vec<(Bytes, u64)> {
+        self.row_sample()
+            .map_or_else(Vec::new, |sample| sample.rows(span))
+    }
+
+    /// Returns the sample that follows the store's commits.
+    fn row_sample(&self) -> Option<&RowSample> {
+        None
     }
 
     /// See [`super::Engine::set_level`].

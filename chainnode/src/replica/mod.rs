@@ -38,6 +38,7 @@ mod merge;
 mod mutant;
 mod read;
 mod session;
+mod settings;
 mod split;
 mod staging;
 mod status;
@@ -83,6 +84,7 @@ use self::transaction::Transactions;
 use self::write::shortage::Shortages;
 use self::write::stamps::Stamps;
 use self::write::waiters::Waiters;
+use crate::quota::Allowances;
 
 pub use self::event::Event;
 #[cfg(test)]
@@ -92,7 +94,7 @@ pub use self::expiry::{
 };
 pub use self::io::{
     Apply, ChunkRead, Identity, Input, LogRead, MemoryBudget, MetaNo, Outputs, Persist, Recovered,
-    ReplicaSettings, Reply, ReplyTo, Request, Send, StateProgress, Timer, TransferCursor,
+    Reply, ReplyTo, Request, Send, StateProgress, Timer, TransferCursor,
 };
 pub use self::link::catch_up::{CatchUpBytes, CatchUpProgress};
 pub(crate) use self::log::committed::records_between;
@@ -105,6 +107,7 @@ pub use self::read::watch::{WATCH_READ_BYTES, Watch, WatchEnd, WatchStep};
 pub(crate) use self::read::watch_gap::WatchGap;
 pub(crate) use self::read::watch_search::{LogCandidate, LogSearch};
 pub use self::session::ownership::Submission;
+pub use self::settings::ReplicaSettings;
 pub use self::split::child::Fork;
 pub(crate) use self::split::host::Host;
 pub use self::split::parent::Handover;
@@ -116,6 +119,7 @@ pub use self::status::Status;
 pub(crate) use self::transaction::give_up_at;
 pub(crate) use self::transaction::io::{RowRead, Rows, TransactionInput, TransactionOutput};
 pub use self::write::append_delta::{AppendDeltas, MissingBase, apply_delta};
+pub(crate) use self::write::backlog::Backlog;
 pub use self::write::preread::PrereadRows;
 pub use self::write::refusal::Refusal;
 #[doc(hidden)]
@@ -166,6 +170,7 @@ pub struct Replica {
     stamps: Stamps,
     waiters: Waiters,
     shortages: Shortages,
+    allowances: Allowances,
 
     mutant: ActiveMutant,
 }
@@ -214,6 +219,7 @@ impl Replica {
             Input::ReadOnly(full) => self.shortages.set_disk_full(full),
             Input::LogFull(full) => self.shortages.set_log_full(full),
             Input::ReserveSpent(spent) => self.shortages.set_reserve_spent(spent),
+            Input::Quota(input) => self.allowances.on_input(input, self.log.last()),
             Input::Settings(settings) => self.settings = settings,
             Input::Room(budget) => self.memory = budget,
             Input::Level(level) => self.level = level,

@@ -21,6 +21,7 @@ use super::write::record_batch::RecordBatch;
 use super::write::stamps::Stamps;
 use super::write::waiters::Waiters;
 use super::{MemoryBudget, Outputs, Refusal, Replica};
+use crate::quota::Allowances;
 
 /// The records of one step, the facts by which they are decided, and the state that they change.
 pub(super) struct Writer<'a> {
@@ -50,6 +51,7 @@ pub(super) struct Writer<'a> {
     pub(super) overlay: &'a mut Overlay,
     pub(super) expiry: &'a mut Expiry,
     pub(super) stamps: &'a mut Stamps,
+    pub(super) allowances: &'a mut Allowances,
     pub(super) waiters: &'a mut Waiters,
     pub(super) transactions: &'a mut Transactions,
 }
@@ -89,6 +91,7 @@ impl Replica {
             overlay: &mut self.overlay,
             expiry: &mut self.expiry,
             stamps: &mut self.stamps,
+            allowances: &mut self.allowances,
             waiters: &mut self.waiters,
             transactions: &mut self.transactions,
         };

@@ -24,7 +24,7 @@ impl Ingest for LsmStore {
             .and_then(|()| self.flush_with(span, chunks, meta));
         written.map_err(|why| why.during("write transferred rows"))?;
         let keys = keys::span(Space::Rows, span);
-        self.sample.extend(self.storage.sampled_rows(keys));
+        self.sample.extend(span, self.storage.sampled_rows(keys));
         self.compaction.wake();
         Ok(())
     }

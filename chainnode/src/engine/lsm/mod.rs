@@ -86,7 +86,10 @@ impl LsmStore {
         let compaction = CompactionThread::start(Arc::clone(&storage));
         let compaction = compaction.map_err(|why| Error::Disk(why).during("open"))?;
         let sample = RowSample::default();
-        sample.extend(storage.sampled_rows(keys::span(Space::Rows, Span::ALL)));
+        sample.extend(
+            Span::ALL,
+            storage.sampled_rows(keys::span(Space::Rows, Span::ALL)),
+        );
         Ok(Self {
             storage,
             compaction,
@@ -127,6 +130,7 @@ impl LsmStore {
         };
         let imported = self.storage.add_run(write_run, failed);
         self.sample.extend(
+            Span::ALL,
             self.storage
                 .sampled_rows(keys::span(Space::Rows, Span::ALL)),
         );
@@ -234,8 +238,8 @@ impl Store for LsmStore {
         flushed.map_err(|why| why.during("flush"))
     }
 
-    fn sampled_rows(&self, span: Span<'_>) -> Vec<(Bytes, u64)> {
-        self.sample.rows(span)
+    fn row_sample(&self) -> Option<&RowSample> {
+        Some(&self.sample)
     }
 
     fn set_level(&self, level: Level) {

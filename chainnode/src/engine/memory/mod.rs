@@ -91,8 +91,8 @@ impl Store for MemoryStore {
         Ok(())
     }
 
-    fn sampled_rows(&self, span: Span<'_>) -> Vec<(Bytes, u64)> {
-        self.sample.rows(span)
+    fn row_sample(&self) -> Option<&RowSample> {
+        Some(&self.sample)
     }
 
     fn flush(&self) -> Result<(), EngineError> {

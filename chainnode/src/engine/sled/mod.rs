@@ -20,6 +20,7 @@ use catena_proto::level::Level;
 
 use self::maintenance::{MaintenanceThread, Mirrored};
 use super::lsm::LsmStore;
+use super::row_sample::RowSample;
 use super::store::{ChangeList, Reads, Space, Span, Store, Survey, Visit, VisitStored};
 use super::{CompactionProgress, DiskUsage, EngineError, EngineOptions, EngineStats};
 
@@ -189,8 +190,8 @@ impl Store for SledStore {
         self.with_space(LsmStore::flush)
     }
 
-    fn sampled_rows(&self, span: Span<'_>) -> Vec<(Bytes, u64)> {
-        self.stores.durable.sampled_rows(span)
+    fn row_sample(&self) -> Option<&RowSample> {
+        self.stores.durable.row_sample()
     }
 
     fn set_level(&self, level: Level) {

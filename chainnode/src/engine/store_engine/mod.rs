@@ -5,6 +5,7 @@ mod damage;
 mod expiry_index;
 mod handover;
 mod merge;
+mod prefix_sizes;
 mod salvage;
 mod shifts;
 mod size;
@@ -38,12 +39,12 @@ use super::meta::{self, MetaKey};
 use super::range_set::RangeSet;
 use super::row_cache::RowCache;
 use super::rows;
-use super::store::{ChangeList, Reads, Space, Span, Store};
+use super::store::{ChangeList, Reads, Space, Store, span_of};
 use super::{
     Batch, Engine, EngineError, ExpirySearch, ExpirySearchResult, PageLimit, Progress,
     RepairOutcome, RowChange, RowRepair, SessionRowChange,
 };
-use super::{CompactionProgress, DiskUsage, EngineStats, StoredRow, View};
+use super::{CompactionProgress, DiskUsage, EngineStats, PrefixSizes, StoredRow, View};
 
 /// Typical size of a metadata entry with its key, for preallocation.
 const META_ENTRY_BYTES: usize = 64;
@@ -540,6 +541,10 @@ impl<S: Store> Engine for StoreEngine<S> {
         size::measure(&self.store, range, limit)
     }
 
+    fn prefix_sizes(&self) -> Option<&dyn PrefixSizes> {
+        Some(self)
+    }
+
     fn disk_usage(&self) -> DiskUsage {
         self.store.disk_usage()
     }
@@ -559,13 +564,6 @@ impl<S: Store> Engine for StoreEngine<S> {
         // The rows that buffered deletes hide can be dropped only once the deletes are on disk.
         self.flush()?;
         self.store.compact(report)
-    }
-}
-
-fn span_of(range: &KeyRange) -> Span<'_> {
-    Span {
-        start: &range.start,
-        end: range.end.as_deref(),
     }
 }
 

@@ -14,6 +14,7 @@ use super::meta_writes::MetaWrites;
 use super::overlay::Overlay;
 use super::positions::Positions;
 use super::window::{self as log, LogWindow, Origins};
+use crate::quota::Allowances;
 use crate::replica::epoch::announcements::Announcements;
 use crate::replica::epoch::deletion_state::Deletion;
 use crate::replica::epoch::in_force::InForce;
@@ -155,6 +156,7 @@ impl Replica {
             stamps: Stamps::new(mutant),
             waiters: Waiters::default(),
             shortages: Shortages::default(),
+            allowances: Allowances::default(),
             mutant,
         };
         if let Some(chain) = chain {

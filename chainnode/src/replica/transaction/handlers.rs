@@ -42,6 +42,7 @@ impl Writer<'_> {
                 self.overlay,
                 self.expiry,
                 self.stamps,
+                self.allowances,
             ),
         };
         (self.transactions, log)

@@ -97,6 +97,8 @@ impl From<&Refusal> for Vote {
             Refusal::Overloaded { .. } => Self::Overloaded,
             Refusal::LogFull { node } => Self::LogFull(*node),
             Refusal::ReadOnly { node } => Self::DiskFull(*node),
+            Refusal::OverQuota { prefix } => Self::OverQuota(prefix.clone()),
+            Refusal::AwaitsQuota { prefix } => Self::AwaitsQuota(prefix.clone()),
             Refusal::ReadsTooLarge => Self::ReadsTooLarge,
             Refusal::PartTooLarge { .. } => Self::TooLarge,
             _ => Self::Unavailable,

@@ -7,6 +7,7 @@ use catena_proto::record::{Record, SessionChange};
 
 use super::record_batch::{RecordBatch, session_record};
 use super::stamps::Stamps;
+use crate::quota::Allowances;
 use crate::replica::expiry::Expiry;
 use crate::replica::log::overlay::Overlay;
 use crate::replica::session::sessions::Sessions;
@@ -18,6 +19,7 @@ pub(in crate::replica) struct Appender<'a> {
     overlay: &'a mut Overlay,
     expiry: &'a mut Expiry,
     pub(in crate::replica) stamps: &'a mut Stamps,
+    pub(in crate::replica) allowances: &'a mut Allowances,
 }
 
 impl<'a> Appender<'a> {
@@ -28,6 +30,7 @@ impl<'a> Appender<'a> {
         overlay: &'a mut Overlay,
         expiry: &'a mut Expiry,
         stamps: &'a mut Stamps,
+        allowances: &'a mut Allowances,
     ) -> Self {
         Self {
             batch,
@@ -35,6 +38,7 @@ impl<'a> Appender<'a> {
             overlay,
             expiry,
             stamps,
+            allowances,
         }
     }
 
@@ -60,6 +64,7 @@ impl<'a> Appender<'a> {
                 self.expiry.note(seq, record.at, expires);
             }
             self.stamps.on_write(&effect.key);
+            self.allowances.on_logged(seq, &effect);
             self.overlay.add(seq, effect);
         }
         seq

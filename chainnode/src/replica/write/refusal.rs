@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use catena_proto::errors::{self, Reason};
 use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::internal::refusal_marks::over_quota;
+use catena_proto::range::printable;
 
 /// The retry delay suggested to a client after an overload: a few group commits.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -141,6 +144,23 @@ pub enum Refusal {
         /// The member that is out of disk space.
         node: NodeId,
     },
+    /// A prefix has reached its quota, and the request would add data. It was not executed.
+    #[doc(hidden)]
+    #[error("{}", over_quota(prefix).message)]
+    OverQuota {
+        /// The prefix.
+        prefix: Bytes,
+    },
+    /// The shard has used its share of a quota that is not full. The request was not executed.
+    #[doc(hidden)]
+    #[error(
+        "the prefix \"{}\" must be measured or evict keys before it takes more data: retry",
+        printable(prefix)
+    )]
+    AwaitsQuota {
+        /// The prefix.
+        prefix: Bytes,
+    },
     /// The request was appended, but this node stopped being the head before it committed.
     #[error("the chain changed while the write was in flight: it may or may not take effect")]
     Interrupted,
@@ -244,7 +264,10 @@ impl Refusal {
             | Self::TooFewCopies { .. }
             | Self::TurnRanOut { .. }
             | Self::ReadAgain => Reason::NotReady,
-            Self::Overloaded { .. } | Self::LogFull { .. } => Reason::Overloaded,
+            Self::OverQuota { prefix } => return over_quota(prefix),
+            Self::Overloaded { .. } | Self::LogFull { .. } | Self::AwaitsQuota { .. } => {
+                Reason::Overloaded
+            }
             Self::UnknownSession => Reason::UnknownSession,
             Self::ForeignSession => Reason::PermissionDenied,
             Self::Superseded => Reason::Superseded,

@@ -12,6 +12,7 @@
 //! rows. The Redis and etcd listeners are SDK clients, so what they read and write passes here too.
 
 use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_proto::access::{Action, Identity, SessionOwner};
@@ -26,9 +27,14 @@ use catena_proto::limits::DELETE_RANGE_KEYS_MAX;
 use catena_proto::op::{Command, RequestId};
 use catena_proto::watch::WatchCall;
 use catena_security::{AuthMode, Caller, Permissions, Security};
+use catena_shares::internal::Party;
 use tonic::metadata::MetadataMap;
 
-use super::ServerContext;
+use super::{ServerContext, rate_cost};
+use crate::runtime::quota::users::UserRate;
+
+/// Distinguishes the number of a pipe from that of a gRPC connection.
+const PIPE_BIT: u64 = 1 << 63;
 
 type Verdict = Result<(), Refusal>;
 
@@ -50,20 +56,15 @@ pub(super) enum AdmittedBody {
 #[derive(Clone, Debug)]
 pub(crate) struct Sender {
     caller: Caller,
-    connection: ConnectionId,
+    /// The clients of a listener or a forwarding node share one connection.
+    party: Party,
 }
 
-/// A connection to this node. The clients of a listener or a forwarding node share one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ConnectionId {
-    Grpc(u64),
-    Pipe(u64),
-}
-
-/// A sender's rights, looked up once for all requests of a frame or a `GetMany` call.
+/// A sender's rights, looked up once for all requests of a frame.
 pub(super) struct FrameRights<'a> {
     sender: &'a Sender,
     permissions: Permissions<'a>,
+    rate: Option<Arc<UserRate>>,
 }
 
 /// The second check, after a wait. A client can make a read wait for minutes, and so for values
@@ -78,7 +79,71 @@ impl ServerContext {
         sender: &Sender,
         request: T,
     ) -> Result<Admitted<T>, Refusal> {
-        self.decide(sender, request, |action| sender.caller.authorize(action))
+        let request = self.decide(sender, request, |action| sender.caller.authorize(action))?;
+        self.count(self.rate_of(sender).as_deref(), &*request)?;
+        Ok(request)
+    }
+
+    /// Admits the gets of one call. A rate limit decides once, because it may allow fewer at a time.
+    pub(super) fn admit_gets(
+        &self,
+        sender: &Sender,
+        gets: Vec<GetCall>,
+    ) -> Result<Vec<Admitted<GetCall>>, Refusal> {
+        let mut rights = self.rights_of(sender);
+        if let Some(rate) = rights.rate.take() {
+            self.spend(
+                &rate,
+                gets.len(),
+                gets.iter().map(|get| get.key.len()).sum(),
+            )?;
+        }
+        gets.into_iter()
+            .map(|get| self.admit_in(&rights, get))
+            .collect()
+    }
+
+    pub(super) fn rights_of<'a>(&self, sender: &'a Sender) -> FrameRights<'a> {
+        FrameRights {
+            sender,
+            permissions: sender.caller.permissions(),
+            rate: self.rate_of(sender),
+        }
+    }
+
+    /// Returns the rate limits against which the sender's requests and responses count.
+    pub(super) fn rate_of(&self, sender: &Sender) -> Option<Arc<UserRate>> {
+        self.quotas.users.of_caller(&sender.caller)
+    }
+
+    /// Counts a request against its user's rate limits, or refuses it.
+    #[inline]
+    fn count<T: Parsed>(&self, rate: Option<&UserRate>, request: &T) -> Verdict {
+        let Some(rate) = rate.filter(|_| T::IS_RATE_LIMITED) else {
+            return Ok(());
+        };
+        request.each_action(|action| {
+            let bytes = match action {
+                Action::Get(key) => key.len(),
+                Action::Command(command)
+                    if rate_cost::serves_lock(command) && rate.take_exemption() =>
+                {
+                    return Ok(());
+                }
+                Action::Command(command) => rate_cost::bytes_of(command),
+                Action::Scan(range) | Action::Watch(range) | Action::DeleteRange(range) => {
+                    range.start.len()
+                }
+            };
+            self.spend(rate, 1, bytes)
+        })
+    }
+
+    fn spend(&self, rate: &UserRate, requests: usize, bytes: usize) -> Verdict {
+        let record = |refusal: &Refusal| self.metrics.record_refusal(refusal.reason.as_str());
+        rate.check().inspect_err(record)?;
+        rate.charge(requests as u64, bytes as u64);
+        Ok(())
     }
 
     /// Admits one request of a frame.
@@ -87,9 +152,11 @@ impl ServerContext {
         frame: &FrameRights<'_>,
         request: T,
     ) -> Result<Admitted<T>, Refusal> {
-        self.decide(frame.sender, request, |action| {
+        let request = self.decide(frame.sender, request, |action| {
             frame.permissions.check(action)
-        })
+        })?;
+        self.count(frame.rate.as_deref(), &*request)?;
+        Ok(request)
     }
 
     /// Admits a part of a consistent scan, on a route that only nodes may call. The node that runs
@@ -120,13 +187,21 @@ impl ServerContext {
 impl Sender {
     pub(super) fn of_call<T>(request: &tonic::Request<T>) -> Self {
         let number = catena_transport::internal::connection_number(request.extensions());
-        let (caller, connection) = (Caller::of(request), ConnectionId::Grpc(number));
-        Self { caller, connection }
+        Self::new(Caller::of(request), number)
     }
 
-    pub(super) const fn of_pipe(caller: Caller, number: u64) -> Self {
-        let connection = ConnectionId::Pipe(number);
-        Self { caller, connection }
+    pub(super) fn of_pipe(caller: Caller, number: u64) -> Self {
+        Self::new(caller, number | PIPE_BIT)
+    }
+
+    fn new(caller: Caller, connection: u64) -> Self {
+        let party = Party::new(caller.data_identity(), connection);
+        Self { caller, party }
+    }
+
+    /// Returns the party whose share of queues and budgets the sender uses.
+    pub(crate) const fn party(&self) -> Party {
+        self.party
     }
 
     /// Returns the user, or `None` if the sender is anonymous.
@@ -142,13 +217,6 @@ impl Sender {
     /// Names the user in a forwarded request, which its receiver admits again.
     pub(super) fn forward(&self, metadata: &mut MetadataMap) {
         self.caller.forward(metadata);
-    }
-
-    pub(super) fn rights(&self) -> FrameRights<'_> {
-        FrameRights {
-            sender: self,
-            permissions: self.caller.permissions(),
-        }
     }
 
     pub(super) fn recheck(&self) -> Recheck<'_> {
@@ -178,7 +246,8 @@ impl Sender {
 
     #[cold]
     fn log_refusal(&self, refusal: &Refusal) {
-        let (user, connection, reason) = (self.user(), self.connection, refusal.reason.as_str());
+        let (user, connection, reason) =
+            (self.user(), self.party.connection, refusal.reason.as_str());
         tracing::debug!(?user, ?connection, reason, "request not admitted");
     }
 }
@@ -301,6 +370,9 @@ impl<T> DerefMut for Waiting<T> {
 
 /// A parsed request.
 pub(crate) trait Parsed {
+    /// False if a user's rate limits must not refuse the request.
+    const IS_RATE_LIMITED: bool = true;
+
     /// Calls `check` with everything that the request does, up to the first refusal.
     fn each_action(&self, check: impl Fn(Action<'_>) -> Verdict) -> Verdict;
 
@@ -317,6 +389,8 @@ pub(super) struct ReportedOperation {
 }
 
 impl Parsed for ReportedOperation {
+    const IS_RATE_LIMITED: bool = false;
+
     fn each_action(&self, check: impl Fn(Action<'_>) -> Verdict) -> Verdict {
         check(Action::Scan(&self.range))?;
         check(Action::Command(&self.command))

@@ -175,9 +175,15 @@ impl Caller {
     /// Returns the identity under which the caller uses keys. A process's own certificate is none.
     #[must_use]
     pub fn data_identity(&self) -> Option<&Identity> {
-        let is_forwarded = matches!(self.0.proof, Proof::Forwarded { .. });
         self.identity()
-            .filter(|caller| is_forwarded || !caller.is_process())
+            .filter(|caller| self.is_forwarded() || !caller.is_process())
+    }
+
+    /// Returns true if a node has proved that it sends the request on the caller's behalf.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_forwarded(&self) -> bool {
+        matches!(self.0.proof, Proof::Forwarded { .. })
     }
 
     /// Names this caller in the metadata of a request that a node forwards. The token stays here.

@@ -84,7 +84,10 @@ pub(in crate::engine::store_engine) fn rows_of(
     page.expect("a page").rows
 }
 
-fn pack(engine: &dyn Engine, range: &KeyRange) -> Vec<PackedRows> {
+pub(in crate::engine::store_engine) fn pack(
+    engine: &dyn Engine,
+    range: &KeyRange,
+) -> Vec<PackedRows> {
     let (mut rest, mut chunks) = (range.clone(), Vec::new());
     loop {
         let packed = engine

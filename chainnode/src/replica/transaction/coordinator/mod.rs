@@ -410,6 +410,12 @@ impl Coordinator {
             Vote::ReadsTooLarge => Some(Refusal::ReadsTooLarge),
             Vote::TooLarge => Some(Refusal::PartTooLarge { shard }),
             Vote::DiskFull(node) => Some(Refusal::ReadOnly { node: *node }),
+            Vote::OverQuota(prefix) => Some(Refusal::OverQuota {
+                prefix: prefix.clone(),
+            }),
+            Vote::AwaitsQuota(prefix) => Some(Refusal::AwaitsQuota {
+                prefix: prefix.clone(),
+            }),
             Vote::LogFull(node) => Some(Refusal::LogFull { node: *node }),
         };
         // The size of the rows that the parts read was unknown when the attempt was admitted.

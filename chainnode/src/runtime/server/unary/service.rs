@@ -2,6 +2,7 @@
 //! against the node's budget until they are sent.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use catena_proto::limits::UNARY_BYTES_MAX;
@@ -14,20 +15,24 @@ use tonic::codegen::http::{Request, Response};
 use tonic::server::NamedService;
 
 use super::kv::KvService;
+use crate::runtime::quota::QuotaState;
 use crate::runtime::server::budget::charge_body;
+use crate::runtime::server::paced::PacedResponse;
 use crate::runtime::server::watch::body::encode_response;
 
 type Generated = KvServer<KvService>;
+type Finish = fn(Response<Body>) -> Response<Body>;
 
 #[derive(Clone)]
-pub(crate) struct ChargedKv(Generated);
+pub(crate) struct ChargedKv(Generated, Arc<QuotaState>);
 
 impl ChargedKv {
     pub(crate) fn new(kv: KvService) -> Self {
+        let quotas = Arc::clone(&kv.ctx.quotas);
         let server = KvServer::new(kv)
             .max_decoding_message_size(UNARY_BYTES_MAX)
             .max_encoding_message_size(UNARY_BYTES_MAX);
-        Self(server)
+        Self(server, quotas)
     }
 }
 
@@ -38,15 +43,16 @@ impl NamedService for ChargedKv {
 impl Service<Request<Body>> for ChargedKv {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future =
-        MapOk<<Generated as Service<Request<Body>>>::Future, fn(Response<Body>) -> Response<Body>>;
+    type Future = PacedResponse<MapOk<<Generated as Service<Request<Body>>>::Future, Finish>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let responding = self.0.call(request);
-        responding.map_ok(|response| encode_response(charge_body(response)))
+        let finish: Finish = |response| encode_response(charge_body(response));
+        PacedResponse::of(request, &self.1, |request| {
+            self.0.call(request).map_ok(finish)
+        })
     }
 }

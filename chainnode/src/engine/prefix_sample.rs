@@ -1,0 +1,228 @@
+//! In-memory samples of the prefixes that have a quota, each as fine as its limit needs.
+//!
+//! A sample starts from the durable one, which is too coarse for a small quota and includes the
+//! overhead of rows. Those keys are *rough* until a background read has replaced them.
+
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use catena_proto::range::KeyRange;
+use foldhash::fast::FixedState;
+
+use super::EngineError;
+use super::lsm::{ROWS_PREFIX, SAMPLE_UNIT_BYTES};
+use crate::quota::Limit;
+use crate::quota::sampling::{DURABLE_UNIT_BYTES, HASHED_PREFIX, Reading, Unit, Weights, hash_of};
+
+const _: () = assert!(DURABLE_UNIT_BYTES == SAMPLE_UNIT_BYTES && HASHED_PREFIX == ROWS_PREFIX);
+
+/// The factor by which a prefix may outgrow its unit. It bounds a sample at about 16,000 keys.
+const GROWTH_MAX: u64 = 4;
+/// The same while the size is rough, and may consist mostly of the overhead of tiny rows.
+const ROUGH_GROWTH_MAX: u64 = 16;
+/// The rows that one step reads by their keys.
+const STEP_KEYS_MAX: usize = 64;
+
+/// An engine's estimates of the keys and values under prefixes. Every method may block.
+pub trait PrefixSizes {
+    /// Keeps a sample of suitable density for each of `limits`, and no others. Returns true if
+    /// some rows are rough.
+    fn track(&self, limits: &[Limit]) -> bool;
+
+    /// Returns the size of `range`, which lies within `prefix`, if that is tracked.
+    fn reading(&self, prefix: &[u8], range: &KeyRange) -> Option<Reading>;
+
+    /// Reads a bounded number of rough rows. Returns false if none was left. Calls must not overlap.
+    ///
+    /// # Errors
+    /// [`EngineError`]. The unreadable range keeps its first estimate, and is not read again.
+    fn refine(&self) -> Result<bool, EngineError>;
+}
+
+#[derive(Debug)]
+pub(super) struct PrefixSample {
+    pub(super) prefix: Bytes,
+    pub(super) unit: Unit,
+    /// The selected keys, and the bytes that each stands for.
+    rows: BTreeMap<Bytes, u64>,
+    /// The same by hash. Heads share it, so the first change after a reading copies it.
+    weights: Arc<Weights>,
+    bytes: u64,
+    /// The size for which the unit was chosen.
+    tuned_bytes: u64,
+    rough: VecDeque<KeyRange>,
+    /// The hashes of the keys that have changed during a step; `None` if no valid step runs.
+    changed: Option<HashSet<u64, FixedState>>,
+}
+
+/// The next rough rows to read.
+pub(super) struct Step {
+    pub(super) prefix: Bytes,
+    pub(super) range: KeyRange,
+    /// The first keys of the range, if no other row can be selected.
+    pub(super) keys: Option<Vec<Bytes>>,
+}
+
+/// The result of a step.
+#[derive(Default)]
+pub(super) struct StepRows {
+    /// The keys, each with the size of its key and value.
+    pub(super) sizes: Vec<(Bytes, u64)>,
+    /// The start of the unread rest of the range, if any.
+    pub(super) next: Option<Bytes>,
+}
+
+impl PrefixSample {
+    /// Returns an empty sample for about `bytes`.
+    pub(super) fn new(prefix: Bytes, bytes: u64) -> Self {
+        Self {
+            prefix,
+            unit: Unit::for_size(bytes),
+            rows: BTreeMap::new(),
+            weights: Arc::default(),
+            bytes: 0,
+            tuned_bytes: bytes,
+            rough: VecDeque::new(),
+            changed: None,
+        }
+    }
+
+    /// Returns the size for which a new sample should be made, if this one is too dense or sparse.
+    pub(super) fn outgrown(&self, limit_bytes: u64) -> Option<u64> {
+        let bytes = self.bytes.max(limit_bytes);
+        let growth_max = if self.is_rough() {
+            ROUGH_GROWTH_MAX
+        } else {
+            GROWTH_MAX
+        };
+        let is_dense = Unit::for_size(bytes / growth_max) > self.unit;
+        // Far above its limit, a size that wavers must not start one sample after another.
+        let has_shrunk = bytes == limit_bytes || bytes < self.tuned_bytes / 2;
+        let is_sparse = has_shrunk && Unit::for_size(bytes) < self.unit && !self.is_rough();
+        (is_dense || is_sparse).then_some(bytes)
+    }
+
+    pub(super) fn is_rough(&self) -> bool {
+        !self.rough.is_empty()
+    }
+
+    /// Adds the durable sample's `rows` of a range that was not written by commits.
+    pub(super) fn add_rough(&mut self, range: &KeyRange, rows: &[(Bytes, u64)]) {
+        if let Some(range) = range.overlap(&KeyRange::prefix(self.prefix.clone())) {
+            for (key, weight) in rows.iter().filter(|(key, _)| range.contains(key)) {
+                self.set(key, hash_of(key), *weight);
+            }
+            self.rough.push_back(range);
+        }
+    }
+
+    /// Follows the change of a row to `row_bytes`, which is 0 for a deletion.
+    pub(super) fn observe(&mut self, key: &[u8], hash: u64, row_bytes: u64) {
+        if let Some(changed) = &mut self.changed {
+            changed.insert(hash);
+        }
+        self.set(key, hash, row_bytes);
+    }
+
+    pub(super) fn remove(&mut self, range: &KeyRange) {
+        self.changed = None;
+        let keys: Vec<Bytes> = self.within(range).map(|(key, _)| key.clone()).collect();
+        for key in keys {
+            self.set(&key, hash_of(&key), 0);
+        }
+    }
+
+    pub(super) fn reading(&self, range: &KeyRange) -> Reading {
+        Reading {
+            bytes: self.within(range).map(|(_, weight)| weight).sum(),
+            is_rough: self
+                .rough
+                .iter()
+                .any(|rough| rough.overlap(range).is_some()),
+            unit: self.unit,
+            weights: Arc::clone(&self.weights),
+        }
+    }
+
+    /// Begins a step. No commit may be under way, and the rows must be read afterward.
+    pub(super) fn begin_step(&mut self) -> Option<Step> {
+        let range = self.rough.front()?.clone();
+        self.changed = Some(HashSet::default());
+        let keys = self
+            .within(&range)
+            .take(STEP_KEYS_MAX)
+            .map(|(key, _)| key.clone());
+        Some(Step {
+            prefix: self.prefix.clone(),
+            keys: (self.unit.bytes() >= DURABLE_UNIT_BYTES).then(|| keys.collect()),
+            range: range.clone(),
+        })
+    }
+
+    pub(super) fn finish_step(&mut self, read: StepRows) {
+        let Some(changed) = self.changed.take() else {
+            return;
+        };
+        for (key, row_bytes) in read.sizes {
+            let hash = hash_of(&key);
+            if !changed.contains(&hash) {
+                self.set(&key, hash, row_bytes);
+            }
+        }
+        if let Some((KeyRange { end, .. }, start)) = self.rough.pop_front().zip(read.next) {
+            let rest = KeyRange { start, end };
+            if !rest.is_empty() {
+                self.rough.push_front(rest);
+            }
+        }
+    }
+
+    fn within(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, &u64)> {
+        let from = (Bound::Included(&range.start), Bound::Unbounded);
+        self.rows
+            .range::<Bytes, _>(from)
+            .take_while(move |(key, _)| range.contains(key))
+    }
+
+    fn set(&mut self, key: &[u8], hash: u64, row_bytes: u64) {
+        let weight = self.unit.weight(hash, row_bytes);
+        if weight == self.weights.get(&hash).copied().unwrap_or(0) {
+            return;
+        }
+        let weights = Arc::make_mut(&mut self.weights);
+        let old = if weight == 0 {
+            weights.remove(&hash);
+            self.rows.remove(key)
+        } else {
+            weights.insert(hash, weight);
+            self.rows.insert(Bytes::copy_from_slice(key), weight)
+        };
+        self.bytes = self.bytes + weight - old.unwrap_or(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_does_not_bring_back_rows_that_were_removed_meanwhile() {
+        let all = KeyRange::all();
+        let stale = || StepRows {
+            sizes: vec![("p/a".into(), 5000), ("p/b".into(), 7000)],
+            next: Some("p/c".into()),
+        };
+        let mut sample = PrefixSample::new("p/".into(), 1 << 20);
+        sample.add_rough(&all, &[]);
+        sample.begin_step();
+        sample.observe(b"p/a", hash_of(b"p/a"), 0);
+        sample.finish_step(stale());
+        assert_eq!(sample.reading(&all).bytes, 7000);
+        sample.begin_step();
+        sample.remove(&all);
+        sample.finish_step(stale());
+        assert_eq!(sample.reading(&all).bytes, 0);
+    }
+}

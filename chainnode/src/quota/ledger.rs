@@ -1,0 +1,147 @@
+//! A node's side of the exchange: it turns surveys of its replicas into a report, and the summary
+//! into measures for its heads.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use catena_proto::ids::{Seq, ShardId};
+
+use super::Limit;
+use super::allowance::{Measure, QuotaInput, Terms};
+use super::messages::{Part, PrefixReport, PrefixSummary, Total};
+use super::sampling::Reading;
+
+/// One replica's part of a prefix, and the reading from which it was made.
+#[derive(Clone, Debug)]
+pub(crate) struct Survey {
+    pub(crate) shard: ShardId,
+    /// The applied position from before the reading.
+    pub(crate) applied: Seq,
+    pub(crate) reading: Reading,
+    pub(crate) part: Part,
+}
+
+/// What a node remembers between reports.
+#[derive(Debug, Default)]
+pub(crate) struct Ledger {
+    prefixes: BTreeMap<Bytes, Entry>,
+    /// The replicas that hold measures.
+    measured: BTreeSet<ShardId>,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    total: Option<Total>,
+    /// The lowest use since the prefix reached its limit. The margin counts from here, because a
+    /// limit may be set far below the use.
+    lowest_full_bytes: Option<u64>,
+    evicted_keys: u64,
+    coldness: BTreeMap<ShardId, f64>,
+}
+
+impl Ledger {
+    pub(crate) fn total(&self, prefix: &[u8]) -> Option<Total> {
+        self.prefixes.get(prefix)?.total
+    }
+
+    /// Returns the number of keys that this node has evicted.
+    pub(crate) fn evicted_keys(&self, prefix: &[u8]) -> u64 {
+        self.prefixes
+            .get(prefix)
+            .map_or(0, |entry| entry.evicted_keys)
+    }
+
+    pub(crate) fn count_evicted(&mut self, prefix: &[u8], keys: u64) {
+        if let Some(entry) = self.prefixes.get_mut(prefix) {
+            entry.evicted_keys += keys;
+        }
+    }
+
+    /// See [`Part::coldness`].
+    pub(crate) fn set_coldness(&mut self, shard: ShardId, prefix: &[u8], coldness: f64) {
+        if let Some(entry) = self.prefixes.get_mut(prefix) {
+            entry.coldness.insert(shard, coldness);
+        }
+    }
+
+    /// Returns the report on all limits, and forgets other prefixes.
+    pub(crate) fn report(&mut self, limits: &[(Limit, Vec<Survey>)]) -> Vec<PrefixReport> {
+        self.prefixes
+            .retain(|prefix, _| limits.iter().any(|(limit, _)| limit.prefix == prefix));
+        let report_of = |(limit, surveys): &(Limit, Vec<Survey>)| {
+            let entry = self.prefixes.entry(limit.prefix.clone()).or_default();
+            let old = std::mem::take(&mut entry.coldness);
+            let heads = surveys.iter().filter(|survey| survey.part.is_head);
+            entry
+                .coldness
+                .extend(heads.filter_map(|survey| old.get_key_value(&survey.shard)));
+            let part_of = |Survey { shard, part, .. }: &Survey| Part {
+                coldness: *entry.coldness.get(shard).unwrap_or(&part.coldness),
+                ..part.clone()
+            };
+            PrefixReport {
+                prefix: limit.prefix.clone(),
+                limit_bytes: limit.bytes,
+                evicts: limit.policy.evicts(),
+                known_bytes: entry.total.map_or(0, |total| total.used_bytes),
+                evicted_keys: entry.evicted_keys,
+                parts: surveys.iter().map(part_of).collect(),
+            }
+        };
+        limits.iter().map(report_of).collect()
+    }
+
+    /// Takes the response to the report on `limits`, and returns the inputs for the replicas.
+    pub(crate) fn on_summary(
+        &mut self,
+        limits: Vec<(Limit, Vec<Survey>)>,
+        summaries: &[PrefixSummary],
+    ) -> Vec<(ShardId, QuotaInput)> {
+        let former = std::mem::take(&mut self.measured).into_iter();
+        let mut measures: BTreeMap<_, _> = former.map(|shard| (shard, Vec::new())).collect();
+        for (limit, surveys) in limits {
+            let entry = self.prefixes.entry(limit.prefix.clone()).or_default();
+            let summary = summaries
+                .iter()
+                .find(|summary| summary.prefix == limit.prefix);
+            if let Some(summary) = summary {
+                entry.set_total(summary.total, limit.bytes);
+            }
+            let surveys = surveys.into_iter().enumerate();
+            for (no, survey) in surveys.filter(|(_, survey)| survey.part.is_head) {
+                let terms = summary.and_then(|PrefixSummary { total, grants, .. }| {
+                    Some(Terms {
+                        other_shards_bytes: total.used_bytes.saturating_sub(survey.part.bytes),
+                        margin_from_bytes: limit.bytes.max(entry.lowest_full_bytes.unwrap_or(0)),
+                        can_evict: total.can_evict,
+                        grant: *grants.get(no)?,
+                    })
+                });
+                self.measured.insert(survey.shard);
+                measures.entry(survey.shard).or_default().push(Measure {
+                    limit: limit.clone(),
+                    applied: survey.applied,
+                    reading: survey.reading,
+                    reported: survey.part,
+                    terms,
+                });
+            }
+        }
+        let input_of = |(shard, measures)| (shard, QuotaInput::Measures(measures));
+        measures.into_iter().map(input_of).collect()
+    }
+}
+
+impl Entry {
+    fn set_total(&mut self, total: Total, limit_bytes: u64) {
+        self.total = Some(total);
+        let lowest = total
+            .used_bytes
+            .min(self.lowest_full_bytes.unwrap_or(u64::MAX));
+        self.lowest_full_bytes = (total.used_bytes >= limit_bytes).then_some(lowest);
+        if self.lowest_full_bytes.is_none() {
+            // The keys that fill the prefix again may be evictable.
+            self.coldness.retain(|_, coldness| *coldness > 0.0);
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! The decisions with which nodes enforce quotas, without a master and without a read per write.
+//! See `docs/internals/quotas.md`.
+//!
+//! ```text
+//! engine's sample ─▶ Ledger ── Report ──▶ Collector, on one node
+//!                    │  ▲  ◀── Summary ──
+//!            Measure ▼  │ Part
+//!                 Allowances, in each head
+//! ```
+//!
+//! This module must not do I/O or read a clock.
+
+mod allowance;
+mod collector;
+mod ledger;
+pub(crate) mod messages;
+mod rates;
+pub(crate) mod sampling;
+mod selector;
+mod tally;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::internal::quota::{Policy, PrefixQuota, Quotas};
+
+pub(crate) use self::allowance::{Allowances, Excess, QuotaInput, Restriction};
+pub(crate) use self::collector::Collector;
+pub(crate) use self::ledger::{Ledger, Survey};
+pub(crate) use self::rates::Bucket;
+pub(crate) use self::selector::Selector;
+
+/// Interval between the reports of a node in a small cluster.
+const REPORT_EVERY: Duration = Duration::from_millis(100);
+/// The reports per second that the collector receives from all nodes together.
+const REPORTS_PER_S_MAX: u32 = 500;
+
+/// A prefix quota that has a limit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Limit {
+    pub(crate) prefix: Bytes,
+    pub(crate) bytes: u64,
+    pub(crate) policy: Policy,
+}
+
+impl Limit {
+    pub(crate) fn all_of(quotas: &Quotas) -> Vec<Self> {
+        let limit_of = |quota: &PrefixQuota| {
+            Some(Self {
+                prefix: quota.prefix.clone(),
+                bytes: quota.bytes?,
+                policy: quota.policy,
+            })
+        };
+        quotas.prefixes.iter().filter_map(limit_of).collect()
+    }
+}
+
+/// Returns the interval between the reports of each of this many nodes.
+pub(crate) fn report_every(nodes: usize) -> Duration {
+    REPORT_EVERY.max(Duration::from_secs(nodes as u64) / REPORTS_PER_S_MAX)
+}
+
+/// Returns the fraction of a resource that one of `parties` gets. Half is divided equally, so that
+/// an idle party can start at once, and half by recent use.
+fn fraction(used: u64, used_by_all: u64, parties: usize) -> f64 {
+    let equal = 1.0 / parties.max(1) as f64;
+    match used_by_all.max(used) {
+        0 => equal,
+        all => equal.midpoint(used as f64 / all as f64),
+    }
+}
+
+/// Adds numbers that peers have sent, and that may therefore overflow.
+fn sum(numbers: impl Iterator<Item = u64>) -> u64 {
+    numbers.fold(0, u64::saturating_add)
+}

@@ -1,0 +1,110 @@
+//! Measures the use of quotas and exchanges it with the other nodes. `crate::quota` makes the
+//! decisions. No request may wait for anything here, and nothing runs while there is no quota.
+
+mod conversion;
+pub(crate) mod exchange;
+mod metrics;
+pub(crate) mod task;
+pub(crate) mod users;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_proto::access::Name;
+use catena_proto::ids::ShardId;
+use catena_proto::internal::node_quotas::{NodeQuotas, PrefixStatus};
+use catena_proto::internal::quota::{PrefixUse, QuotaUse};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use self::users::UserRates;
+use crate::quota::{Ledger, Limit};
+use crate::runtime::state::topology::Topology;
+
+/// The use of quotas, as this node knows it.
+#[derive(Debug)]
+pub(crate) struct QuotaState {
+    topology: Arc<Topology>,
+    ledger: Mutex<Ledger>,
+    pub(crate) users: UserRates,
+    /// Signaled when the replicas have received a config.
+    pub(crate) configured: Notify,
+}
+
+impl QuotaState {
+    pub(crate) fn new(topology: Arc<Topology>) -> Self {
+        let users = UserRates::default();
+        users.configure(&topology.config());
+        Self {
+            topology,
+            ledger: Mutex::default(),
+            users,
+            configured: Notify::new(),
+        }
+    }
+
+    /// Sets the relative weight of a shard's bytes when evictions are divided. It is 1 by default,
+    /// and 0 if the shard has nothing to evict.
+    pub(crate) fn set_coldness(&self, shard: ShardId, prefix: &Bytes, coldness: f64) {
+        self.ledger.lock().set_coldness(shard, prefix, coldness);
+    }
+
+    pub(crate) fn count_evicted(&self, prefix: &Bytes, keys: u64) {
+        self.ledger.lock().count_evicted(prefix, keys);
+    }
+
+    /// Returns the use for the masters, which only display it.
+    pub(crate) fn quota_use(&self) -> QuotaUse {
+        QuotaUse {
+            prefixes: self.prefixes().into_iter().map(|(_, used)| used).collect(),
+            users: self.users.recent_use(),
+        }
+    }
+
+    /// Returns the limit in bytes and the use of each prefix that has been measured.
+    fn prefixes(&self) -> Vec<(u64, PrefixUse)> {
+        let limits = Limit::all_of(&self.topology.config().quotas);
+        let ledger = self.ledger.lock();
+        let use_of = |Limit { prefix, bytes, .. }| {
+            let total = ledger.total(&prefix)?;
+            let used = PrefixUse {
+                bytes: total.used_bytes,
+                is_refusing: total.is_refusing(bytes),
+                evicted_keys: ledger.evicted_keys(&prefix),
+                prefix,
+            };
+            Some((bytes, used))
+        };
+        limits.into_iter().filter_map(use_of).collect()
+    }
+}
+
+impl NodeQuotas for QuotaState {
+    fn prefix(&self, prefix: &[u8]) -> Option<PrefixStatus> {
+        let quota = self.topology.config().quotas.of_prefix(prefix)?.clone();
+        let total = self.ledger.lock().total(prefix).unwrap_or_default();
+        Some(PrefixStatus {
+            used_bytes: total.used_bytes,
+            evicted_keys: total.evicted_keys,
+            is_refusing: quota.bytes.is_some_and(|bytes| total.is_refusing(bytes)),
+            quota,
+        })
+    }
+
+    fn refusing(&self, key: &[u8]) -> Option<Bytes> {
+        let mut prefixes = self.prefixes().into_iter().map(|(_, used)| used);
+        let full = prefixes.find(|used| used.is_refusing && key.starts_with(&used.prefix));
+        full.map(|used| used.prefix)
+    }
+
+    fn charge(&self, user: &Name, requests: u64, bytes: u64) {
+        if let Some(rate) = self.users.of(user) {
+            rate.charge(requests, bytes);
+        }
+    }
+
+    fn delay(&self, user: &Name) -> Option<Duration> {
+        self.users.of(user)?.check().err()?.retry_after
+    }
+}

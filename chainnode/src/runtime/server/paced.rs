@@ -1,0 +1,112 @@
+//! Counts the bytes of gRPC responses against their user's limit, and slows streams down to it.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use catena_security::Caller;
+use http_body::Frame;
+use tokio::time::Sleep;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+
+use crate::runtime::quota::QuotaState;
+
+/// A response that is being made, and the user to whom its body will be charged.
+pub(crate) struct PacedResponse<F> {
+    response: F,
+    payer: Option<(Arc<QuotaState>, Caller)>,
+}
+
+impl<F> PacedResponse<F> {
+    pub(super) fn of(
+        request: Request<Body>,
+        quotas: &Arc<QuotaState>,
+        respond: impl FnOnce(Request<Body>) -> F,
+    ) -> Self {
+        let caller = request.extensions().get::<Caller>();
+        let user = caller.filter(|caller| caller.data_identity().is_some());
+        Self {
+            payer: user.map(|caller| (Arc::clone(quotas), caller.clone())),
+            response: respond(request),
+        }
+    }
+}
+
+impl<F: Future<Output = Result<Response<Body>, Infallible>> + Unpin> Future for PacedResponse<F> {
+    type Output = F::Output;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+        let Ok(response) = ready!(Pin::new(&mut self.response).poll(context));
+        Poll::Ready(Ok(match self.payer.take() {
+            Some((quotas, caller)) => response.map(|body| PacedBody::wrap(body, quotas, caller)),
+            None => response,
+        }))
+    }
+}
+
+/// The body of a response to a user. It looks up the limit for each frame, because a watch can
+/// outlast many.
+struct PacedBody {
+    body: Body,
+    quotas: Arc<QuotaState>,
+    caller: Caller,
+    /// False until the first frame, which never waits: its request has just been admitted.
+    has_sent: bool,
+    held: Option<(Frame<Bytes>, Pin<Box<Sleep>>)>,
+}
+
+impl PacedBody {
+    fn wrap(body: Body, quotas: Arc<QuotaState>, caller: Caller) -> Body {
+        Body::new(Self {
+            body,
+            quotas,
+            caller,
+            has_sent: false,
+            held: None,
+        })
+    }
+}
+
+impl http_body::Body for PacedBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        loop {
+            if let Some((_, pause)) = &mut self.held {
+                ready!(pause.as_mut().poll(context));
+            }
+            let frame = match self.held.take() {
+                Some((frame, _)) => frame,
+                None => match ready!(Pin::new(&mut self.body).poll_frame(context)) {
+                    Some(Ok(frame)) => frame,
+                    end => return Poll::Ready(end),
+                },
+            };
+            if let Some(bytes) = frame.data_ref().map(Bytes::len)
+                && let Some(rate) = self.quotas.users.of_caller(&self.caller)
+            {
+                if self.has_sent
+                    && let Some(delay) = rate.stream_delay()
+                {
+                    self.held = Some((frame, Box::pin(tokio::time::sleep(delay))));
+                    continue;
+                }
+                rate.charge(0, bytes as u64);
+            }
+            self.has_sent = true;
+            return Poll::Ready(Some(Ok(frame)));
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.held.is_none() && self.body.is_end_stream()
+    }
+}
