@@ -191,6 +191,12 @@ fn check_rescue(floor: usize) {
     run_once_possible(&cluster, "chain merge 1 --yes");
     corrupt_blocks(&mut cluster, &[(1, row)]);
     run_once_possible(&cluster, &format!("chain min-copies {floor} --yes"));
+    // A file in place of the directory ends the node between the reset of its log and the wipe.
+    let obstacle = cluster.node(2).dir.join("old-rows");
+    std::fs::write(&obstacle, "").expect("written");
+    cluster.restart(2);
+    assert_eq!(cluster.wait_exit(2), Some(4));
+    std::fs::remove_file(obstacle).expect("removed");
     cluster.restart(2);
     wait_until("node 2 joins", || has_alarm(&cluster, 2, RANGE));
     for rescued in rescued_files(&cluster, 2) {

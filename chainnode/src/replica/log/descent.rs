@@ -58,6 +58,11 @@ impl Meta {
         self.descends = descent.encode();
     }
 
+    /// Returns true from the record of a deletion until the replica receives new data.
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.descent() == Descent::Deleted
+    }
+
     /// Returns true if log and state belong to the history of the newest config.
     pub(in crate::replica) fn has_chain_history(&self) -> bool {
         self.descent() == Descent::Recovery(self.chain.recovered)

@@ -31,6 +31,8 @@ impl ApplyThread {
         shard: ShardId,
         wipe: &mut Wipe,
     ) -> Result<(), EngineError> {
+        wipe.unapplied
+            .extend(self.unreplayed.remove(&shard).unwrap_or_default());
         let own = wipe.range.clone().unwrap_or_else(KeyRange::all);
         let range = self.range_to_wipe(own.clone())?;
         let at_risk = if wipe.is_redundant {

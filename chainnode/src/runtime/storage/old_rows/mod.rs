@@ -11,6 +11,7 @@
 //! old-rows/NUMBER/description   written last; a directory without it is garbage
 //! ```
 
+pub(crate) mod interrupted;
 mod rescue;
 #[cfg(test)]
 mod tests;

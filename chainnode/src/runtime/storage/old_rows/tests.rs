@@ -2,18 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use catena_proto::ids::Seq;
+use catena_proto::ids::{LogGeneration, Seq};
 use catena_proto::level::Level;
 use catena_proto::message::StateRow;
 use catena_proto::op::Outcome;
 use catena_proto::record::{
     AppendDelta, Effect, GroupBuilder, NewValue, ORIGIN_NONE, Record, SessionChange,
 };
+use catena_wal::{LogOptions, SimDisk};
 
 use super::*;
 use crate::engine::open::{EngineKind, EngineOptions, open};
 use crate::engine::range_set::single_key;
 use crate::engine::{Batch, Progress, RowChange, SharedEngine};
+use crate::node_log::NodeLog;
+use crate::replica::{Persist, StateProgress};
 
 const SHARD: ShardId = ShardId::new(1);
 const VERSION: Seq = Seq::new(10);
@@ -199,5 +202,39 @@ fn a_lost_or_truncated_table_costs_no_row_of_another() {
         }
         set_aside(dir.path(), &*engine, &[]).expect("kept");
         assert_eq!(release(dir.path()).expect("released").len(), 5);
+    }
+}
+
+#[test]
+fn the_records_of_an_interrupted_wipe_are_found_after_each_restart() {
+    let options = LogOptions::new(1);
+    let restart_after = |mut log: NodeLog<SimDisk>, persists: Vec<Persist>| {
+        let batch = log.batch(persists.into_iter().map(|persist| (SHARD, persist)));
+        log.append(&batch).expect("appended");
+        log.sync(batch).expect("synced");
+        let (log, found) = NodeLog::open(log.into_disk(), options).expect("a log");
+        let state = StateProgress {
+            applied: Seq::new(2),
+            applied_origin: Some(ORIGIN_NONE),
+            ..StateProgress::default()
+        };
+        let replica = log.recovered(&found, SHARD, None, state, Vec::new());
+        let records = interrupted::unreplayed_records(&log, SHARD, &replica);
+        let seqs = Vec::from_iter(records.iter().map(|group| group.last.get()));
+        (log, seqs)
+    };
+    let (log, _) = NodeLog::open(SimDisk::default(), options).expect("a log");
+    let appends = (1..=4).map(|seq| Persist::Append(record(seq, 0, NewValue::Gone)));
+    let (mut log, mut seqs) = restart_after(log, appends.collect());
+    assert!(seqs.is_empty(), "the replica replays its own log");
+    // The transfer resets the log, and the next start resets it to the engine's position.
+    for (generation, base) in [(1, 90), (2, 2)] {
+        let reset = Persist::Reset {
+            base: Seq::new(base),
+            origin: ORIGIN_NONE,
+            generation: LogGeneration::new(generation),
+        };
+        (log, seqs) = restart_after(log, vec![reset]);
+        assert_eq!(seqs, [3, 4], "{base}");
     }
 }
