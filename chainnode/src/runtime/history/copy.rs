@@ -126,11 +126,9 @@ impl History {
         };
         // The source may have left the chain, and then has no clients whose latency could slow it.
         let throttle = &self.ctx.throttle;
-        throttle.wait_for_budget().await;
+        let may_copy = throttle.wait_for_history().await;
         let (_, received_at) = *self.received.lock();
-        if received_at.is_some_and(|at| clock::now().since(at) < TRANSFER_IDLE_AFTER)
-            || throttle.is_transferring()
-        {
+        if received_at.is_some_and(|at| clock::now().since(at) < TRANSFER_IDLE_AFTER) || !may_copy {
             return Err(ReadFailure::Busy);
         }
         let mut records = self.fetch_piece(shard, &run).await?;

@@ -23,7 +23,6 @@ use super::encoding::{
 };
 use super::{History, ReadFailure, Records};
 use crate::history::{Holding, RunRead};
-use crate::runtime::base::grpc;
 use crate::runtime::state::misrouted::check_cluster_id;
 
 /// Maximum size of a request, which has at most a thousand shard IDs.
@@ -92,11 +91,8 @@ impl wire::history_server::History for HistoryService {
             let why = "the range is empty: `last_seq` must be greater than `after_seq`";
             return Err(Refusal::new(Reason::Invalid, why).to_status());
         }
-        if read.is_copy {
-            if throttle.is_transferring() {
-                return Err(ReadFailure::Busy.into());
-            }
-            throttle.wait_for_budget().await;
+        if read.is_copy && !throttle.wait_for_history().await {
+            return Err(ReadFailure::Busy.into());
         }
         let records = match self.0.read_local(shard, read).await {
             Err(ReadFailure::Lost) => return Ok(Response::new(ReadHistoryResponse::default())),
@@ -111,14 +107,7 @@ impl wire::history_server::History for HistoryService {
 
 impl History {
     fn client(&self, peer: NodeId) -> Option<HistoryClient<Channel>> {
-        let config = self.ctx.topology.config();
-        let addr = &config.nodes.get(&peer)?.addr;
-        let mut channels = self.channels.lock();
-        if channels.get(&peer).is_none_or(|(dialed, _)| dialed != addr) {
-            let channel = grpc::lazy_channel(&grpc::endpoint(addr).ok()?, &self.ctx.security, peer);
-            channels.insert(peer, (addr.clone(), channel));
-        }
-        let client = HistoryClient::new(channels.get(&peer)?.1.clone());
+        let client = HistoryClient::new(self.channels.get(peer)?);
         Some(client.max_decoding_message_size(RESPONSE_BYTES_MAX))
     }
 

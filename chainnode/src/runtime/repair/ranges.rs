@@ -102,14 +102,8 @@ impl Repairer {
             return Some(repair);
         }
         if repair.inquiry == Inquiry::Pending {
-            let read = move |ctx: &RepairContext| ctx.storage.engine.view()?.progress(shard);
-            let progress = self.call_engine(read).await?;
-            // The first chunk marks its ranges before it stores any progress.
-            let is_wiped = progress == Progress::default();
-            if is_wiped || progress.scan.is_some() || progress.merge_until > progress.applied {
-                return None;
-            }
-            repair.applied = progress.applied;
+            let read = move |ctx: &RepairContext| complete_position(&*ctx.storage.engine, shard);
+            repair.applied = self.call_engine(read).await??;
             ctx.corruption.ranges.0.lock().insert(shard, repair.clone());
         }
         let (me, mut inquiry) = (ctx.identity.node, Inquiry::Exhausted);
@@ -192,10 +186,10 @@ impl Repairer {
             });
             match outcome.await? {
                 RepairOutcome::TooEarly => self.ctx.lifecycle.sleep(CATCH_UP_POLL).await,
-                RepairOutcome::Overtaken if self.ctx.storage.engine.wipes() == wipes => {
-                    for row in &salvage.rows {
-                        self.ctx.corruption.appends.supply(row);
-                    }
+                RepairOutcome::Overtaken => {
+                    let (appends, engine) =
+                        (&self.ctx.corruption.appends, &self.ctx.storage.engine);
+                    appends.supply_fetched(&salvage.rows, &**engine, wipes);
                     return Some(RepairOutcome::Overtaken);
                 }
                 outcome => return Some(outcome),
@@ -227,4 +221,47 @@ fn followed_chain(ctx: &RepairContext, shard: ShardId) -> Option<ChainConfig> {
     let replica = handle.replica.read();
     let learned = replica.chain().filter(|_| replica.follows_source());
     replica.synced_chain().or(learned).cloned()
+}
+
+/// Returns the engine's position in a shard, or `None` while the shard is being copied.
+fn complete_position(engine: &dyn Engine, shard: ShardId) -> Result<Option<Seq>, EngineError> {
+    let progress = engine.view()?.progress(shard)?;
+    // The first chunk marks its ranges before it stores any progress.
+    let is_wiped = progress == Progress::default();
+    let is_partial = progress.scan.is_some() || progress.merge_until > progress.applied;
+    Ok((!is_wiped && !is_partial).then_some(progress.applied))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::TransferProgress;
+    use crate::engine::open::{EngineKind, EngineOptions, open};
+
+    #[test]
+    fn no_repair_begins_between_a_wipe_and_the_end_of_its_transfer() {
+        let (dir, shard) = (tempfile::tempdir().expect("a directory"), ShardId::new(1));
+        let engine = open(EngineKind::Memory, dir.path(), EngineOptions::default());
+        let engine = engine.expect("an engine");
+        let position_at = |applied, merge_until, scan| {
+            let progress = Progress {
+                applied: Seq::new(applied),
+                merge_until: Seq::new(merge_until),
+                scan,
+                ..Progress::default()
+            };
+            engine
+                .wipe(shard, &KeyRange::all(), progress)
+                .expect("wiped");
+            complete_position(&*engine, shard).expect("read")
+        };
+        let (cursor, page_no) = (None, 1);
+        assert_eq!(position_at(0, 0, None), None);
+        assert_eq!(
+            position_at(5, 5, Some(TransferProgress { cursor, page_no })),
+            None
+        );
+        assert_eq!(position_at(5, 7, None), None);
+        assert_eq!(position_at(7, 7, None), Some(Seq::new(7)));
+    }
 }

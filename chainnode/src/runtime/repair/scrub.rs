@@ -334,9 +334,8 @@ impl Scrub {
                     .local_digests_at(chain, fetched.applied, &single_key(key))
                     .await
                     .is_some()
-                && ctx.storage.engine.wipes() == wipes
             {
-                appends.supply(&row);
+                appends.supply_fetched(&[row], &*ctx.storage.engine, wipes);
             }
         }
     }

@@ -15,6 +15,8 @@ use catena_proto::message::StateRow;
 use catena_proto::record::AppendDelta;
 use parking_lot::Mutex;
 
+use crate::engine::Engine;
+
 /// The memory of all tails, beyond which others make room for the one that has grown.
 const BYTES_MAX: usize = 4 * limits::VALUE_BYTES_MAX;
 
@@ -96,8 +98,16 @@ impl AppendTails {
             .is_some_and(|tail| tail.missing_bytes > 0)
     }
 
+    /// Supplies rows that were requested when [`Engine::wipes`] was `wipes`. After a later wipe,
+    /// their versions may be those of another history.
+    pub(crate) fn supply_fetched(&self, rows: &[StateRow], engine: &dyn Engine, wipes: u64) {
+        for row in rows.iter().take_while(|_| engine.wipes() == wipes) {
+            self.supply(row);
+        }
+    }
+
     /// Takes the start of a value from a peer's row, if that resulted from one of the tail's appends.
-    pub(crate) fn supply(&self, row: &StateRow) {
+    fn supply(&self, row: &StateRow) {
         let mut tails = self.0.lock();
         let Some(mut tail) = tails.take(&row.key) else {
             return;
@@ -123,7 +133,11 @@ impl AppendTails {
 
 #[cfg(test)]
 mod tests {
+    use catena_proto::ids::ShardId;
+
     use super::*;
+    use crate::engine::Progress;
+    use crate::engine::open::{EngineKind, EngineOptions, open};
 
     /// Appends a byte to the value of version `seq - 1`, which has that many bytes.
     fn append(tails: &AppendTails, seq: u8) -> Option<Bytes> {
@@ -156,6 +170,21 @@ mod tests {
             let expected = (6..=8).contains(&version).then(|| row(9).value);
             assert_eq!(append(&tails, 9), expected, "{version}");
         }
+    }
+
+    #[test]
+    fn a_row_that_was_requested_before_a_wipe_completes_no_value() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let engine = open(EngineKind::Memory, dir.path(), EngineOptions::default());
+        let (engine, tails) = (engine.expect("an engine"), AppendTails::default());
+        let before = engine.wipes();
+        let wiped = engine.wipe(ShardId::new(1), &KeyRange::all(), Progress::default());
+        wiped.expect("wiped");
+        append(&tails, 3);
+        tails.supply_fetched(&[row(3)], &*engine, before);
+        assert_eq!(append(&tails, 4), None);
+        tails.supply_fetched(&[row(3)], &*engine, engine.wipes());
+        assert_eq!(append(&tails, 5), Some(row(5).value));
     }
 
     #[test]

@@ -113,8 +113,17 @@ impl RepairThrottle {
         self.charge(shard, bytes);
     }
 
-    /// Returns true if the node has just read state or log for a learner.
-    pub(crate) fn is_transferring(&self) -> bool {
+    /// Waits until this node may send or receive more history. Returns false if it has just read for
+    /// a learner, to which history yields.
+    pub(crate) async fn wait_for_history(&self) -> bool {
+        if self.is_transferring() {
+            return false;
+        }
+        self.wait_for_budget().await;
+        !self.is_transferring()
+    }
+
+    fn is_transferring(&self) -> bool {
         let transferred_at = *self.transferred_at.lock();
         transferred_at.is_some_and(|at| clock::now().since(at) < TRANSFER_IDLE_AFTER)
     }
@@ -167,22 +176,43 @@ mod tests {
 
     use super::*;
 
+    fn limited(rate: u64) -> Arc<Settings> {
+        let settings = Settings::default().with([("repair_bytes_per_s", rate)]);
+        Arc::new(settings.expect("a valid rate"))
+    }
+
+    fn throttle() -> RepairThrottle {
+        let (alive, _) = tokio::sync::mpsc::channel(1);
+        let config = ClusterConfig::empty(ClusterId::new(1));
+        RepairThrottle::new(
+            Arc::new(Lifecycle::new(clock::now(), Arc::default(), alive)),
+            Arc::new(CurrentSettings::new(limited(2 << 20))),
+            Arc::new(Topology::new(config, "disk")),
+            Arc::default(),
+        )
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn history_yields_to_a_transfer_and_waits_for_its_own_bytes() {
+        let throttle = throttle();
+        assert!(throttle.wait_for_history().await);
+        // A time in the future stays recent, however slowly the test runs.
+        *throttle.transferred_at.lock() = Some(clock::now().plus(Duration::from_hours(1)));
+        assert!(!throttle.wait_for_history().await);
+        *throttle.transferred_at.lock() = None;
+        throttle.charge_history(2 << 40);
+        assert!(
+            timeout(2 * SETTINGS_POLL, throttle.wait_for_history())
+                .await
+                .is_err()
+        );
+    }
+
     /// Only the timers use the paused clock, so the wait of twelve days never ends by itself.
     #[tokio::test(start_paused = true)]
     async fn a_higher_or_lifted_limit_ends_a_wait_and_a_lower_one_does_not() {
-        let limited = |rate| {
-            let settings = Settings::default().with([("repair_bytes_per_s", rate)]);
-            Arc::new(settings.expect("a valid rate"))
-        };
         for (rate, ends) in [(0, true), (4 << 20, true), (1 << 20, false)] {
-            let (alive, _) = tokio::sync::mpsc::channel(1);
-            let config = ClusterConfig::empty(ClusterId::new(1));
-            let throttle = RepairThrottle::new(
-                Arc::new(Lifecycle::new(clock::now(), Arc::default(), alive)),
-                Arc::new(CurrentSettings::new(limited(2 << 20))),
-                Arc::new(Topology::new(config, "disk")),
-                Arc::default(),
-            );
+            let throttle = throttle();
             throttle.charge_transfer(ShardId::new(1), 2 << 40);
             let mut wait = pin!(throttle.wait_for_budget());
             assert!(timeout(2 * SETTINGS_POLL, &mut wait).await.is_err());
