@@ -7,8 +7,10 @@ pub(crate) const PURE: &[&str] = &[
     "proto/src/",
     "crates/wal/src/",
     "chainnode/src/control",
+    "chainnode/src/eviction",
     "chainnode/src/node_log",
     "chainnode/src/history",
+    "chainnode/src/quota",
     "chainnode/src/repair",
     "chainnode/src/replica",
     "chainnode/src/space",
@@ -168,6 +170,7 @@ pub(crate) const PURE_CRATES: &[&str] = &[
     "smallvec",
     "stateright",
     "thiserror",
+    "xxhash_rust",
 ];
 
 /// Paths that pure modules must not use, each with the alternative.

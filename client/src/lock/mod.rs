@@ -1,4 +1,4 @@
-//! Locks and leader election, built on batches, TTLs and watches. Nodes know nothing of them.
+//! Locks and leader election, built on batches, TTLs and watches. Nodes only know their rows.
 //!
 //! `docs/guide/locks.md` specifies the protocol. [`rules`] makes its decisions, and the other
 //! modules send the requests.

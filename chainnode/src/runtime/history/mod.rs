@@ -16,19 +16,18 @@ mod local;
 pub(crate) mod service;
 pub(crate) mod tasks;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::ids::{Seq, ShardId};
 use catena_proto::level::Level;
 use catena_proto::limits::WATCH_OUT_OF_DATE_MAX;
 use catena_proto::record::Group;
 use catena_proto::time::Mono;
 use catena_security::Security;
+use catena_shares::internal::{FairBudget, Party};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
-use tonic::transport::Channel;
 
 pub(crate) use self::archive::Archive;
 use crate::history::{Holding, Interest, LogEnd, RecordId, Run, RunRead, Searches};
@@ -36,6 +35,7 @@ use crate::replica::WatchEnd;
 use crate::runtime::base::clock;
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::base::metrics::Metrics;
+use crate::runtime::state::channels::PeerChannels;
 use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::settings::CurrentSettings;
 use crate::runtime::state::topology::Topology;
@@ -70,9 +70,9 @@ pub(crate) struct History {
     search_begun: Notify,
     /// Wakes all that wait for a peer's response.
     responded: Notify,
-    /// The address and the channel of each peer that records were read from lately.
-    channels: Mutex<BTreeMap<NodeId, (String, Channel)>>,
-    watch_reads: Semaphore,
+    /// The channel of each peer that records were read from lately.
+    channels: PeerChannels,
+    watch_reads: FairBudget,
     /// Allows one read of the log at a time, so that a group commit waits for at most one.
     log_reads: Semaphore,
     /// The bytes that the replicas have received to catch up, and the time of the latest change.
@@ -107,14 +107,15 @@ enum ReadFailure {
 
 impl History {
     pub(crate) fn new(ctx: HistoryContext, archive: Archive) -> Self {
+        let channels = PeerChannels::new(Arc::clone(&ctx.topology), ctx.security.clone());
         let history = Self {
             ctx,
             archive,
             searches: Mutex::default(),
             search_begun: Notify::new(),
             responded: Notify::new(),
-            channels: Mutex::default(),
-            watch_reads: Semaphore::new(WATCH_READS_MAX),
+            channels,
+            watch_reads: FairBudget::with_headroom(WATCH_READS_MAX, 0),
             log_reads: Semaphore::new(1),
             received: Mutex::default(),
         };
@@ -203,13 +204,14 @@ impl History {
     /// Reads the first records after `after` in a run from [`Self::open`].
     pub(crate) async fn read_for_watch(
         self: &Arc<Self>,
+        party: Party,
         shard: ShardId,
         run: &Run,
         after: Seq,
     ) -> Result<Vec<Group>, WatchEnd> {
         let compacted = WatchEnd::Compacted { oldest: run.last };
         let read = run.read_after(after).ok_or_else(|| compacted.clone())?;
-        let _permit = self.watch_reads.acquire().await;
+        let _permit = self.watch_reads.take(party, 1).await;
         self.searches
             .lock()
             .want(clock::now(), shard, None, Interest::Reader);

@@ -87,7 +87,7 @@ impl History {
                 check_at = clock::now().next(CHECK_EVERY);
                 self.update_searches();
                 // Calls in flight keep their connections. Idle ones would link every pair of nodes.
-                self.channels.lock().clear();
+                self.channels.close_all();
             }
             let requests = self.searches.lock().take_requests(clock::now());
             for (peer, shards) in requests {

@@ -1,6 +1,5 @@
 //! The requests that repairs send to the other members of a chain.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use tonic::Request;
 use tonic::transport::Channel;
 
 use super::RepairContext;
-use crate::runtime::base::grpc;
+use crate::runtime::state::channels::PeerChannels;
 
 /// Timeout of a request to a peer. A later pass repeats it.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,13 +24,13 @@ type Client = wire::chain_client::ChainClient<Channel>;
 /// The connections of one task to its peers.
 pub(super) struct RepairPeers {
     ctx: Arc<RepairContext>,
-    clients: BTreeMap<NodeId, (String, Client)>,
+    channels: PeerChannels,
 }
 
 impl RepairPeers {
-    pub(super) const fn new(ctx: Arc<RepairContext>) -> Self {
-        let clients = BTreeMap::new();
-        Self { ctx, clients }
+    pub(super) fn new(ctx: Arc<RepairContext>) -> Self {
+        let channels = PeerChannels::new(Arc::clone(&ctx.topology), ctx.security.clone());
+        Self { ctx, channels }
     }
 
     /// Sends a `Compare` request to a peer. Returns `None` on any failure.
@@ -53,19 +52,9 @@ impl RepairPeers {
         response.into_inner().try_into().ok()
     }
 
-    fn client(&mut self, node: NodeId) -> Option<Client> {
-        let addr = self.ctx.topology.config().nodes.get(&node)?.addr.clone();
-        match self.clients.get(&node) {
-            Some((known, client)) if *known == addr => Some(client.clone()),
-            _ => {
-                let endpoint = grpc::endpoint(&addr).ok()?;
-                let channel = grpc::lazy_channel(&endpoint, &self.ctx.security, node);
-                let client =
-                    Client::new(channel).max_decoding_message_size(limits::LINK_FRAME_BYTES_MAX);
-                self.clients.insert(node, (addr, client.clone()));
-                Some(client)
-            }
-        }
+    fn client(&self, node: NodeId) -> Option<Client> {
+        let client = Client::new(self.channels.get(node)?);
+        Some(client.max_decoding_message_size(limits::LINK_FRAME_BYTES_MAX))
     }
 
     /// Returns all that a peer can read of the first part of `range`, with its position.

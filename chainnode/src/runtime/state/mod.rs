@@ -5,9 +5,11 @@
 
 mod aliases;
 pub(crate) mod audit;
+pub(crate) mod channels;
 pub(crate) mod lifecycle;
 pub(crate) mod meter;
 pub(crate) mod misrouted;
+pub(crate) mod recency;
 pub(crate) mod replies;
 mod request_sample;
 pub(crate) mod routes;

@@ -14,6 +14,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::meter::{Meter, Scope};
+use super::recency::Recency;
 use super::routes::{PeerRoutes, StartIndex};
 use crate::replica::Replica;
 use crate::runtime::base::clock;
@@ -26,6 +27,8 @@ pub(crate) struct Shard {
     /// Signaled when the commit point or the epoch changes or the log is truncated, to wake waiting
     /// reads and watches.
     pub(crate) moved: watch::Sender<Seq>,
+    /// The line in which watches wait for `moved`.
+    pub(crate) watch_line: tokio::sync::Mutex<()>,
     /// Applied writes that the expiry index's garbage collector has not counted yet.
     pub(crate) index_garbage: AtomicU64,
     /// Unix time in milliseconds at which this process first saw the replica fenced, if it is.
@@ -56,6 +59,7 @@ impl Shard {
             recovered: AtomicU64::default(),
             replica: RwLock::new(replica),
             moved,
+            watch_line: tokio::sync::Mutex::default(),
             index_garbage: AtomicU64::new(0),
             fenced_since_ms: AtomicU64::new(clock::wall_ms()),
             locks_stuck_to: AtomicU64::new(0),
@@ -116,6 +120,7 @@ pub(crate) struct Topology {
     effective: Mutex<ConfigPosition>,
     /// The highest recovery epoch of any local replica.
     recovered_max: AtomicU64,
+    pub(crate) recency: Recency,
 }
 
 impl Topology {
@@ -128,6 +133,7 @@ impl Topology {
             start_index: RwLock::default(),
             effective: Mutex::default(),
             recovered_max: AtomicU64::default(),
+            recency: Recency::default(),
         }
     }
 

@@ -6,10 +6,10 @@
 //! condition on its value identifies one holder, and every request is safe to repeat.
 
 use bytes::Bytes;
+use catena_proto::internal::lock_rows::TAG;
 
 use crate::call::response::Value;
 
-const TAG: &str = "catena-lock/1";
 /// The token of a claim that is not confirmed yet. No write has this version.
 pub(crate) const UNCONFIRMED: u64 = 0;
 

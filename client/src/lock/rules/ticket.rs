@@ -4,9 +4,9 @@
 //! breaks ties. The queue only decides whose turn it is. Mutual exclusion never depends on it.
 
 use bytes::Bytes;
+pub(crate) use catena_proto::internal::lock_rows::INFIX;
+pub use catena_proto::internal::lock_rows::is_waiter_key;
 
-/// The separator between a lock's name and the entries of its queue.
-pub(crate) const INFIX: &str = "/.waiters/";
 const DIGITS: usize = 20;
 
 /// Returns the prefix of all entries of a lock's queue.
@@ -32,13 +32,6 @@ pub(crate) fn key_behind(name: &[u8], last: Option<&[u8]>, owner: &str) -> Optio
 /// Returns true if `name` would lie in the queue of another lock.
 pub(crate) fn is_reserved(name: &[u8]) -> bool {
     is_waiter_key(&[name, b"/"].concat())
-}
-
-/// Returns true if `key` lies in the queue of a lock.
-#[must_use]
-pub fn is_waiter_key(key: &[u8]) -> bool {
-    key.windows(INFIX.len())
-        .any(|window| window == INFIX.as_bytes())
 }
 
 #[cfg(test)]

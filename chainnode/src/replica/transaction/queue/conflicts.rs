@@ -173,6 +173,17 @@ impl<'a> Conflicts<'a> {
 }
 
 impl Replica {
+    /// See [`Conflicts::is_claimed`].
+    pub(crate) fn is_claimed(&self, key: &[u8]) -> bool {
+        let conflicts = Conflicts {
+            table: &self.transactions.table,
+            queue: &self.transactions.head.queue,
+            level: self.level(),
+            mutant: self.mutant,
+        };
+        conflicts.is_claimed(key)
+    }
+
     /// Returns true if a command needs the two-phase commit.
     #[inline]
     pub(crate) fn spans_shards(&self, command: &Command) -> bool {

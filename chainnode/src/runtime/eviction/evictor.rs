@@ -1,0 +1,180 @@
+//! The task of one part: it samples rows and deletes victims while its shard has an excess.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use catena_proto::time::Mono;
+
+use super::sample::{Sample, take_sample};
+use super::{CHECK_EVERY, EvictionContext, Part, deletions};
+use crate::eviction::candidate::{Candidate, ranks_by_use};
+use crate::eviction::sweep::Sweep;
+use crate::eviction::victims::{COLDNESS_MIN, Victims, coldness};
+use crate::runtime::base::clock;
+
+/// The age of a sample from which its victims are checked for newer uses.
+const RECHECK_AFTER: Duration = Duration::from_millis(100);
+/// The age at which a sample is dropped, because newer keys may expire sooner than its victims.
+const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
+/// The laps in a row without a candidate after which nothing counts as evictable. During the first,
+/// the keys may have been uncommitted, or held for a moment.
+const EMPTY_LAPS_MAX: u32 = 2;
+/// The pause after a sample while nothing is evictable: a multiple of its duration, and a minimum.
+const REST_FACTOR: u32 = 20;
+const REST_MIN: Duration = Duration::from_millis(500);
+/// The longest wait for the uncommitted writes of a part that looks empty.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The state of one part's eviction. None of it is needed by the next head.
+pub(super) struct Evictor {
+    ctx: Arc<EvictionContext>,
+    part: Part,
+    /// The lap under way, if any.
+    sweep: Option<Sweep>,
+    lap_has_candidates: bool,
+    empty_laps: u32,
+    victims: Victims,
+    /// The median rank of the last victims.
+    rank: Mono,
+    /// The time at which the last sample was complete.
+    sampled_at: Mono,
+    /// The earliest time for the next sample.
+    rests_until: Mono,
+    /// True if the shard did not accept the last deletions.
+    is_blocked: bool,
+}
+
+impl Evictor {
+    pub(super) fn new(ctx: Arc<EvictionContext>, part: Part) -> Self {
+        Self {
+            ctx,
+            part,
+            sweep: None,
+            lap_has_candidates: false,
+            empty_laps: 0,
+            victims: Victims::new(clock::random()),
+            rank: Mono::ZERO,
+            sampled_at: Mono::ZERO,
+            rests_until: Mono::ZERO,
+            is_blocked: false,
+        }
+    }
+
+    pub(super) async fn run(mut self) {
+        let mut commits = self.part.shard.moved.subscribe();
+        while !self.ctx.lifecycle.is_stopping() && self.part.is_current(&self.ctx.reads.topology) {
+            let has_worked = self.work().await;
+            self.report_coldness();
+            if self.is_blocked {
+                self.ctx.lifecycle.sleep(CHECK_EVERY).await;
+            } else if !has_worked {
+                // Both a commit and the timeout lead to another check.
+                let _ =
+                    tokio::time::timeout(clock::until_next(CHECK_EVERY), commits.changed()).await;
+            }
+        }
+    }
+
+    /// Takes a sample if one is needed, and evicts. Returns false if there was nothing to do.
+    async fn work(&mut self) -> bool {
+        let now = clock::now();
+        if now.since(self.sampled_at) > SAMPLE_AGE_MAX {
+            self.victims.choose_from(Vec::new());
+        }
+        let has_excess = self.part.excess_bytes() > 0;
+        if !has_excess {
+            (self.empty_laps, self.rests_until) = (0, Mono::ZERO);
+            self.is_blocked = false;
+        }
+        let needs_sample = has_excess && self.victims.is_empty() && now >= self.rests_until;
+        if needs_sample {
+            self.choose_victims().await;
+        }
+        let mut victims = self.victims.take(self.part.excess_bytes(), clock::now());
+        if victims.is_empty() {
+            return needs_sample;
+        }
+        if ranks_by_use(self.part.policy) && now.since(self.sampled_at) > RECHECK_AFTER {
+            self.update_ranks(&mut victims).await;
+            victims.retain(|victim| victim.rank <= self.sampled_at);
+        }
+        let deleted = deletions::evict(&self.ctx, &self.part, victims).await;
+        self.is_blocked = deleted.is_none();
+        if self.is_blocked {
+            self.rests_until = clock::now().plus(REST_MIN);
+        }
+        true
+    }
+
+    async fn choose_victims(&mut self) {
+        let began = clock::now();
+        let sample = take_sample(&self.ctx, &self.part, self.sweep.clone()).await;
+        self.is_blocked = sample.is_none();
+        let Some(Sample {
+            mut candidates,
+            sweep,
+        }) = sample
+        else {
+            return;
+        };
+        self.update_ranks(&mut candidates).await;
+        self.sampled_at = clock::now();
+        if let Some(rank) = self.victims.choose_from(candidates) {
+            (self.rank, self.lap_has_candidates, self.empty_laps) = (rank, true, 0);
+        }
+        self.sweep = Some(sweep).filter(|sweep| !sweep.is_finished());
+        if self.sweep.is_none() && !std::mem::take(&mut self.lap_has_candidates) {
+            self.on_empty_lap().await;
+        }
+        if self.is_exhausted() {
+            let rest = self.sampled_at.since(began) * REST_FACTOR;
+            self.rests_until = self.sampled_at.plus(rest.max(REST_MIN));
+        }
+    }
+
+    async fn on_empty_lap(&mut self) {
+        let Part { shard, range, .. } = &self.part;
+        let deadline = clock::now().plus(COMMIT_TIMEOUT);
+        match self
+            .ctx
+            .reads
+            .wait_for_pending(shard, range, deadline)
+            .await
+        {
+            Ok(_) => self.empty_laps = self.empty_laps.saturating_add(1),
+            Err(_) => self.is_blocked = true,
+        }
+        self.rests_until = clock::now().plus(CHECK_EVERY);
+    }
+
+    const fn is_exhausted(&self) -> bool {
+        self.empty_laps >= EMPTY_LAPS_MAX
+    }
+
+    async fn update_ranks(&self, candidates: &mut [Candidate]) {
+        if ranks_by_use(self.part.policy) && !candidates.is_empty() {
+            self.ctx
+                .members
+                .rank_by_use(&self.part.shard, candidates)
+                .await;
+        }
+    }
+
+    fn report_coldness(&self) {
+        let Part {
+            shard,
+            prefix,
+            policy,
+            ..
+        } = &self.part;
+        let coldness = if self.is_exhausted() {
+            0.0
+        } else if self.is_blocked {
+            COLDNESS_MIN
+        } else {
+            let known_since = self.ctx.reads.topology.recency.known_since();
+            coldness(*policy, self.rank.max(known_since), clock::now())
+        };
+        self.ctx.quotas.set_coldness(shard.id, prefix, coldness);
+    }
+}

@@ -1,0 +1,112 @@
+//! Reads a sample of a part's committed rows. It needs no lease, waits for no lock, and does not
+//! count as a use of its keys.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use catena_proto::config::KeyRange;
+use catena_proto::ids::LogTime;
+
+use super::{EvictionContext, Part};
+use crate::engine::{EngineError, View};
+use crate::eviction::candidate::Candidate;
+use crate::eviction::sweep::{SECTIONS, Sweep};
+use crate::replica::{KeyState, PageLimit, ReadPage, merge_through};
+use crate::runtime::base::clock;
+use crate::runtime::read::ReadPath;
+use crate::runtime::storage::read_pool::Lane;
+
+/// The size of the samples of all parts together. It takes some tens of milliseconds to read.
+pub(super) const SAMPLE_ROWS: usize = 16 << 10;
+const SAMPLE_BYTES: usize = 32 << 20;
+/// The number of parts from which their samples shrink no further.
+const SHARING_PARTS_MAX: usize = 32;
+/// The deleted keys after which a page ends. Where keys ascend with time, the oldest lie behind all
+/// that were evicted since the last compaction.
+const PAGE_TOMBSTONES_MAX: usize = 256 << 10;
+
+/// The candidates among some rows, and the sweep after those rows.
+pub(super) struct Sample {
+    pub(super) candidates: Vec<Candidate>,
+    pub(super) sweep: Sweep,
+}
+
+/// Continues `sweep`, or starts a lap. Returns `None` if the rows cannot be read now.
+pub(super) async fn take_sample(
+    ctx: &EvictionContext,
+    part: &Part,
+    sweep: Option<Sweep>,
+) -> Option<Sample> {
+    let parts = ctx
+        .part_count
+        .load(Ordering::Relaxed)
+        .clamp(1, SHARING_PARTS_MAX);
+    let size = PageLimit {
+        rows: SAMPLE_ROWS / parts,
+        bytes: SAMPLE_BYTES / parts,
+    };
+    let (reads, part) = (Arc::clone(&ctx.reads), part.clone());
+    let job = move || read_sample(&reads, &part, sweep, size);
+    let pool = &ctx.reads.storage.read_pool;
+    pool.run_background(Lane::Eviction, job).await.ok()?
+}
+
+fn read_sample(
+    reads: &ReadPath,
+    part: &Part,
+    sweep: Option<Sweep>,
+    size: PageLimit,
+) -> Option<Sample> {
+    let engine = &reads.storage.engine;
+    let mut sweep = sweep.unwrap_or_else(|| {
+        let profile = engine.estimate_size(&part.range);
+        Sweep::new(&part.range, profile.quantiles(SECTIONS - 1))
+    });
+    let (view, mut snapshots) = reads
+        .snapshot(&[(&part.shard, &part.range)], false)
+        .ok()??;
+    let (snapshot, now, mut candidates) = (snapshots.pop()?, clock::now(), Vec::new());
+    sweep.sample(size, |range, limit| {
+        let page = merged_page(
+            &*view,
+            &snapshot.overlay,
+            snapshot.view.log_time,
+            range,
+            limit,
+        );
+        // Until a corrupt row is repaired, the other sections supply the victims.
+        let page = page
+            .map_err(|why| reads.on_engine_error(&why))
+            .unwrap_or_default();
+        for (key, row) in &page.rows {
+            candidates.extend(Candidate::of(key, row, part.policy, now));
+        }
+        page
+    });
+    let replica = part.shard.replica.read();
+    candidates.retain(|candidate| !candidate.is_held(&replica));
+    Some(Sample { candidates, sweep })
+}
+
+/// Returns the first page of `range`, with the changes of an overlay that covers it.
+fn merged_page(
+    engine: &dyn View,
+    overlay: &[(Bytes, KeyState)],
+    log_time: LogTime,
+    range: &KeyRange,
+    limit: PageLimit,
+) -> Result<ReadPage, EngineError> {
+    let page = engine.page_step(range, limit, false, PAGE_TOMBSTONES_MAX)?;
+    let first = overlay.partition_point(|(key, _)| *key < range.start);
+    let changes = overlay[first..].iter().take_while(|(key, _)| {
+        range.contains(key) && page.resume.as_ref().is_none_or(|last| key <= last)
+    });
+    let changes = changes.cloned().collect();
+    let rows = page
+        .rows
+        .into_iter()
+        .map(|(key, row)| (key, row.into_row(log_time)));
+    // An append without its base is a corrupt row too, which the apply thread reports.
+    Ok(merge_through(rows.collect(), page.resume, changes, limit, false).unwrap_or_default())
+}

@@ -1,0 +1,116 @@
+//! Prefixes that evict at their quota.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use catena_client::{Client, Error, ScanRange};
+use catena_testkit::{eventually, wait_until};
+use futures::{StreamExt, TryStreamExt};
+
+use crate::harness::Cluster;
+use crate::harness::wire::{Connection, Value};
+
+/// The value size at which 256 keys fill the quota of 1 MiB.
+const VALUE_BYTES: usize = 4080;
+const CAPACITY: usize = 256;
+
+fn set_quota(cluster: &Cluster, prefix: &str, policy: &str) {
+    cluster.set_quota(&format!("{prefix} --bytes 1MiB --evict {policy}"));
+}
+
+async fn fill(client: &Client, prefix: &str, numbers: Range<usize>) -> Result<(), Error> {
+    let put = |number| client.put(format!("{prefix}{number:06}"), vec![b'v'; VALUE_BYTES]);
+    let puts = futures::stream::iter(numbers).map(put);
+    puts.buffered(64).map_ok(drop).try_collect().await
+}
+
+async fn count(client: &Client, prefix: &'static str) -> usize {
+    let (mut scan, mut count) = (client.scan(ScanRange::prefix(prefix).keys_only()), 0);
+    while let Some(rows) = scan.next_page().await.expect("a page") {
+        count += rows.len();
+    }
+    count
+}
+
+async fn until_within_quota(client: &Client, prefix: &'static str) {
+    let is_within = async || count(client, prefix).await <= CAPACITY + CAPACITY / 20;
+    eventually("the prefix is within its quota", is_within).await;
+}
+
+#[test]
+fn a_prefix_refuses_while_nothing_is_evictable_and_never_evicts_a_lock() {
+    let cluster = Cluster::start(&["--nodes", "1", "--masters", "1"]);
+    let (runtime, client) = cluster.patient_client();
+    runtime.block_on(async {
+        let request = client.lock("c/job").ttl(Duration::from_secs(600));
+        let _lock = request.acquire().await.expect("the lock is free");
+        let others = ["c", "c/job/.waiters/1-a", "c0"];
+        for key in others {
+            client.put(key, "kept").await.expect("written");
+        }
+        fill(&client, "c/old/", 0..CAPACITY).await.expect("written");
+        fill(&client, "c/new/", 0..CAPACITY / 2)
+            .await
+            .expect("written");
+
+        set_quota(&cluster, "c/", "lru-with-ttl");
+        eventually("the prefix refuses", async || {
+            let written = fill(&client, "c/new/", CAPACITY..CAPACITY + 1).await;
+            written.is_err_and(|why| why.exceeded_quota().is_some())
+        })
+        .await;
+        assert_eq!(count(&client, "c/old/").await, CAPACITY);
+
+        set_quota(&cluster, "c/", "lru");
+        until_within_quota(&client, "c/").await;
+        assert!(count(&client, "c/new/").await >= CAPACITY / 2);
+        assert!(count(&client, "c/old/").await >= CAPACITY / 4);
+        for key in others.into_iter().chain(["c/job"]) {
+            assert!(client.get(key).await.expect("read").is_some(), "{key}");
+        }
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_key_that_is_read_only_at_the_tail_outlives_newer_keys() {
+    let cluster = Cluster::start(&["--masters", "1"]);
+    let (runtime, client) = cluster.patient_client();
+    let mut tail = Connection::open_when_serving(cluster.resp_addr(cluster.with_role(1, "tail")));
+    set_quota(&cluster, "resp/0/", "lru");
+    let mut next = 0;
+    // The head does without a member that responds late, so an attempt may fail.
+    wait_until("only the key that is read survives", || {
+        assert_eq!(tail.run("MSET read 1 scanned 1"), Value::ok());
+        for _ in 0..2 * CAPACITY / 32 {
+            let filled = runtime.block_on(fill(&client, "resp/0/", next..next + 32));
+            filled.expect("written");
+            next += 32;
+            tail.run("GET read");
+            runtime.block_on(count(&client, "resp/0/scanned"));
+        }
+        !tail.run("GET read").is_nil() && tail.run("GET scanned").is_nil()
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn eviction_goes_on_after_a_split_a_merge_a_failover_and_without_masters() {
+    let mut cluster = Cluster::start(&["--masters", "1"]);
+    let (runtime, client) = cluster.patient_client();
+    set_quota(&cluster, "c/", "lru");
+    let overfill = |prefix| {
+        let filled = runtime.block_on(fill(&client, prefix, 0..2 * CAPACITY));
+        filled.expect("written");
+        runtime.block_on(until_within_quota(&client, "c/"));
+    };
+    overfill("c/a/");
+    cluster.json(&["chain", "split", "1", "--at", "c/m"]);
+    overfill("c/z/");
+    cluster.json(&["chain", "merge", "1", "--yes"]);
+    overfill("c/b/");
+    cluster.kill(cluster.with_role(1, "head"));
+    overfill("c/c/");
+    cluster.kill_master(1);
+    overfill("c/d/");
+}
