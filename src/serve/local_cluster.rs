@@ -25,6 +25,7 @@ use tonic::codegen::http::HeaderMap;
 use tonic::transport::{Channel, Endpoint, Error};
 
 use super::config::node::NodeStartup;
+use super::user_rates::UserRates;
 
 /// The cluster as this node reaches it.
 #[derive(Clone, Debug)]
@@ -36,6 +37,7 @@ pub(super) struct LocalCluster {
     pub(super) node: NodeId,
     /// Set once the node has started.
     pub(super) pipes: Arc<OnceLock<LocalPipes>>,
+    pub(super) rates: UserRates,
 }
 
 impl LocalCluster {
@@ -46,6 +48,7 @@ impl LocalCluster {
             security: security.clone(),
             node: start.node,
             pipes: Arc::default(),
+            rates: UserRates::default(),
         }
     }
 

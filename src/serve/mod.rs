@@ -17,6 +17,7 @@ mod service_manager;
 mod signals;
 mod start_failure;
 mod umask;
+mod user_rates;
 
 use std::os::unix::process::CommandExt;
 

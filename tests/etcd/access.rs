@@ -424,3 +424,18 @@ async fn a_grant_on_keys_is_enough_to_export_them_unless_a_deletion_is_pending()
     ports[0].put("/app/deleted", "2").await;
     assert_exported(2);
 }
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_user_above_its_rate_is_refused_and_keeps_its_lease() {
+    let secure = Secure::start();
+    let [web, other] =
+        ["web", "other"].map(|name| secure.with_token(&secure.add_user(name, "--read-write @")));
+    other.once_served(put("large", vec![7; 1 << 20])).await;
+    web.ok(grant(1, 600)).await;
+    secure.admin("quota set --user web --bytes-per-second 1KiB");
+    // One response uses up a quarter of an hour.
+    web.once_refused(get("large"), "too many requests").await;
+    assert_eq!(web.renew(1).await.ok(), Some(600));
+    other.ok(get("large")).await;
+}

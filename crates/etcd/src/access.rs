@@ -3,6 +3,10 @@
 //! The listener reads and writes with the node's own rights, and serves much from its index. No node
 //! sees the user, so every call must be checked here.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use catena_proto::access::Identity;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::range::KeyRange;
 
@@ -32,13 +36,16 @@ pub trait Credentials {
     ///
     /// # Errors
     /// The credentials are missing or invalid.
-    fn caller(&self, token: Option<&[u8]>) -> Result<Option<Box<dyn Caller>>, Refusal>;
+    fn caller(&self, token: Option<&[u8]>) -> Result<Option<Arc<dyn Caller>>, Refusal>;
 
     /// Returns a check of a user's name and password, or `None` if the cluster has no users.
     fn authenticator(&self) -> Option<Authenticator>;
 
     /// Returns true if the connection uses TLS.
     fn is_tls(&self) -> bool;
+
+    /// Returns a number that no other connection of the port has.
+    fn connection_number(&self) -> u64;
 }
 
 /// The caller of one request.
@@ -54,6 +61,15 @@ pub trait Caller: Send + Sync {
 
     /// Returns a number that changes whenever a check may have another result.
     fn grants_version(&self) -> u64;
+
+    /// Returns the user, or `None` if the caller is anonymous.
+    fn user(&self) -> Option<&Identity>;
+
+    /// Counts requests, and their bytes or those of responses, against the user's rate limits.
+    fn charge_rates(&self, requests: u64, bytes: u64);
+
+    /// Returns the time after which to ask again, while the user is above a rate limit.
+    fn rate_delay(&self) -> Option<Duration>;
 }
 
 /// Returns etcd's error for a refusal. A client with a token authenticates again after it.

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::{Buf, Bytes};
+use catena_shares::internal::{FairBudget, Party, Share};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use crate::error::{Error, Result};
@@ -22,18 +22,17 @@ use crate::limits::{
     WAIT_TIMEOUT,
 };
 
-/// An amount of memory that all calls share.
+/// An amount of memory that users, and the connections of each, share fairly.
 #[derive(Debug)]
 pub(crate) struct Budget {
-    bytes_max: usize,
-    free: Arc<Semaphore>,
+    memory: FairBudget,
     /// The size above which a charge is oversized.
     share_bytes_max: usize,
     /// The permit of the oversized charge, and the bytes that its holder has beyond the budget.
-    oversized: Arc<Semaphore>,
+    oversized: FairBudget,
     oversized_bytes: AtomicUsize,
-    /// The bytes that connections may buffer for requests that wait for `free`.
-    unread: Semaphore,
+    /// The bytes that connections may buffer for requests that wait for `memory`.
+    unread: FairBudget,
     unsent: Mutex<Unsent>,
 }
 
@@ -48,13 +47,14 @@ struct Unsent {
 #[derive(Debug)]
 pub(crate) struct Charge {
     budget: Arc<Budget>,
+    pub(crate) party: Party,
     bytes: usize,
     /// True if the bytes will be converted to JSON.
     is_json: bool,
     /// True if it waits for memory without a time limit.
     is_patient: bool,
-    permit: Option<OwnedSemaphorePermit>,
-    oversized: Option<OwnedSemaphorePermit>,
+    permit: Option<Share>,
+    oversized: Option<Share>,
 }
 
 /// A part of a response, with the charge for it.
@@ -88,22 +88,22 @@ impl Budget {
         let bytes_max = scale(full_bytes).max(BUDGET_BYTES_MIN).min(full_bytes);
         let is_reduced = bytes_max < full_bytes;
         Arc::new(Self {
-            bytes_max,
             share_bytes_max: if is_reduced {
                 bytes_max / 2
             } else {
                 usize::MAX
             },
-            oversized: Arc::new(Semaphore::new(1)),
+            oversized: FairBudget::with_headroom(1, 0),
             oversized_bytes: AtomicUsize::new(0),
-            free: Arc::new(Semaphore::new(bytes_max)),
-            unread: Semaphore::new(bytes_max),
+            memory: FairBudget::new(bytes_max),
+            unread: FairBudget::new(bytes_max),
             unsent: Mutex::default(),
         })
     }
 
-    pub(crate) fn charge(self: &Arc<Self>) -> Charge {
+    pub(crate) fn charge(self: &Arc<Self>, party: Party) -> Charge {
         Charge {
+            party,
             budget: Arc::clone(self),
             bytes: 0,
             is_json: false,
@@ -114,41 +114,39 @@ impl Budget {
     }
 
     pub(crate) fn used_bytes(&self) -> usize {
-        let holders = 1 - self.oversized.available_permits();
-        self.bytes_max - self.free.available_permits()
-            + holders * self.oversized_bytes.load(Ordering::Relaxed)
-    }
-
-    async fn acquire(
-        &self,
-        from: &Arc<Semaphore>,
-        permits: usize,
-        is_patient: bool,
-    ) -> Result<OwnedSemaphorePermit> {
-        let permits = u32::try_from(permits).map_err(|_| Error::TooManyRequests)?;
-        // One future for all rounds, which keeps its place in the queue.
-        let mut acquiring = pin!(Arc::clone(from).acquire_many_owned(permits));
-        let deadline = Instant::now() + WAIT_TIMEOUT;
-        while is_patient || Instant::now() < deadline {
-            if let Ok(Ok(permit)) = timeout(UNREAD_TIME_MAX / 8, &mut acquiring).await {
-                return Ok(permit);
-            }
-            // A response that is not read is dropped only here, once another call needs its memory.
-            let chunks = &mut self.unsent.lock().chunks;
-            chunks.retain(|_, (_, read_at)| read_at.elapsed() < UNREAD_TIME_MAX);
-        }
-        Err(Error::TooManyRequests)
+        self.memory.used() + self.oversized.used() * self.oversized_bytes.load(Ordering::Relaxed)
     }
 }
 
 impl Charge {
-    fn held_bytes(&self) -> usize {
-        self.permit
-            .as_ref()
-            .map_or(0, OwnedSemaphorePermit::num_permits)
+    async fn acquire(&self, from: &FairBudget, cost: usize) -> Result<Share> {
+        // One future for all rounds, which keeps its place in the queue.
+        let mut acquiring = pin!(async {
+            loop {
+                match from.take(self.party, cost).await {
+                    // More streams may wait than the queue holds.
+                    Err(_) if self.is_patient => tokio::time::sleep(UNREAD_TIME_MAX).await,
+                    taken => return taken.map_err(|_| Error::TooManyRequests),
+                }
+            }
+        });
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        while self.is_patient || Instant::now() < deadline {
+            if let Ok(taken) = timeout(UNREAD_TIME_MAX / 8, &mut acquiring).await {
+                return taken;
+            }
+            // A response that is not read is dropped only here, once another call needs its memory.
+            let chunks = &mut self.budget.unsent.lock().chunks;
+            chunks.retain(|_, (_, read_at)| read_at.elapsed() < UNREAD_TIME_MAX);
+        }
+        Err(Error::TooManyRequests)
     }
 
-    fn hold(&mut self, more: OwnedSemaphorePermit) {
+    fn held_bytes(&self) -> usize {
+        self.permit.as_ref().map_or(0, Share::cost)
+    }
+
+    fn hold(&mut self, more: Share) {
         match &mut self.permit {
             Some(permit) => permit.merge(more),
             None => self.permit = Some(more),
@@ -158,12 +156,14 @@ impl Charge {
     /// Keeps only `bytes`. An oversized charge becomes an ordinary one if those fit into the budget.
     fn shrink_to(&mut self, bytes: usize) {
         if let Some(permit) = &mut self.permit {
-            drop(permit.split(permit.num_permits().saturating_sub(bytes)));
+            permit.resize(permit.cost().min(bytes));
         }
         if self.oversized.is_some()
             && bytes <= self.budget.share_bytes_max
-            && let Ok(missing) = u32::try_from(bytes - self.held_bytes())
-            && let Ok(more) = Arc::clone(&self.budget.free).try_acquire_many_owned(missing)
+            && let Some(more) = self
+                .budget
+                .memory
+                .try_take(self.party, bytes - self.held_bytes())
         {
             self.hold(more);
             self.oversized = None;
@@ -185,7 +185,7 @@ impl Charge {
         let budget = &self.budget;
         if needed > budget.share_bytes_max {
             if self.oversized.is_none() {
-                let acquiring = budget.acquire(&budget.oversized, 1, self.is_patient);
+                let acquiring = self.acquire(&budget.oversized, 1);
                 self.oversized = Some(Box::pin(acquiring).await?);
             }
             budget
@@ -193,8 +193,7 @@ impl Charge {
                 .store(needed - held, Ordering::Relaxed);
         } else if needed > FRAME_BYTES && needed > held {
             // Small calls, such as the renewal of a lease, must not queue behind large responses.
-            let more =
-                Box::pin(budget.acquire(&budget.free, needed - held, self.is_patient)).await?;
+            let more = Box::pin(self.acquire(&budget.memory, needed - held)).await?;
             self.hold(more);
         }
         self.bytes = total;
@@ -207,11 +206,9 @@ impl Charge {
         if bytes <= FRAME_BYTES {
             return self.add(bytes).await;
         }
-        let budget = Arc::clone(&self.budget);
-        let buffered = u32::try_from(bytes)
-            .map_or(STREAM_WINDOW_BYTES, |bytes| bytes.min(STREAM_WINDOW_BYTES));
-        let waiting = budget.unread.try_acquire_many(buffered);
-        let _waiting = waiting.map_err(|_| Error::TooManyRequests)?;
+        let buffered = bytes.min(STREAM_WINDOW_BYTES as usize);
+        let waiting = self.budget.unread.try_take(self.party, buffered);
+        let _waiting = waiting.ok_or(Error::TooManyRequests)?;
         self.add(bytes).await
     }
 
@@ -284,9 +281,10 @@ mod tests {
     use super::*;
 
     const MIB: usize = 1 << 20;
+    const PARTY: Party = Party::anonymous(1);
 
     async fn sending(budget: &Arc<Budget>) -> Sending {
-        let mut charge = budget.charge();
+        let mut charge = budget.charge(PARTY);
         charge.add(MIB).await.expect("room");
         charge.holding(vec![7; MIB]).send()
     }
@@ -315,7 +313,7 @@ mod tests {
     async fn a_patient_charge_outlasts_any_number_of_unread_responses() {
         let budget = Budget::scaled(2 * MIB, identity);
         let leave_unread = async |_| {
-            let mut charge = budget.charge().patient();
+            let mut charge = budget.charge(PARTY).patient();
             charge.add(2 * MIB).await.expect("room");
             charge.holding(vec![7; MIB]).send()
         };
@@ -326,9 +324,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn small_calls_pass_a_full_budget_and_large_ones_are_refused() {
         let budget = Budget::scaled(MIB, identity);
-        let mut all = budget.charge();
+        let mut all = budget.charge(PARTY);
         all.add(MIB).await.expect("room");
-        let mut charge = budget.charge();
+        let mut charge = budget.charge(PARTY);
         assert_eq!(charge.add(FRAME_BYTES).await, Ok(()));
         assert_eq!(charge.add(1).await, Err(Error::TooManyRequests));
         let too_large = Error::ResponseTooLarge(RESPONSE_BYTES_MAX);
@@ -336,19 +334,32 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_connection_that_fills_the_budget_leaves_room_for_another() {
+        let budget = Budget::scaled(16 * MIB, identity);
+        let mut all = budget.charge(PARTY);
+        all.add(16 * MIB).await.expect("room");
+        let (mut same, mut other) = (budget.charge(PARTY), budget.charge(Party::anonymous(2)));
+        let added = tokio::join!(same.add_unread(MIB / 4), other.add_unread(MIB / 4));
+        assert_eq!(added, (Err(Error::TooManyRequests), Ok(())));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_small_budget_admits_one_of_the_largest_responses_at_a_time() {
         let budget = Budget::scaled(128 * MIB, |full_bytes| full_bytes / 8);
-        let (mut first, mut second) = (budget.charge(), budget.charge());
+        let (mut first, mut second) = (budget.charge(PARTY), budget.charge(PARTY));
         assert_eq!(first.add(8 * MIB).await, Ok(()));
         assert_eq!(second.add(8 * MIB).await, Ok(()));
-        assert_eq!(budget.charge().add(MIB).await, Err(Error::TooManyRequests));
+        assert_eq!(
+            budget.charge(PARTY).add(MIB).await,
+            Err(Error::TooManyRequests)
+        );
         assert_eq!(first.add(RESPONSE_BYTES_MAX - 8 * MIB).await, Ok(()));
         assert_eq!(second.add(MIB).await, Err(Error::TooManyRequests));
         drop(first);
         assert_eq!(second.add(MIB).await, Ok(()));
         assert_eq!(budget.used_bytes(), 9 * MIB);
         let _small = second.holding(vec![7; MIB]).send();
-        let mut third = budget.charge();
+        let mut third = budget.charge(PARTY);
         assert_eq!(third.add(RESPONSE_BYTES_MAX).await, Ok(()));
         let _also_small = third.holding(vec![7; MIB]).send();
         assert_eq!(budget.used_bytes(), 2 * MIB);

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use catena_proto::errors::Refusal;
 use catena_proto::range::KeyRange;
+use catena_shares::internal::{Party, REQUEST_COST, Slot};
 use futures::stream::BoxStream;
 
 use crate::access::{Caller, Need, denied};
 use crate::budget::{Budget, Charge, Chunk};
-use crate::error::Result;
+use crate::error::{Error, Result};
+use crate::limits::WAIT_TIMEOUT;
 use crate::rows::Rows;
 use crate::store::Store;
 use crate::wire::{put_message, span};
@@ -33,7 +35,8 @@ impl Reply {
 pub(crate) struct Call {
     pub(crate) store: Arc<Store>,
     /// `None` if rights are not checked.
-    pub(crate) caller: Option<Box<dyn Caller>>,
+    pub(crate) caller: Option<Arc<dyn Caller>>,
+    pub(crate) party: Party,
     pub(crate) has_token: bool,
     /// True if the response will be converted to JSON.
     pub(crate) is_json: bool,
@@ -42,6 +45,13 @@ pub(crate) struct Call {
 }
 
 impl Call {
+    /// Waits until a request of this size may run, if the connection is heavy.
+    pub(crate) async fn enter(&self, bytes: usize) -> Result<Slot> {
+        let throttle = &self.store.namespace.throttle;
+        let slot = throttle.enter_within(self.party, REQUEST_COST + bytes, WAIT_TIMEOUT);
+        slot.await.ok_or(Error::TooManyRequests)
+    }
+
     /// Returns an empty charge for the call's values and response.
     pub(crate) fn charge(&self) -> Charge {
         self.charge_in(&self.store.namespace.responses)
@@ -49,7 +59,7 @@ impl Call {
 
     /// Returns the same in the budget for writes or for watches.
     pub(crate) fn charge_in(&self, budget: &Arc<Budget>) -> Charge {
-        let charge = budget.charge();
+        let charge = budget.charge(self.party);
         if self.is_json {
             charge.for_json()
         } else {

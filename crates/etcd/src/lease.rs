@@ -11,6 +11,7 @@ use bytes::Bytes;
 use catena_client::internal::Contender;
 use catena_client::{Batch, Expect};
 use catena_proto::limits::TTL_MAX;
+use catena_shares::internal::{Party, REQUEST_COST};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use tokio::time::Instant;
@@ -192,7 +193,7 @@ pub(crate) async fn finish(store: &Store, id: i64) -> Result<Option<i64>> {
                 .require(store, batch)
                 .expect(timer.clone(), Expect::Absent)
         });
-        let mut charge = store.namespace.writes.charge();
+        let mut charge = store.namespace.writes.charge(Party::NODE);
         // The part is built twice, so that its records are not held during the wait for memory.
         let bytes = Part::of(store, id, disk)?.footprint.bytes;
         charge.add(bytes).await?;
@@ -308,10 +309,22 @@ pub(crate) fn keep_alive(
     call: Call,
     requests: BoxStream<'static, Result<LeaseKeepAliveRequest>>,
 ) -> BoxStream<'static, Result<Chunk>> {
+    // Renewals count as a connection of their own, so that the other calls of a heavy connection
+    // cannot cost it its leases.
+    let party = Party {
+        connection: !call.party.connection,
+        ..call.party
+    };
     let call = Arc::new(call);
     let respond = move |request: LeaseKeepAliveRequest| {
         let call = Arc::clone(&call);
         async move {
+            let _slot = call
+                .store
+                .namespace
+                .throttle
+                .enter(party, REQUEST_COST)
+                .await;
             call.check_writer()?;
             check_holder(&call, request.id).await?;
             // A client stops renewing after most errors, but not after this one.

@@ -34,6 +34,8 @@ pub(crate) const LEASE_TTL_MAX: i64 = 9_000_000_000;
 
 /// Maximum unary calls in flight, which is what one of the SDK's connections carries.
 pub(crate) const CALLS_MAX: usize = 8192;
+/// Small calls of heavy connections in flight, for each async worker. They take about a millisecond.
+pub(crate) const HEAVY_CALLS_MAX: usize = 32;
 /// Maximum open streams. One that is not read holds two frames.
 pub(crate) const STREAMS_MAX: usize = 10_000;
 /// Maximum calls that wait for a lock or a leadership. They count apart from other calls, so that

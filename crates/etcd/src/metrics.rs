@@ -11,7 +11,6 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
 use crate::error::Error;
 use crate::index::Totals;
-use crate::limits::{STREAMS_MAX, WAITERS_MAX, WATCHES_MAX};
 use crate::server::Server;
 
 type Labels<const N: usize> = [(&'static str, &'static str); N];
@@ -181,17 +180,17 @@ impl Collector for Server {
             (
                 "streams",
                 "Open watch, keep-alive and observe streams of etcd clients.",
-                count(STREAMS_MAX - namespace.streams.available_permits()),
+                count(namespace.streams.used()),
             ),
             (
                 "waiters",
                 "Calls of etcd clients that wait for a lock or a leadership.",
-                count(WAITERS_MAX - namespace.waiters.available_permits()),
+                count(namespace.waiters.used()),
             ),
             (
                 "watches",
                 "Watches of etcd clients, as they count toward the limit.",
-                count(WATCHES_MAX - namespace.watches.available_permits()),
+                count(namespace.watches.used()),
             ),
         ] {
             encode(encoder, name, help, &ConstGauge::new(value))?;

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use catena_proto::level::Level;
-use tokio::sync::{Mutex, Semaphore};
+use catena_shares::internal::{FairBudget, Throttle};
+use tokio::sync::Mutex;
 
 use crate::budget::Budget;
 use crate::config::{Config, Mutant};
 use crate::limits::{
-    CALLS_MAX, RECENT_BYTES_MAX, REQUEST_BUDGET_BYTES, RESPONSE_BUDGET_BYTES, STREAMS_MAX,
-    WAITERS_MAX, WATCHES_MAX,
+    CALLS_MAX, HEAVY_CALLS_MAX, RECENT_BYTES_MAX, REQUEST_BUDGET_BYTES, RESPONSE_BUDGET_BYTES,
+    STREAMS_MAX, WAITERS_MAX, WATCHES_MAX,
 };
 use crate::metrics::Counters;
 use crate::rows::Rows;
@@ -32,10 +33,12 @@ pub(crate) struct Namespace {
     pub(crate) events: Arc<Budget>,
     /// The memory for the values of the latest revisions.
     pub(crate) recent_bytes_max: usize,
-    pub(crate) calls: Arc<Semaphore>,
-    pub(crate) streams: Arc<Semaphore>,
-    pub(crate) watches: Arc<Semaphore>,
-    pub(crate) waiters: Arc<Semaphore>,
+    pub(crate) calls: FairBudget,
+    pub(crate) streams: FairBudget,
+    pub(crate) watches: FairBudget,
+    pub(crate) waiters: FairBudget,
+    /// Makes heavy connections wait beside light ones. No step holds two of its slots.
+    pub(crate) throttle: Throttle,
     pub(crate) disk_probe: Mutex<DiskProbe>,
     pub(crate) counters: Counters,
 }
@@ -51,10 +54,11 @@ impl Namespace {
             writes: Budget::scaled(RESPONSE_BUDGET_BYTES, scale),
             events: Budget::scaled(RESPONSE_BUDGET_BYTES, scale),
             recent_bytes_max: scale(RECENT_BYTES_MAX),
-            calls: Arc::new(Semaphore::new(CALLS_MAX)),
-            streams: Arc::new(Semaphore::new(STREAMS_MAX)),
-            watches: Arc::new(Semaphore::new(WATCHES_MAX)),
-            waiters: Arc::new(Semaphore::new(WAITERS_MAX)),
+            calls: FairBudget::new(CALLS_MAX),
+            streams: FairBudget::new(STREAMS_MAX),
+            watches: FairBudget::new(WATCHES_MAX),
+            waiters: FairBudget::new(WAITERS_MAX),
+            throttle: Throttle::new(HEAVY_CALLS_MAX),
             disk_probe: Mutex::default(),
             counters: Counters::default(),
         }

@@ -12,6 +12,9 @@ pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time limit of a command that a merge of shards has delayed. Nothing has failed then, so it
 /// uses nearly all of those 5 s.
 pub(crate) const MERGE_TIMEOUT: Duration = Duration::from_millis(4800);
+/// Time for which a command waits for its user's rate limits. With [`RETRY_TIMEOUT`], it stays
+/// below those 5 s.
+pub(crate) const RATE_WAIT_MAX: Duration = Duration::from_millis(1500);
 /// Time for which commands that run together wait for their rows. One of the rows may be locked, so
 /// each command then continues alone.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
@@ -49,6 +52,9 @@ pub(crate) const LARGE_TRANSACTION_WAIT: Duration = Duration::from_secs(2);
 pub(crate) const GROUP_OPS_MAX: usize = BATCH_OPS_MAX;
 /// Size of the commands at which no more join a commit.
 pub(crate) const GROUP_BYTES_MAX: usize = 1 << 20;
+/// Small commands of heavy connections in flight, for each async worker. They take about a
+/// millisecond, and are enough to share commits.
+pub(crate) const HEAVY_COMMANDS_MAX: usize = 256;
 /// Maximum number of concurrent reads for one connection or transaction.
 pub(crate) const CONCURRENT_READS_MAX: usize = 256;
 /// Maximum number of keys that a connection watches. Each is a condition of the batch.

@@ -1,4 +1,5 @@
-//! The memory budget that all connections of a listener share.
+//! The memory budget that all connections of a listener share. While it is full, a connection below
+//! its fair share still gets memory from a headroom.
 //!
 //! The budget shrinks with the node's memory. So that the largest reply still fits, one *oversized*
 //! buffer at a time is then kept outside of it.
@@ -7,6 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use catena_shares::internal::{Ledger, Party};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::limits::{MEMORY_BYTES_MAX, MEMORY_BYTES_MIN, MEMORY_EXEMPT_BYTES};
@@ -19,28 +22,43 @@ pub(crate) struct Budget {
     bytes_max: usize,
     /// The size of the oversized buffer, or 0. It is not part of `used`.
     oversized: AtomicUsize,
-    used: AtomicUsize,
+    used: Mutex<Used>,
     waiters: AtomicUsize,
+}
+
+#[derive(Debug)]
+struct Used {
+    all: Ledger,
+    /// Received commands. They may fill only half of the budget, because they need more of it to
+    /// finish.
+    input: Ledger,
+}
+
+impl Used {
+    fn ledgers(&mut self, is_input: bool) -> impl Iterator<Item = &mut Ledger> {
+        std::iter::once(&mut self.all).chain(is_input.then_some(&mut self.input))
+    }
 }
 
 impl Budget {
     pub(crate) fn new(scale_to_memory: fn(usize) -> usize) -> Arc<Self> {
+        let bytes_max = scale_to_memory(MEMORY_BYTES_MAX).max(MEMORY_BYTES_MIN);
+        let [all, input] = [bytes_max, bytes_max / 2].map(|bytes| Ledger::new(bytes, bytes / 8));
         Arc::new(Self {
-            bytes_max: scale_to_memory(MEMORY_BYTES_MAX).max(MEMORY_BYTES_MIN),
+            bytes_max,
             oversized: AtomicUsize::new(0),
-            used: AtomicUsize::new(0),
+            used: Mutex::new(Used { all, input }),
             waiters: AtomicUsize::new(0),
         })
     }
 
     pub(crate) fn used(&self) -> usize {
-        self.used.load(Ordering::Relaxed) + self.oversized.load(Ordering::Relaxed)
+        self.used.lock().all.used() + self.oversized.load(Ordering::Relaxed)
     }
 
     /// Returns true if the budget is overdrawn, or a command is waiting for memory.
     pub(crate) fn is_short(&self) -> bool {
-        self.used.load(Ordering::Relaxed) > self.bytes_max
-            || self.waiters.load(Ordering::Relaxed) > 0
+        self.used.lock().all.used() > self.bytes_max || self.waiters.load(Ordering::Relaxed) > 0
     }
 }
 
@@ -49,27 +67,34 @@ impl Budget {
 pub(crate) struct Charge {
     budget: Arc<Budget>,
     bytes: usize,
-    /// The budget's use beyond which this charge cannot grow.
-    used_max: usize,
+    party: Party,
+    is_input: bool,
     is_oversized: bool,
 }
 
 impl Charge {
-    pub(crate) fn new(budget: &Arc<Budget>) -> Self {
+    pub(crate) fn new(budget: &Arc<Budget>, party: Party) -> Self {
         Self {
             budget: Arc::clone(budget),
             bytes: 0,
-            used_max: budget.bytes_max,
+            party,
+            is_input: false,
             is_oversized: false,
         }
     }
 
-    /// Returns a charge for received commands. They may fill only half of the budget, because they
-    /// need more of it to finish.
-    pub(crate) fn for_input(budget: &Arc<Budget>) -> Self {
-        let mut charge = Self::new(budget);
-        charge.used_max /= 2;
+    /// Returns a charge for received commands.
+    pub(crate) fn for_input(budget: &Arc<Budget>, party: Party) -> Self {
+        let mut charge = Self::new(budget, party);
+        charge.is_input = true;
         charge
+    }
+
+    /// Charges `party` from now on, unless the earlier one still holds memory.
+    pub(crate) const fn assign(&mut self, party: Party) {
+        if !self.is_counted() {
+            self.party = party;
+        }
     }
 
     /// Returns true if the buffer is large enough to count, and others need the memory.
@@ -88,9 +113,12 @@ impl Charge {
             self.budget.oversized.store(bytes, Ordering::Relaxed);
             (self.bytes, self.is_oversized) = (bytes, bytes > 0);
         } else if bytes != self.bytes {
-            // The wrapped difference makes one atomic addition serve for shrinking too.
-            let change = bytes.wrapping_sub(self.bytes);
-            self.budget.used.fetch_add(change, Ordering::Relaxed);
+            for ledger in self.budget.used.lock().ledgers(self.is_input) {
+                match bytes.checked_sub(self.bytes) {
+                    Some(more) => ledger.add(self.party, more),
+                    None => ledger.remove(self.party, self.bytes - bytes),
+                }
+            }
             self.bytes = bytes;
         }
     }
@@ -106,13 +134,17 @@ impl Charge {
             self.set(bytes);
             return true;
         }
-        let add = |used| Some(used + counted - self.bytes).filter(|sum| *sum <= self.used_max);
-        let used = &self.budget.used;
-        let added = used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
-        if added.is_ok() {
+        let (mut used, more) = (self.budget.used.lock(), counted - self.bytes);
+        let admits = |ledger: &mut Ledger| ledger.admits(self.party, more);
+        // An empty ledger would admit any size.
+        let fits = counted <= self.budget.bytes_max && used.ledgers(self.is_input).all(admits);
+        if fits {
+            for ledger in used.ledgers(self.is_input) {
+                ledger.add(self.party, more);
+            }
             self.bytes = counted;
         }
-        added.is_ok()
+        fits
     }
 
     /// Makes this the oversized buffer, if it needs more than half of a reduced budget.
@@ -123,15 +155,14 @@ impl Charge {
             used,
             ..
         } = &*self.budget;
-        let is_input = self.used_max < *bytes_max;
-        self.is_oversized = !is_input
+        self.is_oversized = !self.is_input
             && *bytes_max < MEMORY_BYTES_MAX
             && bytes > bytes_max / 2
             && oversized
                 .compare_exchange(0, bytes, Ordering::Relaxed, Ordering::Relaxed)
                 .is_ok();
-        if self.is_oversized {
-            used.fetch_sub(self.bytes, Ordering::Relaxed);
+        if self.is_oversized && self.is_counted() {
+            used.lock().all.remove(self.party, self.bytes);
         }
         self.is_oversized
     }
@@ -175,10 +206,27 @@ impl Drop for Waiter {
 mod tests {
     use super::*;
 
+    const PARTY: Party = Party::anonymous(1);
+
+    #[test]
+    fn a_user_that_fills_the_budget_leaves_room_for_another() {
+        let budget = Budget::new(std::convert::identity);
+        let command = |user, connection| {
+            let mut charge = Charge::for_input(&budget, Party { user, connection });
+            charge
+                .try_set((4 << 20) + MEMORY_EXEMPT_BYTES)
+                .then_some(charge)
+        };
+        let flood = Vec::from_iter((0..100).filter_map(|connection| command(1, connection)));
+        assert!(flood.len() < 100 && command(2, 100).is_some());
+        drop(flood);
+        assert_eq!(budget.used(), 0);
+    }
+
     #[test]
     fn a_full_budget_refuses_large_buffers_only_until_one_is_dropped() {
         let budget = Budget::new(std::convert::identity);
-        let (mut large, mut other) = (Charge::new(&budget), Charge::new(&budget));
+        let (mut large, mut other) = (Charge::new(&budget, PARTY), Charge::new(&budget, PARTY));
         assert!(large.try_set(MEMORY_BYTES_MAX + MEMORY_EXEMPT_BYTES));
         assert!(!other.try_set(MEMORY_EXEMPT_BYTES + 1));
         assert!(other.try_set(MEMORY_EXEMPT_BYTES));
@@ -190,8 +238,8 @@ mod tests {
     #[test]
     fn a_small_budget_admits_one_oversized_buffer_at_a_time() {
         let budget = Budget::new(|full_bytes| full_bytes / 8);
-        let (mut first, mut second) = (Charge::new(&budget), Charge::new(&budget));
-        assert!(!Charge::for_input(&budget).try_set(100 << 20));
+        let (mut first, mut second) = (Charge::new(&budget, PARTY), Charge::new(&budget, PARTY));
+        assert!(!Charge::for_input(&budget, PARTY).try_set(100 << 20));
         assert!(first.try_set(1 << 20) && first.try_set(100 << 20));
         assert!(!second.try_set(100 << 20));
         assert!(second.try_set(MEMORY_BYTES_MIN));

@@ -1,7 +1,10 @@
 //! The access of an etcd client to a node: its certificate or token, and the grants of that user.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use catena_etcd::internal::{self as etcd, Authenticator, Need};
-use catena_proto::access::Action;
+use catena_proto::access::{Action, Identity};
 use catena_proto::errors::Refusal;
 use catena_proto::op::{Command, WriteOp};
 use catena_proto::range::KeyRange;
@@ -9,19 +12,23 @@ use catena_security::internal::check_writes_within;
 use catena_security::{AuthMode, Caller, Security, TlsMode};
 use catena_transport::internal::Credentials;
 
+use crate::serve::user_rates::UserRates;
+
 /// The credentials of one connection.
 pub(super) struct Access<'a> {
     pub(super) security: &'a Security,
+    pub(super) rates: &'a UserRates,
     pub(super) credentials: &'a Credentials,
 }
 
 struct User {
     security: Security,
+    rates: UserRates,
     caller: Caller,
 }
 
 impl etcd::Credentials for Access<'_> {
-    fn caller(&self, token: Option<&[u8]>) -> Result<Option<Box<dyn etcd::Caller>>, Refusal> {
+    fn caller(&self, token: Option<&[u8]>) -> Result<Option<Arc<dyn etcd::Caller>>, Refusal> {
         if self.security.tls() == TlsMode::Off {
             return Ok(None);
         }
@@ -29,8 +36,12 @@ impl etcd::Credentials for Access<'_> {
         if self.security.auth() == AuthMode::Off {
             return Ok(None);
         }
-        let security = self.security.clone();
-        Ok(Some(Box::new(User { security, caller })))
+        let (security, rates) = (self.security.clone(), self.rates.clone());
+        Ok(Some(Arc::new(User {
+            security,
+            rates,
+            caller,
+        })))
     }
 
     fn authenticator(&self) -> Option<Authenticator> {
@@ -41,6 +52,10 @@ impl etcd::Credentials for Access<'_> {
         Some(Box::new(move |user, password| {
             credentials.authenticate(user.as_bytes(), password.as_bytes())
         }))
+    }
+
+    fn connection_number(&self) -> u64 {
+        self.credentials.connection_number()
     }
 
     fn is_tls(&self) -> bool {
@@ -71,5 +86,17 @@ impl etcd::Caller for User {
 
     fn grants_version(&self) -> u64 {
         self.security.revision()
+    }
+
+    fn user(&self) -> Option<&Identity> {
+        self.caller.data_identity()
+    }
+
+    fn charge_rates(&self, requests: u64, bytes: u64) {
+        self.rates.charge(&self.caller, requests, bytes);
+    }
+
+    fn rate_delay(&self) -> Option<Duration> {
+        self.rates.delay(&self.caller)
     }
 }

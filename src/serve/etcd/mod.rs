@@ -37,6 +37,7 @@ use super::advertise;
 use super::client_port::ETCD;
 use super::config::node::NodeStartup;
 use super::local_cluster::LocalCluster;
+use super::user_rates::UserRates;
 use crate::cli::exit::Failure;
 
 /// Maximum connections. They also get at most a sixteenth of the file descriptors.
@@ -63,6 +64,7 @@ pub(super) struct RunningListener {
 struct Service {
     server: Server,
     security: Security,
+    rates: UserRates,
     /// The accepting task and each connection hold one receiver.
     state: watch::Sender<PortState>,
     rejected: Counter,
@@ -133,6 +135,7 @@ impl BoundListener {
             service: Arc::new(Service {
                 server,
                 security: security.clone(),
+                rates: cluster.rates.clone(),
                 state: watch::Sender::new(PortState::Held),
                 rejected: Counter::default(),
             }),
@@ -221,6 +224,7 @@ impl EtcdService for Service {
     ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
         let access = Access {
             security: &self.security,
+            rates: &self.rates,
             credentials,
         };
         self.server.call(request, &access)

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::serve::local_cluster::LocalCluster;
+use crate::serve::user_rates::UserRates;
 
 /// Time without a command before a user's client may make room for another's. It exceeds the time
 /// for which a write is retried, and bounds the rate at which clients are replaced.
@@ -67,6 +68,10 @@ impl Stores {
     /// Returns the store for the rows of scripts and cursors.
     pub(super) fn internal(&self) -> Store {
         self.internal.store.clone()
+    }
+
+    pub(super) const fn rates(&self) -> &UserRates {
+        &self.cluster.rates
     }
 
     /// Returns the number of users who have a store.
@@ -160,6 +165,7 @@ mod tests {
             security: Security::default(),
             node: NodeId::new(1),
             pipes: Arc::default(),
+            rates: UserRates::default(),
         };
         let stores = Stores::new(cluster, 2);
         let of = |user| stores.of_user(&identity(user));

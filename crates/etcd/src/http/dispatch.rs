@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_proto::errors::Reason;
+use catena_shares::internal::{Party, Share};
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 use tonic::codegen::http::HeaderMap;
 
 use super::input::{Input, decode};
 use super::methods::Method;
+use super::rates::Rates;
 use crate::access::{Authenticator, Caller, Credentials, denied};
 use crate::budget::{Charge, Chunk};
 use crate::call::{Call, Reply};
@@ -26,13 +27,14 @@ use crate::{cluster, kv, lease, locks, watch};
 pub(super) struct Head {
     method: Method,
     who: Who,
+    connection: u64,
     has_token: bool,
     requires_leader: bool,
     is_tls: bool,
 }
 
 enum Who {
-    Caller(Result<Option<Box<dyn Caller>>>),
+    Caller(Result<Option<Arc<dyn Caller>>>),
     /// The call is `Authenticate`, whose request has the credentials.
     Candidate(Option<Authenticator>),
 }
@@ -61,6 +63,7 @@ impl Head {
                         .map_err(|why| denied(&why, has_token)),
                 ),
             },
+            connection: credentials.connection_number(),
             has_token,
             requires_leader: leader.is_some_and(|value| value == "true"),
             is_tls: credentials.is_tls(),
@@ -69,11 +72,7 @@ impl Head {
 }
 
 /// Runs a call until its response begins. The permit counts it until that has ended.
-pub(super) async fn dispatch(
-    server: &Server,
-    head: Head,
-    input: Input,
-) -> Result<(Reply, OwnedSemaphorePermit)> {
+pub(super) async fn dispatch(server: &Server, head: Head, input: Input) -> Result<(Reply, Share)> {
     let (namespace, method) = (server.namespace(), head.method);
     // Waiters and streams last without limit. With shared permits, they could keep out the very
     // call that releases a lock.
@@ -82,14 +81,22 @@ pub(super) async fn dispatch(
         _ if method.is_stream() => &namespace.streams,
         _ => &namespace.calls,
     };
-    let permit = Arc::clone(permits)
-        .try_acquire_owned()
-        .map_err(|_| Error::TooManyRequests)?;
-    let mut request_charge = namespace.requests.charge();
+    let caller = match &head.who {
+        Who::Caller(Ok(caller)) => caller.clone(),
+        _ => None,
+    };
+    let party = Party::new(
+        caller.as_ref().and_then(|caller| caller.user()),
+        head.connection,
+    );
+    let rates = Rates::new(caller, method);
+    let permit = permits.try_take(party, 1).ok_or(Error::TooManyRequests)?;
+    let mut request_charge = namespace.requests.charge(party);
     let mut receive = async |input: Input| {
         // A client that sends half a request would otherwise keep its permit and its memory.
         let receiving = timeout(RECEIVE_TIMEOUT, input.only(&mut request_charge));
-        receiving.await.map_err(|_| Error::TimedOut)?
+        let request = receiving.await.map_err(|_| Error::TimedOut)??;
+        rates.admit(request.len()).await.map(|()| request)
     };
     let resumable = |error: Error| {
         if method.is_stream() {
@@ -106,7 +113,10 @@ pub(super) async fn dispatch(
         Who::Caller(Err(Error::NoCredentials)) if method == Method::MemberList => {
             receive(input).await?;
             let response = cluster::own_member(namespace, head.is_tls);
-            return Ok((Reply::of(&response, namespace.responses.charge()), permit));
+            return Ok((
+                Reply::of(&response, namespace.responses.charge(party)),
+                permit,
+            ));
         }
         Who::Caller(caller) => caller.map_err(resumable)?,
     };
@@ -114,6 +124,7 @@ pub(super) async fn dispatch(
     let call = Call {
         store: store.map_err(resumable)?,
         caller,
+        party,
         has_token: head.has_token,
         is_json: input.is_json(),
         requires_leader: head.requires_leader,
@@ -124,16 +135,18 @@ pub(super) async fn dispatch(
     let reply = match method {
         Method::Watch => {
             call.check_user()?;
-            until_closing(server, watch::watch(call, input.stream()))
+            let responses = watch::watch(call, rates.requests(input.stream()));
+            until_closing(server, rates.responses(responses))
         }
         Method::LeaseKeepAlive => {
             call.check_writer()?;
-            until_closing(server, lease::keep_alive(call, input.stream()))
+            let responses = lease::keep_alive(call, rates.requests(input.stream()));
+            until_closing(server, rates.responses(responses))
         }
         Method::Observe => {
             let request = decode(receive(input).await?)?;
             let observing = Box::pin(locks::observe(server, call, request));
-            until_closing(server, observing.await.map_err(resumable)?)
+            until_closing(server, rates.responses(observing.await.map_err(resumable)?))
         }
         Method::Lock | Method::Campaign => {
             let request = receive(input).await?;
@@ -144,7 +157,7 @@ pub(super) async fn dispatch(
             };
             return Box::pin(wait(method, waiter, request, request_charge)).await;
         }
-        _ => unary(method, call, receive(input).await?, head.is_tls).await?,
+        _ => rates.reply(unary(method, call, receive(input).await?, head.is_tls).await?),
     };
     Ok((reply, permit))
 }
@@ -155,7 +168,7 @@ async fn wait(
     waiter: Waiter,
     request: Bytes,
     request_charge: Charge,
-) -> Result<(Reply, OwnedSemaphorePermit)> {
+) -> Result<(Reply, Share)> {
     let charge = waiter.call.charge();
     if method == Method::Lock {
         let (response, permit) = locks::lock(waiter, decode(request)?, request_charge).await?;
@@ -168,6 +181,14 @@ async fn wait(
 
 async fn unary(method: Method, call: Call, request: Bytes, is_tls: bool) -> Result<Reply> {
     let mut charge = call.charge();
+    // Calls for keys wait at each of their steps, whose costs only their handlers know.
+    let _slot = match method {
+        Method::LeaseGrant
+        | Method::LeaseRevoke
+        | Method::LeaseTimeToLive
+        | Method::LeaseLeases => Some(call.enter(0).await?),
+        _ => None,
+    };
     /// Awaits a handler on the heap, so that the future of every call is not as large as the largest.
     macro_rules! reply {
         ($handling:expr) => {{
@@ -229,7 +250,10 @@ fn authenticate(
         // session.
         token: request.password,
     };
-    Ok(Reply::of(&response, namespace.responses.charge()))
+    Ok(Reply::of(
+        &response,
+        namespace.responses.charge(Party::NODE),
+    ))
 }
 
 /// Ends a stream when the listener stops, is cut off or loads again. Its connection then closes.

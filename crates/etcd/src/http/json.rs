@@ -3,6 +3,7 @@
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
+use catena_shares::internal::Party;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use prost::Message;
@@ -25,12 +26,17 @@ const VALUES_MAX: usize = 16 * TXN_PARTS_MAX;
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).unwrap_or_default());
 
-/// The large chunks of streams that are converted at a time. One put can wake thousands of watches,
-/// whose threads must leave processors to the node.
-static STREAM_CONVERSIONS: LazyLock<Semaphore> = LazyLock::new(|| {
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    Semaphore::new(processors.div_ceil(2))
-});
+/// The large requests and responses that are converted at a time. More threads would be no faster,
+/// and would take the processors from the async workers.
+static CONVERSIONS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(processors()));
+/// Those of them that are chunks of streams. One put can wake thousands of watches, which must leave
+/// processors to the other calls.
+static STREAM_CONVERSIONS: LazyLock<Semaphore> =
+    LazyLock::new(|| Semaphore::new(processors().div_ceil(2)));
+
+fn processors() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
 
 pub(super) fn descriptor(route: &Route) -> Result<MethodDescriptor> {
     let service = POOL
@@ -58,7 +64,12 @@ async fn convert<T: Send + 'static>(
     if bytes <= FRAME_BYTES {
         return work();
     }
-    let converted = tokio::task::spawn_blocking(work).await;
+    let permit = CONVERSIONS.acquire().await;
+    let converting = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        work()
+    });
+    let converted = converting.await;
     converted.map_err(|error| Error::Internal(error.to_string()))?
 }
 
@@ -134,7 +145,10 @@ pub(super) fn stream(
             Some(match printed {
                 Ok(chunk) => (Ok(chunk), Some((chunks, printer))),
                 Err(error) if printer.is_within_message() => (Err(error), None),
-                Err(error) => (Ok(budget.charge().holding(stream_error(&error))), None),
+                Err(error) => (
+                    Ok(budget.charge(Party::NODE).holding(stream_error(&error))),
+                    None,
+                ),
             })
         }
     };

@@ -9,15 +9,16 @@ mod json;
 mod methods;
 mod output;
 mod printer;
+mod rates;
 
 use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use catena_shares::internal::{Party, Share};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde_json::json;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
@@ -85,7 +86,7 @@ async fn measured(
     route: &'static Route,
     head: Head,
     input: Input,
-) -> Result<(Reply, OwnedSemaphorePermit)> {
+) -> Result<(Reply, Share)> {
     let began = Instant::now();
     let result = dispatch(server, head, input).await;
     let counters = &server.namespace().counters;
@@ -202,15 +203,15 @@ fn json_error(server: &Server, error: &Error, is_stream: bool) -> Response<Body>
 }
 
 fn fixed(server: &Server, bytes: Bytes, content_type: &'static str) -> Response<Body> {
-    let chunk = server.namespace().responses.charge().holding(bytes);
+    let chunk = server
+        .namespace()
+        .responses
+        .charge(Party::NODE)
+        .holding(bytes);
     respond(Reply::One(chunk), content_type, None)
 }
 
-fn respond(
-    reply: Reply,
-    content_type: &'static str,
-    permit: Option<OwnedSemaphorePermit>,
-) -> Response<Body> {
+fn respond(reply: Reply, content_type: &'static str, permit: Option<Share>) -> Response<Body> {
     let is_grpc = content_type == GRPC;
     let length = match &reply {
         Reply::One(chunk) if !is_grpc => Some(chunk.bytes.len()),

@@ -4,10 +4,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use catena_shares::internal::Share;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use http_body::Frame;
-use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 use tonic::codegen::StdError;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
@@ -24,11 +24,11 @@ pub(super) struct Output {
     rest: Option<BoxStream<'static, Result<Chunk>>>,
     /// True until the status of a gRPC response has been sent.
     needs_trailers: bool,
-    _permit: Option<OwnedSemaphorePermit>,
+    _permit: Option<Share>,
 }
 
 impl Output {
-    pub(super) fn new(reply: Reply, is_grpc: bool, permit: Option<OwnedSemaphorePermit>) -> Self {
+    pub(super) fn new(reply: Reply, is_grpc: bool, permit: Option<Share>) -> Self {
         let mut output = Self {
             small: None,
             large: None,

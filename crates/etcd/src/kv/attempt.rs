@@ -246,7 +246,7 @@ impl<'s, 'a> Attempt<'s, 'a> {
     async fn holds_on_range(&mut self, compare: &Compare) -> Result<bool> {
         let mut result = None;
         if needs_value(compare) {
-            result = holds_for_all(self.store, compare, self.point()?).await?;
+            result = holds_for_all(self.store, self.charge.party, compare, self.point()?).await?;
         } else {
             let visit = |_: &Key, record: &Record| {
                 if *result.insert(holds(compare, record, &[])) {

@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use catena_proto::range::{KeyRange, key_after};
+use catena_shares::internal::{Party, REQUEST_COST, Share};
 use futures::StreamExt;
 use prost::{Message, length_delimiter_len};
 use tokio::time::timeout;
@@ -24,6 +25,11 @@ use crate::wire::{KeyValue, RangeRequest, RangeResponse, put_fields, put_prefix,
 
 /// The memory of a key on its way into a response, beside its encoding.
 pub(super) const ENTRY_BYTES: usize = 256;
+/// The most keys of a small range. It is selected without a wait, since it takes next to no time or
+/// memory.
+const SMALL_KEYS_MAX: i64 = 64;
+/// The cost of visiting a key in the index.
+const VISIT_COST: usize = REQUEST_COST / 32;
 /// The largest message that a gRPC client can accept.
 pub(crate) const GRPC_BYTES_MAX: usize = i32::MAX as usize;
 
@@ -48,11 +54,13 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Reply> {
     // It also covers the revisions of later attempts, which no purge can have passed (K19).
     let mut pin = None;
     loop {
+        let slot = call.enter(0).await?;
         let revision = if request.serializable {
             store.local_revision().await?
         } else {
             store.current_revision().await?
         };
+        drop(slot);
         if request.revision > 0 {
             // A compaction is no revision, so the wait for the index would not cover one that
             // another listener has just acknowledged.
@@ -134,7 +142,7 @@ pub(super) async fn read(
     charge.add(selection.memory_bytes()).await?;
     let span = span(&request.key, &request.range_end);
     let records = page(store, request, span, at, selection.keys, usize::MAX).await?;
-    Ok(selection.response(key_values(store, request, records).await?))
+    Ok(selection.response(key_values(store, charge.party, request, records).await?))
 }
 
 enum Found {
@@ -154,6 +162,11 @@ async fn read_first(
     if request.range_end.is_empty() && at == HistoryPoint::after(at.revision) {
         let expected = store.expected_bytes(&request.key, at.revision)?;
         charge.add(expected).await?;
+        let _slot = if expected > REQUEST_COST {
+            Some(store.namespace.throttle.enter(charge.party, expected).await)
+        } else {
+            None
+        };
         let entry = store.entry_at(&request.key, at.revision).await?;
         let actual = entry.as_ref().map_or(0, |entry| entry.value.len());
         charge.add(actual.saturating_sub(expected)).await?;
@@ -166,19 +179,17 @@ async fn read_first(
             .map(Found::All);
     }
     Box::pin(async move {
-        // A page is in memory before it is charged.
-        let permit = timeout(WAIT_TIMEOUT, store.selections.acquire()).await;
-        let permit = permit.map_err(|_| Error::TooManyRequests)?;
-        let mut selection = select(store, request, at, request.limit).await?;
+        let (mut selection, permit) =
+            select(store, charge.party, request, at, request.limit).await?;
         let records = std::mem::take(&mut selection.page);
         if records.len() < selection.keys {
             return Ok(Found::Large(selection));
         }
         charge.add(selection.memory_bytes()).await?;
         drop(permit);
-        Ok(Found::All(
-            selection.response(key_values(store, request, records).await?),
-        ))
+        Ok(Found::All(selection.response(
+            key_values(store, charge.party, request, records).await?,
+        )))
     })
     .await
 }
@@ -196,16 +207,44 @@ fn of_one_key(request: &RangeRequest, entry: Option<Entry>) -> RangeResponse {
     }
 }
 
+/// Selects the keys of a request. The permit covers their first page until that is charged.
 async fn select(
+    store: &Store,
+    party: Party,
+    request: &RangeRequest,
+    at: HistoryPoint,
+    limit: i64,
+) -> Result<(Selection, Option<Share>)> {
+    let small = select_among(store, request, at, limit, SMALL_KEYS_MAX).await?;
+    if small.count <= SMALL_KEYS_MAX {
+        return Ok((small, None));
+    }
+    drop(small);
+    let throttle = &store.namespace.throttle;
+    let _slot = throttle.enter_unmeasured(party).await;
+    let Ok(Ok(permit)) = timeout(WAIT_TIMEOUT, store.selections.take(party, 1)).await else {
+        return Err(Error::TooManyRequests);
+    };
+    let selection = select_among(store, request, at, limit, i64::MAX).await?;
+    throttle.record(party, selection.count as usize * VISIT_COST);
+    Ok((selection, Some(permit)))
+}
+
+/// Selects keys until it has counted more than `count_max`.
+async fn select_among(
     store: &Store,
     request: &RangeRequest,
     at: HistoryPoint,
     limit: i64,
+    count_max: i64,
 ) -> Result<Selection> {
     let mut selection = Selection::default();
     let visit = |key: &Key, record: &Record| {
-        // As in etcd, the count ignores the limit and the filters, so the walk never ends early.
+        // As in etcd, the count ignores the limit and the filters.
         selection.count += 1;
+        if selection.count > count_max {
+            return ControlFlow::Break(());
+        }
         if request.count_only || !matches(request, record) {
             return ControlFlow::Continue(());
         }
@@ -314,7 +353,7 @@ impl Pages {
         self.span.start = key_after(&records.last().ok_or(Error::Purged)?.0);
         self.keys_left -= records.len();
         let response = RangeResponse {
-            kvs: key_values(store, request, records).await?,
+            kvs: key_values(store, charge.party, request, records).await?,
             ..RangeResponse::default()
         };
         Ok(Some(charge.holding(response.encode_to_vec())))
@@ -327,7 +366,7 @@ async fn read_sorted(
     at: HistoryPoint,
     charge: &mut Charge,
 ) -> Result<RangeResponse> {
-    let mut selection = select(store, request, at, 0).await?;
+    let (mut selection, _) = select(store, charge.party, request, at, 0).await?;
     selection.page = Vec::new();
     let limit = usize::try_from(request.limit)
         .ok()
@@ -335,6 +374,11 @@ async fn read_sorted(
     let limit = limit.map_or(selection.keys, |limit| limit.min(selection.keys));
     selection.more = limit < selection.keys;
     if request.sort_target() == SortTarget::Value {
+        let _slot = store
+            .namespace
+            .throttle
+            .enter(charge.party, selection.memory_bytes())
+            .await;
         let mut entries = first_by_value(store, request, at, limit, charge).await?;
         if request.keys_only {
             entries.iter_mut().for_each(|entry| entry.value.clear());
@@ -366,7 +410,7 @@ async fn read_sorted(
         .iter()
         .map(|(key, record)| encoded_bytes(key, record, request.keys_only));
     charge.add(bytes.sum()).await?;
-    Ok(selection.response(key_values(store, request, records).await?))
+    Ok(selection.response(key_values(store, charge.party, request, records).await?))
 }
 
 type Sorted<'a> = (&'a [u8], &'a Record, &'a [u8]);
@@ -411,9 +455,22 @@ const fn matches(request: &RangeRequest, record: &Record) -> bool {
 
 async fn key_values(
     store: &Store,
+    party: Party,
     request: &RangeRequest,
     records: Vec<(Key, Record)>,
 ) -> Result<Vec<KeyValue>> {
+    let value_bytes = |record: &Record| {
+        if request.keys_only {
+            0
+        } else {
+            record.value_bytes as usize
+        }
+    };
+    let costs = records
+        .iter()
+        .map(|(_, record)| ENTRY_BYTES + value_bytes(record));
+    let cost = costs.sum();
+    let _slot = store.namespace.throttle.enter(party, cost).await;
     if request.keys_only {
         let bare = |(key, record): (Key, Record)| {
             record.key_value(Bytes::copy_from_slice(&key), Bytes::new())

@@ -2,6 +2,7 @@
 //! hold one page at a time.
 
 use catena_proto::range::{KeyRange, key_after};
+use catena_shares::internal::Party;
 
 use super::compare::holds;
 use super::range::{ENTRY_BYTES, compare, page};
@@ -101,6 +102,7 @@ pub(super) async fn first_by_value(
 /// Returns whether a comparison holds for every value of its range, or `None` if that has no keys.
 pub(super) async fn holds_for_all(
     store: &Store,
+    party: Party,
     comparison: &Compare,
     at: HistoryPoint,
 ) -> Result<Option<bool>> {
@@ -110,7 +112,7 @@ pub(super) async fn holds_for_all(
         ..RangeRequest::default()
     };
     // These values are in no response, so their memory is returned as soon as they are compared.
-    let mut charge = store.namespace.responses.charge();
+    let mut charge = store.namespace.responses.charge(party);
     let mut values = Values::new(store, request, at, &mut charge);
     let mut result = None;
     while result != Some(false)

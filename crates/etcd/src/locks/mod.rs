@@ -10,7 +10,7 @@ mod queue;
 
 use bytes::Bytes;
 use catena_proto::range::KeyRange;
-use tokio::sync::OwnedSemaphorePermit;
+use catena_shares::internal::Share;
 
 pub(crate) use self::leader::{leader, observe};
 use self::queue::Candidate;
@@ -32,7 +32,7 @@ pub(crate) async fn lock(
     waiter: Waiter,
     LockRequest { name, lease }: LockRequest,
     charge: Charge,
-) -> Result<(LockResponse, OwnedSemaphorePermit)> {
+) -> Result<(LockResponse, Share)> {
     let candidate = Candidate {
         name,
         lease,
@@ -51,7 +51,7 @@ pub(crate) async fn campaign(
     waiter: Waiter,
     CampaignRequest { name, lease, value }: CampaignRequest,
     charge: Charge,
-) -> Result<(CampaignResponse, OwnedSemaphorePermit)> {
+) -> Result<(CampaignResponse, Share)> {
     let value = Some(value);
     let candidate = Candidate { name, lease, value };
     let grant = match waiter.acquire(candidate, charge).await {

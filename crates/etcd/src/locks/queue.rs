@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::range::KeyRange;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use catena_shares::internal::Share;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::changes::Changes;
@@ -39,7 +40,7 @@ pub(crate) struct Waiter {
     pub(crate) server: Server,
     pub(crate) call: Call,
     /// Counts the call, and its task until that has ended.
-    pub(crate) permit: OwnedSemaphorePermit,
+    pub(crate) permit: Share,
 }
 
 /// The request for a lock or a leadership.
@@ -54,7 +55,7 @@ pub(super) struct Candidate {
 pub(super) struct Grant {
     pub(super) header: Option<ResponseHeader>,
     pub(super) leader: LeaderKey,
-    pub(super) permit: OwnedSemaphorePermit,
+    pub(super) permit: Share,
 }
 
 /// A candidate's key, as one call has written it.

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use catena_client::{Batch, Expect};
+use catena_shares::internal::Party;
 use futures::{StreamExt, TryStreamExt};
 
 use super::changes::written_at;
@@ -82,7 +83,7 @@ impl Store {
     /// Frees the rows of unmoved values, which come from [`first_batch`]. Returns once the index
     /// has fewer of them, with false if that is the work of somebody else.
     pub(crate) async fn vacate(&self, unmoved: &[(Key, Record)], fate: Vacate) -> Result<bool> {
-        let mut charge = self.namespace.writes.charge();
+        let mut charge = self.namespace.writes.charge(Party::NODE);
         let bytes = unmoved.iter().map(|(key, record)| bytes_of(key, record));
         charge.add(bytes.sum()).await?;
         let read = |at: usize| async move {

@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::range::KeyRange;
+use catena_shares::internal::{REQUEST_COST, Share};
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use self::events::{Wants, with_values};
@@ -34,13 +35,19 @@ const NO_WATCH: i64 = -1;
 const REQUESTS_AT_ONCE: usize = 128;
 /// Interval at which an idle stream checks its caller and the feed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The watches of a connection up to which rounds without events are free. Every write causes such
+/// rounds, so another client's flood would otherwise make a light connection heavy.
+const FREE_WATCHES_MAX: usize = 64;
+/// The cost of one watch in a round, and of one response beside its bytes.
+const WATCH_COST: usize = REQUEST_COST / 32;
+const RESPONSE_COST: usize = REQUEST_COST / 2;
 
 #[derive(Debug)]
 struct Options {
     wants: Wants,
     /// True if no event was sent in this progress interval.
     is_quiet: bool,
-    _permit: OwnedSemaphorePermit,
+    _permit: Share,
 }
 
 struct Stream {
@@ -58,6 +65,8 @@ struct Stream {
     checks: Interval,
     /// The encoded responses that have not been returned yet.
     out: Vec<u8>,
+    /// The cost of the work since the stream last gave way to light connections.
+    cost: usize,
 }
 
 /// Serves a stream. It continues after the client's last request.
@@ -79,11 +88,15 @@ pub(crate) fn watch(
         applied: call.store.subscribe(),
         checks,
         out: Vec::new(),
+        cost: 0,
         call,
     });
     let next = |mut stream: Box<Stream>| async move {
         match stream.next().await {
-            Ok(chunk) => Ok(Some((chunk, stream))),
+            Ok(chunk) => {
+                stream.cost += chunk.bytes.len();
+                Ok(Some((chunk, stream)))
+            }
             Err(error) => Err(error.resumable(stream.call.requires_leader)),
         }
     };
@@ -93,6 +106,12 @@ pub(crate) fn watch(
 impl Stream {
     async fn next(&mut self) -> Result<Chunk> {
         loop {
+            if self.cost > 0 {
+                let throttle = &self.call.store.namespace.throttle;
+                throttle
+                    .give_way(self.call.party, std::mem::take(&mut self.cost))
+                    .await;
+            }
             // A watch that gave up would only come back, and queue again.
             let mut charge = self
                 .call
@@ -130,10 +149,17 @@ impl Stream {
             }
             tokio::select! {
                 biased;
-                _ = self.applied.changed() => {}
+                _ = self.applied.changed() => self.count_round(),
                 Some(requests) = self.requests.next() => Box::pin(self.handle(requests)).await?,
                 _ = self.checks.tick() => {}
             }
+        }
+    }
+
+    /// Adds the cost of looking for events.
+    fn count_round(&mut self) {
+        if self.call.store.namespace.watches.held_by(self.call.party) > FREE_WATCHES_MAX {
+            self.cost += REQUEST_COST + self.watchers.count() * WATCH_COST;
         }
     }
 
@@ -255,8 +281,8 @@ impl Stream {
         }
         // A watch keeps its keys in memory, so a limit on the number alone would not bound that.
         let weight = 1 + (key.len() + span.end.as_ref().map_or(0, Bytes::len)) / WATCH_KEY_BYTES;
-        let watches = Arc::clone(&self.call.store.namespace.watches);
-        let permit = watches.try_acquire_many_owned(weight as u32);
+        let watches = &self.call.store.namespace.watches;
+        let permit = watches.try_take(self.call.party, weight);
         let lacks = |filter: FilterType| !request.filters.contains(&filter.into());
         Ok(Watcher {
             span,
@@ -273,7 +299,7 @@ impl Stream {
                     progress: request.progress_notify,
                 },
                 is_quiet: true,
-                _permit: permit.map_err(|_| reason(&Error::TooManyRequests))?,
+                _permit: permit.ok_or_else(|| reason(&Error::TooManyRequests))?,
             },
         })
     }
@@ -397,6 +423,7 @@ impl Stream {
     }
 
     fn send(&mut self, response: WatchResponse) {
+        self.cost += RESPONSE_COST;
         put_message(&response, &mut self.out);
     }
 }

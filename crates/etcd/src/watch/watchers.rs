@@ -92,6 +92,10 @@ impl<T> Watchers<T> {
         Some(id)
     }
 
+    pub(super) fn count(&self) -> usize {
+        self.by_id.len()
+    }
+
     pub(super) fn remove(&mut self, id: i64) -> bool {
         self.by_id.remove(&id).is_some()
     }

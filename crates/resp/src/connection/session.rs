@@ -81,6 +81,10 @@ impl Filter {
 }
 
 impl Session {
+    pub(super) const fn id(&self) -> u64 {
+        self.registration.id
+    }
+
     pub(super) fn new(registration: Registration) -> Self {
         Self {
             registration,

@@ -12,6 +12,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use catena_shares::internal::Party;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -50,6 +51,8 @@ pub(super) struct Wire {
     chunk_bytes: usize,
     output: BytesMut,
     is_flushed: bool,
+    /// The size of the replies that the user's rate limits have not counted yet.
+    pub(super) uncharged_bytes: usize,
     /// The time since which the connection has waited with little progress.
     waiting_since: Option<Instant>,
     /// Bytes read and written since then.
@@ -78,18 +81,27 @@ impl Wire {
             chunk_bytes: 0,
             output: BytesMut::new(),
             is_flushed: true,
+            uncharged_bytes: 0,
             waiting_since: None,
             progress_bytes: 0,
-            output_charge: Charge::new(budget),
-            input_charge: Charge::for_input(budget),
+            output_charge: Charge::new(budget, Party::default()),
+            input_charge: Charge::for_input(budget, Party::default()),
             draining: async move { drop(watched.wait_for(|is_draining| *is_draining).await) }
                 .boxed(),
             _open: is_draining,
         }
     }
 
+    /// Names the party that pays for the buffers.
+    pub(super) const fn assign(&mut self, party: Party) {
+        self.input_charge.assign(party);
+        self.output_charge.assign(party);
+    }
+
     pub(super) fn send(&mut self, reply: &Reply, protocol: Protocol) {
+        let before = self.output.len();
         reply.encode(protocol, &mut self.output);
+        self.uncharged_bytes += self.output.len() - before;
         self.set_aside();
     }
 

@@ -12,7 +12,7 @@ use catena_proto::limits::VALUE_BYTES_MAX;
 use futures::StreamExt;
 
 use super::failure::Failure;
-use super::{Executor, Store, now_us};
+use super::{Executor, Meter, Store, now_us};
 use crate::limits::{
     CONCURRENT_READS_MAX, GROUP_BYTES_MAX, PATIENCE, REPLY_BYTES_MAX, UNIT_OPS_MAX,
 };
@@ -29,6 +29,7 @@ pub(super) struct Loader<'a> {
     client: &'a Client,
     pub(super) rows: Rows,
     charge: Charge,
+    meter: &'a Meter,
     /// For the shards of the first rows, a version that each had committed before the first read.
     start: BTreeMap<ShardId, Seq>,
     /// The client's count of range changes at that time. A merge brings rows that are newer than
@@ -42,7 +43,8 @@ impl<'a> Loader<'a> {
             store: &executor.store,
             client,
             rows: Rows::default(),
-            charge: Charge::new(&executor.resources.budget),
+            charge: executor.charge(),
+            meter: &executor.meter,
             start: BTreeMap::new(),
             range_changes: 0,
         }
@@ -207,6 +209,8 @@ impl<'a> Loader<'a> {
         read_time: ReadTime,
         sent_to_head_ms: Option<i64>,
     ) -> Result<(), Failure> {
+        self.meter
+            .add_rows(1, value.as_ref().map_or(0, |value| value.value.len()));
         let row = value.map(|value| self.store.row_of(&key, value, sent_to_head_ms));
         self.rows.insert(key, row, read_time);
         self.charge(0)

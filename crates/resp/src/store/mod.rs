@@ -9,6 +9,7 @@ mod attempt;
 mod cursors;
 mod deadlines;
 mod failure;
+mod fairness;
 mod lanes;
 mod load;
 mod ordered;
@@ -29,6 +30,7 @@ use bytes::Bytes;
 use catena_client::internal::{MergeTimeout, stamp};
 use catena_client::{Cause, Client, Error, Location, Options, Seq, ShardId};
 use catena_proto::ids::Epoch;
+use catena_shares::internal::{Party, REQUEST_COST, Throttle};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
@@ -39,6 +41,8 @@ use self::attempt::Start;
 use self::cursors::LocalCursors;
 use self::deadlines::Deadlines;
 use self::failure::Failure;
+use self::fairness::Costs;
+pub(crate) use self::fairness::{Kind, Meter};
 use self::lanes::Lanes;
 use self::ordered::Window;
 use self::outage::Outage;
@@ -49,10 +53,10 @@ use self::workers::{Allowance, Workers};
 use crate::commands::{Call, Outcome, VERSION};
 use crate::keyspace::Database;
 use crate::limits::{
-    CONCURRENT_READS_MAX, GROUP_BYTES_MAX, GROUP_OPS_MAX, LARGE_TRANSACTION_WAIT,
-    LARGE_TRANSACTIONS_MAX, MERGE_TIMEOUT, RETRY_TIMEOUT,
+    CONCURRENT_READS_MAX, GROUP_BYTES_MAX, GROUP_OPS_MAX, HEAVY_COMMANDS_MAX,
+    LARGE_TRANSACTION_WAIT, LARGE_TRANSACTIONS_MAX, MERGE_TIMEOUT, RETRY_TIMEOUT,
 };
-use crate::memory::Budget;
+use crate::memory::{Budget, Charge};
 use crate::reply::Reply;
 use crate::stats::Counters;
 use crate::transaction::Unit;
@@ -126,6 +130,12 @@ impl Store {
         Ok(client)
     }
 
+    /// Returns the party of one of the user's connections. Each user has one store.
+    pub(crate) fn party(&self, connection: u64) -> Party {
+        let user = Arc::as_ptr(&self.0).addr() as u64;
+        Party { user, connection }
+    }
+
     /// Waits for a permit if a transaction or a batch of `ops` operations is larger than a group.
     async fn admit(&self, ops: usize) -> Result<Option<SemaphorePermit<'_>>, Error> {
         if ops <= GROUP_OPS_MAX {
@@ -173,6 +183,7 @@ pub(crate) struct Resources {
     /// The store for scripts and cursors.
     internal: Store,
     workers: Workers,
+    throttle: Throttle,
 }
 
 impl Resources {
@@ -182,7 +193,13 @@ impl Resources {
             counters: Counters::default(),
             internal,
             workers: Workers::default(),
+            throttle: Throttle::new(HEAVY_COMMANDS_MAX),
         }
+    }
+
+    /// Returns the reply to a command that has waited in vain for its user's rate limits.
+    pub(crate) fn over_rate(&self) -> Reply {
+        Failure::OverRate.reply(&self.counters)
     }
 }
 
@@ -191,12 +208,15 @@ impl Resources {
 pub(crate) struct Executor {
     pub(crate) store: Store,
     pub(crate) resources: Arc<Resources>,
+    pub(crate) party: Party,
+    pub(crate) meter: Arc<Meter>,
 }
 
 /// The state that a connection keeps from its earlier commands.
 #[derive(Debug, Default)]
 pub(crate) struct Pipeline {
     window: Window,
+    costs: Costs,
     outage: Option<Box<Outage>>,
     /// True if more input has arrived after the last parsed command.
     pub(crate) has_more: bool,
@@ -216,6 +236,7 @@ impl Pipeline {
     pub(crate) async fn scan(
         &mut self,
         executor: &Executor,
+        kind: Kind,
         command: (Database, &[Bytes]),
         scan: impl Future<Output = Outcome>,
     ) -> Outcome {
@@ -225,8 +246,11 @@ impl Pipeline {
         {
             return Err(Failure::EarlierTimeout.reply(&executor.resources.counters));
         }
+        let slot = self.costs.begin(executor, kind, REQUEST_COST).await;
+        let _slot = slot.ok_or_else(|| Failure::OverShare.reply(&executor.resources.counters))?;
         let began = Instant::now();
         let outcome = scan.await;
+        self.costs.end(executor, kind);
         if self.has_more && matches!(&outcome, Err(reply) if outage::has_timed_out(reply, began)) {
             self.begin_outage().add_scan(command);
         }
@@ -235,6 +259,11 @@ impl Pipeline {
 }
 
 impl Executor {
+    /// Returns an empty charge for rows or a reply.
+    fn charge(&self) -> Charge {
+        Charge::new(&self.resources.budget, self.party)
+    }
+
     /// Removes and executes the first units of a pipeline, at least one. Returns their replies.
     pub(crate) async fn run(
         &self,
@@ -253,7 +282,7 @@ impl Executor {
         // The units that fail together name the same shards, or the same rows, as the first.
         let first =
             (units.len() > 1 || pipeline.has_more).then(|| (Instant::now(), units[0].rows()));
-        let replies = self.run_together(units, count, &mut pipeline.window).await;
+        let replies = self.run_together(units, count, pipeline).await;
         // Finding the cause costs a probe, which pays only if more commands wait behind this one.
         if let Some((began, rows)) = first.filter(|_| !units.is_empty() || pipeline.has_more)
             && outage::has_timed_out(&replies[0], began)
@@ -268,15 +297,28 @@ impl Executor {
         &self,
         units: &mut VecDeque<Unit>,
         count: usize,
-        window: &mut Window,
+        pipeline: &mut Pipeline,
     ) -> Vec<Reply> {
+        let Pipeline { window, costs, .. } = pipeline;
         let run = &mut units.make_contiguous()[..count];
-        if run.iter().all(Unit::is_read) {
+        let is_read = run.iter().all(Unit::is_read);
+        let (kind, cost) = fairness::classify(run, is_read.then_some(window.len()));
+        // The wait counts against the time limit of a write, which its client must not send again.
+        let write_since = (!is_read).then(Instant::now);
+        let Some(_slot) = costs.begin(self, kind, cost).await else {
+            let refuse = |unit| self.fail(&unit, &Failure::OverShare);
+            return units.drain(..count).map(refuse).collect();
+        };
+        let Some(since) = write_since else {
             let replies = self.read(run, window).await;
+            costs.end(self, kind);
             units.drain(..replies.len());
             return replies;
-        }
-        let done = self.run_in_lane(units.drain(..count).collect()).await;
+        };
+        let done = self
+            .run_in_lane(units.drain(..count).collect(), since)
+            .await;
+        costs.end(self, kind);
         done.rest
             .into_iter()
             .rev()

@@ -109,7 +109,7 @@ impl Executor {
         let mut pass = Pass {
             reads: vec![Read::default(); keys.len()],
             bytes: 0,
-            charge: Charge::new(&self.resources.budget),
+            charge: self.charge(),
         };
         let mut newest = Seq::ZERO;
         let reading = get_each(client, keys, |index, found| {
@@ -134,6 +134,7 @@ impl Executor {
             )
         });
         reading.await?;
+        self.meter.add(pass.bytes);
         if let Some(at) = location {
             self.store.note_committed(at, newest);
         }

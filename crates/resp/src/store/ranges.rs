@@ -12,7 +12,6 @@ use crate::commands::numbers::integer;
 use crate::commands::{Outcome, glob, syntax_error, word};
 use crate::keyspace::Database;
 use crate::limits::{REPLY_BYTES_MAX, TTL_ERROR_MS_MAX};
-use crate::memory::Charge;
 use crate::reply::Reply;
 use crate::transaction::Pattern;
 
@@ -143,6 +142,7 @@ impl Executor {
                 let mut scan = self.store.client().await?.scan(scan_range(range.clone()));
                 while let Some(rows) = scan.next_page().await? {
                     count += rows.len();
+                    self.meter.add_rows(rows.len(), 0);
                 }
             }
             Ok(Reply::count(count))
@@ -166,6 +166,7 @@ impl Executor {
                 error => self.fail_with(error),
             })?;
         }
+        self.meter.add_rows(deleted as usize, 0);
         Ok(Reply::OK)
     }
 
@@ -205,7 +206,7 @@ impl Executor {
             .map_err(|error| self.fail_with(error))?;
         let (mut found, mut last, mut has_more) = (Vec::new(), None, false);
         let (mut examined, mut bytes, mut steps) = (0, 0, 0);
-        let mut charge = Charge::new(&self.resources.budget);
+        let mut charge = self.charge();
         'ranges: for range in listing
             .readable
             .iter()
@@ -222,6 +223,7 @@ impl Executor {
                     break 'ranges;
                 }
                 examined += 1;
+                self.meter.add_rows(1, row.key.len());
                 steps += pattern.len() * row.key.len();
                 // The rows of a page are ready at once, so nothing else would let other connections
                 // run.

@@ -12,7 +12,6 @@ use super::Executor;
 use super::failure::Failure;
 use crate::commands::{Call, Effect};
 use crate::limits::{REPLY_BYTES_MAX, UNIT_OPS_MAX};
-use crate::memory::Charge;
 use crate::reply::Reply;
 use crate::transaction::Unit;
 
@@ -53,7 +52,7 @@ impl Executor {
         let fail = |failure: Failure| failure.reply(&self.resources.counters);
         let rows = &call.args()[1..];
         let (mut values, mut bytes) = (Vec::new(), 0);
-        let mut charge = Charge::new(&self.resources.budget);
+        let mut charge = self.charge();
         let shards = self.by_shard(rows).await.map_err(fail)?;
         let keys_max = match shards.len() {
             // The values may be what was too large, so each part must be smaller than the whole, or

@@ -101,6 +101,12 @@ impl Credentials {
         self.connection.admit(&self.security, Rule::Data, &headers)
     }
 
+    /// Returns a number that no other connection of the port has.
+    #[must_use]
+    pub fn connection_number(&self) -> u64 {
+        self.connection.activity.number
+    }
+
     /// Returns true if the connection uses TLS.
     #[must_use]
     pub fn is_tls(&self) -> bool {

@@ -12,9 +12,11 @@ use futures::future::{Either, select};
 use tokio::sync::mpsc;
 
 use super::{RunResult, Transaction, reading};
+use crate::limits::RETRY_TIMEOUT;
 use crate::store::failure::Failure;
 use crate::store::now_us;
-use crate::transaction::{self, Needs, RowSource, Rows, Scripting};
+use crate::store::workers::{Length, Timing};
+use crate::transaction::{self, Needs, RowSource, Rows, Scripting, Unit};
 
 /// Suspensions of a run before it guesses, and the rows that make guessing worth a new run.
 const SUSPENSIONS_BEFORE_GUESSING: usize = 16;
@@ -71,8 +73,43 @@ impl RowSource for Suspender {
 }
 
 impl Transaction<'_> {
-    /// Runs units with scripts on a thread, and reads what they ask for meanwhile.
+    /// Runs units with scripts. A run that turns out to be slow, while other slow ones have all their
+    /// threads, waits for them and starts again. That is safe, because a run changes nothing.
     pub(super) async fn run_scripts(&mut self) -> Result<RunResult, Failure> {
+        let (meter, deadline) = (
+            &self.executor.meter,
+            tokio::time::Instant::now() + RETRY_TIMEOUT,
+        );
+        let mut length = if meter.slow_script.lock().as_ref() == self.first_hash() {
+            Length::Slow
+        } else {
+            Length::Short
+        };
+        loop {
+            let ran = self.run_on_thread(length, deadline).await;
+            let (result, timing) = ran.inspect_err(|_| meter.add(length.assumed_cost()))?;
+            meter.add(timing.cost);
+            if length == Length::Slow || timing.is_slow {
+                *meter.slow_script.lock() = self.first_hash().filter(|_| timing.is_slow).cloned();
+            }
+            if !timing.is_interrupted {
+                return Ok(result);
+            }
+            length = Length::Slow;
+        }
+    }
+
+    fn first_hash(&self) -> Option<&String> {
+        let eval = self.units.iter().find_map(Unit::first_script)?;
+        Some(&eval.script.sha)
+    }
+
+    /// Runs the units on a thread, and reads what their scripts ask for meanwhile.
+    async fn run_on_thread(
+        &mut self,
+        length: Length,
+        deadline: tokio::time::Instant,
+    ) -> Result<(RunResult, Timing), Failure> {
         let (units, rows) = (self.units[..self.count].to_vec(), self.loader.rows.clone());
         let (requests, mut requested) = mpsc::channel(1);
         let mut source = Suspender {
@@ -82,17 +119,20 @@ impl Transaction<'_> {
         };
         let executor = self.executor;
         let allowance = &executor.store.0.script_threads;
-        let run = executor
-            .resources
-            .workers
-            .run(allowance, move |interpreter, clock| {
+        let run = executor.resources.workers.run_as(
+            length,
+            deadline,
+            allowance,
+            move |interpreter, clock| {
                 let scripting = Scripting {
                     interpreter,
                     clock,
                     source: &mut source,
                 };
-                transaction::run(&units, &rows, now_us(), Some(scripting))
-            });
+                let result = transaction::run(&units, &rows, now_us(), Some(scripting));
+                (result, clock.timing())
+            },
+        );
         let mut run = pin!(run);
         loop {
             let (needs, sender) = match select(&mut run, pin!(requested.recv())).await {

@@ -9,6 +9,7 @@ mod table;
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
+use std::sync::Arc;
 use std::time::Duration;
 
 use catena_client::{Cause, Error};
@@ -33,6 +34,8 @@ use crate::transaction::Unit;
 pub(super) struct Done {
     pub(super) replies: Vec<Reply>,
     pub(super) rest: Vec<Unit>,
+    /// The job's part of the work that the lane's task has done for its group.
+    cost: usize,
 }
 
 /// Consecutive units of one connection. Each connection has at most one job.
@@ -51,9 +54,13 @@ struct Job {
 }
 
 impl Job {
-    fn complete(self, replies: Vec<Reply>, rest: Vec<Unit>) {
+    fn complete(self, replies: Vec<Reply>, rest: Vec<Unit>, cost: usize) {
         // The connection may have closed.
-        let _ = self.done.send(Done { replies, rest });
+        let _ = self.done.send(Done {
+            replies,
+            rest,
+            cost,
+        });
     }
 }
 
@@ -100,13 +107,14 @@ impl Drop for Runner<'_> {
 
 impl Executor {
     /// Executes the first of `units`, together with the waiting commands for the same rows.
-    pub(super) async fn run_in_lane(&self, mut units: Vec<Unit>) -> Done {
-        let (since, mut was_blocked) = (Instant::now(), false);
+    pub(super) async fn run_in_lane(&self, mut units: Vec<Unit>, since: Instant) -> Done {
+        let mut was_blocked = false;
         loop {
             let (count, is_isolated) = self.store.0.lanes.first_job(&units, was_blocked);
             let later = units.split_off(count);
             let mut done = self.run_job(units, is_isolated, since).await;
             done.rest.extend(later);
+            self.meter.add(done.cost);
             if !done.replies.is_empty() {
                 return done;
             }
@@ -132,6 +140,7 @@ impl Executor {
                     Done {
                         replies: vec![Failure::Sdk(lost).reply(&self.resources.counters); count],
                         rest: Vec::new(),
+                        cost: 0,
                     }
                 });
             }
@@ -162,6 +171,7 @@ impl Executor {
         Done {
             replies,
             rest: units,
+            cost: 0,
         }
     }
 }
@@ -244,7 +254,9 @@ impl<'a> Runner<'a> {
 }
 
 /// Runs the next group of a lane. Dropping the runner starts the one after it.
-async fn drive(executor: Executor, lane: Lane) {
+async fn drive(mut executor: Executor, lane: Lane) {
+    // The connection that began the lane must not pay for the later groups.
+    executor.meter = Arc::default();
     let mut runner = Runner {
         executor: &executor,
         lane,
@@ -268,7 +280,7 @@ async fn drive(executor: Executor, lane: Lane) {
     while let Some(job) = jobs.pop_front_if(|job| is_late(job.since)) {
         let fail = |unit| executor.fail(unit, &Failure::Contended);
         let replies = job.units.iter().map(fail).collect();
-        job.complete(replies, Vec::new());
+        job.complete(replies, Vec::new(), 0);
     }
     let lengths: Vec<usize> = jobs.iter().map(|job| job.units.len()).collect();
     let mut units: Vec<Unit> = jobs
@@ -280,6 +292,7 @@ async fn drive(executor: Executor, lane: Lane) {
     };
     let mut replies = runner.transact(&mut units, since).await.into_iter();
     let was_blocked = replies.len() == 0;
+    let unit_cost = executor.meter.take() / replies.len().max(1);
     // Overwrites of many rows share lanes, whose next commands go to any of them.
     if replies.len() == units.len() && !units.iter().all(Unit::is_overwrite) {
         runner.expect_back(&jobs);
@@ -294,7 +307,8 @@ async fn drive(executor: Executor, lane: Lane) {
             job.units = rest;
             unstarted.push_back(job);
         } else {
-            job.complete(own, rest);
+            let cost = unit_cost * own.len();
+            job.complete(own, rest, cost);
         }
     }
     runner.put_back(unstarted);

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::{Done, Job};
 use crate::commands::Effect;
 use crate::limits::GROUP_OPS_MAX;
+use crate::store::fairness::cost_of;
 use crate::transaction::Unit;
 
 /// Claims from which overwrites of different rows share commits. With fewer, waiting for a lane
@@ -26,6 +27,9 @@ const BUSY_CLAIMS_MIN: usize = 16;
 /// Lanes in each shard that overwrites of different rows share. Several keep the chain's pipeline
 /// full.
 const SHARED_LANES: u64 = 3;
+/// The cost above which overwrites share other lanes than small ones, which would otherwise wait
+/// for a commit for every few of them.
+const SMALL_JOB_COST_MAX: usize = 8 << 10;
 /// Maximum number of suspect rows. Forgetting them all delays one group for each that is blocked.
 const SUSPECTS_MAX: usize = 16 * GROUP_OPS_MAX;
 
@@ -203,7 +207,10 @@ impl Lanes {
             && may_share
             && state.is_busy()
         {
-            *row = self.hasher.hash_one((company, *row % SHARED_LANES));
+            let is_small = cost_of(units) <= SMALL_JOB_COST_MAX;
+            *row = self
+                .hasher
+                .hash_one((company, is_small, *row % SHARED_LANES));
             lane = owner(row);
         }
         let Some(lane) = lane else {
@@ -269,6 +276,15 @@ mod tests {
         assert_eq!(start_lanes(200).len() as u64, SHARED_LANES);
         lanes.lock().release(&alone.concat());
         assert_eq!(start_lanes(200).len(), 0);
+    }
+
+    #[test]
+    fn a_small_overwrite_does_not_queue_behind_large_ones() {
+        let (lanes, value) = (Lanes::default(), "v".repeat(SMALL_JOB_COST_MAX));
+        for key in 0..200 {
+            admit(&lanes, &format!("set {key} {value}"), &FIRST_SHARD);
+        }
+        assert!(admit(&lanes, "set small v", &FIRST_SHARD).is_some());
     }
 
     #[test]
