@@ -14,6 +14,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     ("catena-input", "crates/input", &[]),
     ("catena-proto", "proto", &[]),
     ("catena-platform", "crates/platform", &[]),
+    ("catena-shares", "crates/shares", &[]),
     (
         "catena-wal",
         "crates/wal",
@@ -53,7 +54,12 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     (
         "catena-transport",
         "crates/transport",
-        &["catena-input", "catena-proto", "catena-security"],
+        &[
+            "catena-input",
+            "catena-proto",
+            "catena-security",
+            "catena-shares",
+        ],
     ),
     (
         "catena-master",
@@ -72,6 +78,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         "catena-chainnode",
         "chainnode",
         &[
+            "catena-shares",
             "catena-backup",
             "catena-platform",
             "catena-proto",
@@ -116,12 +123,12 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     (
         "catena-etcd",
         "crates/etcd",
-        &["catena-proto", "catena-client"],
+        &["catena-proto", "catena-shares", "catena-client"],
     ),
     (
         "catena-resp",
         "crates/resp",
-        &["catena-proto", "catena-client"],
+        &["catena-proto", "catena-shares", "catena-client"],
     ),
     (
         "catena-bench",

@@ -19,6 +19,8 @@
     reason = "runtime: these tests drive processes, open sockets and read the clock"
 )]
 
+mod shares;
+
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -8,8 +8,8 @@ use catena_proto::limits;
 /// Maximum requests in flight on one pipe (the SDK's bidirectional stream); further ones are
 /// refused. One frame may carry this many.
 pub(crate) const PIPE_IN_FLIGHT_MAX: usize = limits::PIPE_FRAME_REQUESTS_MAX;
-/// Bytes of requests that may wait for the driver: twice a shard's limit of uncommitted data.
-/// Further requests are refused.
+/// Bytes of peers' messages that may wait for the driver: twice a shard's limit of uncommitted
+/// data. Beyond it, the links are not read.
 pub(crate) const INBOX_BYTES_MAX: usize = 2 * limits::PENDING_BYTES_MAX;
 /// HTTP/2 streams per connection. This exceeds the limit on calls, so that an excess call is
 /// refused with a retry delay instead of waiting for a stream.

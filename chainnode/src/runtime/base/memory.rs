@@ -19,6 +19,8 @@ const UNKNOWN_MEMORY_BYTES: u64 = 2 << 30;
 const FULL_LIMITS_MIB: usize = 8 << 10;
 /// The memory below which the admission limits shrink no further, in MiB.
 const SMALLEST_LIMITS_MIB: usize = 256;
+/// The size of the table of last uses for eviction, which holds four million keys.
+const LAST_USES_BYTES_MAX: usize = 32 << 20;
 
 /// Returns a quarter of the machine's memory or of this process's cgroup limit, whichever is less,
 /// and at least [`MEMORY_BUDGET_BYTES_MIN`].
@@ -63,10 +65,19 @@ impl AdmissionLimits {
         self.scale(CALLS_BYTES_MAX).max(2 * UNARY_BYTES_MAX)
     }
 
-    /// Returns the limit on the bytes that wait for the driver.
+    /// Returns the limit on the bytes of writes that wait for the driver or its window.
+    pub(crate) fn writes_bytes(self) -> usize {
+        self.scale(CALLS_BYTES_MAX).max(UNARY_BYTES_MAX)
+    }
+
+    /// Returns the limit on the bytes of peers' messages that wait for the driver.
     pub(crate) fn inbox_bytes(self) -> usize {
-        self.scale(INBOX_BYTES_MAX)
-            .max(UNARY_BYTES_MAX + LINK_FRAME_BYTES_MAX)
+        self.scale(INBOX_BYTES_MAX).max(LINK_FRAME_BYTES_MAX)
+    }
+
+    /// Returns the size of the table of last uses.
+    pub(crate) const fn last_uses_bytes(self) -> usize {
+        self.scale(LAST_USES_BYTES_MAX)
     }
 
     /// Returns the share of one of `replicas` replicas. A replica that is within its share accepts
@@ -91,7 +102,9 @@ mod tests {
                 let share = limits.per_replica(replicas);
                 // As many records may wait for the engine as for their commit.
                 let records = replicas * (2 * share.pending + share.kept);
-                let total = records + limits.calls_bytes() + limits.inbox_bytes();
+                // Two budgets, each with its headroom.
+                let requests = (limits.calls_bytes() + limits.writes_bytes()) * 9 / 8;
+                let total = records + requests + limits.inbox_bytes();
                 assert!(total as u64 <= memory / 2, "{total} of {memory}");
             }
         }

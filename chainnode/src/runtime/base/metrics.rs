@@ -39,6 +39,7 @@ pub(crate) struct Metrics {
     pub(crate) reads: Counter,
     /// Writes completed.
     pub(crate) writes: Counter,
+    fair_share_delays: Counter,
     refusals: Family<ReasonLabel, Counter>,
     pub(crate) requests: Arc<RequestMetrics>,
     /// Clients' reads of one key that were served from memory.
@@ -107,6 +108,12 @@ impl Default for Metrics {
         registry.register("reads", "Reads served", reads.clone());
         registry.register("writes", "Writes completed", writes.clone());
         registry.register("refusals", "Requests refused, by reason", refusals.clone());
+        let fair_share_delays = Counter::default();
+        registry.register(
+            "fair_share_delays",
+            "Requests that had to wait for their client's share of the node",
+            fair_share_delays.clone(),
+        );
         let requests = Arc::<RequestMetrics>::default();
         registry.register_collector(Box::new(Arc::clone(&requests)));
         let (cache_hits, cache_misses) = (Counter::default(), Counter::default());
@@ -250,6 +257,7 @@ impl Default for Metrics {
             sync_groups,
             reads,
             writes,
+            fair_share_delays,
             refusals,
             requests,
             cache_hits,
@@ -291,6 +299,10 @@ impl Default for Metrics {
 }
 
 impl Metrics {
+    pub(crate) fn record_delayed(&self, count: u64) {
+        self.fair_share_delays.inc_by(count);
+    }
+
     pub(crate) fn record_refusal(&self, reason: &'static str) {
         self.refusals.get_or_create(&ReasonLabel { reason }).inc();
     }

@@ -40,9 +40,9 @@ pub(crate) struct WriteBatcher {
     queued: Vec<Vec<(ShardId, Submission)>>,
     count: usize,
     bytes: usize,
-    /// True if a queued request asks for a turn or ends one. No other request can change its keys
-    /// until it has run.
-    has_turn: bool,
+    /// True if other requests cannot run before a queued one: it asks for a turn or ends one, or
+    /// the write window is full.
+    is_urgent: bool,
     /// The arrival time of the oldest queued request.
     since: Mono,
     in_flight: BTreeMap<ShardId, InFlight>,
@@ -64,16 +64,24 @@ struct InFlight {
 impl WriteBatcher {
     /// Queues requests, in order.
     pub(crate) fn add(&mut self, requests: Vec<(ShardId, Submission)>, now: Mono) {
+        if requests.is_empty() {
+            return;
+        }
         if self.queued.is_empty() {
             self.since = now;
         }
         self.count += requests.len();
         self.returning = self.returning.saturating_sub(requests.len() as u64);
         self.bytes += requests.iter().map(|(_, r)| r.bytes()).sum::<usize>();
-        self.has_turn |= requests
+        self.is_urgent |= requests
             .iter()
             .any(|(_, r)| concerns_turn(&r.request.command));
         self.queued.push(requests);
+    }
+
+    /// Makes the queued requests due at once.
+    pub(crate) const fn hurry(&mut self) {
+        self.is_urgent = !self.queued.is_empty();
     }
 
     /// Returns all queued requests if the batch is due, and none otherwise. `uncommitted` returns a
@@ -88,7 +96,7 @@ impl WriteBatcher {
         if self.queued.is_empty() {
             return BTreeMap::new();
         }
-        let is_due = self.has_turn
+        let is_due = self.is_urgent
             || self.count >= COUNT_MAX
             || self.bytes >= BYTES_MAX
             || now >= self.since.plus(WAIT_MAX);
@@ -101,7 +109,7 @@ impl WriteBatcher {
             let in_flight = in_flight.or_insert(InFlight { count: 0, at: now });
             in_flight.count += requests.len() as u64;
         }
-        (self.count, self.bytes, self.has_turn) = (0, 0, false);
+        (self.count, self.bytes, self.is_urgent) = (0, 0, false);
         ready
     }
 

@@ -6,6 +6,7 @@ use catena_proto::config::{ChainConfig, ClusterConfig};
 use catena_proto::ids::ShardId;
 
 use super::Driver;
+use crate::quota::{Limit, QuotaInput};
 use crate::replica::{Host, Input};
 use crate::runtime::peer::liveness;
 
@@ -13,6 +14,8 @@ impl Driver {
     /// Passes each chain config to its replica, which applies its own acceptance rule (C1).
     pub(super) fn on_config(&mut self, config: &ClusterConfig) {
         self.links.route(config);
+        let recency = &self.ctx.topology.recency;
+        recency.configure(&config.quotas, self.ctx.admission);
         let me = self.ctx.identity.node;
         for chain in config.chains.values() {
             let named = chain.position(me).is_some();
@@ -40,9 +43,13 @@ impl Driver {
         let settings = self.ctx.settings.for_replica();
         self.step_all(|| Input::Settings(settings));
         let room = self.memory_per_replica();
+        self.window
+            .set_limits(room.pending, self.ctx.admission.writes_bytes());
         self.step_all(|| Input::Room(room));
         self.step_all(|| Input::Level(config.level));
         self.ctx.reads.storage.engine.set_level(config.level);
+        self.step_all(|| Input::Quota(QuotaInput::Limits(Limit::all_of(&config.quotas))));
+        self.ctx.quotas.configured.notify_one();
         self.on_disk_space();
         self.chains_changed = true;
     }

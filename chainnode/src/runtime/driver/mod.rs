@@ -12,10 +12,13 @@ mod events;
 pub(crate) mod expiry;
 mod head_changes;
 mod merges;
+mod quota_wait;
 mod splits;
 mod succession;
 mod transactions;
+mod window;
 mod wipes;
+mod writes;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -27,18 +30,20 @@ use catena_daemon::essential;
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::message::{Body, Message};
-use catena_proto::op::Outcome;
 use catena_proto::time::Mono;
+use catena_shares::internal::Traffic;
 use foldhash::fast::FixedState;
 use parking_lot::Mutex;
 
-use self::batcher::{WriteBatcher, by_shard};
+use self::batcher::WriteBatcher;
 use self::drain::WriteDrain;
 use self::events::log_event;
 use self::expiry::ExpiryContext;
 use self::head_changes::HeadChanges;
+use self::quota_wait::QuotaWait;
 use self::succession::Succession;
 use self::transactions::Exchange;
+use self::window::WriteWindow;
 use crate::control::restore_fence::RestoreFence;
 use crate::repair::{TransferSlots, Urgency};
 use crate::replica::{
@@ -53,6 +58,7 @@ use crate::runtime::peer::liveness::Peers;
 use crate::runtime::peer::outbound::Links;
 use crate::runtime::peer::packed_chunks::PackedChunks;
 use crate::runtime::peer::state_transfer::{self, TransferSender};
+use crate::runtime::quota::QuotaState;
 use crate::runtime::read::ReadPath;
 use crate::runtime::state::replies::ReplyRouter;
 use crate::runtime::state::settings::CurrentSettings;
@@ -70,6 +76,7 @@ pub(crate) struct DriverContext {
     pub(crate) identity: NodeIdentity,
     pub(crate) topology: Arc<Topology>,
     pub(crate) admission: AdmissionLimits,
+    pub(crate) traffic: Traffic,
     pub(crate) inbox: Arc<DriverInbox>,
     pub(crate) replies: Arc<ReplyRouter>,
     pub(crate) signals: Arc<ControlSignals>,
@@ -84,6 +91,7 @@ pub(crate) struct DriverContext {
     pub(crate) expiry: Arc<ExpiryContext>,
     pub(crate) reads: Arc<ReadPath>,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) quotas: Arc<QuotaState>,
     /// True if heads give their records a timestamp, for point-in-time restores.
     pub(crate) timestamps_records: bool,
 }
@@ -99,7 +107,9 @@ pub(crate) struct Driver {
     shards: HashMap<ShardId, Arc<Shard>, FixedState>,
     /// The staged copies that the disk holds, until their replicas have started.
     staged: BTreeMap<ShardId, StagedCopy>,
+    window: WriteWindow,
     batcher: WriteBatcher,
+    quota_wait: QuotaWait,
     succession: Succession,
     /// Limits how many replicas receive a state transfer at once.
     transfer_slots: TransferSlots,
@@ -146,7 +156,9 @@ impl Driver {
             armed: BTreeMap::new(),
             shards: HashMap::default(),
             staged: BTreeMap::new(),
+            window: WriteWindow::default(),
             batcher: WriteBatcher::default(),
+            quota_wait: QuotaWait::default(),
             succession: Succession::default(),
             transfer_slots: TransferSlots::default(),
             drain: WriteDrain::default(),
@@ -178,16 +190,7 @@ impl Driver {
             let (began, mut stop) = (clock::now(), false);
             for work in taken.drain(..) {
                 match work {
-                    Work::Requests(requests) => match self.drain.mode {
-                        WriteMode::Accept => self.batcher.add(requests, clock::now()),
-                        WriteMode::Hold | WriteMode::Refuse => {
-                            for (shard, requests) in by_shard(vec![requests]) {
-                                let bytes_max = self.ctx.admission.inbox_bytes();
-                                let replies = &mut self.round.replies;
-                                self.drain.hold(shard, requests, bytes_max, replies);
-                            }
-                        }
-                    },
+                    Work::Requests(writes) => self.on_writes(clock::now(), writes),
                     Work::Messages { from, messages } => {
                         for message in messages {
                             self.on_message(from, message);
@@ -226,7 +229,9 @@ impl Driver {
             self.dispatch();
             self.drain.notify_if_drained(|| {
                 let mut shards = self.shards.values();
-                !self.batcher.is_empty() || shards.any(|s| s.replica.read().has_pending_writes())
+                !self.window.is_empty()
+                    || !self.batcher.is_empty()
+                    || shards.any(|s| s.replica.read().has_pending_writes())
             });
             let busy = &self.ctx.metrics.stages.driver;
             busy.add(clock::now().since(began));
@@ -260,7 +265,9 @@ impl Driver {
         let timer = self.timers.first().map(|(at, ..)| *at);
         let next = [
             timer,
+            self.window.next_at(clock::now),
             self.batcher.next_at(),
+            self.quota_wait.next_at(),
             self.succession.next_at(),
             self.head_changes.next_at(),
         ];
@@ -271,27 +278,6 @@ impl Driver {
             () = wakeup.wait_until(next) => {}
         }
         yield_to_ready_tasks().await;
-    }
-
-    /// Passes the batched writes to their replicas if the batch is due.
-    fn release_batch(&mut self) {
-        let now = clock::now();
-        let shards = &self.shards;
-        let uncommitted = |shard| {
-            shards.get(&shard).map_or(0, |handle: &Arc<Shard>| {
-                let replica = handle.replica.read();
-                replica.last().get().saturating_sub(replica.commit().get())
-            })
-        };
-        for (shard, requests) in self.batcher.take_ready(now, uncommitted) {
-            let (entries, replies) = (self.round.log.len(), self.round.replies.len());
-            self.step(shard, Input::Submissions(requests));
-            let added = self.round.log.len() - entries;
-            let is_grant = |reply: &Reply| matches!(reply.result, Ok(Outcome::Granted(_)));
-            if added > 0 && self.round.replies[replies..].iter().any(is_grant) {
-                self.succession.on_handover(now, added);
-            }
-        }
     }
 
     /// During shutdown, passes held writes to replicas that are no longer head. Those refuse them
@@ -365,6 +351,8 @@ impl Driver {
             }
             return;
         };
+        let recency = &self.ctx.topology.recency;
+        recency.on_input(&input);
         shard.meter.on_input(&input, || self.ctx.topology.config());
         let (moved, commit) = {
             let mut replica = shard.replica.write();
@@ -383,6 +371,7 @@ impl Driver {
             let (before, last) = (mark(&replica), replica.last());
             let wall_ms = self.ctx.timestamps_records.then(clock::wall_ms);
             replica.step_timestamped(clock::now(), wall_ms, input, &mut self.round.out);
+            recency.on_logged(&replica, &self.round.out.persist);
             if let Some(chain) = replica.newest_config()
                 && chain.recovered != shard.recovered()
             {

@@ -9,6 +9,7 @@ use catena_backup::BackupStore;
 use catena_backup::ship::{Options, Shipper};
 use catena_proto::time::Mono;
 use catena_security::Security;
+use catena_shares::internal::{FairBudget, Traffic};
 use parking_lot::Mutex;
 
 use super::shutdown::ShutdownContext;
@@ -22,15 +23,21 @@ use crate::runtime::config::failpoints::Slowdown;
 use crate::runtime::config::settings::SettingsStore;
 use crate::runtime::config::store::{ConfigContext, ConfigStore, load_restore_fence};
 use crate::runtime::driver::expiry::ExpiryContext;
+use crate::runtime::eviction::EvictionContext;
+use crate::runtime::eviction::members::Members;
 use crate::runtime::history::{Archive, History, HistoryContext};
 use crate::runtime::peer::PeerContext;
 use crate::runtime::peer::duplicates::Duplicates;
 use crate::runtime::peer::liveness::Peers;
+use crate::runtime::quota::QuotaState;
+use crate::runtime::quota::exchange::UsageExchange;
 use crate::runtime::read::ReadPath;
 use crate::runtime::repair::RepairContext;
 use crate::runtime::server::ServerContext;
 use crate::runtime::server::budget::ResponseBudget;
-use crate::runtime::server::unary::scans::ScanPermits;
+use crate::runtime::server::bulk::BulkQueue;
+use crate::runtime::server::scan_permits::ScanPermits;
+use crate::runtime::server::unary::large_keys::LargeKeys;
 use crate::runtime::server::watch::Watches;
 use crate::runtime::state::audit::AuditTrail;
 use crate::runtime::state::lifecycle::{AliveGuard, Lifecycle};
@@ -64,6 +71,7 @@ pub(super) struct Components {
     pub(super) lifecycle: Arc<Lifecycle>,
     pub(super) topology: Arc<Topology>,
     pub(super) admission: AdmissionLimits,
+    pub(super) traffic: Traffic,
     pub(super) inbox: Arc<DriverInbox>,
     pub(super) replies: Arc<ReplyRouter>,
     pub(super) signals: Arc<ControlSignals>,
@@ -82,6 +90,8 @@ pub(super) struct Components {
     pub(super) duplicates: Arc<Duplicates>,
     pub(super) watches: Arc<Watches>,
     pub(super) history: Arc<History>,
+    pub(super) quotas: Arc<QuotaState>,
+    pub(super) usage: Arc<UsageExchange>,
     pub(super) audit: Arc<AuditTrail>,
     pub(super) backup: Option<Arc<Shipper>>,
 }
@@ -107,6 +117,9 @@ impl Components {
         let lifecycle = Arc::new(Lifecycle::new(started, Arc::clone(&replies), alive));
         let settings = Arc::clone(settings_store.current());
         let (topology, metrics) = (Arc::new(topology), Arc::new(metrics));
+        let quotas = Arc::new(QuotaState::new(Arc::clone(&topology)));
+        metrics.register_collector(Box::new(Arc::clone(&quotas)));
+        let usage = UsageExchange::new(identity, Arc::clone(&topology), access.security.clone());
         let throttle = RepairThrottle::new(
             Arc::clone(&lifecycle),
             Arc::clone(&settings),
@@ -139,6 +152,7 @@ impl Components {
             lifecycle,
             topology,
             admission,
+            traffic: Traffic::default(),
             inbox: Arc::new(DriverInbox::new(admission.inbox_bytes())),
             replies,
             signals: Arc::default(),
@@ -157,6 +171,8 @@ impl Components {
             duplicates: Arc::default(),
             watches: Arc::new(watches),
             history: Arc::new(History::new(history, archive)),
+            quotas,
+            usage: Arc::new(usage),
             audit: Arc::default(),
             backup: None,
         }
@@ -235,6 +251,18 @@ impl Components {
         })
     }
 
+    pub(super) fn eviction_context(&self) -> Arc<EvictionContext> {
+        let (topology, security) = (Arc::clone(&self.topology), self.security.clone());
+        Arc::new(EvictionContext {
+            lifecycle: Arc::clone(&self.lifecycle),
+            reads: self.read_path(),
+            replies: Arc::clone(&self.replies),
+            quotas: Arc::clone(&self.quotas),
+            members: Members::new(self.identity, topology, security),
+            part_count: Default::default(),
+        })
+    }
+
     pub(super) fn read_path(&self) -> Arc<ReadPath> {
         Arc::new(ReadPath {
             inbox: Arc::clone(&self.inbox),
@@ -249,6 +277,8 @@ impl Components {
 
     pub(super) fn server_context(&self) -> Arc<ServerContext> {
         Arc::new(ServerContext {
+            traffic: self.traffic.clone(),
+            waiting_writes: FairBudget::new(self.admission.writes_bytes()),
             identity: self.identity,
             speaks: self.advertised.speaks.clone(),
             security: self.security.clone(),
@@ -262,7 +292,10 @@ impl Components {
             reads: self.read_path(),
             watches: Arc::clone(&self.watches),
             history: Arc::clone(&self.history),
+            quotas: Arc::clone(&self.quotas),
             scan_permits: ScanPermits::default(),
+            bulk: BulkQueue::default(),
+            large_keys: LargeKeys::default(),
             responses: ResponseBudget::for_caches(self.storage.cache_bytes),
             audit: Arc::clone(&self.audit),
         })

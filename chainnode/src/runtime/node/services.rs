@@ -24,8 +24,10 @@ use crate::runtime::admin::service::{AdminContext, AdminService};
 use crate::runtime::base::grpc::WINDOW_BYTES;
 use crate::runtime::base::limits::STREAMS_MAX;
 use crate::runtime::config::store::ConfigStore;
+use crate::runtime::eviction::members::RecencyService;
 use crate::runtime::history::service::HistoryService;
 use crate::runtime::peer::inbound::ChainService;
+use crate::runtime::peer::light_clients::SharesService;
 use crate::runtime::peer::sentinels::{ProbeHandler, SentinelService};
 use crate::runtime::server::forward::Forwarder;
 use crate::runtime::server::measured::Measured;
@@ -122,6 +124,7 @@ pub(super) fn serve_grpc(
     let pipe = PipeService(Arc::clone(&ctx));
     let forwarder = Forwarder::new(
         parts.identity,
+        parts.traffic.clone(),
         parts.security.clone(),
         Arc::clone(&parts.topology),
     );
@@ -144,7 +147,13 @@ pub(super) fn serve_grpc(
         .max_decoding_message_size(limits::LINK_FRAME_BYTES_MAX);
     let access = AccessSyncService::server(Arc::clone(&parts.access), Arc::clone(&parts.lifecycle));
     let history = HistoryService::server(Arc::clone(&parts.history));
+    let usage = Arc::clone(&parts.usage).server();
+    let recency = RecencyService::server(parts.identity.cluster, Arc::clone(&parts.topology));
     let sentinels = SentinelService::server(parts.identity.cluster, probe_handler);
+    let shares = wire::shares_server::SharesServer::new(SharesService {
+        cluster: parts.identity.cluster,
+        traffic: parts.traffic.clone(),
+    });
     let maintenance = MaintenanceService::new(
         parts.identity,
         Arc::clone(&parts.lifecycle),
@@ -194,7 +203,10 @@ pub(super) fn serve_grpc(
         .add_service(admission.guard(snapshots, Callers::Peers))
         .add_service(admission.guard(access, Callers::Peers))
         .add_service(admission.guard(history, Callers::Peers))
+        .add_service(admission.guard(usage, Callers::Peers))
+        .add_service(admission.guard(recency, Callers::Peers))
         .add_service(admission.guard(sentinels, Callers::Peers))
+        .add_service(admission.guard(shares, Callers::Peers))
         .add_service(admission.guard(maintenance, Callers::Operators))
         .add_service(admission.guard(recovery, Callers::Operators))
         .add_service(admission.guard(admin, Callers::Operators));

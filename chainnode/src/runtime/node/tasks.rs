@@ -22,17 +22,20 @@ use crate::runtime::control::masters::MasterSelector;
 use crate::runtime::control::report::{ReportContext, Reporter};
 use crate::runtime::control::subscription::{Control, ControlContext};
 use crate::runtime::driver::{Driver, DriverContext, expiry};
+use crate::runtime::eviction;
 use crate::runtime::history;
 use crate::runtime::peer::outbound::Links;
 use crate::runtime::peer::packed_chunks::PackedChunks;
 use crate::runtime::peer::state_transfer::{TransferSender, Transfers};
-use crate::runtime::peer::{access_gossip, duplicates, isolation, liveness};
+use crate::runtime::peer::{access_gossip, duplicates, isolation, light_clients, liveness};
+use crate::runtime::quota::task::QuotaTask;
 use crate::runtime::read::probe;
 use crate::runtime::repair::{old_rows, ranges, scrub};
 use crate::runtime::storage::apply_thread::{ApplyQueue, ApplyThread, PendingInputs};
 use crate::runtime::storage::disk_space::{MonitorContext, SpaceMonitor};
 use crate::runtime::storage::epoch_file::{self, EpochFiles};
 use crate::runtime::storage::log_thread::{self, LogThread};
+use crate::runtime::storage::old_rows::interrupted::unreplayed_records;
 use crate::runtime::storage::segment_ages::SegmentAges;
 use crate::runtime::storage::staged_files::StagedFiles;
 use crate::runtime::storage::{hot_keys, load_monitor, spare_segment};
@@ -61,7 +64,7 @@ pub(super) fn start_data_path(
     monitor.step();
 
     let (engine, data_dir) = (&parts.storage.engine, &parts.storage.data_dir);
-    let mut replicas = BTreeMap::new();
+    let (mut replicas, mut unreplayed) = (BTreeMap::new(), BTreeMap::new());
     let mut epoch_files = EpochFiles::new(data_dir.epochs_dir(), Arc::clone(data_dir.reserve()));
     let (mut progress, mut flushed) = (BTreeMap::new(), BTreeMap::new());
     let mut shards: BTreeSet<ShardId> = found.shards().collect();
@@ -95,6 +98,7 @@ pub(super) fn start_data_path(
             },
         );
         progress.insert(shard, state);
+        unreplayed.insert(shard, unreplayed_records(&log, shard, &replica));
         replicas.insert(shard, replica);
     }
     let shards = replicas.len();
@@ -132,6 +136,7 @@ pub(super) fn start_data_path(
         staged_files,
         progress,
         flushed,
+        unreplayed,
         unflushed_bytes: 0,
         pending_inputs: PendingInputs::default(),
         held: BTreeMap::new(),
@@ -161,6 +166,7 @@ fn new_driver(parts: &Components, apply_queue: Arc<ApplyQueue>) -> Driver {
     let packed_chunks = PackedChunks::new(Arc::clone(&parts.inbox), Arc::clone(&parts.storage));
     let ctx = DriverContext {
         admission: parts.admission,
+        traffic: parts.traffic.clone(),
         identity: parts.identity,
         topology: Arc::clone(&parts.topology),
         inbox: Arc::clone(&parts.inbox),
@@ -177,6 +183,7 @@ fn new_driver(parts: &Components, apply_queue: Arc<ApplyQueue>) -> Driver {
         expiry: parts.expiry_context(),
         reads: parts.read_path(),
         metrics: Arc::clone(&parts.metrics),
+        quotas: Arc::clone(&parts.quotas),
         timestamps_records: parts.backup.is_some(),
     };
     let links = Links::new(parts.peer_context());
@@ -215,6 +222,12 @@ pub(super) fn start_background(
         Arc::clone(&parts.lifecycle),
     );
     essential::spawn("isolation", isolation);
+    let reporting = light_clients::run(
+        parts.peer_context(),
+        parts.traffic.clone(),
+        Arc::clone(&parts.metrics),
+    );
+    essential::spawn("light clients", reporting);
     let measuring = load_monitor::run(
         Arc::clone(&parts.topology),
         Arc::clone(&parts.metrics),
@@ -222,6 +235,14 @@ pub(super) fn start_background(
         Arc::clone(&parts.lifecycle),
     );
     essential::spawn("load monitor", measuring);
+    let quotas = QuotaTask {
+        state: Arc::clone(&parts.quotas),
+        exchange: Arc::clone(&parts.usage),
+        lifecycle: Arc::clone(&parts.lifecycle),
+        inbox: Arc::clone(&parts.inbox),
+        storage: Arc::clone(&parts.storage),
+    };
+    essential::spawn("quotas", quotas.run());
     let warming = hot_keys::run(
         Arc::clone(&parts.storage),
         Arc::clone(&parts.topology),
@@ -232,6 +253,7 @@ pub(super) fn start_background(
         "expiry index",
         expiry::collect_garbage(parts.expiry_context()),
     );
+    essential::spawn("eviction", eviction::run(parts.eviction_context()));
     essential::spawn("history", history::tasks::run(Arc::clone(&parts.history)));
     essential::spawn("scrub", scrub::run(parts.repair_context()));
     essential::spawn("range repair", ranges::run(parts.repair_context()));
@@ -313,6 +335,7 @@ pub(super) fn new_control(
         peers: Arc::clone(&parts.peers),
         disk: Arc::clone(&parts.disk),
         engine: Arc::clone(&parts.storage.engine),
+        quotas: Arc::clone(&parts.quotas),
         history: Arc::clone(&parts.history),
     });
     Control {

@@ -5,6 +5,7 @@ pub(crate) mod access_gossip;
 pub(crate) mod duplicates;
 pub(crate) mod inbound;
 pub(crate) mod isolation;
+pub(crate) mod light_clients;
 pub(crate) mod liveness;
 pub(crate) mod outbound;
 pub(crate) mod packed_chunks;

@@ -9,12 +9,17 @@
 mod admit;
 mod audit;
 pub(crate) mod budget;
+pub(crate) mod bulk;
 pub(crate) mod forward;
 pub(crate) mod listener;
 pub(crate) mod measured;
+mod paced;
 pub(crate) mod pipe;
+mod rate_cost;
 mod response_size;
 mod restore;
+pub(crate) mod scan_permits;
+mod submit;
 pub(crate) mod unary;
 pub(crate) mod watch;
 
@@ -22,14 +27,18 @@ use std::sync::Arc;
 
 use catena_proto::level::ProtocolRange;
 use catena_security::Security;
+use catena_shares::internal::{FairBudget, Traffic};
 
 use self::budget::ResponseBudget;
-use self::unary::scans::ScanPermits;
+use self::bulk::BulkQueue;
+use self::scan_permits::ScanPermits;
+use self::unary::large_keys::LargeKeys;
 use self::watch::Watches;
 use crate::runtime::base::identity::NodeIdentity;
 use crate::runtime::base::metrics::Metrics;
 use crate::runtime::config::failpoints::Slowdown;
 use crate::runtime::history::History;
+use crate::runtime::quota::QuotaState;
 use crate::runtime::read::ReadPath;
 use crate::runtime::state::audit::AuditTrail;
 use crate::runtime::state::lifecycle::Lifecycle;
@@ -45,6 +54,10 @@ pub(crate) struct ServerContext {
     pub(crate) security: Security,
     pub(crate) lifecycle: Arc<Lifecycle>,
     pub(crate) topology: Arc<Topology>,
+    /// The recent cost of each party's reads and writes.
+    pub(crate) traffic: Traffic,
+    /// The bytes of the writes that wait for the driver or its window.
+    pub(crate) waiting_writes: FairBudget,
     pub(crate) inbox: Arc<DriverInbox>,
     pub(crate) replies: Arc<ReplyRouter>,
     pub(crate) metrics: Arc<Metrics>,
@@ -55,5 +68,8 @@ pub(crate) struct ServerContext {
     pub(crate) history: Arc<History>,
     pub(crate) scan_permits: ScanPermits,
     pub(crate) responses: Arc<ResponseBudget>,
+    pub(crate) bulk: BulkQueue,
+    pub(crate) large_keys: LargeKeys,
+    pub(crate) quotas: Arc<QuotaState>,
     pub(crate) audit: Arc<AuditTrail>,
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use catena_proto::config::{ClusterConfig, KeyRange};
 use catena_proto::ids::{NodeId, ShardId};
+use catena_shares::internal::{Demand, Share};
 use tokio::sync::oneshot;
 
 use crate::replica::{Input, Submission, TransactionInput};
@@ -21,8 +22,8 @@ pub(crate) enum Work {
         from: NodeId,
         messages: Vec<catena_proto::message::Message>,
     },
-    /// Client writes, each with its shard.
-    Requests(Vec<(ShardId, Submission)>),
+    /// Writes of a client.
+    Requests(Writes),
     /// Other replica inputs, which are processed in one round.
     Inputs(Vec<(ShardId, Input)>),
     /// A response for a transaction, which joins the shard's others of the round.
@@ -48,6 +49,17 @@ pub(crate) enum Work {
     Leave(WriteMode, oneshot::Sender<()>),
     /// Ends the driver.
     Stop,
+}
+
+/// The writes of one frame or call.
+#[derive(Debug)]
+pub(crate) struct Writes {
+    pub(crate) requests: Vec<(ShardId, Submission)>,
+    /// Pays for their memory until they have passed the write window.
+    pub(crate) share: Share,
+    /// The demand of their party. `None` for a write that the head has sent back for newer rows,
+    /// which a second wait would outdate again.
+    pub(crate) demand: Option<Demand>,
 }
 
 /// The treatment of new writes for chains that this node heads.

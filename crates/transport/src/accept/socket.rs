@@ -4,12 +4,13 @@
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use catena_security::{Port, Security};
+use catena_shares::internal::Share;
 use futures::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -43,6 +44,8 @@ const UNAUTHENTICATED_GRACE: Duration = Duration::from_secs(2);
 pub(crate) struct Activity {
     /// The number of the connection in this process, from 1.
     pub(crate) number: u64,
+    /// Counts the connection for the user of its first client call.
+    pub(crate) user_share: OnceLock<Share>,
     accepted: Instant,
     /// Milliseconds from `accepted` until the connection got its permits.
     waited_ms: AtomicU64,
@@ -66,6 +69,7 @@ impl Activity {
         static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
         Self {
             number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
+            user_share: OnceLock::new(),
             accepted: Instant::now(),
             waited_ms: AtomicU64::new(0),
             calls: AtomicUsize::new(0),

@@ -2,6 +2,7 @@
 //!
 //! This module limits the calls in flight on one connection, the bytes of unary requests that wait
 //! for their response, and the number of subscriptions. Peers' streams have their own limits.
+//! Bytes and connections are shared fairly, so the party that holds most is refused first.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -11,11 +12,15 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_proto::access::Identity;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::limits;
+use catena_security::Caller;
+use catena_shares::internal::{FairBudget, Party, Share};
 use futures::FutureExt;
 use futures::future::{self, BoxFuture, Either};
 use http_body::{Frame, SizeHint};
+use parking_lot::Mutex;
 use tokio::time::Sleep;
 use tonic::Status;
 use tonic::body::Body;
@@ -31,12 +36,14 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// already counts against the server's byte limit, so a trickle does not count as progress.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_PROGRESS_BYTES: usize = 64 << 10;
+/// Connections up to which a user is served in the overflow pool: enough for a few clients.
+const OVERFLOW_CONNECTIONS_PER_USER_MAX: usize = 16;
 
 /// The kind of callers of a service, which selects the limits that apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Callers {
     /// Clients that make unary calls. Their calls and request bytes are limited, and they are
-    /// refused on a connection in the overflow pool.
+    /// refused on a connection in the overflow pool, unless other users hold most connections.
     Clients,
     /// Clients that use a pipe (the SDK's bidirectional stream). They are treated like `Clients`,
     /// except that the pipe limits its own bytes.
@@ -65,8 +72,9 @@ pub struct Admission {
     name: String,
     on_refusal: Box<dyn Fn() + Send + Sync>,
     /// Bytes of unary requests that have no response yet.
-    waiting_bytes: AtomicUsize,
-    waiting_bytes_max: usize,
+    waiting_bytes: FairBudget,
+    /// The clients' connections, with one party per user. The pools limit their number.
+    connections: FairBudget,
     /// Number of subscribers' calls in flight.
     subscriptions: AtomicUsize,
 }
@@ -101,7 +109,8 @@ where
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let connection = request.extensions().get::<ConnectionInfo>();
-        let call = match self.admission.admit(connection, self.callers) {
+        let user = request.extensions().get().and_then(Caller::data_identity);
+        let call = match self.admission.admit(connection, user, self.callers) {
             Ok(call) => Arc::new(call),
             Err(refusal) => {
                 let refused = refusal.to_status().into_http();
@@ -134,9 +143,9 @@ pub fn admission_with_bytes_max(
 ) -> Arc<Admission> {
     Arc::new(Admission {
         name,
-        waiting_bytes_max,
         on_refusal: Box::new(on_refusal),
-        waiting_bytes: AtomicUsize::new(0),
+        waiting_bytes: FairBudget::new(waiting_bytes_max),
+        connections: FairBudget::with_headroom(usize::MAX, 0),
         subscriptions: AtomicUsize::new(0),
     })
 }
@@ -159,11 +168,13 @@ impl Admission {
     pub(crate) fn admit(
         self: &Arc<Self>,
         connection: Option<&ConnectionInfo>,
+        user: Option<&Identity>,
         callers: Callers,
     ) -> Result<Call, Refusal> {
         let name = &self.name;
+        let party = Party::new(user, connection.map_or(0, |info| info.activity.number));
         if let Some(connection) = connection.filter(|_| !callers.is_peer()) {
-            if connection.is_overflow && callers != Callers::Operators {
+            if callers != Callers::Operators && !self.admit_connection(connection, party.user) {
                 let why = format!(
                     "{name} has reached its connection limit: use another node, or retry later"
                 );
@@ -194,8 +205,28 @@ impl Admission {
             admission: Arc::clone(self),
             activity,
             callers,
-            bytes: AtomicUsize::new(0),
+            bytes: Mutex::new(self.waiting_bytes.charge(party, 0)),
         })
+    }
+
+    /// Counts a client's connection for its user. Returns false if it is in the overflow pool,
+    /// unless the user has few connections, and fewer than the others.
+    fn admit_connection(&self, connection: &ConnectionInfo, user: u64) -> bool {
+        let (share, party) = (
+            &connection.activity.user_share,
+            Party {
+                user,
+                connection: 0,
+            },
+        );
+        if connection.is_overflow && share.get().is_none() {
+            let held_max = OVERFLOW_CONNECTIONS_PER_USER_MAX.min(self.connections.used() / 2);
+            if self.connections.held_by(party) >= held_max {
+                return false;
+            }
+        }
+        share.get_or_init(|| self.connections.charge(party, 1));
+        true
     }
 
     fn overloaded(&self, why: String, retry_after: Duration) -> Refusal {
@@ -210,19 +241,17 @@ pub(crate) struct Call {
     activity: Option<Arc<Activity>>,
     callers: Callers,
     /// Bytes of the call's request received so far.
-    bytes: AtomicUsize,
+    bytes: Mutex<Share>,
 }
 
 impl Call {
     /// Counts `bytes` more of the request against the server's byte limit, and refuses the call if
-    /// that is exceeded.
+    /// that and its share are exceeded.
     fn take(&self, bytes: usize) -> Result<(), Refusal> {
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let waiting = &self.admission.waiting_bytes;
-        let before = waiting.fetch_add(bytes, Ordering::Relaxed);
-        if before + bytes <= self.admission.waiting_bytes_max {
+        if self.bytes.lock().try_grow(bytes) {
             return Ok(());
         }
+        let before = self.admission.waiting_bytes.used();
         let why = format!("pending requests already hold {before} bytes: retry later");
         Err(self.admission.overloaded(why, RETRY_AFTER))
     }
@@ -230,10 +259,8 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        let (admission, bytes) = (&self.admission, self.bytes.load(Ordering::Relaxed));
-        admission.waiting_bytes.fetch_sub(bytes, Ordering::Relaxed);
         if matches!(self.callers, Callers::Subscribers { .. }) {
-            admission.subscriptions.fetch_sub(1, Ordering::Relaxed);
+            self.admission.subscriptions.fetch_sub(1, Ordering::Relaxed);
         }
         if let Some(activity) = &self.activity {
             activity.end_call(self.callers.is_peer());
@@ -272,7 +299,7 @@ impl http_body::Body for RequestBody {
         match &polled {
             Poll::Ready(Some(Ok(frame))) => {
                 let bytes = frame.data_ref().map_or(0, Bytes::len);
-                let before = this.call.bytes.load(Ordering::Relaxed);
+                let before = this.call.bytes.lock().cost();
                 if before % REQUEST_PROGRESS_BYTES + bytes >= REQUEST_PROGRESS_BYTES {
                     this.deadline = None;
                 }
@@ -337,16 +364,47 @@ impl http_body::Body for ResponseBody {
 mod tests {
     use super::*;
 
+    fn connection(is_overflow: bool) -> ConnectionInfo {
+        ConnectionInfo {
+            activity: Arc::new(Activity::new()),
+            is_overflow,
+            presented: catena_security::Presented::Plaintext,
+            state: Arc::default(),
+        }
+    }
+
+    #[test]
+    fn the_connection_that_holds_the_bytes_is_refused_and_another_is_not() {
+        let admission = admission_with_bytes_max("node 1".to_owned(), 1 << 20, || {});
+        let call = || admission.admit(Some(&connection(false)), None, Callers::Clients);
+        let (heavy, light) = (call().unwrap(), call().unwrap());
+        assert!(heavy.take(1 << 20).is_ok() && heavy.take(100).is_err());
+        assert!(light.take(100).is_ok());
+        drop((heavy, light));
+        assert_eq!(admission.waiting_bytes.used(), 0);
+    }
+
+    #[test]
+    fn the_overflow_pool_serves_a_few_connections_of_a_user_that_has_not_filled_the_main_pool() {
+        let admission = Admission::new("node 1".to_owned(), || {});
+        let other: Identity = "user/other".parse().unwrap();
+        let open = |is_overflow, user| {
+            let admit = |_| admission.admit(Some(&connection(is_overflow)), user, Callers::Pipes);
+            (0..100).flat_map(admit).collect::<Vec<_>>()
+        };
+        let _flood = open(false, None);
+        assert!(open(true, None).is_empty());
+        assert_eq!(
+            open(true, Some(&other)).len(),
+            OVERFLOW_CONNECTIONS_PER_USER_MAX
+        );
+    }
+
     #[test]
     fn subscribers_are_bounded_and_the_overflow_pool_refuses_only_clients() {
         let admission = Admission::new("master 1".to_owned(), || {});
-        let overflow = ConnectionInfo {
-            activity: Arc::new(Activity::new()),
-            is_overflow: true,
-            presented: catena_security::Presented::Plaintext,
-            state: Arc::default(),
-        };
-        let admit = |callers| admission.admit(Some(&overflow), callers);
+        let overflow = connection(true);
+        let admit = |callers| admission.admit(Some(&overflow), None, callers);
         assert!(admit(Callers::Clients).is_err() && admit(Callers::Pipes).is_err());
 
         let subscribers = Callers::Subscribers { calls_max: 1 };

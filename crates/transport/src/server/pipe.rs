@@ -81,7 +81,7 @@ pub async fn serve_pipe<H: PipeHandler>(
         // Read before the check, so that a change during the check is not missed.
         let revision = security.revision();
         let caller = info.admit(&security, Rule::Data, &*headers?)?;
-        let call = admission.admit(Some(&info), Callers::Pipes);
+        let call = admission.admit(Some(&info), caller.data_identity(), Callers::Pipes);
         let _call = call.inspect_err(|why| on_refusal(why.reason))?;
         socket.send_open(&HeaderMap::new());
         let mut pipe = OpenPipe {

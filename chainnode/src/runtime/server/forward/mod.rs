@@ -25,10 +25,10 @@ use catena_proto::level::Level;
 use catena_proto::op::{Command, Expect, WriteOp};
 use catena_proto::{limits, wire};
 use catena_security::Security;
+use catena_shares::internal::{REQUEST_COST, Traffic};
 use catena_transport::connect_failure;
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::mpsc;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -36,7 +36,7 @@ use self::pipes::{ForwardPipes, PipeCall};
 use super::admit::Admitted;
 use super::budget::ResponseBudget;
 use super::unary::requester::Requester;
-use super::unary::scans::send_page;
+use super::unary::scans::{PageSender, send_page};
 use super::unary::writes::AdmittedWrite;
 use crate::runtime::base::grpc;
 use crate::runtime::base::identity::NodeIdentity;
@@ -59,6 +59,7 @@ pub(crate) struct Forwarder {
     topology: Arc<Topology>,
     channels: Arc<Mutex<BTreeMap<ChannelKey, Channel>>>,
     pipes: ForwardPipes,
+    traffic: Traffic,
 }
 
 /// The node, its address and the purpose of a connection.
@@ -67,14 +68,22 @@ type ChannelKey = (NodeId, String, Purpose);
 /// The traffic that a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Purpose {
-    /// All forwarded calls other than watches.
+    /// Forwarded calls that have no other purpose.
     Calls,
+    /// Large writes, and the gets and writes of heavy parties. The receiver shares by connection,
+    /// and so delays these without delaying the other clients of this node.
+    Bulk,
     /// Watches. They have their own connection, so that an unread watch does not block other calls.
     Watches,
 }
 
 impl Forwarder {
-    pub(crate) fn new(identity: NodeIdentity, security: Security, topology: Arc<Topology>) -> Self {
+    pub(crate) fn new(
+        identity: NodeIdentity,
+        traffic: Traffic,
+        security: Security,
+        topology: Arc<Topology>,
+    ) -> Self {
         Self {
             node: identity.node,
             cluster: identity.cluster,
@@ -82,11 +91,25 @@ impl Forwarder {
             topology,
             channels: Arc::default(),
             pipes: ForwardPipes::default(),
+            traffic,
         }
     }
 
     fn client(&self, node: NodeId) -> Result<Client, Status> {
-        Ok(Client::new(self.channel(node, Purpose::Calls)?)
+        self.client_for(node, Purpose::Calls)
+    }
+
+    /// Returns the purpose of a call whose request has `bytes`.
+    fn purpose(&self, by: &Requester, bytes: usize) -> Purpose {
+        if bytes > PIPED_BYTES_MAX || self.traffic.is_heavy(by.sender.party()) {
+            Purpose::Bulk
+        } else {
+            Purpose::Calls
+        }
+    }
+
+    fn client_for(&self, node: NodeId, purpose: Purpose) -> Result<Client, Status> {
+        Ok(Client::new(self.channel(node, purpose)?)
             .max_decoding_message_size(limits::UNARY_BYTES_MAX)
             .max_encoding_message_size(limits::UNARY_BYTES_MAX))
     }
@@ -117,7 +140,7 @@ impl Forwarder {
                 let endpoint = grpc::endpoint(&key.1)
                     .map_err(|e| Refusal::new(Reason::NotReady, e.to_string()).to_status())?;
                 let endpoint = match purpose {
-                    Purpose::Calls => endpoint,
+                    Purpose::Calls | Purpose::Bulk => endpoint,
                     Purpose::Watches => endpoint
                         .initial_stream_window_size(limits::WATCH_WINDOW_BYTES)
                         .initial_connection_window_size(limits::WATCH_CONNECTION_WINDOW_BYTES),
@@ -140,14 +163,16 @@ impl Forwarder {
         // The positions in a call are the caller's, so it is the caller's route that may be too old.
         let (shard, epoch) = (chain.shard, by.route);
         let config = self.topology.config();
+        let purpose = self.purpose(by, 0);
         let call = PipeCall {
+            purpose,
             to: config.nodes.get(&to)?,
             cluster: self.cluster,
             route: Route { shard, epoch },
             body,
             by,
         };
-        let connect = || self.channel(to, Purpose::Calls).ok();
+        let connect = || self.channel(to, purpose).ok();
         // The unary call that follows a refusal is rerouted there, and would teach this node
         // nothing.
         let learn = |chain: &ChainConfig| _ = self.topology.learn(chain);
@@ -171,8 +196,11 @@ impl Forwarder {
                 "batches that read, or have an `else`, need catena 0.2 on every node and master";
             return Err(Refusal::new(Reason::NotReady, why).to_status());
         }
-        // A pipe has no metadata for each call.
-        let piped = if fits_pipe(&write.command) && !by.is_no_wait {
+        let bytes = encoded_bytes_max(&write.command);
+        self.traffic.record(by.sender.party(), bytes + REQUEST_COST);
+        let reads = batch_of(&write.command).is_some_and(|batch| !batch.reads.is_empty());
+        // A pipe returns no rows of a batch, and has no metadata for each call.
+        let piped = if bytes <= PIPED_BYTES_MAX && !reads && !by.is_no_wait {
             let body = CallBodyRef::Command(&write.command, write.request.as_ref());
             self.piped(to, chain, body, by).await
         } else {
@@ -222,7 +250,8 @@ impl Forwarder {
         write: &AdmittedWrite,
         by: &Requester,
     ) -> Result<wire::WriteResponse, Status> {
-        let mut client = self.client(to)?;
+        let purpose = self.purpose(by, encoded_bytes_max(&write.command));
+        let mut client = self.client_for(to, purpose)?;
         let (mut header, request) = (write.header, write.request);
         header.forwarded = true;
         let response = match Command::clone(&write.command) {
@@ -331,7 +360,7 @@ impl Forwarder {
         call: &Admitted<GetCall>,
         by: &Requester,
     ) -> Result<GetResponse, Status> {
-        let mut client = self.client(to)?;
+        let mut client = self.client_for(to, self.purpose(by, 0))?;
         let mut call = GetCall::clone(call);
         call.header.forwarded = true;
         let response = client.get(by.forwarded(call.into())).await;
@@ -353,7 +382,7 @@ impl Forwarder {
         call: &Admitted<ScanCall>,
         (range, rows): (KeyRange, u64),
         by: &Requester,
-        (budget, pages): (&Arc<ResponseBudget>, &mpsc::Sender<wire::ScanResponse>),
+        (budget, pages): (&Arc<ResponseBudget>, &PageSender),
         mut on_page: impl FnMut(&wire::ScanResponse),
     ) -> Result<bool, Status> {
         let mut client = self.client(to)?;
@@ -367,7 +396,9 @@ impl Forwarder {
             .into_inner();
         let relayed = |status| self.relay_access_error(to, status);
         while let Some(page) = stream.message().await.map_err(relayed)? {
-            let charge = budget.wait_and_charge(page.encoded_len()).await;
+            let charge = budget
+                .wait_and_charge(by.sender.party(), page.encoded_len())
+                .await;
             let charge = charge.map_err(|why| why.to_status())?;
             on_page(&page);
             if !send_page(pages, page, charge)
@@ -443,11 +474,11 @@ impl Forwarder {
     }
 }
 
-/// Returns true if a command and its response are small enough for a pipe.
-fn fits_pipe(command: &Command) -> bool {
+/// Returns about the most bytes that a write takes on the wire.
+fn encoded_bytes_max(command: &Command) -> usize {
     /// An upper bound on the encoding of one part of a batch, without its key and value.
     const PART_BYTES_MAX: usize = 64;
-    let bytes = match command {
+    match command {
         Command::Write { key, op } => {
             key.len()
                 + match op {
@@ -460,13 +491,10 @@ fn fits_pipe(command: &Command) -> bool {
                     WriteOp::Delete | WriteOp::Incr { .. } => 0,
                 }
         }
-        Command::Batch(batch) if batch.reads.is_empty() => {
-            batch.bytes() + batch.count() * PART_BYTES_MAX
-        }
-        Command::Transaction(whole) if whole.batch.reads.is_empty() => {
+        Command::Batch(batch) => batch.bytes() + batch.count() * PART_BYTES_MAX,
+        Command::Transaction(whole) => {
             whole.bytes() + whole.turn_bytes() + whole.count() * PART_BYTES_MAX
         }
-        _ => return false,
-    };
-    bytes <= PIPED_BYTES_MAX
+        _ => 0,
+    }
 }

@@ -28,6 +28,7 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Extensions, Request, Status};
 
+use super::Purpose;
 use crate::runtime::base::clock;
 use crate::runtime::base::grpc::mark_forwarded;
 use crate::runtime::base::limits::PIPE_IN_FLIGHT_MAX;
@@ -44,8 +45,8 @@ const REOPEN_DELAY: Duration = Duration::from_millis(500);
 /// Time for which gets avoid a pipe after a value was too large for it, and so was read twice.
 const LARGE_VALUES_FOR: Duration = Duration::from_secs(1);
 
-/// The receiver, its address, and the headers that name the caller.
-type Key = (NodeId, String, [Option<HeaderValue>; 2]);
+/// The receiver, its address, the headers that name the caller, and the connection.
+type Key = (NodeId, String, [Option<HeaderValue>; 2], Purpose);
 
 /// The open and opening pipes of a node.
 #[derive(Clone, Default)]
@@ -58,6 +59,7 @@ pub(in crate::runtime::server) struct PipeCall<'a> {
     pub(in crate::runtime::server) route: Route,
     pub(in crate::runtime::server) body: CallBodyRef<'a>,
     pub(in crate::runtime::server) by: &'a Requester,
+    pub(super) purpose: Purpose,
 }
 
 impl PipeCall<'_> {
@@ -116,6 +118,7 @@ impl ForwardPipes {
             call.to.node,
             call.to.addr.clone(),
             [FORWARDED_FOR_HEADER, FORWARDED_KEY_HEADER].map(header),
+            call.purpose,
         );
         let mut pipes = self.0.lock();
         if let Some(pipe) = pipes.get(&key) {
@@ -349,10 +352,10 @@ mod tests {
             zone: String::new(),
         };
         let (pipes, pipe) = (ForwardPipes::default(), Arc::default());
-        pipes
-            .0
-            .lock()
-            .insert((to.node, to.addr.clone(), [None, None]), Arc::clone(&pipe));
+        pipes.0.lock().insert(
+            (to.node, to.addr.clone(), [None, None], Purpose::Calls),
+            Arc::clone(&pipe),
+        );
         let write = || {
             let call = PipeCall {
                 to,
@@ -363,6 +366,7 @@ mod tests {
                 },
                 body: CallBodyRef::Command(&Command::OpenSession, None),
                 by: &by,
+                purpose: Purpose::Calls,
             };
             Box::pin(pipes.call(call, || None, |_| {}))
         };

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use catena_proto::call::{CallId, CallResponse};
 use catena_proto::conversion::frames::Route;
+use catena_shares::internal::REQUEST_COST;
 
 use super::tally::Ticket;
 use super::{Connection, Get};
@@ -31,8 +32,10 @@ impl Connection {
             return;
         }
         let (since, mut gets) = (clock::now(), std::mem::take(&mut self.direct_gets));
+        let cost = keys.len() * REQUEST_COST;
+        self.ctx.traffic.record(self.sender.party(), cost);
         let sender = self.sender.clone();
-        let rights = sender.rights();
+        let rights = self.ctx.rights_of(&sender);
         for (index, key) in (0..).zip(keys) {
             let (id, op) = (CallId::new(index), Op::Get);
             let call = Ticket {

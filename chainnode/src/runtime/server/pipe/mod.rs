@@ -17,6 +17,7 @@ mod queue_delay;
 mod reads;
 mod scans;
 mod service;
+mod share;
 mod sizes;
 mod tally;
 mod value_arena;
@@ -40,6 +41,7 @@ use catena_proto::limits;
 use catena_proto::op::{Command, Outcome, RequestId};
 use catena_proto::time::Mono;
 use catena_security::Caller;
+use catena_shares::internal::Demand;
 use catena_transport::{PipeHandler, PipeRequests};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -58,9 +60,9 @@ use self::tally::{Tally, Ticket};
 use super::ServerContext;
 use super::admit::{Admitted, AdmittedBody, Sender};
 use super::budget::Charge;
+use super::bulk::Release;
 use crate::replica::{PrereadRows, Refusal as ReplicaRefusal, Reply, ReplyTo, Request, Submission};
 use crate::runtime::base::clock;
-use crate::runtime::base::inbox::Full;
 use crate::runtime::base::limits::{PIPE_IN_FLIGHT_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX};
 use crate::runtime::base::requests::Op;
 use crate::runtime::read::point::RowError;
@@ -68,7 +70,6 @@ use crate::runtime::read::preread::preread_from_memory;
 use crate::runtime::state::lifecycle::Closed;
 use crate::runtime::state::misrouted::{check_cluster_id, check_protocol_range};
 use crate::runtime::state::replies::ReplyQueue;
-use crate::runtime::state::work::Work;
 
 pub use self::service::LocalPipes;
 pub(crate) use self::service::PipeService;
@@ -113,6 +114,10 @@ struct Write {
 struct Connection {
     ctx: Arc<ServerContext>,
     sender: Sender,
+    /// The sender's demand as of its last frame.
+    demand: Demand,
+    /// True from a heavy party's frame until the task has yielded.
+    must_yield: bool,
     /// The owner of the sessions that the caller opens and uses.
     owner: Option<SessionOwner>,
     number: u64,
@@ -135,6 +140,8 @@ struct Connection {
     responses: ResponseQueue,
     /// Pays for the responses that the last frame left in the queue.
     charge: Charge,
+    /// The wait of a frame of large responses.
+    release: Option<Release>,
     tally: Tally,
     /// The error that ends the stream once every accepted request has its response. A request
     /// without a response was therefore not executed.
@@ -159,6 +166,7 @@ impl PipeHandler for Connection {
         requests: &mut PipeRequests<'_>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame, Refusal>>> {
+        std::task::ready!(self.poll_yield(context));
         let is_closing = self.closed.poll_unpin(context).is_ready();
         let was_writing = !self.pending.is_empty();
         if was_writing {
@@ -181,7 +189,7 @@ impl PipeHandler for Connection {
         // Poll the reads that have just started to wait, to register their wakers.
         self.poll_commit_waits(context);
         if !self.responses.queue.is_empty() {
-            return Poll::Ready(Some(Ok(self.pack())));
+            return self.poll_frame(context).map(|frame| Some(Ok(frame)));
         }
         let is_reading =
             !(self.reads.is_empty() && self.commit_waits.is_empty() && self.misses.is_empty());
@@ -221,6 +229,8 @@ impl Connection {
             sender: Sender::of_pipe(caller, number),
             number,
             queue,
+            demand: Demand::Light,
+            must_yield: false,
             is_receiving: true,
             frame_delay: FrameDelay::default(),
             queue_delay: QueueDelay::default(),
@@ -231,6 +241,7 @@ impl Connection {
             replies: Vec::new(),
             responses: ResponseQueue::default(),
             charge: Charge::default(),
+            release: None,
             misses: Misses::default(),
             scans: Scans::default(),
             held: HeldWrites::default(),
@@ -257,6 +268,7 @@ impl Connection {
             match self.on_frame(now, &frame) {
                 // The driver is waiting for this worker, and further reads would delay it.
                 Ok(Wrote(true)) => frames = FRAMES_AT_ONCE,
+                Ok(Wrote(false)) if self.must_yield => frames = FRAMES_AT_ONCE,
                 Ok(Wrote(false)) => frames += 1,
                 Err(why) => {
                     self.ctx.metrics.requests.record_error(Op::Pipe, why.reason);
@@ -269,6 +281,7 @@ impl Connection {
 
     fn on_frame(&mut self, now: Mono, frame: &Bytes) -> Result<Wrote, Refusal> {
         let invalid = |why: ParseError| Refusal::new(Reason::Invalid, why.to_string());
+        let frame_bytes = frame.len();
         let (frame, calls) = Calls::of(frame).map_err(invalid)?;
         check_cluster_id(self.ctx.identity.cluster, &frame.cluster_id)?;
         if !std::mem::replace(&mut self.opened, true) {
@@ -281,9 +294,10 @@ impl Connection {
         let mut writes: Vec<(ShardId, Submission)> = Vec::new();
         let mut preread_bytes = 0;
         let count = calls.len();
+        self.weigh(count, frame_bytes);
         let mut read = Ok(());
         let sender = self.sender.clone();
-        let rights = sender.rights();
+        let rights = self.ctx.rights_of(&sender);
         for call in calls {
             let (ticket, call) = match call {
                 Ok((id, Ok(it))) => (self.tally.begin(id, Op::of(&it.body), it.shard, now), it),
@@ -457,23 +471,6 @@ impl Connection {
         Refusal::new(Reason::Overloaded, why).retry_after(RETRY_AFTER)
     }
 
-    fn submit(&mut self, mut writes: Vec<(ShardId, Submission)>) {
-        if writes.is_empty() {
-            return;
-        }
-        // Unused capacity would sit in the inbox without being counted.
-        writes.shrink_to_fit();
-        let weight = writes.iter().map(|(_, write)| write.bytes()).sum();
-        let offered = self.ctx.inbox.offer(Work::Requests(writes), weight);
-        let Err(Full(Work::Requests(writes))) = offered else {
-            return;
-        };
-        for (shard, write) in writes {
-            let refusal = ReplicaRefusal::Overloaded { shard };
-            self.refuse_write(&write, self.ctx.refusals.for_client(shard, &refusal));
-        }
-    }
-
     fn take_replies(&mut self, context: &Context<'_>) {
         let mut replies = std::mem::take(&mut self.replies);
         self.queue.take(&mut replies, context.waker());
@@ -528,7 +525,7 @@ impl Connection {
                 };
                 // The key's row was read too early or not at all. Read it now.
                 if let Some(request) = self.prepare(write, true) {
-                    self.submit(vec![(shard, request)]);
+                    self.submit_with(None, vec![(shard, request)]);
                 }
                 return None;
             }
@@ -547,6 +544,7 @@ impl Connection {
             + self.responses.bytes.min(count * Frame::COPIED_BYTES_MAX);
         let mut frame = Frame::with_capacity(room.min(limits::PIPE_FRAME_BYTES_MAX));
         let (mut bytes, now) = (0, clock::now());
+        let rate = self.ctx.rate_of(&self.sender);
         while let Some((call, response)) = self.responses.queue.pop_front() {
             self.responses.bytes -= value_bytes(&response);
             let mut response = refuse_oversized(response);
@@ -562,12 +560,16 @@ impl Connection {
             if let CallResponse::Refused(refusal) = &response {
                 self.ctx.metrics.stats.record_refusal(refusal.reason);
             }
+            if let Some(rate) = &rate {
+                rate.charge(0, value_bytes(&response) as u64);
+            }
             bytes += weight;
             self.tally.finish(call, &response, now);
             put_response(&mut frame, call.id, &response);
         }
         self.tally.record(now);
-        self.charge = self.ctx.responses.charge(self.responses.bytes);
+        let party = self.sender.party();
+        self.charge = self.ctx.responses.charge(party, self.responses.bytes);
         frame
     }
 }

@@ -17,7 +17,9 @@ use catena_proto::internal::turn::GrantRequest;
 use catena_proto::op::{Command, Found, Outcome, RequestId};
 use catena_proto::watch::WatchCall;
 use catena_proto::{limits, wire};
-use futures::{StreamExt, TryStreamExt};
+use catena_shares::internal::REQUEST_COST;
+use futures::{StreamExt, TryFutureExt, TryStreamExt};
+use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::requester::{Agent, Requester};
@@ -27,12 +29,12 @@ use crate::runtime::base::grpc::is_forwarded;
 use crate::runtime::read::preread::preread;
 use crate::runtime::server::ServerContext;
 use crate::runtime::server::admit::Admitted;
+use crate::runtime::server::budget::{CALL_PATIENCE, charged};
 use crate::runtime::server::forward::Forwarder;
 use crate::runtime::server::response_size::{element_bytes, split_watch};
 use crate::runtime::server::watch::WatchStream;
 use crate::runtime::state::misrouted::check_cluster;
 use crate::runtime::state::topology::Shard;
-use crate::runtime::state::work::Work;
 
 /// Concurrent reads of one `GetMany` call.
 const CONCURRENT_GETS_MAX: usize = 64;
@@ -101,7 +103,15 @@ impl KvService {
                     .refusals
                     .for_client(shard, &ReplicaRefusal::NotReady { shard, why }));
             }
-            let prior = preread(&self.ctx.reads, shard, &command, attempt > 0, deadline).await?;
+            let prior = preread(
+                &self.ctx.reads,
+                by.sender.party(),
+                shard,
+                &command,
+                attempt > 0,
+                deadline,
+            )
+            .await?;
             let mut pending = self.ctx.replies.register_unary(by.is_no_wait);
             let request = ReplicaRequest {
                 reply_to: pending.to,
@@ -114,9 +124,13 @@ impl KvService {
                 request,
                 caller: by.owner,
             };
-            let weight = write.bytes();
-            let work = Work::Requests(vec![(shard, write)]);
-            if self.ctx.inbox.offer(work, weight).is_err() {
+            let (party, cost) = (by.sender.party(), write.bytes() + REQUEST_COST);
+            let demand = (attempt == 0).then(|| self.ctx.traffic.weigh(party, cost));
+            if self
+                .ctx
+                .submit(party, demand, vec![(shard, write)])
+                .is_err()
+            {
                 return Err(self
                     .ctx
                     .refusals
@@ -223,6 +237,67 @@ impl KvService {
         }
     }
 
+    /// Returns the response of `read` once the node has the memory and the time to send it.
+    /// The first of its `calls` predicts its size.
+    async fn respond<T: Message, F: Future<Output = Result<T, Status>>>(
+        &self,
+        by: &Requester,
+        calls: &[Admitted<GetCall>],
+        read: impl Fn() -> F,
+    ) -> Result<Response<T>, Status> {
+        let (budget, party) = (&self.ctx.responses, by.sender.party());
+        let first_key = calls.first().map_or(&[][..], |call| &call.key[..]);
+        let known = self.ctx.large_keys.entry(first_key);
+        let expected = known.expected_bytes();
+        if let Some(release) = expected.and_then(|bytes| self.ctx.bulk.enqueue(party, bytes)) {
+            // Nothing has been read yet, so the call can wait for as long as its client does.
+            let _ = release.await;
+            let recheck = by.sender.recheck_if_enforced(&self.ctx.security);
+            calls.iter().try_for_each(|call| recheck.confirm(call))?;
+        }
+        let size = |message: &T| {
+            let bytes = message.encoded_len();
+            known.remember(bytes);
+            bytes
+        };
+        let (message, charge) = budget
+            .read_charged(party, CALL_PATIENCE, read, size)
+            .await?;
+        let bytes = message.encoded_len();
+        self.ctx.traffic.record(party, REQUEST_COST + bytes);
+        let unexpected_bytes = bytes.saturating_sub(expected.unwrap_or(0));
+        self.ctx.bulk.before_response(party, unexpected_bytes).await;
+        Ok(charged(Response::new(message), charge))
+    }
+
+    async fn get_rows(
+        &self,
+        calls: Vec<Admitted<GetCall>>,
+        allow_partial: bool,
+        by: &Requester,
+    ) -> Result<wire::GetManyResponse, Status> {
+        let reads = calls.into_iter().map(|call| self.get_one(call, by));
+        let mut reads = futures::stream::iter(reads).buffered(CONCURRENT_GETS_MAX);
+        let (mut rows, mut value_bytes, mut encoded_bytes) = (Vec::new(), 0, 0);
+        while let Some(row) = reads.next().await {
+            let row = wire::GetResponse::from(row?);
+            value_bytes += row.value.len();
+            encoded_bytes += element_bytes(&row);
+            if allow_partial && encoded_bytes > limits::STOCK_RESPONSE_BYTES_MAX && !rows.is_empty()
+            {
+                break;
+            }
+            if value_bytes > limits::BATCH_BYTES_MAX {
+                let most = limits::BATCH_BYTES_MAX;
+                return Err(invalid(format_args!(
+                    "the values of `keys` exceed {most} bytes: read fewer keys, or set `allow_partial`"
+                )));
+            }
+            rows.push(row);
+        }
+        Ok(wire::GetManyResponse { rows })
+    }
+
     async fn get_one(
         &self,
         mut call: Admitted<GetCall>,
@@ -249,6 +324,7 @@ impl KvService {
                 let response = match call.stale {
                     Some(bound) => {
                         let read = self.ctx.reads.wait_and_get_stale(
+                            by.sender.party(),
                             &shard,
                             &call.key,
                             bound,
@@ -261,7 +337,11 @@ impl KvService {
                         read
                     }
                     None => {
-                        let row = self.ctx.reads.get(&shard, &call.key, by.deadline).await;
+                        let row = self
+                            .ctx
+                            .reads
+                            .get(by.sender.party(), &shard, &call.key, by.deadline)
+                            .await;
                         row.map(|row| (row, Freshness::default()))
                     }
                 };
@@ -302,8 +382,11 @@ impl wire::kv_server::Kv for KvService {
         let by = &Requester::of(&request);
         let call = GetCall::try_from(request.into_inner()).map_err(invalid)?;
         let call = self.ctx.admit(&by.sender, call)?;
-        let row = self.get_one(call, by).await?;
-        self.ctx.responses.respond(row.into())
+        let read = || {
+            self.get_one(call.clone(), by)
+                .map_ok(wire::GetResponse::from)
+        };
+        self.respond(by, std::slice::from_ref(&call), read).await
     }
 
     async fn put(
@@ -337,29 +420,9 @@ impl wire::kv_server::Kv for KvService {
         let by = &Requester::of(&request);
         let allow_partial = request.get_ref().allow_partial;
         let calls = get_calls(request.into_inner()).map_err(invalid)?;
-        let rights = by.sender.rights();
-        let admit = |call| self.ctx.admit_in(&rights, call);
-        let calls: Vec<_> = calls.into_iter().map(admit).collect::<Result<_, _>>()?;
-        let reads = calls.into_iter().map(|call| self.get_one(call, by));
-        let mut reads = futures::stream::iter(reads).buffered(CONCURRENT_GETS_MAX);
-        let (mut rows, mut value_bytes, mut encoded_bytes) = (Vec::new(), 0, 0);
-        while let Some(row) = reads.next().await {
-            let row = wire::GetResponse::from(row?);
-            value_bytes += row.value.len();
-            encoded_bytes += element_bytes(&row);
-            if allow_partial && encoded_bytes > limits::STOCK_RESPONSE_BYTES_MAX && !rows.is_empty()
-            {
-                break;
-            }
-            if value_bytes > limits::BATCH_BYTES_MAX {
-                let most = limits::BATCH_BYTES_MAX;
-                return Err(invalid(format_args!(
-                    "the values of `keys` exceed {most} bytes: read fewer keys, or set `allow_partial`"
-                )));
-            }
-            rows.push(row);
-        }
-        self.ctx.responses.respond(wire::GetManyResponse { rows })
+        let calls = self.ctx.admit_gets(&by.sender, calls)?;
+        let read = || self.get_rows(calls.clone(), allow_partial, by);
+        self.respond(by, &calls, read).await
     }
 
     async fn delete_range(
@@ -423,13 +486,13 @@ impl wire::kv_server::Kv for KvService {
             self.cover_aliases(&start, call.stale_mut());
         }
         let pages = if is_consistent {
-            self.begin_consistent_scan(call, by)?
+            self.begin_consistent_scan(call, by).await?
         } else if call.one_moment && call.reverse {
             return Err(invalid("`one_moment` cannot be combined with `reverse`"));
         } else if call.one_moment && by.agent == Agent::Tonic && is_sdk {
-            self.hide_splits(self.begin_scan(call, by)?, &start)
+            self.hide_splits(self.begin_scan(call, by).await?, &start)
         } else {
-            self.begin_scan(call, by)?
+            self.begin_scan(call, by).await?
         };
         let (service, by) = (self.clone(), by.clone());
         let pages = pages.map_err(move |status| service.status_for(&by, status, &start));
