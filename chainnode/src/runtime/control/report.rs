@@ -27,6 +27,7 @@ use crate::runtime::base::metrics::Metrics;
 use crate::runtime::config::settings::SettingsStore;
 use crate::runtime::history::History;
 use crate::runtime::peer::liveness::Peers;
+use crate::runtime::quota::QuotaState;
 use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::topology::{Shard, Topology};
 use crate::runtime::storage::corruption::CorruptRows;
@@ -57,6 +58,7 @@ pub(crate) struct ReportContext {
     pub(crate) peers: Arc<Peers>,
     pub(crate) disk: Arc<DiskWatch>,
     pub(crate) engine: SharedEngine,
+    pub(crate) quotas: Arc<QuotaState>,
     pub(crate) history: Arc<History>,
 }
 
@@ -180,6 +182,7 @@ impl Reporter {
             config_source: (*ctx.topology.config_source.lock()).to_owned(),
             replicas,
             history_sources: ctx.history.needed_peers(),
+            quota_use: ctx.quotas.quota_use(),
             forwarded: ctx.peers.forwarded(&links),
             links,
             read_only: ctx.space.measured().level == SpaceLevel::Full,

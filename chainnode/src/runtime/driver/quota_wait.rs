@@ -21,6 +21,8 @@ use crate::runtime::state::work::WriteMode;
 
 /// The time before its deadline at which a write gets its refusal, so that it arrives in time.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(500);
+/// The latest deadline of a write that begins to wait. Its user's grant is not checked again.
+const WAIT_MAX: Duration = Duration::from_secs(5);
 /// The time without any room after which all writes of a prefix get their refusal.
 const STALL_MAX: Duration = Duration::from_secs(2);
 /// Interval between the checks of both.
@@ -37,6 +39,9 @@ pub(super) struct QuotaWait {
     /// The cost of all waiting writes.
     cost: usize,
     check_at: Mono,
+    /// The prefix whose writes are being submitted again. They must not join another queue, which
+    /// may hold later writes of their keys.
+    resuming: Option<Bytes>,
 }
 
 #[derive(Default)]
@@ -96,6 +101,10 @@ impl QuotaWait {
                 continue;
             };
             if keys_of(&write).all(|key| key.starts_with(&prefix) && !passed.contains(key))
+                && self
+                    .resuming
+                    .as_ref()
+                    .is_none_or(|resuming| *resuming == prefix)
                 && !concerns_turn(&write.request.command)
             {
                 waiting.push((prefix, write));
@@ -107,10 +116,11 @@ impl QuotaWait {
             });
         }
         let mut withheld = BTreeSet::new();
-        for (prefix, write) in waiting.into_iter().rev() {
+        for (prefix, mut write) in waiting.into_iter().rev() {
             if self.cost >= cost_max {
                 break;
             }
+            write.request.deadline = write.request.deadline.min(now.plus(WAIT_MAX));
             self.cost += cost_of(&write);
             withheld.insert(write.request.reply_to);
             self.queue_of((shard, prefix), now).push_back(write);
@@ -208,7 +218,9 @@ impl Driver {
                     writes.push(write);
                 }
                 self.quota_wait.cost -= cost;
+                self.quota_wait.resuming = Some(id.1.clone());
                 self.step_writes(now, id.0, writes);
+                self.quota_wait.resuming = None;
             }
             if !rest.is_empty() {
                 self.quota_wait.queue_of(id, now).append(&mut rest);
@@ -250,7 +262,7 @@ mod tests {
                     op: WriteOp::Delete,
                 },
                 prior: None,
-                deadline: Mono::ZERO,
+                deadline: Mono::ZERO.plus(100 * WAIT_MAX),
             };
             let write = Submission {
                 request,
@@ -262,6 +274,17 @@ mod tests {
         let cost_max = 2 * cost_of(&writes[0]);
         wait.withhold(Mono::ZERO, ShardId::ZERO, writes, &mut replies, cost_max);
         replies.iter().map(|reply| reply.to.request).collect()
+    }
+
+    #[test]
+    fn a_write_waits_under_one_prefix_and_for_a_bounded_time() {
+        let wait = &mut QuotaWait::default();
+        for (resuming, refused) in [("pa", 1), ("p", 0)] {
+            wait.resuming = Some(resuming.into());
+            assert_eq!(refusals(wait, &[(1, "pa", true)]).len(), refused);
+        }
+        let queue = wait.queue_of((ShardId::ZERO, "p".into()), Mono::ZERO);
+        assert_eq!(queue[0].request.deadline, Mono::ZERO.plus(WAIT_MAX));
     }
 
     #[test]

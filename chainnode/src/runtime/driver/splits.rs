@@ -5,6 +5,7 @@ use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::level::Level;
 
 use super::Driver;
+use crate::quota::{Limit, QuotaInput};
 use crate::replica::{Handover, Host, Input, Recovered, Replica, Startup};
 use crate::runtime::base::clock;
 use crate::runtime::storage::disk_space::SpaceLevel;
@@ -33,6 +34,7 @@ impl Host for Driver {
         for input in [
             Input::Room(self.memory_per_replica()),
             Input::Level(level),
+            Input::Quota(QuotaInput::Limits(Limit::all_of(&config.quotas))),
             Input::ReserveSpent(space.is_reserve_spent),
             Input::ReadOnly(space.level == SpaceLevel::Full),
             Input::LogFull(space.log_full),

@@ -26,12 +26,15 @@ impl wire::turns_server::Turns for KvService {
         let span = turn.span();
         let turn = self.ctx.admit(&by.sender, Command::Turn(turn))?;
         self.check(header.cluster)?;
-        self.ctx.responses.admit_write()?;
+        self.ctx.responses.admit_write(by.sender.party())?;
         let attempt = |chain| self.take_in(chain, header, &turn, &span, by);
         let response = self.routed(&span.start, by, attempt).await?;
         // Q5: the rows are from the end of the wait, and the user may have lost its rights by then.
         by.sender.recheck().confirm(&turn)?;
-        let charge = self.ctx.responses.charge(response.encoded_len());
+        let charge = self
+            .ctx
+            .responses
+            .charge(by.sender.party(), response.encoded_len());
         Ok(charged(Response::new(response), charge))
     }
 }
@@ -49,7 +52,7 @@ impl KvService {
             return self.forwarder.take_turn(node, turn, by).await;
         }
         let (shard, mut command) = (chain.shard, turn.clone());
-        by.sender.rights().restrict(&mut command);
+        self.ctx.rights_of(&by.sender).restrict(&mut command);
         let (Outcome::Granted(token), rows) = self.execute(shard, None, command, by).await? else {
             return Err(Status::internal("the head has not granted the turn"));
         };
