@@ -70,16 +70,22 @@ pub(crate) struct Args {
 
     /// Operations per second in an open loop [default: a closed loop]
     #[arg(long)]
-    rate: Option<NonZeroU64>,
+    pub(crate) rate: Option<NonZeroU64>,
     /// Time under load before the measurement, which opens connections and sessions
     #[arg(long, default_value = "500")]
     pub(crate) warm_up_ms: u64,
     /// Length of the measurement
     #[arg(long, default_value = "1000")]
-    duration_ms: NonZeroU64,
+    pub(crate) duration_ms: NonZeroU64,
     /// Seed of the choice of keys. With a repeated one, a run finds its keys in the caches
     #[arg(long, default_value = "1")]
     pub(crate) seed: u32,
+    /// Count failed operations instead of failing, and abandon those in flight at the end
+    #[arg(long)]
+    pub(crate) overload: bool,
+    /// Print "connected" to stderr, and start when stdin is closed
+    #[arg(long)]
+    pub(crate) await_start: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -112,6 +118,16 @@ pub(crate) enum Task {
     Increments,
     /// sdk: Check that the balances add up to 0
     CheckAccounts,
+    /// Measure small puts and gets in turn, at --rate; with sdk also short scans and new watches
+    Bystander,
+    /// sdk, etcd: Hold a lock or a lease, and report whether it was lost
+    Hold,
+    /// sdk: Measure scans of all keys
+    FullScan,
+    /// sdk: Measure the messages that watchers of all keys receive
+    Follow,
+    /// resp: Measure a script that only computes
+    Script,
 }
 
 impl Args {
@@ -139,7 +155,11 @@ impl Args {
             warm_up: Duration::from_millis(self.warm_up_ms),
             duration: Duration::from_millis(self.duration_ms.get()),
             // Some stores take seconds for a large write; the slowest must not be left out.
-            window: Window::Started,
+            window: if self.overload {
+                Window::Completed
+            } else {
+                Window::Started
+            },
             error_backoff: Duration::from_millis(1),
             ttl: Duration::from_secs(10),
         }

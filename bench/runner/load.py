@@ -2,6 +2,7 @@
 
 import json
 import resource
+import subprocess
 from argparse import Namespace
 from collections.abc import Callable
 from pathlib import Path
@@ -75,7 +76,8 @@ class LoadProgram(Scope):
         own: Row = {"protocol": system.protocol, "wait_replicas": system.wait_replicas}
         own |= {"endpoints": ",".join(system.endpoints), "seed": self.seed}
         own |= {"server_pids": ",".join(map(str, system.pids)), "duration_ms": 1000 * self.seconds}
-        return self.spawn(self.path, task, *flags(**own | options))
+        stdin = subprocess.PIPE if options.get("await_start") else subprocess.DEVNULL
+        return self.spawn(self.path, task, *flags(**own | options), stdin=stdin)
 
     def fill(self, system: System, keys: int, task: str = "fill", **options: object) -> None:
         note(f"writing {keys:,} keys to {system.name}")

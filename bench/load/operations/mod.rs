@@ -2,6 +2,9 @@
 //! is scheduled and measured like every other load.
 
 pub(crate) mod accounts;
+pub(crate) mod bystander;
+pub(crate) mod floods;
+pub(crate) mod holders;
 pub(crate) mod puts;
 pub(crate) mod watch;
 
@@ -70,7 +73,8 @@ async fn measure(args: &Args, clients: impl IntoIterator<Item: Operation>) -> Re
         workers: workers.len(),
         ..args.load()
     };
-    let mut result = report(&catena_bench::measure(&workers, &load, &args.server_pids).await?)?;
+    let measurement = catena_bench::measure(&workers, &load, &args.server_pids).await?;
+    let mut result = report(args, &measurement)?;
     result["max_us"] = longest_us.load(Ordering::Relaxed).into();
     Ok(result)
 }

@@ -52,7 +52,7 @@ impl Channel {
     }
 
     /// Makes a unary call.
-    pub(super) async fn call<M: Message + Default>(
+    pub(crate) async fn call<M: Message + Default>(
         &mut self,
         path: &'static str,
         request: &impl Message,

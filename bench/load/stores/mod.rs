@@ -21,6 +21,8 @@ use crate::{Error, Result};
 const SCAN_END: Bytes = Bytes::from_static(b"bench0");
 /// Keys per request of [`fill`]. With values of 10 KiB, a request stays within etcd's limits.
 const FILL_KEYS: u64 = 100;
+/// Bytes of values per request of [`fill`], unless one value is larger.
+const FILL_BYTES: usize = 1 << 20;
 /// Attempts per request. A server that is behind with compaction may refuse writes for a while.
 const FILL_ATTEMPTS: usize = 10;
 const FILL_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -41,6 +43,10 @@ pub(crate) async fn connect<S: Store>(args: &Args) -> Result<Vec<S>> {
     for position in 0..count.get() {
         pool.push(S::connect(args, position).await?);
     }
+    if args.await_start {
+        eprintln!("connected");
+        tokio::task::spawn_blocking(|| std::io::read_to_string(std::io::stdin())).await??;
+    }
     Ok(pool)
 }
 
@@ -52,9 +58,10 @@ pub(crate) async fn fill(
     row: impl Fn(u64) -> (Bytes, Bytes),
 ) -> Result<Value> {
     let (count, next, row) = (args.keys.get(), &Cell::new(0), &row);
+    let keys_max = FILL_KEYS.min((FILL_BYTES / row(0).1.len().max(1)).max(1) as u64);
     let writers = pool.iter().cloned().map(|mut store| async move {
         while next.get() < count {
-            let end = count.min(next.get() + FILL_KEYS);
+            let end = count.min(next.get() + keys_max);
             let rows = Vec::from_iter((next.replace(end)..end).map(row));
             for attempt in 1.. {
                 match store.put_many(rows.clone()).await {

@@ -16,7 +16,7 @@ const INDEX: &str = "_indices";
 /// One connection.
 #[derive(Clone)]
 pub(crate) struct Resp {
-    connection: MultiplexedConnection,
+    pub(crate) connection: MultiplexedConnection,
     /// The number of replicas that each write waits for with `WAIT`.
     replicas: u32,
     /// True if new keys are added to [`INDEX`], so that they can be scanned.
