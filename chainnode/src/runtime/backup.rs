@@ -17,6 +17,7 @@ use catena_proto::record::Group;
 use catena_proto::report::{BACKUP_GAP, BACKUP_STALE};
 use catena_proto::wire::RecordedOperation;
 use catena_security::Security;
+use catena_shares::internal::Party;
 use futures::future::BoxFuture;
 
 use crate::engine::{EngineError, PageLimit};
@@ -210,7 +211,7 @@ impl Source for BackupSource {
             if let Some(groups) = cached.map_err(failure)? {
                 return Ok(groups);
             }
-            let stored = self.watches.read_from_log(shard, after).await;
+            let stored = self.watches.read_from_log(Party::NODE, shard, after).await;
             Ok(records_between(&stored.map_err(failure)?, after, to))
         })
     }

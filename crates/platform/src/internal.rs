@@ -27,6 +27,13 @@ impl ThreadStats {
     }
 }
 
+/// Returns the CPU time that the calling thread has used.
+#[must_use]
+pub fn thread_cpu_time() -> Duration {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+    time.try_into().unwrap_or_default()
+}
+
 /// Parses the time on the CPU, the time in its queue, and the number of time slices.
 fn parse_cpu_wait(line: &str) -> Option<Duration> {
     let nanos = line.split_whitespace().nth(1)?.parse().ok()?;

@@ -2,7 +2,7 @@
 
 use catena_proto::limits::UNARY_BYTES_MAX;
 use catena_proto::wire::{self, kv_client::KvClient, kv_stream_client::KvStreamClient};
-use catena_testkit::wait_until;
+use catena_testkit::{eventually, wait_until};
 use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
@@ -48,6 +48,11 @@ async fn unread_scans_and_pipes_make_a_node_refuse_large_gets_and_no_small_ones(
         let mut put = cluster.command(&["put", &format!("large{key}"), "-"]);
         finish(&mut put, &vec![b'x'; VALUE_BYTES]).ended(0);
     }
+    let put_medium = || {
+        let mut put = cluster.command(&["put", "medium", "-"]);
+        finish(&mut put, &vec![b'x'; 100 << 10]).ended(0);
+    };
+    put_medium();
     cluster.run(&["put", "small", "1"]).ended(0);
     let mut stuck = client(cluster.node(1), 1024);
     let mut scans = Vec::new();
@@ -73,11 +78,12 @@ async fn unread_scans_and_pipes_make_a_node_refuse_large_gets_and_no_small_ones(
         get("large0") == Some(Code::ResourceExhausted)
     });
     assert_eq!(get("small"), None);
+    assert_eq!(get("medium"), None, "this client is below its share");
     drop(scans);
     wait_until("a large get is served", || get("large0").is_none());
 
-    let mut put = cluster.command(&["put", "medium", "-"]);
-    finish(&mut put, &vec![b'x'; 100 << 10]).ended(0);
+    // A pipe reads far ahead only from memory, and the first value may have been flushed.
+    put_medium();
     let request = |id| wire::Request {
         id,
         shard_id: 1,
@@ -92,13 +98,12 @@ async fn unread_scans_and_pipes_make_a_node_refuse_large_gets_and_no_small_ones(
     };
     let mut stuck = KvStreamClient::new(channel(cluster.node(1), 1024));
     let mut pipes = Vec::new();
-    for _ in 0..40 {
+    eventually("a large get is refused", async || {
         let pipe = stuck.pipe(futures::stream::iter([frame.clone()])).await;
         pipes.push(pipe.expect("a pipe"));
-    }
-    wait_until("a large get is refused", || {
         get("large0") == Some(Code::ResourceExhausted)
-    });
+    })
+    .await;
     let piped = cluster.run(&["get", "medium"]);
     assert_eq!(piped.ended(0).text().trim().len(), 100 << 10);
     drop(pipes);

@@ -15,6 +15,7 @@ use catena_proto::internal::transaction::{
 use catena_proto::record::Group;
 use catena_proto::wire;
 use catena_security::Caller;
+use catena_shares::internal::Party;
 use tonic::{Request, Response, Status};
 
 use crate::replica::{TransactionInput, WatchEnd, records_between};
@@ -42,7 +43,11 @@ impl RecoveryService {
         if let Some(groups) = cached {
             return Ok(groups);
         }
-        let stored = self.0.watches.read_from_log(shard.id, after).await?;
+        let stored = self
+            .0
+            .watches
+            .read_from_log(Party::NODE, shard.id, after)
+            .await?;
         Ok(records_between(&stored, after, to))
     }
 }

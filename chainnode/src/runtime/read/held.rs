@@ -8,7 +8,8 @@ use catena_proto::call::Freshness;
 use catena_proto::config::KeyRange;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::time::Mono;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use catena_shares::internal::Share;
+use tokio::sync::{mpsc, oneshot};
 
 use super::ReadPath;
 use super::locks::LockWaits;
@@ -52,7 +53,7 @@ impl ReadPath {
         self: &Arc<Self>,
         range: LocalRange,
         shape: PageShape,
-        permit: &Arc<OwnedSemaphorePermit>,
+        permit: &Arc<Share>,
         deadline: Mono,
     ) -> Result<HeldSnapshot, Refusal> {
         let mut waits = LockWaits::default();
@@ -72,7 +73,7 @@ impl ReadPath {
         self: &Arc<Self>,
         ranges: Vec<LocalRange>,
         shape: PageShape,
-        permit: &Arc<OwnedSemaphorePermit>,
+        permit: &Arc<Share>,
         deadline: Mono,
     ) -> Result<Option<HeldSnapshot>, Refusal> {
         let mut admitted = Vec::with_capacity(ranges.len());

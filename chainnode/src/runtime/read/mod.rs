@@ -24,7 +24,7 @@ use crate::runtime::state::topology::Topology;
 use crate::runtime::state::work::DriverInbox;
 use crate::runtime::storage::Storage;
 use crate::runtime::storage::corruption::CorruptRows;
-use crate::runtime::storage::read_pool::{Lane, PoolError};
+use crate::runtime::storage::read_pool::{Demand, Lane, PoolError};
 
 /// The state that reads use. Its methods are in the modules here.
 pub(crate) struct ReadPath {
@@ -45,6 +45,7 @@ impl ReadPath {
     pub(crate) async fn in_pool<T: Send + 'static>(
         self: &Arc<Self>,
         lane: Lane,
+        demand: Demand,
         deadline: Mono,
         read: impl FnOnce(&Self) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, Refusal> {
@@ -52,7 +53,7 @@ impl ReadPath {
         let done = self
             .storage
             .read_pool
-            .run(lane, deadline, move || read(&reads));
+            .run(lane, demand, deadline, move || read(&reads));
         done.await.unwrap_or_else(|why| {
             let refusal = match why {
                 PoolError::Full => {

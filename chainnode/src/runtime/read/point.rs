@@ -14,6 +14,7 @@ use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{Epoch, Seq};
 use catena_proto::op::Row;
 use catena_proto::time::Mono;
+use catena_shares::internal::Party;
 
 use super::ReadPath;
 use crate::engine::{EngineError, StoredRow};
@@ -114,14 +115,16 @@ impl ReadPath {
     /// Serves a client's linearizable read of one key.
     pub(crate) async fn get(
         self: &Arc<Self>,
+        party: Party,
         shard: &Arc<Shard>,
         key: &Bytes,
         deadline: Mono,
     ) -> Result<Option<Row>, Refusal> {
         self.metrics.reads.inc();
+        self.topology.recency.on_reads([&key[..]]);
         shard.meter.on_read(key);
         shard.mark_read();
-        let (row, source) = self.timed_get(shard, key, deadline).await?;
+        let (row, source) = self.timed_get(party, shard, key, deadline).await?;
         self.record_served(source, 1);
         Ok(row)
     }
@@ -137,13 +140,14 @@ impl ReadPath {
     /// Performs a linearizable read for a client or the probe, and records its latency or failure.
     pub(crate) async fn timed_get(
         self: &Arc<Self>,
+        party: Party,
         shard: &Arc<Shard>,
         key: &Bytes,
         deadline: Mono,
     ) -> Result<(Option<Row>, Source), Refusal> {
         let began = clock::now();
         self.slowdown.apply().await;
-        let read = self.read(shard, key, deadline).await;
+        let read = self.read(party, shard, key, deadline).await;
         match &read {
             Ok(_) => self
                 .metrics
@@ -158,6 +162,7 @@ impl ReadPath {
     /// Also returns the slowest source that it has used.
     async fn read(
         self: &Arc<Self>,
+        party: Party,
         shard: &Arc<Shard>,
         key: &Bytes,
         deadline: Mono,
@@ -178,7 +183,7 @@ impl ReadPath {
                     let (shard, key) = (Arc::clone(shard), key.clone());
                     let read =
                         move |reads: &Self| reads.try_read(&shard, &key, waited_for, Source::Disk);
-                    Box::pin(self.in_pool(Lane::Point, deadline, read)).await?
+                    Box::pin(self.in_pool(Lane::Point, (party, 1), deadline, read)).await?
                 }
             };
         }
@@ -265,6 +270,7 @@ impl ReadPath {
     /// client has seen, then returns the newest committed row.
     pub(crate) async fn wait_and_get_stale(
         self: &Arc<Self>,
+        party: Party,
         shard: &Arc<Shard>,
         key: &Bytes,
         bound: StaleBound,
@@ -282,7 +288,9 @@ impl ReadPath {
             }
             let (shard, key) = (Arc::clone(shard), key.clone());
             let read = move |reads: &Self| reads.get_stale(&shard, &key, bound, Source::Disk);
-            attempt = self.in_pool(Lane::Point, deadline, read).await?;
+            attempt = self
+                .in_pool(Lane::Point, (party, 1), deadline, read)
+                .await?;
         }
     }
 
@@ -405,6 +413,7 @@ impl ReadPath {
             self.check_still_synced(shard, &view)?;
         }
         self.metrics.reads.inc();
+        self.topology.recency.on_reads([key]);
         shard.meter.on_read(key);
         self.record_served(source, 1);
         freshness.applied = freshness.applied.max(version);

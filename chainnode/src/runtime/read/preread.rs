@@ -9,6 +9,7 @@ use catena_proto::internal::transaction::batch_of;
 use catena_proto::limits::BATCH_OPS_MAX;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
+use catena_shares::internal::Party;
 
 use super::ReadPath;
 use super::point::{RowError, Source};
@@ -47,6 +48,7 @@ pub(crate) fn preread_from_disk(
 /// read pool.
 pub(crate) async fn preread(
     reads: &Arc<ReadPath>,
+    party: Party,
     shard: ShardId,
     command: &Command,
     force: bool,
@@ -61,9 +63,10 @@ pub(crate) async fn preread(
         Ok(preread) => Ok(preread),
         Err(RowError::Refused(refusal)) => Err(refusal),
         Err(RowError::Miss) => {
+            let rows = batch_of(command).map_or(1, catena_proto::batch::Batch::count);
             let command = command.clone();
             let read = move |reads: &ReadPath| preread_from_disk(reads, shard, &command);
-            Box::pin(reads.in_pool(Lane::Point, deadline, read)).await
+            Box::pin(reads.in_pool(Lane::Point, (party, rows), deadline, read)).await
         }
     }
 }

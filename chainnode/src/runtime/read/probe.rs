@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use catena_proto::config::{ChainPhase, key_after};
 use catena_proto::ids::ShardId;
+use catena_shares::internal::Party;
 use tokio::task::JoinSet;
 
 use super::ReadPath;
@@ -65,6 +66,6 @@ async fn probe(reads: Arc<ReadPath>, id: ShardId) {
     let key = start.unwrap_or_else(|| key_after(b""));
     // `timed_get` records both success and failure.
     let _ = reads
-        .timed_get(&shard, &key, began.plus(PROBE_TIMEOUT))
+        .timed_get(Party::NODE, &shard, &key, began.plus(PROBE_TIMEOUT))
         .await;
 }

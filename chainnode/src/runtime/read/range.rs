@@ -9,6 +9,7 @@ use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::Seq;
 use catena_proto::internal::SHORT_SCAN_ROWS_MAX;
 use catena_proto::time::Mono;
+use catena_shares::internal::Party;
 
 use super::ReadPath;
 use super::locks::LockWaits;
@@ -31,6 +32,18 @@ pub(super) const PAGE_TOMBSTONES_MAX: usize = 16 << 10;
 /// The largest page that is read without waiting for the pending writes in its range, which mostly
 /// lie beyond the page. If one does not, the page is read twice.
 const OPTIMISTIC_ROWS_MAX: usize = 256;
+
+/// The page that a scan tries first while long pages queue up. Only reading shows whether a range
+/// has few rows.
+const TRIAL_PAGE: PageLimit = PageLimit {
+    rows: 64,
+    bytes: 16 << 10,
+};
+/// The largest page while long pages queue up. A small request may wait for the encoding of one.
+const CROWDED_PAGE: PageLimit = PageLimit {
+    rows: SHORT_SCAN_ROWS_MAX as usize,
+    bytes: 256 << 10,
+};
 
 /// The form of the pages that a scan wants.
 #[derive(Clone, Copy, Debug)]
@@ -80,9 +93,9 @@ impl PageShape {
 }
 
 /// The committed state of a range at one point in time.
-pub(super) struct Snapshot {
-    pub(super) view: ReadView,
-    overlay: Vec<(Bytes, KeyState)>,
+pub(crate) struct Snapshot {
+    pub(crate) view: ReadView,
+    pub(crate) overlay: Vec<(Bytes, KeyState)>,
     /// The first key in scan order that a transaction has locked. No linearizable page may cover it
     /// (T12).
     pub(super) locked: Option<Bytes>,
@@ -175,7 +188,7 @@ impl ReadPath {
     /// The engine's view is taken outside the replica's lock: it may wait for a write to the disk,
     /// and the driver would wait with it. So the position is read first, and the overlay must
     /// still reach back to it afterwards.
-    pub(super) fn snapshot(
+    pub(crate) fn snapshot(
         &self,
         ranges: &[(&Shard, &KeyRange)],
         reverse: bool,
@@ -302,6 +315,7 @@ impl ReadPath {
     /// for locks.
     pub(crate) async fn page(
         self: &Arc<Self>,
+        party: Party,
         shard: &Arc<Shard>,
         range: &KeyRange,
         shape: PageShape,
@@ -312,7 +326,10 @@ impl ReadPath {
         shard.mark_read();
         shard.meter.on_read(&range.start);
         let mut waits = LockWaits::default();
-        let mut is_optimistic = shape.limit.rows <= OPTIMISTIC_ROWS_MAX;
+        let is_short = shape.limit.rows <= OPTIMISTIC_ROWS_MAX;
+        let mut is_optimistic = is_short;
+        let is_crowded = !is_short && self.storage.read_pool.is_backed_up(Lane::Scan);
+        let mut is_trial = is_crowded;
         loop {
             let admission = match stale {
                 Some(asked) => {
@@ -327,9 +344,21 @@ impl ReadPath {
                 }
                 None => Admission::Lease(self.wait_for_pending(shard, range, deadline).await?),
             };
+            let (lane, limit) = if is_short {
+                (Lane::ShortScan, shape.limit)
+            } else if is_trial {
+                (Lane::ShortScan, TRIAL_PAGE)
+            } else if is_crowded && shape.limit.rows > CROWDED_PAGE.rows {
+                (Lane::Scan, CROWDED_PAGE)
+            } else {
+                (Lane::Scan, shape.limit)
+            };
+            let shape = PageShape { limit, ..shape };
             let (of, keys) = (Arc::clone(shard), range.clone());
             let read = move |reads: &Self| reads.read_page(&of, &keys, shape, admission);
-            match self.in_pool(Lane::Scan, late, read).await? {
+            let demand = (party, shape.limit.rows);
+            match self.in_pool(lane, demand, late, read).await? {
+                PageAttempt::Read(page, _) if is_trial && page.resume.is_some() => is_trial = false,
                 PageAttempt::Read(page, freshness) => return Ok((page, freshness)),
                 PageAttempt::Pending => {}
                 PageAttempt::Locked(covered) => {

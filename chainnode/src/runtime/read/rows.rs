@@ -10,6 +10,7 @@ use catena_proto::errors::Reason;
 use catena_proto::ids::ShardId;
 use catena_proto::limits;
 use catena_proto::time::Mono;
+use catena_shares::internal::Party;
 
 use super::ReadPath;
 use super::range::PAGE_TOMBSTONES_MAX;
@@ -62,7 +63,8 @@ impl ReadPath {
             Lane::Point
         };
         let job = Arc::clone(&read);
-        let rows = self.in_pool(lane, read.deadline, move |reads| {
+        // Other clients may be waiting for the transaction's locks.
+        let rows = self.in_pool(lane, (Party::NODE, 1), read.deadline, move |reads| {
             Ok(reads.rows_from_disk(shard, &job))
         });
         let rows = rows.await.unwrap_or_else(|refusal| match refusal.reason {

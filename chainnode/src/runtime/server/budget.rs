@@ -1,7 +1,7 @@
 //! The node's budget for the memory of large responses that clients have not read yet.
 //!
 //! A charge travels with the bytes that it pays for, and ends when HTTP/2 drops them. While the
-//! budget is used up, large gets are refused, scans and large watch messages wait, and pipes read no
+//! budget is used up, large responses wait unless their client is below its share, and pipes read no
 //! further ahead than one frame. Small responses are exempt, so they never wait for a slow reader.
 //! The limits on calls bound them.
 
@@ -15,9 +15,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::limits::PIPE_RESPONSES_BYTES_MAX;
+use catena_shares::internal::{FairBudget, Party, Share};
 use http_body::Frame;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use tonic::body::Body;
@@ -31,29 +31,30 @@ const BYTES_MIN: usize = 64 << 20;
 /// The longest wait for room while no response is read. Clients give up on a silent stream after
 /// four seconds.
 const WAIT_MAX: Duration = Duration::from_secs(3);
+/// The longest wait for room of a get or a short scan, which another member may serve sooner.
+pub(super) const CALL_PATIENCE: Duration = Duration::from_millis(500);
 /// The retry delay of a refusal. Clients that read at all take a large response within it.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// The memory of unread responses.
 #[derive(Debug)]
 pub(crate) struct ResponseBudget {
-    bytes_max: usize,
-    used: AtomicUsize,
+    bytes: FairBudget,
+    /// The number of charges. Without any, pipes need not lock `bytes`.
+    charges: AtomicUsize,
     freed: Notify,
-    /// Gives room to waiting responses in the order of their arrival.
-    turn: tokio::sync::Mutex<()>,
     /// The values that several responses share, by address and length.
     shared: Mutex<BTreeMap<(usize, usize), Weak<SharedValue>>>,
 }
 
 /// A part of the budget, which is returned on drop.
 #[derive(Debug, Default)]
-pub(super) struct Charge(Option<(Arc<ResponseBudget>, usize)>);
+pub(super) struct Charge(Option<(Arc<ResponseBudget>, Share)>);
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        if let Some((budget, bytes)) = &self.0 {
-            budget.used.fetch_sub(*bytes, Ordering::SeqCst);
+        if let Some((budget, _)) = &self.0 {
+            budget.charges.fetch_sub(1, Ordering::Relaxed);
             budget.freed.notify_waiters();
         }
     }
@@ -73,6 +74,14 @@ fn hold(bytes: &mut Bytes, held: impl Send + 'static) {
 }
 
 impl Charge {
+    /// Turns the room that a read has waited for into the charge for its response.
+    fn resized(mut self, bytes: usize) -> Self {
+        if let Some((_, share)) = &mut self.0 {
+            share.resize(bytes);
+        }
+        self
+    }
+
     /// Makes the charge last as long as `bytes`.
     pub(super) fn attach(self, bytes: &mut Bytes) {
         if self.0.is_some() {
@@ -107,16 +116,15 @@ impl ResponseBudget {
     pub(crate) fn for_caches(cache_bytes: u64) -> Arc<Self> {
         let share = usize::try_from(cache_bytes / 4).unwrap_or(usize::MAX / 2);
         Arc::new(Self {
-            bytes_max: share.max(BYTES_MIN),
-            used: AtomicUsize::new(0),
+            bytes: FairBudget::new(share.max(BYTES_MIN)),
+            charges: AtomicUsize::new(0),
             freed: Notify::new(),
-            turn: tokio::sync::Mutex::default(),
             shared: Mutex::default(),
         })
     }
 
     fn has_room(&self) -> bool {
-        self.used.load(Ordering::SeqCst) < self.bytes_max
+        self.charges.load(Ordering::Relaxed) == 0 || self.bytes.used() < self.bytes.capacity()
     }
 
     /// Returns the bytes of responses that a pipe may queue. The last one may exceed them.
@@ -132,51 +140,87 @@ impl ResponseBudget {
         let why = format!(
             "responses that clients have not read hold this node's limit of {} MiB: retry later, \
              or use another node",
-            self.bytes_max >> 20
+            self.bytes.capacity() >> 20
         );
         Refusal::new(Reason::Overloaded, why).retry_after(RETRY_AFTER)
     }
 
     /// Charges a response that cannot be refused or read again.
-    pub(super) fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
+    pub(super) fn charge(self: &Arc<Self>, party: Party, bytes: usize) -> Charge {
         if bytes <= EXEMPT_BYTES {
             return Charge(None);
         }
-        self.take(bytes)
+        self.charge_of(self.bytes.charge(party, bytes))
     }
 
-    fn take(self: &Arc<Self>, bytes: usize) -> Charge {
-        self.used.fetch_add(bytes, Ordering::SeqCst);
-        Charge(Some((Arc::clone(self), bytes)))
+    fn charge_of(self: &Arc<Self>, share: Share) -> Charge {
+        self.charges.fetch_add(1, Ordering::Relaxed);
+        Charge(Some((Arc::clone(self), share)))
     }
 
-    /// Charges a response, unless the budget is used up.
-    pub(super) fn try_charge(self: &Arc<Self>, bytes: usize) -> Result<Charge, Refusal> {
-        if bytes > EXEMPT_BYTES && !self.has_room() {
-            return Err(self.refusal());
+    /// Charges a response, unless the budget has no room for its client.
+    fn try_charge(self: &Arc<Self>, party: Party, bytes: usize) -> Option<Charge> {
+        if bytes <= EXEMPT_BYTES {
+            return Some(Charge(None));
         }
-        Ok(self.charge(bytes))
+        Some(self.charge_of(self.bytes.try_take(party, bytes)?))
     }
 
-    /// Charges a response as soon as there is room.
-    pub(super) async fn wait_and_charge(self: &Arc<Self>, bytes: usize) -> Result<Charge, Refusal> {
-        if bytes > EXEMPT_BYTES {
-            self.wait_for_room().await?;
+    /// Charges a response as soon as there is room. Waits for as long as clients read other ones.
+    pub(super) async fn wait_and_charge(
+        self: &Arc<Self>,
+        party: Party,
+        bytes: usize,
+    ) -> Result<Charge, Refusal> {
+        if let Some(charge) = self.try_charge(party, bytes) {
+            return Ok(charge);
         }
-        Ok(self.charge(bytes))
+        let stuck = async { while timeout(WAIT_MAX, self.freed.notified()).await.is_ok() {} };
+        let share = tokio::select! {
+            biased;
+            share = self.bytes.take(party, bytes) => share.ok(),
+            () = stuck => None,
+        };
+        Ok(self.charge_of(share.ok_or_else(|| self.refusal())?))
+    }
+
+    /// Charges the result of `read`, which has `size` bytes. If there is no room, drops the result,
+    /// waits for at most `patience`, and reads again.
+    pub(super) async fn read_charged<T, E: From<Refusal>, F: Future<Output = Result<T, E>>>(
+        self: &Arc<Self>,
+        party: Party,
+        patience: Duration,
+        read: impl Fn() -> F,
+        size: impl Fn(&T) -> usize,
+    ) -> Result<(T, Charge), E> {
+        let mut room: Option<Charge> = None;
+        loop {
+            let result = read().await?;
+            let bytes = size(&result);
+            let reserved = room.take().map(|room| room.resized(bytes));
+            if let Some(charge) = reserved.or_else(|| self.try_charge(party, bytes)) {
+                return Ok((result, charge));
+            }
+            drop(result);
+            let waiting = Box::pin(timeout(patience, self.wait_and_charge(party, bytes)));
+            room = Some(waiting.await.map_err(|_| self.refusal())??);
+        }
     }
 
     /// Charges a value that other responses may share, once for all of them.
-    pub(super) async fn share(self: &Arc<Self>, value: &mut Bytes) -> Result<(), Refusal> {
+    pub(super) async fn share(
+        self: &Arc<Self>,
+        party: Party,
+        value: &mut Bytes,
+    ) -> Result<(), Refusal> {
         let address = (value.as_ptr().addr(), value.len());
         let is_charged = self.shared.lock().contains_key(&address);
-        if !is_charged && value.len() > EXEMPT_BYTES {
-            self.wait_for_room().await?;
-        }
+        let wanted = if is_charged { 0 } else { value.len() };
+        let _room = self.wait_and_charge(party, wanted).await?;
         let mut shared = self.shared.lock();
         let known = shared.get(&address).and_then(Weak::upgrade);
         let charged = known.unwrap_or_else(|| {
-            let charge = self.take(value.len());
+            let charge = self.charge_of(self.bytes.charge(party, value.len()));
             Arc::new(SharedValue { address, charge })
         });
         shared.insert(address, Arc::downgrade(&charged));
@@ -185,42 +229,14 @@ impl ResponseBudget {
         Ok(())
     }
 
-    /// Waits until the budget is not used up, for as long as clients read other responses.
-    pub(super) async fn wait_for_room(&self) -> Result<(), Refusal> {
-        let room = async {
-            let _turn = self.turn.lock().await;
-            loop {
-                let freed = self.freed.notified();
-                if self.has_room() {
-                    return;
-                }
-                freed.await;
-            }
-        };
-        let stuck = async { while timeout(WAIT_MAX, self.freed.notified()).await.is_ok() {} };
-        tokio::select! {
-            biased;
-            () = room => Ok(()),
-            () = stuck => Err(self.refusal()),
-        }
-    }
-
     /// Admits a write that returns rows. Their size is unknown until it has been executed, so these
-    /// writes may use as much again as the budget.
-    pub(super) fn admit_write(&self) -> Result<(), Refusal> {
-        if self.used.load(Ordering::SeqCst) / 2 >= self.bytes_max {
-            return Err(self.refusal());
+    /// writes may use as much again as the budget, and twice that if their client holds none of it.
+    pub(super) fn admit_write(&self, party: Party) -> Result<(), Refusal> {
+        match self.bytes.used() / self.bytes.capacity() {
+            0 | 1 => Ok(()),
+            2 if self.bytes.held_by(party) == 0 => Ok(()),
+            _ => Err(self.refusal()),
         }
-        Ok(())
-    }
-
-    /// Returns the response to a read, or a refusal if it is large and the budget is used up.
-    pub(super) fn respond<T: Message>(self: &Arc<Self>, message: T) -> Result<Response<T>, Status> {
-        let charge = self.try_charge(message.encoded_len());
-        Ok(charged(
-            Response::new(message),
-            charge.map_err(|why| why.to_status())?,
-        ))
     }
 }
 
@@ -268,30 +284,49 @@ impl http_body::Body for ChargedBody {
 mod tests {
     use super::*;
 
+    const CLIENT: Party = Party::anonymous(1);
+    const OTHER: Party = Party::anonymous(2);
+    const LARGE: usize = 1 << 20;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_read_waits_for_its_own_clients_responses_and_not_for_those_of_others() {
+        let budget = ResponseBudget::for_caches(0);
+        let unread = budget.charge(CLIENT, BYTES_MIN);
+        let value = || std::future::ready(Ok::<_, Refusal>(LARGE));
+        let read = |party| budget.read_charged(party, CALL_PATIENCE, value, |bytes| *bytes);
+        assert!(read(CLIENT).await.is_err() && read(OTHER).await.is_ok());
+        let (waited, ()) = tokio::join!(biased; read(CLIENT), async { drop(unread) });
+        assert!(waited.is_ok() && budget.bytes.used() == LARGE);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn large_responses_wait_while_unread_ones_hold_the_budget_and_small_ones_do_not() {
         let (budget, mut unread) = (ResponseBudget::for_caches(0), Bytes::from("unread"));
-        budget.charge(BYTES_MIN).attach(&mut unread);
-        assert!(budget.try_charge(EXEMPT_BYTES).is_ok() && budget.admit_write().is_ok());
-        let refusal = budget.wait_and_charge(EXEMPT_BYTES + 1).await;
+        budget.charge(CLIENT, BYTES_MIN).attach(&mut unread);
+        assert!(
+            budget.try_charge(CLIENT, EXEMPT_BYTES).is_some() && budget.admit_write(CLIENT).is_ok()
+        );
+        let refusal = budget.wait_and_charge(CLIENT, EXEMPT_BYTES + 1).await;
         assert_eq!(refusal.expect_err("no room").reason, Reason::Overloaded);
-        let written = budget.charge(BYTES_MIN);
-        assert!(budget.admit_write().is_err());
+        let written = budget.charge(CLIENT, BYTES_MIN);
+        assert!(budget.admit_write(CLIENT).is_err() && budget.admit_write(OTHER).is_ok());
         let read = async { drop((written, unread)) };
-        assert!(tokio::join!(biased; budget.wait_for_room(), read).0.is_ok());
+        let room = budget.wait_and_charge(CLIENT, LARGE);
+        assert!(tokio::join!(biased; room, read).0.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_response_waits_for_as_long_as_others_are_read() {
         let budget = ResponseBudget::for_caches(0);
-        let unread: Vec<_> = (0..4).map(|_| budget.charge(BYTES_MIN)).collect();
+        let unread: Vec<_> = (0..4).map(|_| budget.charge(CLIENT, BYTES_MIN)).collect();
         let read = async {
             for charge in unread {
                 tokio::time::sleep(WAIT_MAX / 2).await;
                 drop(charge);
             }
         };
-        assert!(tokio::join!(biased; budget.wait_for_room(), read).0.is_ok());
+        let room = budget.wait_and_charge(CLIENT, LARGE);
+        assert!(tokio::join!(biased; room, read).0.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
@@ -299,7 +334,7 @@ mod tests {
         let budget = ResponseBudget::for_caches(0);
         let mut values = vec![Bytes::from(vec![0; BYTES_MIN]); 3];
         for value in &mut values {
-            budget.share(value).await.expect("charged once");
+            budget.share(CLIENT, value).await.expect("charged once");
         }
         while values.pop().is_some() {
             assert_eq!(budget.has_room(), values.is_empty());

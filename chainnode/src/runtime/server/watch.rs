@@ -11,6 +11,8 @@ mod local;
 mod logs;
 mod parts;
 mod relay;
+mod slots;
+mod wake;
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -24,14 +26,16 @@ use catena_proto::internal::seams::Seams;
 use catena_proto::record::Group;
 use catena_proto::watch::{WatchCall, WatchFrom, WatchPosition};
 use catena_proto::{limits, wire};
+use catena_shares::internal::{FairBudget, Party};
 use futures::stream::{FuturesUnordered, StreamExt};
 use futures::{Stream, future};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::error::SendTimeoutError;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use self::slots::{Slots, WatchSlots};
 use super::admit::Admitted;
 use super::unary::kv::KvService;
 use super::unary::requester::Requester;
@@ -42,7 +46,7 @@ use crate::runtime::state::routes::SPLIT_WAIT_MAX;
 use crate::runtime::storage::log_thread::{LogQueue, LogWork, WatchRead};
 use crate::runtime::storage::prev_values::{PrevValues, Registration};
 
-/// The retry delay for a watch that gets no permit.
+/// The retry delay for a watch that gets no slot.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The response stream of a watch. It ends with an error status or when the client disconnects.
@@ -52,10 +56,9 @@ pub(crate) type WatchStream =
 /// The state that all watches of a node share.
 #[derive(Debug)]
 pub(crate) struct Watches {
-    /// One permit for each shard that a watch follows.
-    permits: Arc<Semaphore>,
+    slots: Arc<WatchSlots>,
     /// Allows one log read at a time, so that a group commit waits for at most one.
-    reading: Semaphore,
+    reading: FairBudget,
     prev_values: Arc<PrevValues>,
     log: Arc<LogQueue>,
 }
@@ -63,8 +66,8 @@ pub(crate) struct Watches {
 impl Watches {
     pub(crate) fn new(log: Arc<LogQueue>, prev_values: Arc<PrevValues>) -> Self {
         Self {
-            permits: Arc::new(Semaphore::new(limits::WATCHES_PER_NODE_MAX)),
-            reading: Semaphore::new(1),
+            slots: WatchSlots::new(limits::WATCHES_PER_NODE_MAX),
+            reading: FairBudget::with_headroom(1, 0),
             prev_values,
             log,
         }
@@ -73,12 +76,13 @@ impl Watches {
     /// Reads records that are no longer in memory, through the log thread.
     pub(crate) async fn read_from_log(
         &self,
+        party: Party,
         shard: ShardId,
         after: Seq,
     ) -> Result<Vec<Group>, WatchEnd> {
         let stopping = || WatchEnd::Unreadable("the node is stopping".into());
-        let permit = self.reading.acquire().await;
-        let _permit = permit.map_err(|_| stopping())?;
+        let permit = self.reading.take(party, 1).await;
+        let _permit = permit.map_err(|_| WatchEnd::Unreadable("too many reads wait".into()))?;
         let (response, read) = oneshot::channel();
         let work = WatchRead {
             shard,
@@ -97,18 +101,20 @@ impl Watches {
     }
 
     /// Keeps collecting previous values while a watch moves to other streams.
-    fn linger(&self, registration: Registration) {
-        if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
+    fn linger(&self, party: Party, registration: Registration) {
+        if self.count() < limits::WATCHES_PER_NODE_MAX
+            && let Some(slot) = self.slots.take(party, 1)
+        {
             tokio::spawn(async move {
-                tokio::time::sleep(SPLIT_WAIT_MAX).await;
-                drop((registration, permit));
+                let _ = tokio::time::timeout(SPLIT_WAIT_MAX, slot.displaced()).await;
+                drop(registration);
             });
         }
     }
 
     /// Returns the number of active watches, counted once per shard.
     pub(crate) fn count(&self) -> usize {
-        limits::WATCHES_PER_NODE_MAX.saturating_sub(self.permits.available_permits())
+        self.slots.used()
     }
 }
 
@@ -130,6 +136,7 @@ impl WatchRequest {
 
 /// The channel to a watch's client, which all its parts share.
 struct Outlet {
+    party: Party,
     to: mpsc::Sender<wire::WatchResponse>,
     /// `None` if the client follows splits and merges by itself.
     seams: Option<Mutex<Seams>>,
@@ -219,20 +226,25 @@ impl KvService {
     ) -> Result<WatchStream, Refusal> {
         let (to, messages) = mpsc::channel(WATCH_MESSAGES_MAX);
         let seams = (!call.header.forwarded).then(|| Mutex::new(Seams::new(call.range.clone())));
+        let party = by.sender.party();
         let watch = WatchRequest {
             call,
             by,
             is_relayed,
-            outlet: Arc::new(Outlet { to, seams }),
+            outlet: Arc::new(Outlet { party, to, seams }),
         };
         let parts = self.parts(&watch).await;
         let parts = parts.map_err(|refusal| self.refusal_for(&watch, refusal))?;
-        let permits = self.watch_permits(parts.len())?;
+        let Some(slots) = self.ctx.watches.slots.take(party, parts.len()) else {
+            self.ctx.metrics.record_refusal(Reason::Overloaded.as_str());
+            return Err(self.no_slot());
+        };
         let (final_status, end) = oneshot::channel();
         let service = self.clone();
         tokio::spawn(async move {
             let refusal = tokio::select! {
-                refusal = service.follow_all(&watch, parts, permits) => refusal,
+                refusal = service.follow_all(&watch, parts, &slots) => refusal,
+                () = slots.displaced() => service.no_slot(),
                 () = service.ctx.lifecycle.closed() => Refusal::new(Reason::NotReady, "the node is stopping"),
                 () = watch.outlet.to.closed() => return,
             };
@@ -262,18 +274,15 @@ impl KvService {
         refusal
     }
 
-    fn watch_permits(&self, count: usize) -> Result<OwnedSemaphorePermit, Refusal> {
-        let count = u32::try_from(count).unwrap_or(u32::MAX);
-        let free = Arc::clone(&self.ctx.watches.permits).try_acquire_many_owned(count);
-        free.map_err(|_| {
-            let why = format!(
-                "node {} already serves its limit of {} shard watches; try another node or retry later",
-                self.ctx.identity.node,
-                self.ctx.watches.count()
-            );
-            self.ctx.metrics.record_refusal(Reason::Overloaded.as_str());
-            Refusal::new(Reason::Overloaded, why).retry_after(RETRY_AFTER)
-        })
+    /// Returns the refusal of a watch that gets no slot, or loses its slots.
+    fn no_slot(&self) -> Refusal {
+        let why = format!(
+            "node {} already serves its limit of {} shard watches, and this client has its share; \
+             try another node or retry later",
+            self.ctx.identity.node,
+            limits::WATCHES_PER_NODE_MAX
+        );
+        Refusal::new(Reason::Overloaded, why).retry_after(RETRY_AFTER)
     }
 
     /// Follows all parts, and the parts that splits and merges turn them into, until one fails.
@@ -281,7 +290,7 @@ impl KvService {
         &self,
         watch: &WatchRequest,
         parts: Vec<ShardWatch>,
-        mut permits: OwnedSemaphorePermit,
+        slots: &Slots,
     ) -> Refusal {
         let mut running = FuturesUnordered::new();
         let mut next = parts;
@@ -294,12 +303,8 @@ impl KvService {
                 Some(Err(refusal)) => return refusal,
                 None => return Refusal::new(Reason::Internal, "the watch has no shard"),
             };
-            if next.is_empty() {
-                drop(permits.split(1));
-            }
-            match self.watch_permits(next.len().saturating_sub(1)) {
-                Ok(more) => permits.merge(more),
-                Err(refusal) => return refusal,
+            if next.len() != 1 && !slots.resize(running.len() + next.len()) {
+                return self.no_slot();
             }
         }
     }

@@ -10,6 +10,7 @@ use catena_proto::ids::ShardId;
 use catena_proto::limits;
 use catena_proto::op::Command;
 use catena_proto::time::Mono;
+use catena_shares::internal::Party;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -115,18 +116,20 @@ impl Connection {
         while self.misses.jobs.len() < JOBS_MAX {
             let misses = &mut self.misses;
             misses.prereads_next = !misses.prereads_next;
-            let path = Arc::clone(&self.ctx.reads);
+            let (path, party) = (Arc::clone(&self.ctx.reads), self.sender.party());
             if !misses.prereads.is_empty() && (misses.prereads_next || misses.gets.is_empty()) {
                 let count = misses.prereads.len().min(READS_AT_ONCE);
                 let reads = misses.prereads.drain(..count).collect();
-                misses.jobs.push(preread_job(path, reads).boxed());
+                misses.jobs.push(preread_job(path, party, reads).boxed());
             } else if !misses.gets.is_empty() {
                 let count = misses.gets.len().min(READS_AT_ONCE);
                 let gets: Vec<_> = misses.gets.drain(..count).collect();
                 misses.gets_bytes -= gets.iter().map(weight).sum::<usize>();
                 let gets = self.readmit(gets);
                 if !gets.is_empty() {
-                    self.misses.jobs.push(get_job(path, gets.into()).boxed());
+                    self.misses
+                        .jobs
+                        .push(get_job(path, party, gets.into()).boxed());
                 }
             } else {
                 break;
@@ -169,7 +172,7 @@ impl Connection {
     }
 }
 
-async fn get_job(path: Arc<ReadPath>, gets: Arc<[Get]>) -> Finished {
+async fn get_job(path: Arc<ReadPath>, party: Party, gets: Arc<[Get]>) -> Finished {
     let deadline = gets.iter().map(|get| get.deadline).max();
     let batch = Arc::clone(&gets);
     let read = move |path: &ReadPath| {
@@ -194,11 +197,12 @@ async fn get_job(path: Arc<ReadPath>, gets: Arc<[Get]>) -> Finished {
             waits,
         })
     };
-    let result = path.in_pool(Lane::Point, deadline.unwrap_or(Mono::ZERO), read);
+    let demand = (party, gets.len());
+    let result = path.in_pool(Lane::Point, demand, deadline.unwrap_or(Mono::ZERO), read);
     Finished::Gets(gets, result.await)
 }
 
-async fn preread_job(path: Arc<ReadPath>, reads: Arc<[Preread]>) -> Finished {
+async fn preread_job(path: Arc<ReadPath>, party: Party, reads: Arc<[Preread]>) -> Finished {
     let deadline = reads.iter().map(|read| read.deadline).max();
     let batch = Arc::clone(&reads);
     let read = move |path: &ReadPath| {
@@ -223,6 +227,7 @@ async fn preread_job(path: Arc<ReadPath>, reads: Arc<[Preread]>) -> Finished {
         }
         Ok(prereads)
     };
-    let result = path.in_pool(Lane::Point, deadline.unwrap_or(Mono::ZERO), read);
+    let demand = (party, reads.len());
+    let result = path.in_pool(Lane::Point, demand, deadline.unwrap_or(Mono::ZERO), read);
     Finished::Prereads(reads, result.await)
 }

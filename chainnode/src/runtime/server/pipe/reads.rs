@@ -10,16 +10,18 @@ use std::task::{Context, Poll};
 use catena_proto::call::{CallResponse, Freshness, StaleBound};
 use catena_proto::errors::Refusal;
 use catena_proto::ids::Seq;
+use catena_proto::limits::PIPE_FRAME_BYTES_MAX;
 use catena_proto::op::Row;
 use futures::{FutureExt, StreamExt};
 
 use super::value_arena::ValueArena;
-use super::{Connection, Get, ResponseQueue, WaitingGet, value_bytes};
+use super::{Connection, Frame, Get, ResponseQueue, WaitingGet, value_bytes};
 use crate::replica::{KeyState, ReadView, Replica};
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::PIPE_IN_FLIGHT_MAX;
 use crate::runtime::read::ReadPath;
 use crate::runtime::read::point::{Lookup, Source, at_least, holds, is_bounded, state_after};
+use crate::runtime::server::bulk::SMALL_BYTES_MAX;
 use crate::runtime::state::topology::Shard;
 
 /// The most reads that share one view of their replica.
@@ -50,6 +52,25 @@ impl Connection {
     /// calls, expect no position in the response to a linearizable read.
     pub(super) const fn wants_commit_point(&self) -> bool {
         self.aliases.is_none() && !self.is_forwarded
+    }
+
+    /// Returns the next frame of responses. If they are large on average, it waits like other bulk
+    /// work.
+    pub(super) fn poll_frame(&mut self, context: &mut Context<'_>) -> Poll<Frame> {
+        let (party, bytes) = (self.sender.party(), self.responses.bytes);
+        if self.release.is_none() && bytes > SMALL_BYTES_MAX * self.responses.queue.len() {
+            let frame_bytes = bytes.min(PIPE_FRAME_BYTES_MAX);
+            self.ctx.traffic.record(party, frame_bytes);
+            self.release = self.ctx.bulk.enqueue(party, frame_bytes);
+        }
+        if let Some(release) = &mut self.release
+            && release.poll_unpin(context).is_pending()
+        {
+            self.charge = self.ctx.responses.charge(party, bytes);
+            return Poll::Pending;
+        }
+        self.release = None;
+        Poll::Ready(self.pack())
     }
 
     /// Resumes the postponed reads that are still valid.
@@ -174,8 +195,13 @@ impl Reader<'_> {
         gets.len() - rest.len()
     }
 
-    const fn has_room(&self) -> bool {
-        self.responses.bytes < self.response_bytes_max
+    /// Returns true if another value may be read. One that no frame can carry is a step of bulk work
+    /// by itself.
+    fn has_room(&self) -> bool {
+        let (bytes, most) = (self.responses.bytes, PIPE_FRAME_BYTES_MAX / 2);
+        let fits = |(_, last): &(_, CallResponse)| value_bytes(last) <= most;
+        bytes < self.response_bytes_max
+            && (bytes <= most || self.responses.queue.back().is_none_or(fits))
     }
 
     fn refuse(&mut self, get: &Get, refusal: Refusal) {
@@ -272,6 +298,8 @@ impl Reader<'_> {
         self.path.metrics.reads.inc_by(responded as u64);
         let keys = batch.iter().take(responded).map(|get| &get.key[..]);
         shard.meter.on_reads(keys);
+        let used = batch[..done].iter().map(|get| &get.key[..]);
+        self.path.topology.recency.on_reads(used);
         let verified = self.path.verify(&shard, &view);
         let mut count = 0;
         for (_, response) in self.responses.queue.range_mut(first..) {

@@ -10,6 +10,7 @@ use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::ShardId;
 use catena_proto::limits::{PIPE_FRAME_BYTES_MAX, SCANS_PER_NODE_MAX};
 use catena_proto::time::Mono;
+use catena_shares::internal::Party;
 use tokio::task::JoinSet;
 
 use super::tally::Ticket;
@@ -17,7 +18,8 @@ use super::{Connection, RESPONSE_OVERHEAD_BYTES, RETRY_AFTER};
 use crate::runtime::read::range::PageShape;
 use crate::runtime::server::ServerContext;
 use crate::runtime::server::admit::{Admitted, Waiting};
-use crate::runtime::server::budget::Charge;
+use crate::runtime::server::budget::{CALL_PATIENCE, Charge};
+use crate::runtime::server::scan_permits::ScanKind;
 use crate::runtime::server::unary::scans::{page_limit, scan_page};
 
 /// Maximum size of a page, in bytes. With its overhead, it fills half a frame.
@@ -49,28 +51,23 @@ impl Connection {
         scan: Admitted<Box<ScanCall>>,
         deadline: Mono,
     ) {
-        let permit = match self.ctx.scan_permits.admit(&self.ctx.metrics) {
-            Ok(permit) if self.scans.len() < SCANS_PER_NODE_MAX => permit,
-            Ok(_) => {
-                self.ctx.metrics.record_refusal(Reason::Overloaded.as_str());
-                let most = SCANS_PER_NODE_MAX;
-                let message = format!("{most} scans are open on this connection; retry later");
-                let refusal = Refusal::new(Reason::Overloaded, message).retry_after(RETRY_AFTER);
-                return self.refuse(call, refusal);
-            }
-            Err(refusal) => return self.refuse(call, refusal),
-        };
+        if self.scans.len() >= SCANS_PER_NODE_MAX {
+            self.ctx.metrics.record_refusal(Reason::Overloaded.as_str());
+            let most = SCANS_PER_NODE_MAX;
+            let message = format!("{most} scans are open on this connection; retry later");
+            let refusal = Refusal::new(Reason::Overloaded, message).retry_after(RETRY_AFTER);
+            return self.refuse(call, refusal);
+        }
         let ctx = Arc::clone(&self.ctx);
         let sender = self.sender.clone();
         self.scans.spawn(async move {
             let page = tokio::select! {
                 biased;
-                page = read(&ctx, shard, &scan, deadline) => page,
+                page = serve(&ctx, sender.party(), shard, &scan, deadline) => page,
                 // A scan that waits for a commit or a lock would otherwise keep one of the node's
                 // permits until its deadline.
                 Some(refusal) = sender.revoked(&ctx.security, &scan) => Err(refusal),
             };
-            drop(permit);
             let scan = scan.wait();
             Finished { call, scan, page }
         });
@@ -108,18 +105,34 @@ impl Connection {
     }
 }
 
-/// Reads all rows of a scan as one page.
-async fn read(
+/// Reads a scan's page under a permit, and charges it.
+async fn serve(
     ctx: &ServerContext,
+    party: Party,
     id: ShardId,
     scan: &Admitted<Box<ScanCall>>,
     deadline: Mono,
 ) -> Result<(ScanPage, Charge), Refusal> {
+    let _permit = ctx.scan_permit(ScanKind::Short, party).await?;
+    let read = || read(ctx, party, id, scan, deadline);
+    ctx.responses
+        .read_charged(party, CALL_PATIENCE, read, page_bytes)
+        .await
+}
+
+/// Reads all rows of a scan as one page.
+async fn read(
+    ctx: &ServerContext,
+    party: Party,
+    id: ShardId,
+    scan: &Admitted<Box<ScanCall>>,
+    deadline: Mono,
+) -> Result<ScanPage, Refusal> {
     let shard = ctx.topology.shard(id);
     let shard = shard.ok_or_else(|| ctx.refusals.wrong_chain(id))?;
     if scan.range.is_empty() {
         let page = scan_page(id, Vec::new(), scan.keys_only, Freshness::default());
-        return Ok((page, Charge::default()));
+        return Ok(page);
     }
     let mut limit = page_limit(scan.limit.unwrap_or(u64::MAX));
     if !scan.keys_only {
@@ -131,7 +144,7 @@ async fn read(
         reverse: scan.reverse,
         keys_only: scan.keys_only,
     };
-    let read = reads.page(&shard, range, shape, scan.stale, deadlines);
+    let read = reads.page(party, &shard, range, shape, scan.stale, deadlines);
     let (found, freshness) = read.await?;
     let is_complete = found.resume.is_none() || found.rows.len() == limit.rows;
     let page = scan_page(id, found.rows, scan.keys_only, freshness);
@@ -140,5 +153,5 @@ async fn read(
         let message = "the scan needs more than one small page: use the unary call";
         return Err(Refusal::new(Reason::UseUnary, message));
     }
-    Ok((page, ctx.responses.try_charge(bytes)?))
+    Ok(page)
 }

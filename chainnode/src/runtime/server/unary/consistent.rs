@@ -15,6 +15,7 @@ use catena_proto::ids::{NodeId, ShardId};
 use catena_proto::level::Level;
 use catena_proto::time::Mono;
 use catena_proto::wire;
+use catena_shares::internal::Party;
 use futures::FutureExt;
 use futures::future::try_join_all;
 use prost::Message;
@@ -85,7 +86,7 @@ fn select_nodes(
 
 impl KvService {
     /// Starts a consistent scan.
-    pub(super) fn begin_consistent_scan(
+    pub(super) async fn begin_consistent_scan(
         &self,
         call: Admitted<ScanCall>,
         by: &Requester,
@@ -96,12 +97,13 @@ impl KvService {
             ));
         }
         let (service, by) = (self.clone(), by.clone());
-        self.spawn_scan(|pages| async move {
+        self.spawn_scan(by.sender.party(), call.limit, |pages| async move {
             tokio::select! {
                 scanned = service.scan_consistently(&call, &by, &pages) => scanned,
                 () = pages.closed() => Ok(()),
             }
         })
+        .await
     }
 
     async fn scan_consistently(
@@ -116,7 +118,14 @@ impl KvService {
             let subranges = self.snapshot_subranges(&call.range, by).await?;
             let attempt = async {
                 let nodes = self.serving_nodes(&subranges, &failures)?;
-                let parts = self.take_parts(call, &subranges, &nodes, busy_tries, give_up_at);
+                let parts = self.take_parts(
+                    pages.party,
+                    call,
+                    &subranges,
+                    &nodes,
+                    busy_tries,
+                    give_up_at,
+                );
                 self.send_parts(call, parts.await?, &nodes, by, pages).await
             };
             let Err(setback) = attempt.await else {
@@ -205,6 +214,7 @@ impl KvService {
     /// Makes one attempt at a snapshot of `subranges`, each at its entry of `nodes`.
     async fn take_parts(
         &self,
+        party: Party,
         call: &Admitted<ScanCall>,
         subranges: &[Subrange],
         nodes: &[NodeId],
@@ -224,7 +234,7 @@ impl KvService {
         let deadline = deadline.min(clock::now().plus(ATTEMPT_TIMEOUT));
         let takes = ranges.into_iter().map(|(node, ranges)| async move {
             let part = if node == self.ctx.identity.node {
-                let part = self.take_part(call, ranges, deadline).await;
+                let part = self.take_part(party, call, ranges, deadline).await;
                 part.map(|part| part.map(Part::Local)).map_err(Status::from)
             } else {
                 let part = self.forwarder.take_part(node, call, ranges, deadline).await;
@@ -347,7 +357,7 @@ impl KvService {
     ) -> Result<(), Setback> {
         (page.consistent, page.as_asked) = (true, true);
         // There are few snapshot scans, and a refusal would restart this one.
-        let charge = self.ctx.responses.charge(page.encoded_len());
+        let charge = self.ctx.responses.charge(pages.party, page.encoded_len());
         // If the client has disconnected, the scan is dropped at its next wait.
         let sent = send_page(pages, page, charge).await;
         sent.map(drop).map_err(|slow| {

@@ -2,6 +2,7 @@
 
 mod consistent;
 pub(crate) mod kv;
+pub(crate) mod large_keys;
 pub(super) mod requester;
 pub(super) mod reroute;
 mod routes;

@@ -8,15 +8,17 @@ use catena_proto::call::{DeleteRangeCall, Freshness, Header, ScanCall, ScanPage,
 use catena_proto::config::{ChainConfig, KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{Seq, ShardId};
+use catena_proto::internal::SHORT_SCAN_ROWS_MAX;
 use catena_proto::level::Level;
 use catena_proto::op::Row;
 use catena_proto::time::Mono;
 use catena_proto::{limits, wire};
+use catena_shares::internal::{Party, REQUEST_COST};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use prost::Message;
 use tokio::sync::mpsc::error::SendTimeoutError;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
@@ -28,19 +30,30 @@ use crate::engine::PageLimit;
 use crate::replica::ReadPage;
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::{SCAN_PAGES_MAX, TIMEOUT_DEFAULT};
-use crate::runtime::base::metrics::Metrics;
 use crate::runtime::read::range::PageShape;
+use crate::runtime::server::ServerContext;
 use crate::runtime::server::admit::Admitted;
 use crate::runtime::server::budget::Charge;
+use crate::runtime::server::scan_permits::ScanKind;
 use crate::runtime::state::audit::Stage;
 use crate::runtime::state::topology::Shard;
 
-/// The retry delay for a scan that gets no permit. Most scans finish within it.
-const RETRY_AFTER: Duration = Duration::from_millis(100);
-
 /// The response stream of a scan. If the scan fails, its last item is the error.
 pub(crate) type Pages = BoxStream<'static, Result<wire::ScanResponse, Status>>;
-pub(super) type PageSender = mpsc::Sender<wire::ScanResponse>;
+
+/// The channel to a scan's client.
+pub(in crate::runtime::server) struct PageSender {
+    to: mpsc::Sender<wire::ScanResponse>,
+    ctx: Arc<ServerContext>,
+    pub(super) party: Party,
+}
+
+impl PageSender {
+    /// Waits until the client has disconnected.
+    pub(super) async fn closed(&self) {
+        self.to.closed().await;
+    }
+}
 
 /// Sends a page to the client. Returns false if the client has disconnected.
 ///
@@ -54,7 +67,14 @@ pub(in crate::runtime::server) async fn send_page(
     if let Some(first) = page.rows.first_mut() {
         charge.attach(&mut first.key);
     }
-    match pages.send_timeout(page, limits::WATCH_STALL_MAX).await {
+    let bytes: usize = page
+        .rows
+        .iter()
+        .map(|row| row.key.len() + row.value.len())
+        .sum();
+    pages.ctx.traffic.record(pages.party, REQUEST_COST + bytes);
+    pages.ctx.bulk.before_response(pages.party, bytes).await;
+    match pages.to.send_timeout(page, limits::WATCH_STALL_MAX).await {
         Ok(()) => Ok(true),
         Err(SendTimeoutError::Closed(_)) => Ok(false),
         Err(SendTimeoutError::Timeout(_)) => {
@@ -78,38 +98,6 @@ fn response_stream(
         std::future::ready(result.unwrap_or_else(dropped).err().map(Err))
     });
     ReceiverStream::new(pages).map(Ok).chain(error).boxed()
-}
-
-/// Admission control for scans.
-#[derive(Debug)]
-pub(crate) struct ScanPermits {
-    /// One permit for each scan in progress.
-    scans: Arc<Semaphore>,
-    /// One permit for each snapshot scan, which keeps the engine from dropping overwritten rows.
-    snapshots: Arc<Semaphore>,
-}
-
-impl Default for ScanPermits {
-    fn default() -> Self {
-        Self {
-            scans: Arc::new(Semaphore::new(limits::SCANS_PER_NODE_MAX)),
-            snapshots: Arc::new(Semaphore::new(limits::SNAPSHOT_SCANS_PER_NODE_MAX)),
-        }
-    }
-}
-
-impl ScanPermits {
-    /// Admits a scan, which is in progress for as long as the permit is kept.
-    pub(crate) fn admit(&self, metrics: &Metrics) -> Result<OwnedSemaphorePermit, Refusal> {
-        let permit = Arc::clone(&self.scans).try_acquire_owned();
-        permit.map_err(|_| too_many(metrics, limits::SCANS_PER_NODE_MAX, "scans"))
-    }
-}
-
-fn too_many(metrics: &Metrics, most: usize, what: &str) -> Refusal {
-    metrics.record_refusal(Reason::Overloaded.as_str());
-    let message = format!("{most} {what} are in progress on this node; retry later");
-    Refusal::new(Reason::Overloaded, message).retry_after(RETRY_AFTER)
 }
 
 /// Returns the limits of a page of a scan that has `rows` rows left.
@@ -237,25 +225,36 @@ fn after_deleting(deleted: u64, error: Status) -> Status {
 }
 
 impl KvService {
-    pub(crate) fn begin_scan(
+    pub(crate) async fn begin_scan(
         &self,
         call: Admitted<ScanCall>,
         by: &Requester,
     ) -> Result<Pages, Status> {
-        self.spawn_scan(|pages| self.clone().scan_all(call, by.clone(), pages))
+        let rows = call.limit;
+        let scan = |pages| self.clone().scan_all(call, by.clone(), pages);
+        self.spawn_scan(by.sender.party(), rows, scan).await
     }
 
     /// Starts a scan on a task that reads a bounded number of pages ahead.
-    pub(super) fn spawn_scan<F>(&self, scan: impl FnOnce(PageSender) -> F) -> Result<Pages, Status>
+    pub(super) async fn spawn_scan<F>(
+        &self,
+        party: Party,
+        rows: Option<u64>,
+        scan: impl FnOnce(PageSender) -> F,
+    ) -> Result<Pages, Status>
     where
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
-        let permit = self.ctx.scan_permits.admit(&self.ctx.metrics);
-        let permit = permit.map_err(|refusal| refusal.to_status())?;
-        let (pages, stream) = mpsc::channel(SCAN_PAGES_MAX);
+        let kind = match rows {
+            Some(..=SHORT_SCAN_ROWS_MAX) => ScanKind::Limited,
+            _ => ScanKind::Stream,
+        };
+        let permit = self.ctx.scan_permit(kind, party).await?;
+        let (to, stream) = mpsc::channel(SCAN_PAGES_MAX);
         // The error has its own channel, so that it is delivered even if the page channel is full.
         let (final_status, end) = oneshot::channel();
-        let scan = scan(pages);
+        let ctx = Arc::clone(&self.ctx);
+        let scan = scan(PageSender { to, ctx, party });
         tokio::spawn(async move {
             // The client may have disconnected.
             let _ = final_status.send(scan.await);
@@ -282,13 +281,6 @@ impl KvService {
         pages.map_ok(relabel).boxed()
     }
 
-    pub(super) fn snapshot_permit(&self) -> Result<Arc<OwnedSemaphorePermit>, Refusal> {
-        let permit = Arc::clone(&self.ctx.scan_permits.snapshots).try_acquire_owned();
-        let most = limits::SNAPSHOT_SCANS_PER_NODE_MAX;
-        let refusal = |_| too_many(&self.ctx.metrics, most, "snapshot scans");
-        permit.map(Arc::new).map_err(refusal)
-    }
-
     /// Scans the local replica of one chain. Returns false if the client has disconnected.
     async fn scan_chain(
         &self,
@@ -309,24 +301,22 @@ impl KvService {
         loop {
             let (range, limit) = (&rest.range, page_limit(rest.rows));
             // A scan streams past its call's deadline for as long as its client reads.
-            let deadlines = (deadline, deadline.max(clock::now().plus(TIMEOUT_DEFAULT)));
+            let deadlines = || (deadline, deadline.max(clock::now().plus(TIMEOUT_DEFAULT)));
             let reads = &self.ctx.reads;
             let shape = PageShape {
                 limit,
                 reverse: call.reverse,
                 keys_only: call.keys_only,
             };
-            let read = reads.page(&shard, range, shape, call.stale, deadlines);
-            let page = tokio::select! {
-                page = read => page?,
-                () = pages.closed() => return Ok(false),
+            let read = || reads.page(pages.party, &shard, range, shape, call.stale, deadlines());
+            let size = |(page, _): &(ReadPage, Freshness)| {
+                let rows = page.rows.iter();
+                rows.map(|(key, row)| key.len() + row.value.len()).sum()
             };
-            let rows = page.0.rows.iter();
-            let bytes = rows.map(|(key, row)| key.len() + row.value.len()).sum();
-            let Ok(charge) = self.ctx.responses.try_charge(bytes) else {
-                drop(page);
-                self.ctx.responses.wait_for_room().await?;
-                continue;
+            let budget = &self.ctx.responses;
+            let (page, charge) = tokio::select! {
+                page = budget.read_charged(pages.party, Duration::MAX, read, size) => page?,
+                () = pages.closed() => return Ok(false),
             };
             let (message, more) = rest.take(call, chain, page);
             if let Some(message) = message
@@ -350,7 +340,8 @@ impl KvService {
         deadline: Mono,
         pages: &PageSender,
     ) -> Result<bool, Refusal> {
-        let permit = self.snapshot_permit()?;
+        let permit = self.ctx.scan_permit(ScanKind::Snapshot, pages.party);
+        let permit = Arc::new(permit.await?);
         let (range, limit) = ((shard, rest.range.clone()), page_limit(rest.rows));
         let shape = PageShape::ascending(limit, call.keys_only);
         // A scan streams past its call's deadline for as long as its client reads.
@@ -359,12 +350,15 @@ impl KvService {
             held = self.ctx.reads.hold(range, shape, &permit, deadline) => held?,
             () = pages.closed() => return Ok(false),
         };
-        while !pages.is_closed() {
+        while !pages.to.is_closed() {
             let page = snapshot.next_page().await?;
             let (message, more) = rest.take(call, chain, page);
             if let Some(message) = message {
                 // There are few snapshot scans, and a refusal would restart this one.
-                let charge = self.ctx.responses.charge(message.encoded_len());
+                let charge = self
+                    .ctx
+                    .responses
+                    .charge(pages.party, message.encoded_len());
                 if !send_page(pages, message, charge).await? {
                     break;
                 }
@@ -492,7 +486,7 @@ impl KvService {
             forwarded: false,
             ..call.header
         };
-        let mut found = self.begin_scan(call.scan(header), by)?;
+        let mut found = self.begin_scan(call.scan(header), by).await?;
         let mut deleted = 0;
         let mut last = None;
         while let Some(page) = found.next().await {

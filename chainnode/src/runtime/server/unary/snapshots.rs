@@ -1,6 +1,7 @@
 //! This node's part of a consistent scan, and the `Snapshots` service, through which the node that
 //! runs the scan uses it. That node has checked the client's grants.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use catena_proto::call::ScanCall;
@@ -9,6 +10,7 @@ use catena_proto::errors::Refusal;
 use catena_proto::ids::ShardId;
 use catena_proto::time::Mono;
 use catena_proto::wire::{self, hold_request::Step};
+use catena_shares::internal::Party;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -21,6 +23,7 @@ use crate::runtime::base::limits::{TIMEOUT_DEFAULT, TIMEOUT_MAX};
 use crate::runtime::read::held::HeldSnapshot;
 use crate::runtime::read::range::PageShape;
 use crate::runtime::server::admit::{Admitted, Sender};
+use crate::runtime::server::scan_permits::ScanKind;
 
 /// A snapshot of the ranges that this node serves for one consistent scan.
 pub(super) struct LocalPart {
@@ -49,11 +52,12 @@ impl KvService {
     /// Takes a snapshot of local ranges. Returns `None` if a write or a lock is in the way.
     pub(super) async fn take_part(
         &self,
+        party: Party,
         call: &Admitted<ScanCall>,
         ranges: Vec<(ShardId, KeyRange)>,
         deadline: Mono,
     ) -> Result<Option<LocalPart>, Refusal> {
-        let permit = self.snapshot_permit()?;
+        let permit = Arc::new(self.ctx.scan_permit(ScanKind::Snapshot, party).await?);
         let shards = ranges.iter().rev().map(|(shard, _)| *shard).collect();
         let mut local = Vec::with_capacity(ranges.len());
         for (id, range) in ranges {
@@ -96,7 +100,7 @@ impl KvService {
             )));
         };
         let timeout = Duration::from_millis(take.timeout_ms).min(TIMEOUT_MAX);
-        let part = self.take_part(&call, ranges, clock::now().plus(timeout));
+        let part = self.take_part(peer.party(), &call, ranges, clock::now().plus(timeout));
         Ok(part.await?)
     }
 

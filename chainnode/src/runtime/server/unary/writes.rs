@@ -55,13 +55,13 @@ impl KvService {
                 Box::pin(self.check_session_shard(session, write, by)).await?;
             }
             if batch_of(&write.command).is_some_and(|batch| !batch.reads.is_empty()) {
-                self.ctx.responses.admit_write()?;
+                self.ctx.responses.admit_write(by.sender.party())?;
             }
             self.check(write.header.cluster)?;
             let response = self.write(write, by).await?;
             let values = response.found.iter().map(|row| row.value.len());
             let row_bytes = batch_overhead_bytes(response.found.len()) + values.sum::<usize>();
-            let charge = self.ctx.responses.charge(row_bytes);
+            let charge = self.ctx.responses.charge(by.sender.party(), row_bytes);
             Ok(charged(Response::new(response), charge))
         }
     }

@@ -11,6 +11,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use catena_proto::errors::Refusal;
 use catena_proto::wire;
+use catena_shares::internal::Party;
 use futures::StreamExt;
 use http_body::Frame;
 use parking_lot::Mutex;
@@ -35,6 +36,7 @@ const ROW_VALUE: u8 = 2;
 /// copied, with the first key.
 pub(super) async fn charge(
     budget: &Arc<ResponseBudget>,
+    party: Party,
     message: &mut wire::WatchResponse,
 ) -> Result<(), Refusal> {
     let mut copied_bytes = message.encoded_len();
@@ -43,13 +45,13 @@ pub(super) async fn charge(
         for value in previous.chain([&mut change.value]) {
             if value.len() >= SHARED_BYTES_MIN {
                 copied_bytes -= value.len();
-                budget.share(value).await?;
+                budget.share(party, value).await?;
             }
         }
     }
     if let Some(first) = message.changes.first_mut() {
         budget
-            .wait_and_charge(copied_bytes)
+            .wait_and_charge(party, copied_bytes)
             .await?
             .attach(&mut first.key);
     }

@@ -6,6 +6,7 @@ use catena_proto::call::StaleBound;
 use catena_proto::config::KeyRange;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::watch::WatchPosition;
+use catena_shares::internal::Party;
 
 use crate::replica::{WatchEnd, WatchGap};
 use crate::runtime::base::clock;
@@ -18,6 +19,7 @@ impl KvService {
     /// provably not changed in between.
     pub(super) async fn skip_gap(
         &self,
+        party: Party,
         shard: &Arc<Shard>,
         range: &KeyRange,
         at: Option<WatchPosition>,
@@ -34,7 +36,7 @@ impl KvService {
         };
         let (bound, deadline) = (StaleBound::default(), clock::now().plus(TIMEOUT_DEFAULT));
         let reads = &self.ctx.reads;
-        let read = reads.wait_and_get_stale(shard, &gap.key, bound, deadline);
+        let read = reads.wait_and_get_stale(party, shard, &gap.key, bound, deadline);
         match Box::pin(read).await {
             Ok((row, _)) => Ok(gap.skip(row.map(|row| row.version))),
             // A watch has no deadline, and another member may be faster.

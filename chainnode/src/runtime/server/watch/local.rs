@@ -7,10 +7,13 @@ use std::time::Duration;
 use catena_proto::config::KeyRange;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{Seq, ShardId};
+use catena_proto::record::Group;
 use catena_proto::watch::{KeyChange, WatchBatch, WatchCall, WatchChange, WatchPosition};
 use catena_proto::{limits, wire};
+use prost::Message;
 
 use super::logs::{WatchedLog, WatchedLogs};
+use super::wake::changed_in_line;
 use super::{ShardWatch, Subscriber, body};
 use crate::replica::{LogCandidate, LogSearch, Replica, Watch, WatchEnd, WatchStep};
 use crate::runtime::base::clock;
@@ -21,6 +24,8 @@ use crate::runtime::state::topology::Shard;
 
 /// Interval between checks while waiting for committed records to be applied.
 const APPLY_POLL: Duration = Duration::from_millis(5);
+/// The most that a step pays for the records that it filters, because it does not copy their values.
+const FILTERED_BYTES_MAX: usize = 48 << 10;
 
 impl KvService {
     /// Follows a part on this node. `holder` is the replica of its shard, or of the shard that has
@@ -33,7 +38,7 @@ impl KvService {
     ) -> Refusal {
         let (topology, watches) = (&self.ctx.topology, &self.ctx.watches);
         let (named, subscriber) = (part.named().unwrap_or(holder.id), &mut part.subscriber);
-        let range = subscriber.range.clone();
+        let (range, party) = (subscriber.range.clone(), subscriber.outlet.party);
         let registration = call.previous_wanted.then(|| watches.register(&range));
         let first_key = topology.first_key(named).unwrap_or_default();
         let (mut logs, mut log) = (WatchedLogs::new(self, holder), WatchedLog::of(holder));
@@ -66,7 +71,7 @@ impl KvService {
                 {
                     registration
                         .into_iter()
-                        .for_each(|registered| watches.linger(registered));
+                        .for_each(|registered| watches.linger(party, registered));
                     return self.end_refusal(named, &log.shard, at, &end);
                 }
                 WatchEnd::Split { at: seq, child } => {
@@ -79,7 +84,10 @@ impl KvService {
                 }
                 _ => {}
             }
-            match self.skip_gap(holder, &range, subscriber.at, &end).await {
+            match self
+                .skip_gap(party, holder, &range, subscriber.at, &end)
+                .await
+            {
                 Ok(None) => {}
                 Ok(after_gap) => {
                     (subscriber.at, log, lead) = (
@@ -127,7 +135,8 @@ impl KvService {
     ) -> Result<WatchEnd, Refusal> {
         let (watches, shard) = (&self.ctx.watches, &log.shard);
         let mut moved = shard.moved.subscribe();
-        let mut was_paused = false;
+        let (bulk, party) = (&self.ctx.bulk, subscriber.outlet.party);
+        let (mut was_paused, mut is_released) = (false, false);
         loop {
             // Mark before polling, so that no change in between is missed.
             moved.mark_unchanged();
@@ -135,13 +144,21 @@ impl KvService {
             let is_merging = is_paused || matches!(step, WatchStep::Merge { .. });
             if call.previous_wanted && is_merging && !was_paused {
                 // The stream that continues after a merge also has the neighbor's keys.
-                watches.linger(watches.register(&KeyRange::all()));
+                watches.linger(party, watches.register(&KeyRange::all()));
             }
             was_paused = is_paused;
             let made = match step {
+                // The watch polls again after its wait, so it holds no records meanwhile, and takes
+                // the newer ones in the same step.
+                WatchStep::Records(groups) if !std::mem::replace(&mut is_released, true) => {
+                    let bytes: usize = groups.iter().map(Group::weight).sum();
+                    drop(groups);
+                    bulk.before_step(party, bytes.min(FILTERED_BYTES_MAX)).await;
+                    continue;
+                }
                 WatchStep::Records(groups) => watch.consume(&groups, clock::now()),
                 WatchStep::Stored { after, commit } => {
-                    let read = self.read_stored(log, after).await?;
+                    let read = self.read_stored(party, log, after).await?;
                     read.and_then(|groups| watch.consume_stored(&groups, commit, clock::now()))
                 }
                 WatchStep::Mark(mark) => Ok(vec![mark]),
@@ -160,8 +177,9 @@ impl KvService {
                     continue;
                 }
                 WatchStep::Wait(until) => {
+                    let changed = changed_in_line(&shard.watch_line, &mut moved);
                     // The replica is polled again in either case.
-                    drop(tokio::time::timeout(clock::until(until), moved.changed()).await);
+                    drop(tokio::time::timeout(clock::until(until), changed).await);
                     continue;
                 }
                 WatchStep::Rest(until) => {
@@ -170,6 +188,7 @@ impl KvService {
                 }
                 WatchStep::End(end) => Err(end),
             };
+            is_released = false;
             let batches = match made {
                 Ok(batches) => batches,
                 Err(end) => return Ok(end),
@@ -183,7 +202,8 @@ impl KvService {
                 };
                 for batch in batches {
                     let mut message = batch.into();
-                    body::charge(&self.ctx.responses, &mut message).await?;
+                    body::charge(&self.ctx.responses, party, &mut message).await?;
+                    bulk.before_response(party, message.encoded_len()).await;
                     subscriber.send(message).await?;
                 }
             }

@@ -3,10 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use catena_proto::errors::Refusal;
 use catena_proto::ids::{Seq, ShardId};
 use catena_proto::record::Group;
+use catena_shares::internal::Party;
 
 use crate::replica::{LogCandidate, LogSearch, Watch, WatchEnd, WatchStep};
 use crate::runtime::base::clock;
@@ -163,22 +165,24 @@ impl KvService {
     /// without them.
     pub(super) async fn read_stored(
         &self,
+        party: Party,
         log: &WatchedLog,
         after: Seq,
     ) -> Result<Result<Vec<Group>, WatchEnd>, Refusal> {
-        loop {
-            let read = match log.past.as_ref().filter(|past| after < past.run.last) {
-                Some(past) => {
-                    Box::pin(self.ctx.history.read_for_watch(log.id, &past.run, after)).await
-                }
-                None => self.ctx.watches.read_from_log(log.id, after).await,
-            };
-            let bytes = read.iter().flatten().map(Group::weight).sum();
-            if self.ctx.responses.try_charge(bytes).is_ok() {
-                return Ok(read);
-            }
-            drop(read);
-            self.ctx.responses.wait_for_room().await?;
-        }
+        let (history, budget) = (&self.ctx.history, &self.ctx.responses);
+        let read = || async move {
+            Ok(
+                match log.past.as_ref().filter(|past| after < past.run.last) {
+                    Some(past) => {
+                        Box::pin(history.read_for_watch(party, log.id, &past.run, after)).await
+                    }
+                    None => self.ctx.watches.read_from_log(party, log.id, after).await,
+                },
+            )
+        };
+        let size =
+            |read: &Result<Vec<Group>, WatchEnd>| read.iter().flatten().map(Group::weight).sum();
+        let charged = budget.read_charged(party, Duration::MAX, read, size).await;
+        charged.map(|(read, _)| read)
     }
 }

@@ -5,7 +5,6 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use catena_proto::errors::{Reason, Refusal};
@@ -13,6 +12,7 @@ use catena_proto::ids::NodeId;
 use catena_proto::limits::{UNARY_BYTES_MAX, WATCH_SILENCE_MAX};
 use catena_proto::watch::{WatchCall, WatchFrom};
 use catena_proto::wire;
+use catena_shares::internal::Party;
 use http_body::{Body as _, Frame};
 use prost::Message;
 use tokio::time::timeout;
@@ -25,8 +25,8 @@ use tonic::{Code, Status};
 
 use super::Subscriber;
 use crate::runtime::base::grpc::mark_forwarded;
+use crate::runtime::server::ServerContext;
 use crate::runtime::server::admit::{Admitted, Sender};
-use crate::runtime::server::budget::ResponseBudget;
 use crate::runtime::server::unary::kv::KvService;
 
 /// The size of a gRPC message's prefix: a flag for compression, and the length.
@@ -63,7 +63,7 @@ impl KvService {
             Err(_) => return silent(node),
         };
         loop {
-            let sent = match messages.next(&self.ctx.responses).await {
+            let sent = match messages.next(&self.ctx, sender.party()).await {
                 Ok(message) => subscriber.send(message).await,
                 Err(status) => Err(relayed(status)),
             };
@@ -117,7 +117,11 @@ impl Messages {
     }
 
     /// Returns the next message, whose values hold its charge.
-    async fn next(&mut self, budget: &Arc<ResponseBudget>) -> Result<wire::WatchResponse, Status> {
+    async fn next(
+        &mut self,
+        ctx: &ServerContext,
+        party: Party,
+    ) -> Result<wire::WatchResponse, Status> {
         let mut prefix = [0; PREFIX_BYTES];
         self.fill(&mut prefix[..]).await?;
         let [is_compressed, length @ ..] = prefix;
@@ -127,7 +131,8 @@ impl Messages {
                 "a relayed message is compressed or too large",
             ));
         }
-        let charge = budget.wait_and_charge(bytes).await;
+        ctx.bulk.before_response(party, bytes).await;
+        let charge = ctx.responses.wait_and_charge(party, bytes).await;
         let charge = charge.map_err(|why| why.to_status())?;
         let mut encoded = Vec::with_capacity(bytes);
         self.fill((&mut encoded).limit(bytes)).await?;
