@@ -93,7 +93,8 @@ def hit_rate(
     connections: list[Connection], requests: list[str], key_count: Callable[[], int]
 ) -> tuple[float, list[int]]:
     """Returns the hit rate after the warm-up, and samples of the number of keys."""
-    hits, reads, counts = 0, 0, []
+    hits, reads = 0, 0
+    counts: list[int] = []
     for turn, first in enumerate(range(0, len(requests), PIPELINE)):
         sleep(0)
         keys = requests[first : first + PIPELINE]
