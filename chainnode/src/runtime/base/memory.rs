@@ -67,7 +67,8 @@ impl AdmissionLimits {
 
     /// Returns the limit on the bytes of writes that wait for the driver or its window.
     pub(crate) fn writes_bytes(self) -> usize {
-        self.scale(CALLS_BYTES_MAX).max(UNARY_BYTES_MAX)
+        // Of the unary requests, at least one is in the window.
+        self.calls_bytes() - UNARY_BYTES_MAX
     }
 
     /// Returns the limit on the bytes of peers' messages that wait for the driver.

@@ -210,6 +210,9 @@ impl Driver {
                     Work::DiskSpace => self.on_disk_space(),
                     Work::Leave(mode, done) => {
                         self.drain.begin(mode, done);
+                        if mode != WriteMode::Accept {
+                            self.hold(Vec::new());
+                        }
                         self.release_drained();
                     }
                     Work::Stop => stop = true,

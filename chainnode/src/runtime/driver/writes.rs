@@ -19,12 +19,7 @@ use crate::runtime::state::work::{WriteMode, Writes};
 impl Driver {
     pub(super) fn on_writes(&mut self, now: Mono, writes: Writes) {
         if self.drain.mode != WriteMode::Accept {
-            for (shard, requests) in by_shard(vec![writes.requests]) {
-                let bytes_max = self.ctx.admission.writes_bytes();
-                let replies = &mut self.round.replies;
-                self.drain.hold(shard, requests, bytes_max, replies);
-            }
-            return;
+            return self.hold(writes.requests);
         }
         let count = writes.requests.len();
         let admitted = self.window.admit(now, writes);
@@ -34,6 +29,15 @@ impl Driver {
                 .record_delayed((count - admitted.len()) as u64);
         }
         self.batcher.add(admitted, now);
+    }
+
+    /// Holds writes back during a graceful shutdown, behind those that still wait for the window.
+    pub(super) fn hold(&mut self, requests: Vec<(ShardId, Submission)>) {
+        for (shard, requests) in by_shard(vec![self.window.take_waiting(), requests]) {
+            let bytes_max = self.ctx.admission.writes_bytes();
+            let replies = &mut self.round.replies;
+            self.drain.hold(shard, requests, bytes_max, replies);
+        }
     }
 
     /// Passes the batched writes to their replicas if the batch is due.

@@ -8,7 +8,7 @@ mod size;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use catena_proto::ids::{Seq, ShardId};
@@ -22,6 +22,11 @@ use crate::runtime::state::work::Writes;
 
 /// Time after which waiting writes are looked at again, for deadlines and stuck shards.
 const RECHECK_AFTER: Duration = Duration::from_millis(20);
+/// The longest wait. Rights are not checked again, so it also bounds the delay of a revocation.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+/// Time between searches for late writes behind others, and the most that one search removes.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
+const SWEPT_MAX: usize = 1024;
 /// The number of batches in a full window: about one for each stage of a chain.
 const BATCHES_PER_WINDOW: usize = 4;
 /// The writes that wait for stuck shards may take the budget divided by this.
@@ -66,6 +71,9 @@ pub(super) struct WriteWindow {
     size: WindowSize,
     queue: FairQueue<Waiting>,
     slow: BTreeMap<ShardId, SlowShard>,
+    /// The parties that may have waiting writes.
+    parties: BTreeSet<Party>,
+    sweep_at: Mono,
     flights: Vec<Flight>,
     /// The cost of `flights`.
     in_flight: usize,
@@ -110,13 +118,14 @@ impl WriteWindow {
             }
             _ => {}
         }
+        self.parties.insert(party);
         // Others wait for the keys of a turn, so its holder is not delayed.
         let waits = |(_, write): &mut (ShardId, Submission)| {
             !concerns_turn(&write.request.command) || write.bytes() > CONTENDED_COST_MIN
         };
         for (shard, write) in requests.extract_if(.., waits) {
             let bytes = write.bytes();
-            let until = now.plus(write.request.deadline.since(now) * 3 / 4);
+            let until = now.plus(WAIT_MAX.min(write.request.deadline.since(now) * 3 / 4));
             let waiting = Waiting {
                 shard,
                 write,
@@ -178,6 +187,7 @@ impl WriteWindow {
     ) -> Vec<(ShardId, Submission)> {
         let mut released = Vec::new();
         if self.is_empty() {
+            self.parties.clear();
             return released;
         }
         let mut refuse = |Waiting { shard, write, .. }| {
@@ -189,6 +199,10 @@ impl WriteWindow {
             replies.push(Reply::refused(write.request.reply_to, refusal));
         };
         let is_late = |waiting: &Waiting| now >= waiting.until;
+        if now >= self.sweep_at {
+            self.sweep_at = now.plus(SWEEP_INTERVAL);
+            self.sweep(is_late).into_iter().for_each(&mut refuse);
+        }
         let mut slow_shards = std::mem::take(&mut self.slow);
         let (mut stuck_room, mut has_older) = (self.stuck_cost_max, false);
         for slow in slow_shards.values_mut() {
@@ -237,6 +251,46 @@ impl WriteWindow {
         }
         self.slow = slow_shards;
         released
+    }
+
+    /// Removes late writes, wherever they are in their queues.
+    fn sweep(&mut self, is_late: impl Fn(&Waiting) -> bool + Copy) -> Vec<Waiting> {
+        let (mut late, mut parties) = (Vec::new(), std::mem::take(&mut self.parties));
+        parties.retain(|party| self.has_waiting(*party));
+        for party in &parties {
+            while late.len() < SWEPT_MAX
+                && let Some(waiting) = self.queue.remove(*party, is_late)
+            {
+                late.push(waiting);
+            }
+            for slow in self
+                .slow
+                .values_mut()
+                .filter(|slow| slow.parked.has(*party))
+            {
+                while late.len() < SWEPT_MAX
+                    && let Some(waiting) = slow.parked.remove(*party, is_late)
+                {
+                    slow.parked_cost -= waiting.write.bytes() + REQUEST_COST;
+                    late.push(waiting);
+                }
+            }
+        }
+        self.parties = parties;
+        late
+    }
+
+    /// Removes all waiting writes. Those of one party and shard keep their order.
+    pub(super) fn take_waiting(&mut self) -> Vec<(ShardId, Submission)> {
+        let parked = self.slow.values_mut().map(|slow| {
+            slow.parked_cost = 0;
+            &mut slow.parked
+        });
+        parked
+            .chain([&mut self.queue])
+            .flat_map(|queue| std::iter::from_fn(move || queue.pop()))
+            .map(|(_, _, waiting)| (waiting.shard, waiting.write))
+            .collect()
     }
 
     /// Notes that the batcher has passed all its writes on, which has left these backlogs.

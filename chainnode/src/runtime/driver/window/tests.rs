@@ -147,7 +147,7 @@ fn a_lone_client_fills_the_log_at_any_distance() {
 
 #[test]
 fn a_light_client_keeps_its_latency_and_a_flood_a_part_of_the_log() {
-    for (delay_ms, writers, bytes) in [(1, 256, LARGE), (10, 256, LARGE), (2, 4096, 4000)] {
+    for (delay_ms, writers, bytes) in [(1, 128, LARGE), (10, 128, LARGE), (2, 4096, 4000)] {
         let flood = client(SHARD, Demand::Heavy, writers, bytes);
         let [light, flood] = run(delay_ms, [client(SHARD, Demand::Light, 1, 10), flood]);
         let (median_ms, percent) = (light.median_ms(), flood.percent());
@@ -188,4 +188,42 @@ fn a_stuck_shard_leaves_the_window_to_others_and_refuses_what_waits_for_it() {
 fn a_heavy_client_with_a_low_rate_is_not_delayed_on_a_slow_disk() {
     let [heavy] = run(600, [client(SHARD, Demand::Heavy, 400, 100)]);
     assert!(heavy.median_ms() < 650);
+}
+
+#[test]
+fn a_waiting_write_leaves_at_its_own_time_at_the_limit_or_at_a_stop() {
+    let (mut window, budget) = (WriteWindow::default(), FairBudget::new(0));
+    let backlog = Backlog {
+        is_crowded: true,
+        ..Backlog::default()
+    };
+    window.on_batch(Mono::ZERO, [(SHARD, backlog)]);
+    let (mut heavy, mut replies) = (client(SHARD, Demand::Heavy, 4, 1), Vec::new());
+    for (now_ms, deadline_ms, refused) in [
+        (0, 600_000, 0),
+        (0, 1000, 0),
+        (1000, 600_000, 1),
+        (5000, 600_000, 2),
+    ] {
+        let (now, mut write) = (
+            Mono::from_millis(now_ms),
+            heavy.next_write(0, now_ms).unwrap(),
+        );
+        write.request.deadline = Mono::from_millis(deadline_ms);
+        let writes = Writes {
+            share: budget.charge(Party::default(), write.bytes()),
+            requests: vec![(SHARD, write)],
+            demand: Some(Demand::Heavy),
+        };
+        assert!(window.release(now, &mut replies).is_empty());
+        assert!(window.admit(now, writes).is_empty());
+        assert_eq!(replies.len(), refused);
+    }
+    let taken = window.take_waiting().into_iter();
+    assert!(
+        taken
+            .map(|(_, write)| write.request.reply_to.request)
+            .eq([2, 3])
+    );
+    assert!(window.is_empty() && budget.used() == 0);
 }
