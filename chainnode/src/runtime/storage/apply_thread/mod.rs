@@ -125,6 +125,8 @@ pub(crate) struct ApplyThread {
     /// The engine's applied progress, by shard. `flushed` holds each shard's durable position.
     pub(crate) progress: BTreeMap<ShardId, Progress>,
     pub(crate) flushed: BTreeMap<ShardId, Seq>,
+    /// The records of each wipe that a crash has interrupted, until the shard's state changes.
+    pub(crate) unreplayed: BTreeMap<ShardId, Vec<Group>>,
     /// Bytes of records applied since the last flush.
     pub(crate) unflushed_bytes: usize,
     pub(crate) pending_inputs: PendingInputs,
@@ -426,6 +428,7 @@ impl ApplyThread {
             merge: builder.merge,
         };
         self.storage.engine.apply(shard, batch)?;
+        self.unreplayed.remove(&shard);
         if let Some(handle) = self.topology.shard(shard) {
             handle
                 .index_garbage
