@@ -4,7 +4,7 @@ use bytes::Bytes;
 use catena_proto::access::RESP_INTERNAL_PREFIX;
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::ids::Seq;
-use catena_proto::internal::quota::Policy;
+use catena_proto::internal::quota::{Policy, PrefixQuota};
 use catena_proto::internal::transaction::Transaction;
 use catena_proto::internal::turn::Queueing;
 use catena_proto::internal::{ETCD_PREFIX, lock_rows};
@@ -51,6 +51,12 @@ impl Candidate {
     pub(crate) fn is_held(&self, head: &Replica) -> bool {
         head.is_claimed(&self.key)
     }
+}
+
+/// Returns true if one of the `nested` quotas, which lie within the evicting prefix, keeps the row.
+pub(crate) fn is_kept_by(nested: &[&PrefixQuota], key: &[u8], row: &Row) -> bool {
+    let mut own = nested.iter().filter(|quota| key.starts_with(&quota.prefix));
+    own.any(|quota| Candidate::of(key, row, quota.policy, Mono::ZERO).is_none())
 }
 
 /// Returns true if a policy orders keys by their last use.

@@ -6,12 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::Seq;
-use catena_proto::internal::quota::Policy;
+use catena_proto::internal::quota::{Policy, PrefixQuota};
 use catena_proto::op::{Outcome, Row};
 use catena_proto::rng::{Rng, mix};
 use catena_proto::time::Mono;
 
-use super::candidate::{Candidate, deletion};
+use super::candidate::{Candidate, deletion, is_kept_by};
 use super::last_uses::LastUses;
 use super::sweep::{SECTIONS, Sweep};
 use super::victims::{Victims, coldness};
@@ -213,5 +213,25 @@ fn a_key_that_was_written_after_its_sample_stays() {
         let (_, reply) = world.replies.pop().expect("a reply");
         assert_eq!(matches!(reply, Ok(Outcome::Written { .. })), is_deleted);
         assert_eq!(world.nodes[&2].disk.state.rows.is_empty(), is_deleted);
+    }
+}
+
+#[test]
+fn a_nested_quota_keeps_the_rows_that_it_would_not_evict_itself() {
+    for (policy, expected) in [
+        (Policy::Refuse, [true, true]),
+        (Policy::LruWithTtl, [true, false]),
+        (Policy::Lru, [false, false]),
+    ] {
+        let (prefix, bytes) = ("a/b/".into(), Some(1 << 20));
+        let nested = PrefixQuota {
+            prefix,
+            bytes,
+            policy,
+        };
+        let kept =
+            |key| [None, Some(1)].map(|ttl_s| is_kept_by(&[&nested], key, &row("", 1, ttl_s)));
+        assert_eq!(kept(b"a/b/k"), expected);
+        assert_eq!(kept(b"a/c/k"), [false, false]);
     }
 }

@@ -146,6 +146,11 @@ impl Allowances {
         self.0.iter().map(|(limit, _)| &limit.prefix)
     }
 
+    /// Returns the limits, whether or not they are measured.
+    pub(crate) fn limits(&self) -> impl Iterator<Item = &Limit> {
+        self.0.iter().map(|(limit, _)| limit)
+    }
+
     /// Returns the prefixes that do not admit new data now.
     pub(crate) fn restrictions(&self) -> impl Iterator<Item = (&Bytes, Restriction)> {
         self.0.iter().filter_map(|(limit, account)| {

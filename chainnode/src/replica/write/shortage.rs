@@ -13,6 +13,7 @@ use catena_proto::message::Shortage;
 use catena_proto::op::Command;
 
 use super::preread::PrereadRows;
+use super::quotas::{batch_has_oversized_row, has_oversized_row};
 use super::space_need::SpaceNeed;
 use crate::replica::writer::Writer;
 use crate::replica::{Mutant, Refusal, Replica};
@@ -103,6 +104,7 @@ impl Writer<'_> {
         prior: Option<&PrereadRows>,
     ) -> Result<(), Refusal> {
         self.check_disks(|| self.need_of(command, prior, |_| true))?;
+        self.check_row_sizes(|limit| has_oversized_row(command, limit))?;
         self.check_quotas(|counts| self.need_of(command, prior, counts))
     }
 
@@ -113,6 +115,7 @@ impl Writer<'_> {
         prior: Option<&PrereadRows>,
     ) -> Result<(), Refusal> {
         self.check_disks(|| self.need_of_batch(part, prior, |_| true))?;
+        self.check_row_sizes(|limit| batch_has_oversized_row(part, limit))?;
         self.check_quotas(|counts| self.need_of_batch(part, prior, counts))
     }
 

@@ -10,7 +10,7 @@ use catena_proto::ids::LogTime;
 
 use super::{EvictionContext, Part};
 use crate::engine::{EngineError, View};
-use crate::eviction::candidate::Candidate;
+use crate::eviction::candidate::{Candidate, is_kept_by};
 use crate::eviction::sweep::{SECTIONS, Sweep};
 use crate::replica::{KeyState, PageLimit, ReadPage, merge_through};
 use crate::runtime::base::clock;
@@ -67,6 +67,9 @@ fn read_sample(
         .snapshot(&[(&part.shard, &part.range)], false)
         .ok()??;
     let (snapshot, now, mut candidates) = (snapshots.pop()?, clock::now(), Vec::new());
+    let config = reads.topology.config();
+    let mut nested = Vec::from_iter(config.quotas.prefixes.iter());
+    nested.retain(|quota| quota.prefix != part.prefix && quota.prefix.starts_with(&part.prefix));
     sweep.sample(size, |range, limit| {
         let page = merged_page(
             &*view,
@@ -80,7 +83,9 @@ fn read_sample(
             .map_err(|why| reads.on_engine_error(&why))
             .unwrap_or_default();
         for (key, row) in &page.rows {
-            candidates.extend(Candidate::of(key, row, part.policy, now));
+            if !is_kept_by(&nested, key, row) {
+                candidates.extend(Candidate::of(key, row, part.policy, now));
+            }
         }
         page
     });

@@ -5,9 +5,12 @@
 mod tests;
 
 use catena_proto::access::RESP_INTERNAL_PREFIX;
+use catena_proto::batch::{Batch, ChangeOp};
+use catena_proto::internal::transaction::batch_of;
+use catena_proto::op::{Command, WriteOp};
 
 use super::space_need::SpaceNeed;
-use crate::quota::{Allowances, Excess, Restriction};
+use crate::quota::{Allowances, Excess, Limit, Restriction};
 use crate::replica::writer::Writer;
 use crate::replica::{Refusal, Replica};
 
@@ -27,6 +30,21 @@ impl Replica {
 }
 
 impl Writer<'_> {
+    /// Refuses a command with a row that exceeds an entire quota. A cache would evict all its keys
+    /// for that row, and then the row itself.
+    #[inline]
+    pub(super) fn check_row_sizes(
+        &self,
+        has_oversized: impl Fn(&Limit) -> bool,
+    ) -> Result<(), Refusal> {
+        let exceeded = self.allowances.limits().find(|limit| has_oversized(limit));
+        exceeded.map_or(Ok(()), |limit| {
+            Err(Refusal::OverQuota {
+                prefix: limit.prefix.clone(),
+            })
+        })
+    }
+
     /// Refuses a write for which a prefix has no room. `need` classifies its changes of some keys.
     #[inline]
     pub(super) fn check_quotas(
@@ -60,4 +78,28 @@ const fn admits(restriction: Restriction, need: SpaceNeed) -> bool {
         SpaceNeed::Upkeep => restriction.admits_upkeep,
         SpaceNeed::Data => false,
     }
+}
+
+pub(super) fn has_oversized_row(command: &Command, limit: &Limit) -> bool {
+    match command {
+        Command::Write {
+            key,
+            op: WriteOp::Put { value } | WriteOp::Cas { value, .. },
+        } => is_oversized(key, value, limit),
+        _ => batch_of(command).is_some_and(|batch| batch_has_oversized_row(batch, limit)),
+    }
+}
+
+pub(super) fn batch_has_oversized_row(batch: &Batch, limit: &Limit) -> bool {
+    let mut changes = batch.changes.iter().chain(&batch.otherwise);
+    changes.any(|change| match &change.op {
+        ChangeOp::Put { value, .. } | ChangeOp::PutKeepingTtl { value } => {
+            is_oversized(&change.key, value, limit)
+        }
+        _ => false,
+    })
+}
+
+fn is_oversized(key: &[u8], value: &[u8], limit: &Limit) -> bool {
+    (key.len() + value.len()) as u64 > limit.bytes && key.starts_with(&limit.prefix)
 }

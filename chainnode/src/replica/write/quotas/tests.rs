@@ -65,7 +65,7 @@ fn a_full_prefix_admits_retries_and_deletes() {
         write(
             key,
             WriteOp::Put {
-                value: vec![0; 1000].into(),
+                value: vec![0; 997].into(),
             },
         )
     };
@@ -90,6 +90,8 @@ fn a_full_prefix_admits_retries_and_deletes() {
         })
     );
     grant(world, limit);
+    let oversized = submit(world, None, put("p/aa"));
+    assert!(matches!(oversized, Err(Refusal::OverQuota { .. })));
     let first = submit(world, id, put("p/a")).expect("it has room");
     assert_eq!(
         submit(world, None, put("p/b")),
