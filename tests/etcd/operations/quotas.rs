@@ -72,6 +72,7 @@ async fn the_margin_of_a_full_namespace_is_bounded_and_no_other_has_the_alarm() 
     let (port, other) = (Port::of(&cluster, 1).await, Port::of(&cluster, 2).await);
     let update = put(KUBERNETES_LEASE, vec![1; 7000]);
     port.once_served(update.clone()).await;
+    port.put("compact_rev_key", "10000000000000").await;
     exceed_quota(&cluster, &port).await;
     other.put("key", "1").await;
     assert_alarm(&cluster, 2, false).await;
@@ -82,6 +83,7 @@ async fn the_margin_of_a_full_namespace_is_bounded_and_no_other_has_the_alarm() 
         assert!(updates < 2000, "the margin has no bound");
     }
     port.once_refused(update, NO_SPACE).await;
+    port.put("compact_rev_key", "10000000000001").await;
     let deleted = port.ok(delete("bulk/*")).await;
     port.ok(compact(revision(deleted.header))).await;
     assert_alarm(&cluster, 1, false).await;
