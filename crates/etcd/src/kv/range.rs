@@ -48,6 +48,7 @@ struct Selection {
 /// Handles a call of `Range`.
 pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Reply> {
     check_range(&request)?;
+    let grants = call.grants_version();
     call.check_read(&request.key, &request.range_end)?;
     let store = &*call.store;
     let mut attempts = 1;
@@ -61,6 +62,10 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Reply> {
             store.current_revision().await?
         };
         drop(slot);
+        // A grant may have been revoked during those waits.
+        if call.grants_version() != grants {
+            call.check_read(&request.key, &request.range_end)?;
+        }
         if request.revision > 0 {
             // A compaction is no revision, so the wait for the index would not cover one that
             // another listener has just acknowledged.

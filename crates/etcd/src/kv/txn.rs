@@ -36,6 +36,7 @@ pub(crate) async fn txn(
     charge: &mut Charge,
 ) -> Result<TxnResponse> {
     let reach = check_txn(request, call.store.namespace.config.txn_ops_max)?;
+    let grants = call.grants_version();
     authorize(call, request)?;
     // A key that its holder may not write would keep that holder from renewing or revoking the
     // lease.
@@ -46,6 +47,10 @@ pub(crate) async fn txn(
     let mut attempts = 1;
     loop {
         let slot = call.enter(request.encoded_len()).await?;
+        // A grant may have been revoked during that wait.
+        if call.grants_version() != grants {
+            authorize(call, request)?;
+        }
         let deciding = timeout(WRITE_TIMEOUT, decide(call, request, &reach, charge));
         let (path, revision, is_written) = deciding.await.map_err(|_| Error::TimedOut)??;
         drop(slot);

@@ -21,6 +21,8 @@ impl Connection {
         };
         match self.listener.database_quotas.get() {
             Some(quotas) if self.access.is_admin() => {
+                // The credentials may have been revoked while earlier commands ran.
+                self.executor()?;
                 let change = QuotaChange::Prefix {
                     prefix: self.session.database.prefix().into(),
                     bytes: change.bytes,

@@ -252,8 +252,6 @@ impl KvService {
         if let Some(release) = expected.and_then(|bytes| self.ctx.bulk.enqueue(party, bytes)) {
             // Nothing has been read yet, so the call can wait for as long as its client does.
             let _ = release.await;
-            let recheck = by.sender.recheck_if_enforced(&self.ctx.security);
-            calls.iter().try_for_each(|call| recheck.confirm(call))?;
         }
         let size = |message: &T| {
             let bytes = message.encoded_len();
@@ -263,6 +261,10 @@ impl KvService {
         let (message, charge) = budget
             .read_charged(party, CALL_PATIENCE, read, size)
             .await?;
+        {
+            let recheck = by.sender.recheck_if_enforced(&self.ctx.security);
+            calls.iter().try_for_each(|call| recheck.confirm(call))?;
+        }
         let bytes = message.encoded_len();
         self.ctx.traffic.record(party, REQUEST_COST + bytes);
         let unexpected_bytes = bytes.saturating_sub(expected.unwrap_or(0));
