@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use catena_security::Caller;
@@ -14,6 +15,9 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 
 use crate::runtime::quota::QuotaState;
+
+/// The longest pause before a frame. Clients give up on a stream that is silent for four seconds.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// A response that is being made, and the user to whom its body will be charged.
 pub(crate) struct PacedResponse<F> {
@@ -54,8 +58,9 @@ struct PacedBody {
     body: Body,
     quotas: Arc<QuotaState>,
     caller: Caller,
-    /// False until the first frame, which never waits: its request has just been admitted.
-    has_sent: bool,
+    /// The time for which the next frame may still wait. The first never waits, because its request
+    /// has just been admitted.
+    patience: Duration,
     held: Option<(Frame<Bytes>, Pin<Box<Sleep>>)>,
 }
 
@@ -65,7 +70,7 @@ impl PacedBody {
             body,
             quotas,
             caller,
-            has_sent: false,
+            patience: Duration::ZERO,
             held: None,
         })
     }
@@ -93,15 +98,17 @@ impl http_body::Body for PacedBody {
             if let Some(bytes) = frame.data_ref().map(Bytes::len)
                 && let Some(rate) = self.quotas.users.of_caller(&self.caller)
             {
-                if self.has_sent
+                if !self.patience.is_zero()
                     && let Some(delay) = rate.stream_delay()
                 {
+                    let delay = delay.min(self.patience);
+                    self.patience -= delay;
                     self.held = Some((frame, Box::pin(tokio::time::sleep(delay))));
                     continue;
                 }
                 rate.charge(0, bytes as u64);
             }
-            self.has_sent = true;
+            self.patience = PAUSE_MAX;
             return Poll::Ready(Some(Ok(frame)));
         }
     }

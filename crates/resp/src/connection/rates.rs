@@ -47,7 +47,8 @@ impl Connection {
         } else {
             RATE_WAIT_MAX
         };
-        let deadline = Instant::now() + patience;
+        let began = Instant::now();
+        let deadline = began + patience;
         while let Some(delay) = self.access.rate_delay() {
             if Instant::now() >= deadline {
                 self.has_hit_rate = true;
@@ -56,6 +57,7 @@ impl Connection {
             sleep_until(deadline.min(Instant::now() + delay)).await;
             self.active_at = Instant::now();
         }
+        self.pipeline.rate_wait = began.elapsed();
         Ok(true)
     }
 

@@ -220,6 +220,8 @@ pub(crate) struct Pipeline {
     outage: Option<Box<Outage>>,
     /// True if more input has arrived after the last parsed command.
     pub(crate) has_more: bool,
+    /// The time for which the next command has waited for its user's limits.
+    pub(crate) rate_wait: std::time::Duration,
 }
 
 impl Pipeline {
@@ -299,12 +301,13 @@ impl Executor {
         count: usize,
         pipeline: &mut Pipeline,
     ) -> Vec<Reply> {
+        let waited = std::mem::take(&mut pipeline.rate_wait);
         let Pipeline { window, costs, .. } = pipeline;
         let run = &mut units.make_contiguous()[..count];
         let is_read = run.iter().all(Unit::is_read);
         let (kind, cost) = fairness::classify(run, is_read.then_some(window.len()));
-        // The wait counts against the time limit of a write, which its client must not send again.
-        let write_since = (!is_read).then(Instant::now);
+        // Both waits count against the time limit of a write, which its client must not send again.
+        let write_since = (!is_read).then(|| Instant::now() - waited);
         let Some(_slot) = costs.begin(self, kind, cost).await else {
             let refuse = |unit| self.fail(&unit, &Failure::OverShare);
             return units.drain(..count).map(refuse).collect();
