@@ -101,11 +101,11 @@ fn a_full_database_keeps_its_locks_and_evicts_once_it_has_a_policy() {
 
     cluster.kill_master(1);
     client.run("SELECT 1");
+    assert_eq!(client.run("CONFIG SET maxmemory 0"), Value::ok());
     wait_until("the node misses the master", || {
         client
             .run("CONFIG SET maxmemory 1gb")
             .is_error("UNAVAILABLE")
     });
-    assert_eq!(client.run("CONFIG SET maxmemory 0"), Value::ok());
     assert_settings(client, "0", "noeviction");
 }

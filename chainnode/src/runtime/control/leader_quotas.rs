@@ -4,6 +4,7 @@
 //! so no number of clients can overload the masters.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -55,6 +56,8 @@ pub struct QuotaChanger {
     signals: Arc<ControlSignals>,
     /// The start of the last call. The lock is held during a call.
     called_at: Mutex<Option<Instant>>,
+    /// True if a change with an unknown outcome may be missing from this node's config.
+    is_in_doubt: AtomicBool,
 }
 
 impl std::fmt::Debug for QuotaChanger {
@@ -76,6 +79,7 @@ impl QuotaChanger {
             topology,
             signals,
             called_at: Mutex::default(),
+            is_in_doubt: AtomicBool::new(false),
         }
     }
 
@@ -114,7 +118,15 @@ impl QuotaChanger {
         }
         *called_at = Some(Instant::now());
         let called = timeout(CHANGE_TIMEOUT, self.call(change.clone(), actor)).await;
-        called.unwrap_or(Err(QuotaChangeError::Unconfirmed))
+        let result = called.unwrap_or(Err(QuotaChangeError::Unconfirmed));
+        match result {
+            Ok(()) => self.is_in_doubt.store(false, Ordering::Relaxed),
+            Err(QuotaChangeError::Unconfirmed) if !self.is_in_effect(change)? => {
+                self.is_in_doubt.store(true, Ordering::Relaxed);
+            }
+            Err(_) => {}
+        }
+        result
     }
 
     async fn call(&self, change: QuotaChange, actor: String) -> Result<(), QuotaChangeError> {
@@ -134,13 +146,13 @@ impl QuotaChanger {
         Ok(())
     }
 
-    /// Returns true if this node's config has the change, and fails if the change is invalid.
+    /// Returns true if the change is known to be in effect, and fails if it is invalid.
     fn is_in_effect(&self, change: &QuotaChange) -> Result<bool, QuotaChangeError> {
         let config = self.topology.config();
         let mut changed = config.quotas.clone();
         let applied = changed.apply(change);
         applied.map_err(|error| QuotaChangeError::Refused(error.to_string()))?;
-        Ok(changed == config.quotas)
+        Ok(changed == config.quotas && !self.is_in_doubt.load(Ordering::Relaxed))
     }
 }
 
