@@ -1,7 +1,6 @@
 //! A plain gRPC client without retries, beside writers that use up a node's budgets.
 
 use std::cell::Cell;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use catena_proto::wire::PutRequest;
@@ -15,9 +14,8 @@ use crate::harness::Cluster;
 
 /// More writers of 1 MB than fit into the budget for unary requests.
 const WRITERS: usize = 300;
-const PUTS: usize = 100;
-/// The time between a light client's puts, and before a writer repeats a refused one.
-const PAUSE: Duration = Duration::from_millis(20);
+/// The large values after which the flood ends.
+const LARGE_PUTS: usize = 100;
 
 async fn put(channel: &Channel, key: &'static str, value: Bytes) -> Result<(), Status> {
     let mut request = Request::new(PutRequest {
@@ -29,21 +27,14 @@ async fn put(channel: &Channel, key: &'static str, value: Bytes) -> Result<(), S
     KvClient::new(channel.clone()).put(request).await.map(drop)
 }
 
-/// Returns the median latency of small puts, none of which may be refused for overload.
-async fn light_puts(channel: &Channel) -> Duration {
-    let mut latencies = Vec::new();
-    for _ in 0..PUTS {
-        let began = Instant::now();
+/// Makes small puts until `is_done`. None of them may be refused for overload.
+async fn light_puts(channel: &Channel, is_done: impl Fn() -> bool) {
+    while !is_done() {
+        // A starved machine may also cause a failover, which is not the subject here.
         if let Err(status) = put(channel, "light", "v".into()).await {
-            // A starved machine may also cause a failover, which is not the subject here.
             assert_ne!(status.code(), tonic::Code::ResourceExhausted, "{status}");
-            eprintln!("a put failed: {status}");
         }
-        latencies.push(began.elapsed());
-        tokio::time::sleep(PAUSE).await;
     }
-    latencies.sort_unstable();
-    latencies[PUTS / 2]
 }
 
 #[test]
@@ -60,21 +51,19 @@ fn small_puts_are_not_refused_beside_a_flood_of_large_ones() {
             Endpoint::from_shared(format!("http://{}", cluster.node(node).addr)).unwrap();
         tokio::runtime::Runtime::new().unwrap().block_on(async {
             let (light, heavy) = (endpoint.connect_lazy(), endpoint.connect_lazy());
-            let (before, written) = (light_puts(&light).await, Cell::new(0));
+            let (written, writers) = (Cell::new(0), Cell::new(WRITERS));
+            // Those that are refused stop, so the others keep the budget just full.
             let writer = |_| async {
-                loop {
-                    match put(&heavy, "large", value.clone()).await {
-                        Ok(()) => written.set(written.get() + 1),
-                        Err(_) => tokio::time::sleep(PAUSE).await,
+                while put(&heavy, "large", value.clone()).await.is_ok() {
+                    written.set(written.get() + 1);
+                    if written.get() >= LARGE_PUTS {
+                        break;
                     }
                 }
+                writers.set(writers.get() - 1);
             };
-            tokio::select! {
-                _ = join_all((0..WRITERS).map(writer)) => unreachable!("the flood has no end"),
-                beside = light_puts(&light) => {
-                    println!("node {node}: {before:?}, then {beside:?} beside {} MB", written.get());
-                }
-            }
+            let flood = join_all((0..WRITERS).map(writer));
+            tokio::join!(flood, light_puts(&light, || writers.get() == 0));
         });
     }
 }

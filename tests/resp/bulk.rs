@@ -1,5 +1,7 @@
 //! Commands, transactions and scripts of 10,000 keys.
 
+use catena_testkit::wait_until;
+
 use crate::harness::Cluster;
 use crate::harness::wire::{Connection, Value};
 
@@ -50,7 +52,12 @@ fn a_script_reads_the_keys_that_it_discovers() {
         ),
     ] {
         let script = format!("local n = 1 {body} return n");
-        let reply = connection.call(&["EVAL", &script, "0"]);
-        assert_eq!(reply, Value::Integer(expected), "{body}");
+        // On a busy machine, the repeated runs of an unoptimized interpreter can reach the time limit.
+        wait_until(body, || {
+            let reply = connection.call(&["EVAL", &script, "0"]);
+            let is_right = reply == Value::Integer(expected);
+            assert!(is_right || reply.is_error("UNAVAILABLE"), "{reply:?}");
+            is_right
+        });
     }
 }

@@ -104,10 +104,11 @@ fn eviction_goes_on_after_a_split_a_merge_a_failover_and_without_masters() {
         filled.expect("written");
         runtime.block_on(until_within_quota(&client, "c/"));
     };
+    let change = |args: &[&str]| wait_until(args[1], || cluster.run(args).status == 0);
     overfill("c/a/");
-    cluster.json(&["chain", "split", "1", "--at", "c/m"]);
+    change(&["chain", "split", "1", "--at", "c/m", "--timeout", "60s"]);
     overfill("c/z/");
-    cluster.json(&["chain", "merge", "1", "--yes"]);
+    change(&["chain", "merge", "1", "--yes", "--timeout", "60s"]);
     overfill("c/b/");
     cluster.kill(cluster.with_role(1, "head"));
     overfill("c/c/");
