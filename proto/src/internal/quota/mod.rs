@@ -26,15 +26,6 @@ pub const PREFIX_BYTES_MAX: usize = 128;
 /// The smallest quota. The estimates of sizes are too coarse for a smaller one.
 pub const QUOTA_BYTES_MIN: u64 = 1 << 20;
 
-/// Returns a prefix or a user's name as the value of a metric's label.
-#[must_use]
-pub fn label_of(subject: &[u8]) -> String {
-    // The first escape makes text of a prefix. The second is that of the exposition format, which
-    // the encoder leaves to its caller.
-    let text = subject.escape_ascii().to_string();
-    text.replace('\\', r"\\").replace('"', "\\\"")
-}
-
 /// All quotas of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quotas {
