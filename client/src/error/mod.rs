@@ -268,7 +268,7 @@ impl Cause {
             }
             Self::ForeignCluster(_) => "use the endpoints of one cluster only",
             Self::ReadOnly(_) if self.is_over_quota() => {
-                "`catena quota list` shows the use, and `catena quota set` changes the limit"
+                "`catena quota list` shows the use, and `catena quota set PREFIX --bytes SIZE` changes the limit"
             }
             Self::ReadOnly(_) => {
                 "free space on that node's disk, or delete keys; writes then resume automatically"

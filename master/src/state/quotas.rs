@@ -30,7 +30,7 @@ impl MasterState {
             && !self.access().users.contains_key(user)
         {
             return Err(Refused::Invalid(format!(
-                "there is no user {user}: create it with `catena user add`"
+                "there is no user {user}: create it with `catena user add NAME`"
             )));
         }
         if quotas == config.quotas {

@@ -160,7 +160,7 @@ impl UserRate {
                 let (user, resource) = (&self.user, meter.resource.name());
                 let why = format!(
                     "user {user} has exceeded the quota of {limit} {resource} per second: retry \
-                     later, or raise it with `catena quota set`"
+                     later, or raise it (see `catena quota set --help`)"
                 );
                 return Err(Refusal::new(Reason::Overloaded, why).retry_after(delay));
             }
