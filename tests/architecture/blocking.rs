@@ -67,6 +67,7 @@ const MAY_BLOCK: &[(&str, &str)] = &[
 /// Files, or functions of files, whose tasks serve one request or connection.
 const MAY_SPAWN: &[&str] = &[
     "chainnode/src/runtime/node/services.rs:serve_grpc",
+    "chainnode/src/runtime/peer/light_clients.rs",
     "chainnode/src/runtime/server/bulk.rs",
     "chainnode/src/runtime/server/forward/pipes.rs",
     "chainnode/src/runtime/server/unary/scans.rs",

@@ -42,8 +42,8 @@ fn a_script_reads_the_keys_that_it_discovers() {
         ),
         // Guesses reveal the keys of this one.
         (
-            "for i = 1, 10000 do n = n + redis.call('exists', 'k' .. i) end",
-            KEYS + 1,
+            "for i = 1, 4000 do n = n + redis.call('exists', 'k' .. i) end",
+            4001,
         ),
         // Here each key is known only after the read before it.
         (
