@@ -16,7 +16,7 @@ const DOUBLES_EVERY: Duration = Duration::from_millis(100);
 /// The idle times and TTLs that make a difference between shards, in seconds.
 const SECONDS_MIN: f64 = 0.1;
 const SECONDS_MAX: f64 = 1e8;
-/// The coldness of a shard that cannot evict for now. The other shards then take its share.
+/// The coldness of a shard that is blocked from evicting. The other shards then take its share.
 pub(crate) const COLDNESS_MIN: f64 = 1e-20;
 
 /// The keys that a shard evicts next, in order.

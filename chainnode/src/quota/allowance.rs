@@ -40,7 +40,7 @@ pub struct Measure {
     pub(super) terms: Option<Terms>,
 }
 
-/// What a head knows of the rest of the cluster.
+/// A head's knowledge of the rest of the cluster.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Terms {
     pub(super) other_shards_bytes: u64,

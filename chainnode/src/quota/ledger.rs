@@ -21,7 +21,7 @@ pub(crate) struct Survey {
     pub(crate) part: Part,
 }
 
-/// What a node remembers between reports.
+/// The state that a node keeps between reports.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     prefixes: BTreeMap<Bytes, Entry>,

@@ -1,4 +1,4 @@
-//! What a node and the collector send each other. A report is complete, so a new collector needs no
+//! Messages between a node and the collector. A report is complete, so a new collector needs no
 //! state from the previous one.
 
 use bytes::Bytes;
@@ -42,7 +42,7 @@ pub(crate) struct Part {
     pub(crate) coldness: f64,
 }
 
-/// What a user's limit counts.
+/// The quantity that a user's limit counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Resource {
     Requests,

@@ -1,4 +1,4 @@
-//! What a command counts against the rate limits of its user.
+//! The cost of a command under the rate limits of its user.
 
 use catena_proto::batch::{Batch, ChangeOp};
 use catena_proto::internal::turn::GrantRequest;

@@ -1,4 +1,4 @@
-//! Whether a busy thread is limited by the CPU or by the disk. More threads help only with the disk.
+//! Detects whether the CPU or the disk limits a busy thread. More threads help only with the disk.
 
 use std::time::Duration;
 

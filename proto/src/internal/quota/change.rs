@@ -24,7 +24,7 @@ pub enum QuotaChange {
         prefix: Bytes,
         /// The limit on its size.
         bytes: Option<u64>,
-        /// What it does at the limit.
+        /// The behavior at the limit.
         policy: Option<Policy>,
     },
     /// Changes the limits of a user.

@@ -44,11 +44,11 @@ pub struct PrefixQuota {
     pub prefix: Bytes,
     /// The limit; `None` if only the policy is set, which Redis clients may do first.
     pub bytes: Option<u64>,
-    /// What the prefix does at its limit.
+    /// The behavior of the prefix at its limit.
     pub policy: Policy,
 }
 
-/// What a prefix does when it reaches its quota.
+/// The behavior of a prefix that reaches its quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Policy {
     /// Refuses new data.
