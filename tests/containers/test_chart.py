@@ -57,6 +57,7 @@ def test_an_install_without_values_serves_and_replaces_lost_volumes(release: Rel
     assert not release.runner.exits
 
 
+@pytest.mark.long
 def test_scaling_and_a_rolling_upgrade_lose_no_request(release: Release) -> None:
     release.apply(*QUICK, "masters.config.shards=4")
     cli = release.cli()

@@ -148,6 +148,9 @@ fn own_data_fills_every_disk(engine: &str) {
 #[test]
 #[ignore = "slow"]
 fn deletes_free_disks_that_the_data_has_filled() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     if can_mount() {
         own_data_fills_every_disk("fjall");
     }

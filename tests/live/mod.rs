@@ -522,6 +522,9 @@ fn a_disk_that_is_lost_after_an_outage_costs_no_write_and_would_without_the_floo
 #[test]
 #[ignore = "slow"]
 fn a_rolling_replacement_keeps_two_copies_and_would_not_without_the_gate() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     disk_loss("rolling-replace", "no-gate", "may stop, but");
 }
 

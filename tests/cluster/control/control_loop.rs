@@ -59,6 +59,9 @@ fn a_member_that_cannot_persist_configs_is_removed_and_returns_when_it_can() {
 #[test]
 #[ignore = "slow"]
 fn masters_on_old_directories_catch_up_with_the_nodes_and_fail_over() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "4"]);
     cluster.wait_healthy();
     let dir = cluster.master(1).dir.clone();

@@ -103,6 +103,9 @@ fn min_copies(cluster: &Cluster) -> u32 {
 #[test]
 #[ignore = "slow"]
 fn a_lone_head_withholds_its_last_write_until_a_second_member_has_it() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let (mut cluster, chain) = start();
     let head = chain[0];
     isolate_head(&cluster, &chain, || {

@@ -13,6 +13,9 @@ const PROGRESS_WRITES: u64 = 30;
 #[test]
 #[ignore = "slow"]
 fn all_masters_are_replaced_under_load_and_nodes_find_the_new_ones() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = Cluster::start_with_masters(&[]);
     cluster.wait_healthy();
     let load = Load::start(&cluster.ready().endpoints);

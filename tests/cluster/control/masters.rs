@@ -215,6 +215,9 @@ fn the_cluster_serves_without_masters_even_after_all_nodes_restart() {
 #[test]
 #[ignore = "slow"]
 fn planned_removal_and_addition_under_load() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let cluster = Cluster::start(&["--masters", "3"]);
     wait_in_sync(&cluster, 1, 3);
     let load = Load::start(&cluster.ready().endpoints);
@@ -244,6 +247,9 @@ fn planned_removal_and_addition_under_load() {
 #[test]
 #[ignore = "slow"]
 fn a_reconfiguration_survives_its_leader_and_needs_a_majority() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = Cluster::start(&["--masters", "3"]);
     wait_in_sync(&cluster, 1, 3);
     let load = Load::start(&cluster.ready().endpoints);
@@ -293,6 +299,9 @@ fn a_reconfiguration_survives_its_leader_and_needs_a_majority() {
 #[test]
 #[ignore = "slow"]
 fn an_operator_change_is_atomic_when_the_leader_dies() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = Cluster::start(&["--masters", "3"]);
     wait_in_sync(&cluster, 1, 3);
     let load = Load::start(&cluster.ready().endpoints);

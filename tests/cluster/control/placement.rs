@@ -48,6 +48,9 @@ fn wait_for_plan(cluster: &Cluster, args: &[&str]) -> Value {
 #[test]
 #[ignore = "slow"]
 fn a_node_is_drained_under_load_and_gets_replicas_after_undrain() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = Cluster::start(&["--masters", "3", "--nodes", "4", "--shards", "4"]);
     cluster.wait_healthy();
     let load = Load::start(&cluster.ready().endpoints);

@@ -43,6 +43,9 @@ fn epoch(cluster: &Cluster) -> u64 {
 #[test]
 #[ignore = "slow"]
 fn masters_restored_from_an_old_backup_adopt_the_configs_of_the_nodes() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = Cluster::start_with_masters(&["--nodes", "4"]);
     cluster.wait_healthy();
     let scratch = tempfile::tempdir().expect("a temporary directory");

@@ -13,6 +13,9 @@ use crate::harness::load::Load;
 #[test]
 #[ignore = "slow"]
 fn a_corrupt_snapshot_store_is_ignored_and_a_node_boots_from_a_valid_one() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = Cluster::start(&["--masters", "3"]);
     wait_in_sync(&cluster, 1, 3);
     let load = Load::start(&cluster.ready().endpoints);

@@ -65,6 +65,9 @@ fn assert_has_rows(cluster: &Cluster) {
 #[test]
 #[ignore = "slow"]
 fn a_source_that_loses_its_disk_during_a_full_copy_takes_no_write_with_it() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = begin_transfer();
     cluster.kill(1);
     std::fs::remove_dir_all(&cluster.node(1).dir).expect("the directory is removed");
@@ -76,6 +79,9 @@ fn a_source_that_loses_its_disk_during_a_full_copy_takes_no_write_with_it() {
 #[test]
 #[ignore = "slow"]
 fn a_staged_copy_brings_the_chain_back_to_its_floor() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = begin_transfer();
     wait_for_writes(&cluster);
     cluster.wait_healthy();

@@ -44,6 +44,9 @@ fn events(cluster: &Cluster, action: &str) -> Vec<(String, String)> {
 #[test]
 #[ignore = "slow"]
 fn a_rolling_restart_is_graceful_and_leaves_no_write_outcome_unknown() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = Cluster::start_with_masters(&["--shards", "2"]);
     cluster.wait_healthy();
     wait_level(&cluster, Level::NEWEST);

@@ -102,6 +102,9 @@ impl Drop for Duplicate {
 #[test]
 #[ignore = "slow"]
 fn copies_of_running_members_exit_and_writes_continue_with_and_without_masters() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     for masters in ["0", "1"] {
         let cluster = Cluster::start(&["--masters", masters]);
         let load = Load::start_with_long_timeout(&cluster.ready().endpoints);

@@ -47,6 +47,9 @@ fn a_directory_of_another_cluster_or_node_is_refused_with_status_3_and_unchanged
 #[test]
 #[ignore = "slow"]
 fn a_node_of_another_cluster_that_connects_is_refused_and_both_keep_their_data() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let (mut ours, mut theirs) = (Cluster::start(&[]), Cluster::start(&[]));
     let (our_data, their_data) = (
         Contents::write(&ours, "same/", KEYS),

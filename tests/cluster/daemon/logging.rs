@@ -38,6 +38,9 @@ fn wait_live(http: &str) {
 #[test]
 #[ignore = "slow"]
 fn daemons_serve_count_lost_lines_and_stop_whatever_state_stderr_is_in() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "1"]);
     let (_unread, full) = full_pipe();
     let (_, closed) = std::io::pipe().expect("a pipe");

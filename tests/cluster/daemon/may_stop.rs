@@ -234,6 +234,9 @@ fn status_and_metrics_show_copies_floors_and_node_states() {
 #[test]
 #[ignore = "slow"]
 fn during_an_upgrade_permits_work_and_status_says_that_there_is_no_floor() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut program = catena();
     program.env("CATENA_TESTING_LEVEL", "5");
     let cluster = Cluster::start_with_program(program, &["--masters", "1"]);

@@ -167,6 +167,9 @@ fn a_member_stays_ready_through_a_move_and_a_split_and_a_drained_node_is_ready()
 #[test]
 #[ignore = "slow"]
 fn a_member_stays_ready_while_it_refills_the_chain_of_a_dead_node() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "4", "--split-keys", "b"]);
     slow_down_shard_2(&cluster);
     wait_ready(&cluster, &[1, 2, 3, 4]);

@@ -95,6 +95,9 @@ impl Pods {
 #[test]
 #[ignore = "slow"]
 fn pods_that_start_in_order_form_a_cluster_and_return_after_an_outage() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let pods = Pods::new();
     let running = [pods.start_in_order("master"), pods.start_in_order("node")];
     wait_until("a put succeeds", || {

@@ -231,6 +231,9 @@ fn an_export_imports_into_another_cluster_unless_it_is_corrupt() {
 #[test]
 #[ignore = "slow"]
 fn an_export_from_sled_is_a_consistent_snapshot_under_writes() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     const ROWS: usize = 16;
     let cluster = Cluster::start(&["--nodes", "2", "--engine", "sled"]);
     let dir = tempfile::tempdir().expect("a temporary directory");

@@ -233,6 +233,9 @@ fn every_acknowledged_change_is_delivered_once_and_in_order_across_kills_and_a_m
 #[test]
 #[ignore = "slow"]
 fn unavailable_positions_are_errors_and_a_slow_reader_gets_a_resume_position() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let cluster = Cluster::start(&["--masters", "1", "--nodes", "1", "--replicas", "1"]);
     let first = cluster.json(&["put", "k", "1"])["version"].to_string();
     let later = cluster.json(&["put", "k", "2"])["version"].clone();

@@ -10,6 +10,9 @@ const NAMES: [&str; 4] = ["db1", "db2", "db3", "operator"];
 #[test]
 #[ignore = "slow"]
 fn a_new_host_takes_the_address_of_a_dead_one_once_that_is_forgotten() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let Some(network) = Network::new(&NAMES) else {
         return;
     };

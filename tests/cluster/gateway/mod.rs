@@ -161,6 +161,9 @@ fn changes_take_effect_and_the_gateway_outlives_the_cluster_and_its_own_restart(
 #[test]
 #[ignore = "slow"]
 fn the_gateway_resumes_its_watch_and_reads_everything_after_a_compaction_or_a_replacement() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let scratch = tempfile::tempdir().expect("a directory");
     let scratch = scratch.path();
     let settings = harness::write(scratch, "settings.toml", "log_retained_bytes = 67108864\n");

@@ -95,6 +95,9 @@ fn a_recovery_on_a_node_that_missed_the_merge_brings_both_shards_back() {
 #[test]
 #[ignore = "slow"]
 fn a_recovery_keeps_the_rows_of_a_node_that_missed_a_merge_and_new_splits() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = start("3");
     retry(&cluster, "chain split 1 --at m");
     let contents = ["a/", "n/", "u/"].map(|prefix| Contents::write(&cluster, prefix, 10));
@@ -129,6 +132,9 @@ fn a_recovery_keeps_the_rows_of_a_node_that_missed_a_merge_and_new_splits() {
 #[test]
 #[ignore = "slow"]
 fn a_recovery_brings_back_a_retired_shard_of_which_only_old_rows_are_left() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = start("4");
     retry(&cluster, "chain split 1 --at m");
     let rows = Contents::write(&cluster, "n/", 10);

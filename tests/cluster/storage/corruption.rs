@@ -52,6 +52,9 @@ fn restart_and_verify(cluster: &mut Cluster, id: u64, contents: &Contents) {
 #[test]
 #[ignore = "slow"]
 fn garbage_after_the_last_frame_is_truncated_on_every_member() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = Cluster::start(&[]);
     let contents = Contents::write(&cluster, "d/", KEYS);
     for id in cluster.node_ids() {
@@ -311,6 +314,9 @@ fn two_valid_rows_that_differ_raise_an_alarm_and_are_not_repaired() {
 #[test]
 #[ignore = "slow"]
 fn a_node_with_a_corrupt_table_rebuilds_its_state_without_a_supervisor() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = Cluster::start_with_masters(&[]);
     cluster.wait_healthy();
     let contents = Contents::write(&cluster, "d/", 5 * KEYS);

@@ -35,6 +35,9 @@ fn killing_each_role_under_load_loses_and_duplicates_no_write() {
 #[test]
 #[ignore = "slow"]
 fn all_nodes_crash_under_load_and_restart_in_every_order() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut cluster = Cluster::start(&[]);
     let load = Load::start(&cluster.ready().endpoints);
     load.wait_progress(PROGRESS_WRITES);

@@ -143,6 +143,9 @@ fn a_sole_member_with_a_corrupt_block_gets_peers_and_an_operator_gives_up_the_lo
 #[test]
 #[ignore = "slow"]
 fn a_move_from_two_members_with_different_corrupt_blocks_loses_nothing() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let (mut cluster, contents) = filled("2");
     let [head, tail] = ["head", "tail"].map(|role| cluster.with_role(2, role));
     let new = 6 - head - tail;
@@ -219,6 +222,9 @@ fn a_staged_copy_rescues_the_old_rows_that_its_source_has_lost() {
 #[test]
 #[ignore = "slow"]
 fn an_ordinary_copy_rescues_the_old_rows_that_its_source_has_lost() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     check_rescue(1);
 }
 

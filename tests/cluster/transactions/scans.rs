@@ -239,6 +239,9 @@ fn a_lost_snapshot_ends_its_scan() {
 #[test]
 #[ignore = "slow"]
 fn beyond_64_shards_a_scan_is_refused_and_an_export_falls_back() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let split_keys: Vec<_> = (1..=64).map(|no| format!("k{no:02}")).collect();
     let (cluster, runtime, client) = start("1", "1", &split_keys.join(","));
     for key in ["a", "k63", "z"] {
