@@ -21,6 +21,16 @@ pub fn database_prefix(index: u32) -> Option<&'static [u8]> {
     Database::new(index.into()).ok().map(Database::prefix)
 }
 
+/// Returns the database that a row belongs to.
+pub(crate) fn database_of(row: &[u8]) -> Option<Database> {
+    Database::all().find(|database| row.starts_with(database.prefix()))
+}
+
+/// Returns the key of a row, without the prefix of its database.
+pub(crate) fn key_of(row: &Bytes) -> Bytes {
+    row.slice(database_of(row).map_or(0, |database| database.prefix().len())..)
+}
+
 /// A Redis database, which is a prefix of rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Database(u8);

@@ -1,8 +1,12 @@
 //! Replies, and their encoding in RESP2 and RESP3.
 
 use std::fmt::{Display, Write};
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+
+use crate::collection::Kind;
+use crate::lua::number::format_double;
 
 /// The protocol version of a connection, which `HELLO` selects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,10 +46,14 @@ pub(crate) enum Reply {
     Integer(i64),
     Bulk(Bytes),
     Null,
-    /// The reply to an `EXEC` whose watched keys have changed.
+    /// The absence of an array, as from an `EXEC` whose watched keys have changed.
     NullArray,
     Array(Vec<Reply>),
     Map(Vec<(Reply, Reply)>),
+    /// An array of pairs, which is flat in RESP2.
+    Pairs(Vec<(Reply, Reply)>),
+    /// A map, which is an array of pairs in RESP2.
+    Keyed(Vec<(Reply, Reply)>),
     Set(Vec<Reply>),
     Double(f64),
     Boolean(bool),
@@ -54,6 +62,24 @@ pub(crate) enum Reply {
         format: [u8; 3],
         text: Bytes,
     },
+    Blocked(Box<Blocked>),
+}
+
+/// The result of a blocking command that has found nothing. Its connection waits, and retries it.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Blocked {
+    /// The longest wait. `None` means no limit.
+    pub(crate) timeout: Option<Duration>,
+    /// The rows whose changes can end the wait.
+    pub(crate) rows: Vec<Bytes>,
+    /// The type that one of those rows must have.
+    pub(crate) kind: Kind,
+    /// True if the command takes what it finds, so that one element serves only one client.
+    pub(crate) consumes: bool,
+    /// The arguments of the retry, if they differ from the command's. Their keys are rows.
+    pub(crate) args: Option<Vec<Bytes>>,
+    /// The reply in `MULTI` and scripts, which cannot wait.
+    pub(crate) otherwise: Reply,
 }
 
 impl Reply {
@@ -84,8 +110,24 @@ impl Reply {
         }
     }
 
-    pub(crate) fn count(count: usize) -> Self {
+    pub(crate) fn count(count: impl TryInto<i64>) -> Self {
         Self::Integer(count.try_into().unwrap_or(i64::MAX))
+    }
+
+    pub(crate) fn bulks(values: impl IntoIterator<Item = Bytes>) -> Self {
+        Self::Array(values.into_iter().map(Self::Bulk).collect())
+    }
+
+    /// Returns the result of a blocking pop whose `rows` are all empty.
+    pub(crate) fn blocked_pop(kind: Kind, rows: &[Bytes], timeout: Option<Duration>) -> Self {
+        Self::Blocked(Box::new(Blocked {
+            timeout,
+            rows: rows.to_vec(),
+            kind,
+            consumes: true,
+            args: None,
+            otherwise: Self::NullArray,
+        }))
     }
 
     /// Returns true for an error whose command was not executed, and may succeed later.
@@ -102,7 +144,10 @@ impl Reply {
             | Self::BigNumber(text)
             | Self::Verbatim { text, .. } => text.len(),
             Self::Array(items) | Self::Set(items) => items.iter().map(Self::weight).sum(),
-            Self::Map(pairs) => pairs.iter().map(|(k, v)| k.weight() + v.weight()).sum(),
+            Self::Blocked(blocked) => blocked.otherwise.weight(),
+            Self::Map(pairs) | Self::Pairs(pairs) | Self::Keyed(pairs) => {
+                pairs.iter().map(|(k, v)| k.weight() + v.weight()).sum()
+            }
             Self::Integer(_)
             | Self::Null
             | Self::NullArray
@@ -127,19 +172,27 @@ impl Reply {
                 header(if is_set { b'~' } else { b'*' }, items.len(), out);
                 items.iter().for_each(|item| item.encode(protocol, out));
             }
-            Self::Map(pairs) => {
-                if resp3 {
-                    header(b'%', pairs.len(), out)
-                } else {
-                    header(b'*', 2 * pairs.len(), out)
+            Self::Blocked(blocked) => blocked.otherwise.encode(protocol, out),
+            Self::Map(pairs) | Self::Pairs(pairs) | Self::Keyed(pairs) => {
+                let is_nested = matches!(
+                    (self, resp3),
+                    (Self::Pairs(_), true) | (Self::Keyed(_), false)
+                );
+                match (is_nested, resp3) {
+                    (true, _) => header(b'*', pairs.len(), out),
+                    (false, true) => header(b'%', pairs.len(), out),
+                    (false, false) => header(b'*', 2 * pairs.len(), out),
                 }
                 for (key, value) in pairs {
+                    if is_nested {
+                        out.put_slice(b"*2\r\n");
+                    }
                     key.encode(protocol, out);
                     value.encode(protocol, out);
                 }
             }
             Self::Double(number) => {
-                let text = number.to_string().to_ascii_lowercase();
+                let text = format_double(*number);
                 if resp3 {
                     line(b',', text.as_bytes(), out)
                 } else {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::numbers::integer;
-use super::{COMMANDS, Handler, Keys, Outcome, Spec, bad_subcommand, find, word, wrong_arity};
+use super::{Handler, Keys, Outcome, Spec, bad_subcommand, find, word, wrong_arity};
 use crate::reply::Reply;
 use crate::transaction::Buffer;
 
@@ -32,13 +32,18 @@ pub(super) fn time(buffer: &mut Buffer<'_>, _: &[Bytes]) -> Outcome {
 }
 
 pub(crate) fn command(args: &[Bytes]) -> Outcome {
-    let all = || Reply::Array(COMMANDS.iter().map(describe).collect());
+    let all = || Reply::Array(super::all().iter().map(describe).collect());
     let Some(subcommand) = args.get(1) else {
         return Ok(all());
     };
     Ok(match (word(subcommand).as_str(), &args[2..]) {
-        ("count", []) => Reply::count(COMMANDS.len()),
-        ("list", []) => Reply::Array(COMMANDS.iter().map(|spec| Reply::text(spec.name)).collect()),
+        ("count", []) => Reply::count(super::all().len()),
+        ("list", []) => Reply::Array(
+            super::all()
+                .iter()
+                .map(|spec| Reply::text(spec.name))
+                .collect(),
+        ),
         ("info", []) => all(),
         ("info", names) if names.len() <= NAMES_MAX => {
             let info = |name: &Bytes| find(name).map_or(Reply::Null, describe);
@@ -57,13 +62,24 @@ pub(crate) fn command(args: &[Bytes]) -> Outcome {
 
 fn describe(spec: &Spec) -> Reply {
     let flag = match spec.handler {
+        _ if spec.is_publish() => Some("pubsub"),
         _ if spec.is_write() => Some("write"),
         Handler::Data(..) | Handler::Range(_) => Some("readonly"),
-        Handler::Eval { .. } => Some("movablekeys"),
-        Handler::Local(_) | Handler::Control(_) => None,
+        Handler::Eval { .. } | Handler::Local(_) | Handler::Control(_) => None,
     };
+    let has_movable_keys =
+        matches!(spec.handler, Handler::Eval { .. }) || matches!(spec.keys, Keys::Found(_));
+    let flags = flag
+        .into_iter()
+        .chain(spec.may_block().then_some("blocking"))
+        .chain(has_movable_keys.then_some("movablekeys"));
     let first_last_step = match spec.keys {
-        Keys::None => [0, 0, 0],
+        // Only a key that is found whatever the arguments are has a fixed position.
+        Keys::Found(find) if find(&vec![Bytes::new(); spec.arity.unsigned_abs().into()]) == [1] => {
+            [1, 1, 1]
+        }
+        Keys::None | Keys::Channel | Keys::Found(_) => [0, 0, 0],
+        Keys::Between(first, last) => [first.into(), last.into(), 1],
         Keys::First => [1, 1, 1],
         Keys::FirstTwo => [1, 2, 1],
         Keys::Second => [2, 2, 1],
@@ -73,7 +89,7 @@ fn describe(spec: &Spec) -> Reply {
     let mut fields = vec![
         Reply::text(spec.name),
         Reply::Integer(spec.arity.into()),
-        Reply::Set(flag.map(Reply::status).into_iter().collect()),
+        Reply::Set(flags.map(Reply::status).collect()),
     ];
     fields.extend(first_last_step.map(Reply::Integer));
     // ACL categories, tips, key specifications and subcommands.
@@ -90,16 +106,19 @@ fn keys_of(args: &[Bytes]) -> Outcome {
             ));
         }
         Handler::Eval { .. } => script_keys(args)?.to_vec(),
-        _ if spec.keys == Keys::None => {
+        _ if matches!(spec.keys, Keys::None | Keys::Channel) => {
             return Err(Reply::error("ERR The command has no key arguments"));
         }
         _ => spec
             .keys
-            .positions(args.len())
+            .positions(args)
             .map(|at| args[at].clone())
             .collect(),
     };
-    Ok(Reply::Array(keys.into_iter().map(Reply::Bulk).collect()))
+    if keys.is_empty() && matches!(spec.keys, Keys::Found(_)) {
+        return Err(Reply::error("ERR Invalid arguments specified for command"));
+    }
+    Ok(Reply::bulks(keys))
 }
 
 /// Returns the keys that an `EVAL` declares.

@@ -3,19 +3,35 @@
 //! Replies and error texts are those of Redis 7.0, and so is the order in which arguments are
 //! checked.
 
+mod arguments;
+mod bits;
+mod cancellation;
 pub(crate) mod config;
 mod expiry;
 pub(crate) mod glob;
+mod hashes;
 pub(crate) mod introspection;
 mod keys;
+mod lists;
+mod members;
+pub(crate) mod messaging;
 pub(crate) mod numbers;
+mod sets;
+mod sort;
+mod sorted_sets;
+pub(crate) mod streams;
 mod strings;
 mod table;
+mod trimming;
 mod unsupported;
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub(crate) use self::table::{COMMANDS, VERSION, find};
+pub(crate) use self::cancellation::Cancellation;
+pub(crate) use self::streams::restore;
+pub(crate) use self::table::{VERSION, all, find};
 pub(crate) use self::unsupported::unsupported;
 use crate::keyspace::Database;
 use crate::reply::Reply;
@@ -27,7 +43,7 @@ const QUOTED_BYTES_MAX: usize = 128;
 /// The result of a command. `Err` holds an error reply, so that `?` ends the command.
 pub(crate) type Outcome = Result<Reply, Reply>;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Spec {
     pub(crate) name: &'static str,
     /// The number of words, including the name. A negative number is a minimum.
@@ -37,16 +53,22 @@ pub(crate) struct Spec {
 }
 
 /// The arguments that are keys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) enum Keys {
     None,
     First,
+    /// No key. The first argument is a channel, whose row takes the place of one.
+    Channel,
     FirstTwo,
     Second,
     /// All arguments. The command may be split into parts, and its replies joined.
     All,
     /// Every other argument.
     Pairs,
+    /// The first and the last position. A negative one counts from the end.
+    Between(u8, i8),
+    /// The positions that a function finds. It must tolerate invalid arguments.
+    Found(fn(&[Bytes]) -> Vec<usize>),
 }
 
 /// The effect of a command on its keys.
@@ -93,6 +115,7 @@ pub(crate) enum Local {
     Hello,
     Info,
     Latency,
+    PubSub,
     Role,
     Script,
     Select,
@@ -103,11 +126,21 @@ pub(crate) enum Local {
     Wait,
 }
 
-/// The kind of the names in a subscription.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The kind of the names in a subscription. Rows store its number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Topic {
-    Channel,
-    Pattern,
+    Channel = 0,
+    Pattern = 1,
+    /// A channel of `SPUBLISH`, which no pattern matches.
+    ShardChannel = 2,
+}
+
+impl Topic {
+    pub(crate) const ALL: [Self; 3] = [Self::Channel, Self::Pattern, Self::ShardChannel];
+
+    pub(crate) fn of_code(code: u8) -> Option<Self> {
+        Self::ALL.get(usize::from(code)).copied()
+    }
 }
 
 /// The way in which a command names its script.
@@ -133,6 +166,26 @@ impl Spec {
         words == arity || (self.arity < 0 && words > arity)
     }
 
+    /// Returns true if the command can reply with [`Reply::Blocked`].
+    pub(crate) const fn may_block(&self) -> bool {
+        // These are the blocking pops and moves, `XREAD` and `XREADGROUP`.
+        matches!(
+            self.name.as_bytes(),
+            [b'b', b'l' | b'r' | b'z', ..] | [b'x', b'r', b'e', b'a', b'd', ..]
+        )
+    }
+
+    pub(crate) const fn changes_subscriptions(&self) -> bool {
+        matches!(
+            self.handler,
+            Handler::Local(Local::Subscribe(_) | Local::Unsubscribe(_))
+        )
+    }
+
+    pub(crate) const fn is_publish(&self) -> bool {
+        matches!(self.keys, Keys::Channel)
+    }
+
     pub(crate) const fn is_write(&self) -> bool {
         matches!(
             self.handler,
@@ -143,17 +196,28 @@ impl Spec {
 }
 
 impl Keys {
-    /// Returns the positions of the keys in a command of `words` words.
-    pub(crate) fn positions(self, words: usize) -> impl Iterator<Item = usize> + Clone {
+    /// Returns the positions of the keys in a command with these arguments.
+    pub(crate) fn positions(self, args: &[Bytes]) -> impl Iterator<Item = usize> + Clone + use<> {
+        let (words, mut found) = (args.len(), Vec::new());
         let (range, step) = match self {
             Self::None => (0..0, 1),
-            Self::First => (1..2, 1),
+            Self::First | Self::Channel => (1..2, 1),
             Self::FirstTwo => (1..3, 1),
             Self::Second => (2..words.min(3), 1),
             Self::All => (1..words, 1),
             Self::Pairs => (1..words, 2),
+            Self::Between(first, last) => {
+                let origin = if last < 0 { words } else { 0 };
+                let end = origin.saturating_add_signed(isize::from(last) + 1);
+                (first.into()..end.min(words), 1)
+            }
+            Self::Found(find) => {
+                found = find(args);
+                found.retain(|position| *position < words);
+                (0..0, 1)
+            }
         };
-        range.step_by(step)
+        range.step_by(step).chain(found)
     }
 }
 
@@ -163,6 +227,7 @@ pub(crate) struct Call {
     spec: &'static Spec,
     args: Vec<Bytes>,
     effect: Effect,
+    cancellation: Option<Arc<Cancellation>>,
 }
 
 impl Call {
@@ -176,9 +241,12 @@ impl Call {
             "copy" => keys::copy_options(&args)?.0.unwrap_or(database),
             _ => database,
         };
-        for position in spec.keys.positions(args.len()) {
+        for position in spec.keys.positions(&args) {
             let database = if position == 2 { second } else { database };
-            args[position] = database.row(&args[position])?;
+            args[position] = match spec.keys {
+                Keys::Channel => messaging::publishing_row(&args[position])?,
+                _ => database.row(&args[position])?,
+            };
         }
         Ok(Self::of_args(spec, args))
     }
@@ -189,14 +257,33 @@ impl Call {
         Self::of_args(spec, std::iter::once(name).chain(rows).collect())
     }
 
-    fn of_args(spec: &'static Spec, args: Vec<Bytes>) -> Self {
+    /// Returns a command whose keys are rows already.
+    pub(crate) fn of_args(spec: &'static Spec, args: Vec<Bytes>) -> Self {
         let effect = match spec.handler {
             // A plain `SET` needs no read and no condition, so it cannot conflict.
             _ if spec.name == "set" && !strings::set_reads(&args) => Effect::Overwrite,
+            _ if spec.name == "sort" && sort::keys(&args).len() == 1 => Effect::Read,
             Handler::Data(effect, _) => effect,
             _ => Effect::Update,
         };
-        Self { spec, args, effect }
+        Self {
+            spec,
+            args,
+            effect,
+            cancellation: None,
+        }
+    }
+
+    /// Returns a copy that does nothing and replies with null once it is canceled.
+    pub(crate) fn cancelable(&self, cancellation: &Arc<Cancellation>) -> Self {
+        Self {
+            cancellation: Some(Arc::clone(cancellation)),
+            ..self.clone()
+        }
+    }
+
+    pub(crate) const fn cancellation(&self) -> Option<&Arc<Cancellation>> {
+        self.cancellation.as_ref()
     }
 
     pub(crate) const fn spec(&self) -> &'static Spec {
@@ -208,7 +295,7 @@ impl Call {
     }
 
     pub(crate) fn rows(&self) -> impl Iterator<Item = &Bytes> + Clone {
-        let positions = self.spec.keys.positions(self.args.len());
+        let positions = self.spec.keys.positions(&self.args);
         positions.map(|position| &self.args[position])
     }
 
@@ -218,7 +305,13 @@ impl Call {
 
     /// Returns true if the command has several keys, and may run in parts.
     pub(crate) fn can_be_split(&self) -> bool {
-        self.spec.keys == Keys::All && self.args.len() > 2
+        matches!(self.spec.keys, Keys::All) && self.args.len() > 2
+    }
+
+    /// Like [`Spec::may_block`], but returns false for a read of streams without `BLOCK`.
+    pub(crate) fn may_block(&self) -> bool {
+        let is_block = |arg: &Bytes| arg.eq_ignore_ascii_case(b"block");
+        self.spec.may_block() && (self.spec.name.starts_with('b') || self.args.iter().any(is_block))
     }
 
     /// Returns the amount that the command adds, if it is `INCR`, `DECR`, `INCRBY` or `DECRBY`.
@@ -228,6 +321,7 @@ impl Call {
 
     pub(crate) fn run(&self, buffer: &mut Buffer<'_>) -> Reply {
         match self.spec.handler {
+            _ if self.cancellation().is_some_and(|state| state.is_canceled()) => Reply::Null,
             Handler::Data(_, run) => run(buffer, &self.args).unwrap_or_else(|error| error),
             _ => not_atomic(self.spec),
         }
@@ -240,7 +334,7 @@ pub(crate) fn resolve(args: &[Bytes]) -> Result<&'static Spec, Reply> {
         return Err(unsupported(&args[0]).unwrap_or_else(|| unknown_command(args)));
     };
     if spec.accepts(args.len()) {
-        Ok(spec)
+        streams::BadSubcommand::find(spec, args).map_or(Ok(spec), |bad| Err(bad.reply(args)))
     } else {
         Err(wrong_arity(spec.name))
     }

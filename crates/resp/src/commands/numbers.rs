@@ -1,6 +1,8 @@
 //! Integers and floats, read and written exactly as Redis does.
 
-use rustc_apfloat::ieee::X87DoubleExtended;
+use std::time::Duration;
+
+use rustc_apfloat::ieee::{Double, X87DoubleExtended};
 use rustc_apfloat::{Float, Round, Status};
 
 use crate::reply::Reply;
@@ -32,10 +34,69 @@ pub(crate) fn integer(text: &[u8]) -> Result<i64, Reply> {
     parse_integer(text).ok_or_else(|| Reply::error("ERR value is not an integer or out of range"))
 }
 
+/// Parses an integer of at least `min`. Any other text gets `error`.
+pub(super) fn at_least(text: &[u8], min: u64, error: &str) -> Result<u64, Reply> {
+    let number = parse_integer(text).and_then(|number| u64::try_from(number).ok());
+    number
+        .filter(|number| *number >= min)
+        .ok_or_else(|| Reply::error(error))
+}
+
+/// Parses the count of a pop.
+pub(super) fn non_negative(text: &[u8]) -> Result<u64, Reply> {
+    at_least(text, 0, "ERR value is out of range, must be positive")
+}
+
+/// Parses any integer except the lowest, which has no positive counterpart.
+pub(super) fn negatable(text: &[u8]) -> Result<i64, Reply> {
+    match integer(text)? {
+        // The text is Redis's.
+        i64::MIN => Err(Reply::error(format!(
+            "ERR value is out of range, value must between -{0} and {0}",
+            i64::MAX
+        ))),
+        number => Ok(number),
+    }
+}
+
+/// Parses the timeout of a blocking command, in seconds. Returns `None` for no limit.
+pub(super) fn timeout(text: &[u8]) -> Result<Option<Duration>, Reply> {
+    let seconds = parse_float(text)
+        .ok_or_else(|| Reply::error("ERR timeout is not a float or out of range"))?;
+    let ms = (seconds * X87DoubleExtended::from_u128(1000).value).value;
+    let ms = ms.to_i128_r(64, Round::TowardPositive, &mut false);
+    // In Redis, a number that is too large becomes the lowest integer.
+    if ms.value < 0 || ms.status.contains(Status::INVALID_OP) {
+        return Err(Reply::error("ERR timeout is negative"));
+    }
+    Ok((ms.value > 0).then(|| Duration::from_millis(ms.value as u64)))
+}
+
+/// Parses a score or a weight. It must neither overflow nor be rounded to zero.
+pub(super) fn parse_double(text: &[u8]) -> Option<f64> {
+    match str::from_utf8(text).ok()?.parse::<f64>() {
+        // The standard parser is faster, but reports no overflow and reads no hexadecimal.
+        Ok(number) if number.is_normal() || text == b"0" => Some(number),
+        _ => parse_as::<Double>(text).map(|number| f64::from_bits(number.to_bits() as u64)),
+    }
+}
+
+/// Returns the part of `text` that C's `strtod` reads, which takes an empty text for zero.
+pub(super) fn c_number(text: &[u8]) -> &[u8] {
+    match &text[..memchr::memchr(0, text).unwrap_or(text.len())] {
+        b"" => b"0",
+        text => text.trim_ascii_start(),
+    }
+}
+
+pub(super) fn not_a_float() -> Reply {
+    Reply::error("ERR value is not a valid float")
+}
+
 /// Returns the sum of two floats in the 80-bit format that Redis uses on x86. With 64 bits, 0.1 and
 /// 0.2 would add up to 0.30000000000000004.
 pub(crate) fn add_floats(left: &[u8], right: &[u8]) -> Result<String, Reply> {
-    let float = |text| parse_float(text).ok_or(Reply::error("ERR value is not a valid float"));
+    let float = |text| parse_float(text).ok_or_else(not_a_float);
     let sum = (float(left)? + float(right)?).value;
     if sum.is_finite() {
         Ok(format_float(sum))
@@ -58,7 +119,11 @@ pub(crate) fn float_work(text: &[u8]) -> usize {
     }
 }
 
-fn parse_float(text: &[u8]) -> Option<X87DoubleExtended> {
+pub(super) fn parse_float(text: &[u8]) -> Option<X87DoubleExtended> {
+    parse_as(text)
+}
+
+fn parse_as<F: Float>(text: &[u8]) -> Option<F> {
     if text.len() > FLOAT_BYTES_MAX {
         return None;
     }
@@ -66,13 +131,13 @@ fn parse_float(text: &[u8]) -> Option<X87DoubleExtended> {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(&text);
     let is_negative = text.starts_with('-');
     let magnitude = match unsigned {
-        "inf" | "infinity" => X87DoubleExtended::INFINITY,
+        "inf" | "infinity" => F::INFINITY,
         _ => parse_magnitude(unsigned)?,
     };
     Some(if is_negative { -magnitude } else { magnitude })
 }
 
-fn parse_magnitude(text: &str) -> Option<X87DoubleExtended> {
+fn parse_magnitude<F: Float>(text: &str) -> Option<F> {
     // The two parsers accept different forms, so the syntax is checked by the one closer to C's.
     let text = match text.strip_prefix("0x") {
         Some(digits) if digits.contains('p') => text.to_owned(),
@@ -82,7 +147,7 @@ fn parse_magnitude(text: &str) -> Option<X87DoubleExtended> {
         }
         None => return None,
     };
-    let parsed = X87DoubleExtended::from_str_r(&text, Round::NearestTiesToEven).ok()?;
+    let parsed = F::from_str_r(&text, Round::NearestTiesToEven).ok()?;
     let is_lost = parsed.status.contains(Status::INEXACT) && parsed.value.is_zero();
     (parsed.value.is_finite() && !is_lost).then_some(parsed.value)
 }
@@ -147,6 +212,7 @@ mod tests {
         #[test]
         fn no_float_text_panics(text in "[-+]?(0x)?[0-9a-f.]{0,24}([ep][-+]?[0-9]{0,22})?") {
             let _ = add_floats(text.as_bytes(), b"1");
+            let _ = (parse_double(text.as_bytes()), timeout(text.as_bytes()));
         }
     }
 

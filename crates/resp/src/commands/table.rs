@@ -1,16 +1,20 @@
 //! The table of supported commands.
 
+use std::sync::LazyLock;
+
 use super::Effect::{Overwrite, Read, Update};
 use super::Handler::Data;
 use super::{
-    Control, Effect, Handler, Keys, Local, Range, ScriptBy, Spec, Topic, expiry, introspection,
-    keys, strings,
+    Control, Effect, Handler, Keys, Local, Range, ScriptBy, Spec, bits, expiry, hashes,
+    introspection, keys, lists, messaging, sets, sort, sorted_sets, streams, strings,
 };
 
 /// The length of the longest name.
-const NAME_BYTES_MAX: usize = 12;
+const NAME_BYTES_MAX: usize = 20;
+/// The size of the index of names. Most slots are free, so that a lookup seldom probes twice.
+const SLOTS: usize = 1024;
 
-const fn spec(name: &'static str, arity: i8, keys: Keys, handler: Handler) -> Spec {
+pub(super) const fn spec(name: &'static str, arity: i8, keys: Keys, handler: Handler) -> Spec {
     Spec {
         name,
         arity,
@@ -29,7 +33,7 @@ const fn range(name: &'static str, arity: i8, which: Range) -> Spec {
     spec(name, arity, Keys::None, Handler::Range(which))
 }
 
-const fn local(name: &'static str, arity: i8, which: Local) -> Spec {
+pub(super) const fn local(name: &'static str, arity: i8, which: Local) -> Spec {
     spec(name, arity, Keys::None, Handler::Local(which))
 }
 
@@ -37,9 +41,9 @@ const fn control(name: &'static str, arity: i8, which: Control) -> Spec {
     spec(name, arity, Keys::None, Handler::Control(which))
 }
 
-/// All commands, ordered by name.
+/// The commands for strings, keys, connections and the server, ordered by name.
 #[rustfmt::skip]
-pub(crate) static COMMANDS: &[Spec] = &[
+static COMMANDS: &[Spec] = &[
     spec("append", 3, Keys::First, Data(Update, strings::append)),
     local("auth", -2, Local::Auth),
     local("client", -2, Local::Client),
@@ -78,18 +82,18 @@ pub(crate) static COMMANDS: &[Spec] = &[
     local("latency", -2, Local::Latency),
     spec("memory", -2, Keys::Second, Data(Read, keys::memory)),
     spec("mget", -2, Keys::All, Data(Read, strings::mget)),
+    spec("move", 3, Keys::First, Data(Update, keys::move_to)),
     spec("mset", -3, Keys::Pairs, Data(Overwrite, strings::mset)),
     spec("msetnx", -3, Keys::Pairs, Data(Update, strings::msetnx)),
     control("multi", 1, Control::Multi),
+    spec("object", -2, Keys::Second, Data(Read, keys::object)),
     spec("persist", 2, Keys::First, Data(Update, expiry::persist)),
     spec("pexpire", -3, Keys::First, Data(Update, expiry::expire::<1, false>)),
     spec("pexpireat", -3, Keys::First, Data(Update, expiry::expire::<1, true>)),
     spec("pexpiretime", 2, Keys::First, Data(Read, expiry::ttl::<1, true>)),
     spec("ping", -1, Keys::None, Data(Read, introspection::ping)),
     spec("psetex", 4, Keys::First, Data(Overwrite, strings::setex::<1>)),
-    local("psubscribe", -2, Local::Subscribe(Topic::Pattern)),
     spec("pttl", 2, Keys::First, Data(Read, expiry::ttl::<1, false>)),
-    local("punsubscribe", -1, Local::Unsubscribe(Topic::Pattern)),
     control("quit", -1, Control::Quit),
     spec("rename", 3, Keys::FirstTwo, Data(Update, keys::rename)),
     spec("renamenx", 3, Keys::FirstTwo, Data(Update, keys::renamenx)),
@@ -104,14 +108,12 @@ pub(crate) static COMMANDS: &[Spec] = &[
     spec("setnx", 3, Keys::First, Data(Update, strings::msetnx)),
     spec("setrange", 4, Keys::First, Data(Update, strings::setrange)),
     spec("strlen", 2, Keys::First, Data(Read, strings::strlen)),
-    local("subscribe", -2, Local::Subscribe(Topic::Channel)),
     spec("substr", 4, Keys::First, Data(Read, strings::getrange)),
     spec("time", 1, Keys::None, Data(Read, introspection::time)),
     spec("touch", -2, Keys::All, Data(Read, keys::count)),
     spec("ttl", 2, Keys::First, Data(Read, expiry::ttl::<1000, false>)),
     spec("type", 2, Keys::First, Data(Read, keys::type_of)),
     spec("unlink", -2, Keys::All, Data(Update, keys::delete)),
-    local("unsubscribe", -1, Local::Unsubscribe(Topic::Channel)),
     local("unwatch", 1, Local::Unwatch),
     local("wait", 3, Local::Wait),
     spec("watch", -2, Keys::All, Handler::Control(Control::Watch)),
@@ -120,15 +122,58 @@ pub(crate) static COMMANDS: &[Spec] = &[
 /// An internal command that returns a key's version, or null if the key does not exist.
 pub(crate) static VERSION: Spec = spec("version", 2, Keys::First, Data(Read, keys::version));
 
+static ALL: LazyLock<Vec<Spec>> = LazyLock::new(|| {
+    let groups = [
+        COMMANDS,
+        hashes::COMMANDS,
+        lists::COMMANDS,
+        sets::COMMANDS,
+        sorted_sets::COMMANDS,
+        streams::COMMANDS,
+        sort::COMMANDS,
+        bits::COMMANDS,
+        messaging::COMMANDS,
+    ];
+    groups.concat()
+});
+
+/// A hash table of all commands, with linear probing.
+static INDEX: LazyLock<[Option<&Spec>; SLOTS]> = LazyLock::new(|| {
+    assert!(all().len() < SLOTS / 2, "the index needs more slots");
+    let mut index = [None; SLOTS];
+    for spec in all() {
+        let mut slot = first_slot(spec.name.as_bytes());
+        while index[slot].is_some() {
+            slot = (slot + 1) % SLOTS;
+        }
+        index[slot] = Some(spec);
+    }
+    index
+});
+
+fn first_slot(name: &[u8]) -> usize {
+    let add = |sum, byte: &u8| (sum * 31 + usize::from(byte.to_ascii_lowercase())) % SLOTS;
+    name.iter().fold(0, add)
+}
+
+/// Returns all commands.
+pub(crate) fn all() -> &'static [Spec] {
+    &ALL
+}
+
 /// Returns the command with this name, in any case.
 pub(crate) fn find(name: &[u8]) -> Option<&'static Spec> {
-    let mut lower = [0; NAME_BYTES_MAX];
-    let lower = lower.get_mut(..name.len())?;
-    lower.copy_from_slice(name);
-    lower.make_ascii_lowercase();
-    // Most names differ in their first byte, which is not worth a call of `memcmp`.
-    let found = COMMANDS.binary_search_by(|spec| spec.name.bytes().cmp(lower.iter().copied()));
-    found.ok().map(|index| &COMMANDS[index])
+    if name.len() > NAME_BYTES_MAX {
+        return None;
+    }
+    let mut slot = first_slot(name);
+    loop {
+        let spec = INDEX[slot]?;
+        if name.eq_ignore_ascii_case(spec.name.as_bytes()) {
+            return Some(spec);
+        }
+        slot = (slot + 1) % SLOTS;
+    }
 }
 
 #[cfg(test)]
@@ -138,9 +183,11 @@ mod tests {
     #[test]
     fn every_command_is_found_and_documented() {
         let manual = include_str!("../../../../docs/reference/redis-commands.md");
-        for spec in COMMANDS {
+        for spec in all() {
             let name = spec.name.to_ascii_uppercase();
-            assert_eq!(find(name.as_bytes()).map(|spec| spec.name), Some(spec.name));
+            let found = find(name.as_bytes()).expect(spec.name);
+            assert!(std::ptr::eq(found, spec), "{name} is defined twice");
+            assert_eq!(crate::commands::unsupported(name.as_bytes()), None);
             let is_listed = |end| manual.contains(&format!("`{name}{end}"));
             assert!(
                 is_listed('`') || is_listed(' '),

@@ -3,54 +3,31 @@
 use super::word;
 use crate::reply::Reply;
 
-const STRINGS_ONLY: &str = "store a string, such as JSON, or one key per element";
-
 /// Each feature, its replacement, and its commands.
 const FEATURES: &[(&str, &str, &str)] = &[
     (
-        "hashes",
-        STRINGS_ONLY,
-        "hdel hexists hexpire hget hgetall hgetdel hgetex hincrby hincrbyfloat hkeys hlen hmget \
-         hmset hpersist hpexpire hpttl hrandfield hscan hset hsetex hsetnx hstrlen httl hvals",
+        "the hash commands of Redis 7.4 and later",
+        "use HGET, HSET and HDEL, and set a TTL on the key",
+        "hexpire hexpireat hexpiretime hgetdel hgetex hpersist hpexpire hpexpireat hpexpiretime \
+         hpttl hsetex httl",
     ),
     (
-        "lists",
-        STRINGS_ONLY,
-        "blmove blmpop blpop brpop brpoplpush lindex linsert llen lmove lmpop lpop lpos lpush \
-         lpushx lrange lrem lset ltrim rpop rpoplpush rpush rpushx sort sort_ro",
+        "geospatial indexes",
+        "store geohashes as the scores of a sorted set",
+        "geoadd geodist geohash geopos georadius georadius_ro georadiusbymember \
+         georadiusbymember_ro geosearch geosearchstore",
     ),
     (
-        "sets",
-        STRINGS_ONLY,
-        "sadd scard sdiff sdiffstore sinter sintercard sinterstore sismember smembers smismember \
-         smove spop srandmember srem sscan sunion sunionstore",
+        "HyperLogLog",
+        "count with SADD and SCARD",
+        "pfadd pfcount pfmerge",
     ),
     (
-        "sorted sets",
-        STRINGS_ONLY,
-        "bzmpop bzpopmax bzpopmin geoadd geodist geohash geopos georadius georadius_ro \
-         georadiusbymember georadiusbymember_ro geosearch geosearchstore zadd zcard zcount zdiff \
-         zdiffstore zincrby zinter zintercard zinterstore zlexcount zmpop zmscore zpopmax zpopmin \
-         zrandmember zrange zrangebylex zrangebyscore zrangestore zrank zrem zremrangebylex \
-         zremrangebyrank zremrangebyscore zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan \
-         zscore zunion zunionstore",
+        "LCS",
+        "read the values with MGET, and compare them in the client",
+        "lcs",
     ),
-    (
-        "streams",
-        "write one key per entry, and follow them with `catena watch`",
-        "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup \
-         xrevrange xsetid xtrim",
-    ),
-    (
-        "pub/sub",
-        "follow keys with `catena watch`, or the watches of the gRPC API",
-        "monitor publish pubsub spublish ssubscribe sunsubscribe",
-    ),
-    (
-        "bitmaps, HyperLogLog or LCS",
-        "read the value with GET, or change it in a script",
-        "bitcount bitfield bitfield_ro bitop bitpos getbit lcs pfadd pfcount pfmerge setbit",
-    ),
+    ("MONITOR", "follow keys with `catena watch`", "monitor"),
     ("functions", "use EVAL", "fcall fcall_ro"),
     (
         "Redis Cluster",
@@ -60,12 +37,12 @@ const FEATURES: &[(&str, &str, &str)] = &[
     (
         "this way to move or pick keys",
         "use COPY, DEL and SCAN, or `catena export`",
-        "dump migrate move randomkey restore swapdb",
+        "dump migrate randomkey restore swapdb",
     ),
     (
         "Redis's administration",
         "use the `catena` command",
-        "acl bgrewriteaof bgsave debug failover lastsave module object psync replconf \
+        "acl bgrewriteaof bgsave debug failover lastsave module psync replconf \
          replicaof save shutdown slaveof slowlog sync",
     ),
 ];

@@ -9,14 +9,14 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use tokio::time::Instant;
 
-use crate::commands::{COMMANDS, Call, Spec};
+use crate::commands::{self, Call, Spec};
 use crate::reply::Reply;
 use crate::transaction::Unit;
 
 /// The counts of one listener.
 #[derive(Debug)]
 pub(crate) struct Totals {
-    /// In the order of [`COMMANDS`].
+    /// In the order of [`commands::all`].
     commands: Vec<CommandTotals>,
     hits: AtomicU64,
     misses: AtomicU64,
@@ -34,7 +34,10 @@ struct CommandTotals {
 impl Default for Totals {
     fn default() -> Self {
         Self {
-            commands: COMMANDS.iter().map(|_| CommandTotals::default()).collect(),
+            commands: commands::all()
+                .iter()
+                .map(|_| CommandTotals::default())
+                .collect(),
             hits: AtomicU64::new(0),
             misses: AtomicU64::new(0),
         }
@@ -43,7 +46,7 @@ impl Default for Totals {
 
 impl Totals {
     fn of(&self, spec: &Spec) -> Option<&CommandTotals> {
-        self.commands.get(COMMANDS.element_offset(spec)?)
+        self.commands.get(commands::all().element_offset(spec)?)
     }
 
     pub(super) fn lookup_fields(&self) -> String {
@@ -63,7 +66,7 @@ impl Totals {
                 )
             })
         };
-        let commands = COMMANDS.iter().zip(&self.commands);
+        let commands = commands::all().iter().zip(&self.commands);
         commands.filter_map(field).collect()
     }
 

@@ -37,7 +37,19 @@ pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Val
         }
         Ok(Value::Table(list))
     };
+    let nested = |pairs: &[(Reply, Reply)]| {
+        let outer = lua.create_table_with_capacity(pairs.len(), 0)?;
+        for (first, second) in pairs {
+            let pair = [
+                to_lua(lua, first, protocol)?,
+                to_lua(lua, second, protocol)?,
+            ];
+            outer.raw_push(lua.create_sequence_from(pair)?)?;
+        }
+        Ok(Value::Table(outer))
+    };
     match reply {
+        Reply::Blocked(blocked) => convert(&blocked.otherwise),
         Reply::Status(text) => tagged_text(lua, "ok", text),
         Reply::Error(text, _) => tagged_text(lua, "err", text),
         // Scripts are written for Lua 5.1, in which every number is a float.
@@ -45,14 +57,18 @@ pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Val
         Reply::Null | Reply::NullArray if resp3 => Ok(Value::Nil),
         // As in Redis, a null becomes `false`, because `nil` would end a list.
         Reply::Null | Reply::NullArray => Ok(Value::Boolean(false)),
-        Reply::Map(pairs) if resp3 => {
+        Reply::Map(pairs) | Reply::Keyed(pairs) if resp3 => {
             let map = lua.create_table()?;
             for (key, value) in pairs {
                 map.raw_set(convert(key)?, convert(value)?)?;
             }
             tagged(lua, "map", Value::Table(map))
         }
-        Reply::Map(pairs) => list(&mut pairs.iter().flat_map(|(key, value)| [key, value])),
+        Reply::Keyed(pairs) => nested(pairs),
+        Reply::Pairs(pairs) if resp3 => nested(pairs),
+        Reply::Map(pairs) | Reply::Pairs(pairs) => {
+            list(&mut pairs.iter().flat_map(|(key, value)| [key, value]))
+        }
         Reply::Set(items) if resp3 => {
             let set = lua.create_table()?;
             for item in items {
@@ -62,7 +78,7 @@ pub(super) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Val
         }
         Reply::Array(items) | Reply::Set(items) => list(&mut items.iter()),
         Reply::Double(value) if resp3 => tagged(lua, "double", Value::Number(*value)),
-        Reply::Double(value) => string(number::format(*value, number::ARGUMENT_DIGITS).as_bytes()),
+        Reply::Double(value) => string(number::format_double(*value).as_bytes()),
         Reply::Boolean(value) if resp3 => Ok(Value::Boolean(*value)),
         Reply::Boolean(value) => Ok(Value::Number(u8::from(*value).into())),
         Reply::BigNumber(digits) if resp3 => tagged_text(lua, "big_number", digits),

@@ -10,7 +10,7 @@
 mod convert;
 mod errors;
 mod library;
-mod number;
+pub(crate) mod number;
 mod run;
 mod source;
 mod state;

@@ -35,6 +35,15 @@ pub(super) fn exact(value: f64) -> Option<i64> {
     (integer as f64 == value).then_some(integer)
 }
 
+/// Formats a float of a reply, such as a score, as Redis 7.0 does.
+pub(crate) fn format_double(value: f64) -> String {
+    // Not all clients parse `-nan`.
+    format(
+        if value.is_nan() { value.abs() } else { value },
+        ARGUMENT_DIGITS,
+    )
+}
+
 /// Formats like `%.{digits}g` in C. `digits` is from 1 to 17.
 pub(super) fn format(value: f64, digits: usize) -> String {
     let sign = if value.is_sign_negative() { "-" } else { "" };
