@@ -10,7 +10,7 @@ use catena_proto::config::KeyRange;
 use catena_proto::ids::{Seq, ShardId};
 use catena_proto::internal::markers;
 use catena_proto::internal::transaction::Transaction;
-use catena_proto::internal::turn::Queueing;
+use catena_proto::internal::turn::{Queueing, Reserve};
 use catena_proto::op::{Command, Expect, Outcome, Row};
 
 use crate::call::response::{Previous, Swap, Value, Written};
@@ -43,6 +43,8 @@ use crate::{Cause, Client, Error};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
     pub(crate) inner: batch::Batch,
+    /// The time for which it is retried, if that is longer than the client's timeout.
+    timeout: Duration,
     /// True if further changes go to the `otherwise` branch.
     otherwise: bool,
     /// The ranges of [`Batch::if_no_other_keys`].
@@ -219,7 +221,8 @@ impl Batch {
                 "a batch cannot have both within_one_shard and if_no_other_keys; remove one".into(),
             )));
         }
-        let has_options = queueing.no_wait || !queueing.turns.is_empty();
+        let has_options =
+            queueing.no_wait || !queueing.turns.is_empty() || queueing.reserve.is_some();
         if queueing.within_one_shard && !has_options {
             return Ok(Command::Batch(batch));
         }
@@ -250,6 +253,19 @@ pub fn declare_markers(mut batch: Batch, absent_key: Bytes) -> Batch {
     batch
 }
 
+/// Lets a batch use a reserve of a full quota or disk.
+#[must_use]
+pub const fn use_reserve(mut batch: Batch, reserve: Reserve) -> Batch {
+    batch.queueing.reserve = Some(reserve);
+    batch
+}
+
+/// Makes the client retry a batch for at least `timeout`.
+#[must_use]
+pub fn retry_for(batch: Batch, timeout: Duration) -> Batch {
+    Batch { timeout, ..batch }
+}
+
 impl Client {
     /// Executes a batch atomically. A failed condition is not an error; see [`BatchOutcome`].
     ///
@@ -259,12 +275,15 @@ impl Client {
     /// [`Cause::CrossShard`] with [`Batch::within_one_shard`], and below protocol level 4.
     pub async fn batch(&self, batch: Batch) -> Result<BatchResponse, Error> {
         let has_else = !batch.inner.otherwise.is_empty();
-        let reads = batch.inner.reads.clone();
+        let (reads, timeout) = (batch.inner.reads.clone(), batch.timeout);
         let WriteResponse {
             shard,
             outcome,
             found,
-        } = self.shared().command(batch.into_command()?).await?;
+        } = self
+            .shared()
+            .command(batch.into_command()?, timeout)
+            .await?;
         let has_position = outcome
             .version()
             .is_some_and(|version| version != Seq::ZERO);

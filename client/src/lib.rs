@@ -119,9 +119,12 @@ pub use watch::{Watch, WatchEvent, WatchRange};
 /// Items for other crates of the workspace, which the compatibility promises do not cover.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::batch::declare_markers;
+    pub use catena_proto::internal::turn::Reserve;
+
+    pub use crate::batch::{declare_markers, retry_for, use_reserve};
     pub use crate::call::get_each::{KeyRead, get_each};
     pub use crate::call::stamp::stamp;
+    pub use crate::client::delete_listed;
     pub use crate::connector::LocalPipe;
     pub use crate::error::detail::CauseDetail;
     pub use crate::lock::follower::Follower;

@@ -5,8 +5,11 @@
     reason = "runtime: these tests drive processes and sockets"
 )]
 
+mod blocking;
 mod bounds;
 mod bulk;
+mod collection_rows;
+mod collections;
 mod concurrency;
 mod contention;
 mod costs;
@@ -15,6 +18,7 @@ mod interop;
 mod introspection;
 mod listener;
 mod maxmemory;
+mod pubsub;
 mod sentinel;
 mod shards;
 mod watch;

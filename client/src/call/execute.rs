@@ -157,11 +157,15 @@ impl ClientContext {
         key: Bytes,
         op: WriteOp,
     ) -> impl Future<Output = Result<WriteResponse, Error>> {
-        self.command(Command::Write { key, op })
+        self.command(Command::Write { key, op }, Duration::ZERO)
     }
 
-    /// Executes a command at the head of its shard.
-    pub(crate) async fn command(&self, command: Command) -> Result<WriteResponse, Error> {
+    /// Executes a command at the head of its shard, within `timeout` or the client's, if that is longer.
+    pub(crate) async fn command(
+        &self,
+        command: Command,
+        timeout: Duration,
+    ) -> Result<WriteResponse, Error> {
         let command = &command;
         let (key, weight) = check_command(command)?;
         let kind = if self.topology.env().options.sessions {
@@ -169,7 +173,7 @@ impl ClientContext {
         } else {
             Kind::Once
         };
-        let mut op = self.begin(kind);
+        let mut op = self.begin_long(kind, timeout);
         let mut request_id: Option<RequestIdGuard> = None;
         // The rows that a batch reads may not fit in a pipe frame.
         let reads = batch_of(command).is_some_and(|batch| !batch.reads.is_empty());

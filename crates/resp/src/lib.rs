@@ -15,9 +15,13 @@
 )]
 
 mod access;
+mod collection;
 mod commands;
 mod connection;
 mod database_quotas;
+mod feed;
+mod generations;
+mod import;
 mod info;
 mod keyspace;
 mod limits;
@@ -31,6 +35,7 @@ mod server;
 mod stats;
 mod store;
 mod transaction;
+mod walk;
 
 pub use self::access::{Access, Denied, OpenAccess};
 pub use self::connection::Socket;
@@ -43,8 +48,13 @@ pub use self::store::Store;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::database_quotas::DatabaseQuotas;
+    pub use crate::generations::{Build, HeadedShards, seal_of, sweep};
+    pub use crate::import::{Import, ImportError, Importer, Part, PartKind};
     pub use crate::keyspace::database_prefix;
     pub use crate::node::Node;
     pub use crate::sentinel::{Address, Peers, Report};
-    pub use crate::server::{on_probe, server_of, set_database_quotas, watch_peers};
+    pub use crate::server::{
+        on_evicted, on_probe, server_of, set_database_quotas, set_level_source, watch_peers,
+    };
+    pub use crate::walk::{Walk, delete_keys};
 }

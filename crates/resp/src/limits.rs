@@ -12,6 +12,8 @@ pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time limit of a command that a merge of shards has delayed. Nothing has failed then, so it
 /// uses nearly all of those 5 s.
 pub(crate) const MERGE_TIMEOUT: Duration = Duration::from_millis(4800);
+/// Time for which the batch of a blocking pop is retried. It outlasts a slow failover.
+pub(crate) const POP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for which a command waits for its user's rate limits. With [`RETRY_TIMEOUT`], it stays
 /// below those 5 s.
 pub(crate) const RATE_WAIT_MAX: Duration = Duration::from_millis(1500);
@@ -59,6 +61,17 @@ pub(crate) const HEAVY_COMMANDS_MAX: usize = 256;
 pub(crate) const CONCURRENT_READS_MAX: usize = 256;
 /// Maximum number of keys that a connection watches. Each is a condition of the batch.
 pub(crate) const WATCHED_KEYS_MAX: usize = UNIT_OPS_MAX;
+
+/// Maximum number of steps in one run. A step reads or writes one element.
+pub(crate) const STEPS_MAX: usize = 2 << 20;
+/// The same on an async worker, which they occupy for a few milliseconds.
+pub(crate) const ASYNC_WORKER_STEPS_MAX: usize = 8 << 10;
+/// Maximum number and size of the element rows that one command copies to a new generation. Writers
+/// of the collection wait meanwhile.
+pub(crate) const COPY_ROWS_MAX: u64 = 2_000_000;
+pub(crate) const COPY_BYTES_MAX: u64 = 512 << 20;
+/// Time for which a command may walk or copy large collections, beyond [`RETRY_TIMEOUT`].
+pub(crate) const LONG_WORK_MAX: Duration = Duration::from_secs(60);
 
 /// The most by which a replica overstates a TTL, in milliseconds. Its log time is that of the last
 /// record, and an idle head writes one at the first lease round after each tick.

@@ -15,8 +15,9 @@ use std::time::Duration;
 use catena_chainnode::internal::scale_to_memory;
 use catena_chainnode::runtime::{ProbeHandler, RunningNode};
 use catena_daemon::essential;
+use catena_etcd::internal::LevelSource;
 use catena_platform::process::Process;
-use catena_resp::internal::{Node, server_of, set_database_quotas, watch_peers};
+use catena_resp::internal::{Node, server_of, set_database_quotas, set_level_source, watch_peers};
 use catena_resp::{Access, OpenAccess, Server};
 use catena_security::{Security, TlsMode};
 use catena_transport::{Login, RespConnection, RespLimits, RespService, open_files_max};
@@ -29,7 +30,7 @@ use tokio::time::timeout;
 
 use self::access::UserAccess;
 use self::peers::OtherListeners;
-use self::quotas::LocalQuotas;
+use self::quotas::{LocalQuotas, report_evictions};
 use self::stores::Stores;
 use super::advertise;
 use super::client_port::REDIS;
@@ -109,6 +110,8 @@ impl BoundListener {
             rejected,
             is_cut_off: AtomicBool::new(false),
         });
+        let cluster = cluster.clone();
+        set_level_source(&service.server, Box::new(move || cluster.level()));
         Ok(Some(Self {
             socket,
             limits,
@@ -150,8 +153,9 @@ impl BoundListener {
                 hold(*is_held.borrow());
             }
         };
+        let reporting = report_evictions(service.server.clone(), node.evictions());
         let all = async {
-            tokio::join!(accepting, following, watching);
+            tokio::join!(accepting, following, watching, reporting);
         };
         RunningListener {
             accepting: essential::spawn("resp listener", all),

@@ -6,11 +6,22 @@ use bytes::Bytes;
 use super::numbers::integer;
 use super::{Outcome, quoted, word};
 use crate::reply::Reply;
-use crate::transaction::{Buffer, Ttl};
+use crate::transaction::{Buffer, Class, Ttl};
 
 pub(super) fn invalid_time(command: &[u8]) -> Reply {
     let command = word(command);
     Reply::error(format!("ERR invalid expire time in '{command}' command"))
+}
+
+/// Sets the TTL of a key that exists, and sends the notification.
+pub(super) fn set_ttl(buffer: &mut Buffer<'_>, key: &Bytes, ttl: Ttl) {
+    buffer.set_ttl(key, ttl);
+    let event = match ttl {
+        Ttl::At(deadline) if deadline <= buffer.now_ms() => "del",
+        Ttl::At(_) => "expire",
+        Ttl::Never | Ttl::Kept => "persist",
+    };
+    buffer.notify(Class::Generic, event, key);
 }
 
 /// The conditions of `EXPIRE`.
@@ -69,7 +80,7 @@ pub(super) fn expire<const UNIT_MS: i64, const ABSOLUTE: bool>(
     let deadline = deadline.ok_or_else(|| invalid_time(&args[0]))?;
     let holds = conditions.hold(buffer, &args[1], deadline);
     if holds {
-        buffer.set_ttl(&args[1], Ttl::At(deadline));
+        set_ttl(buffer, &args[1], Ttl::At(deadline));
     }
     Ok(Reply::Integer(holds.into()))
 }
@@ -77,7 +88,7 @@ pub(super) fn expire<const UNIT_MS: i64, const ABSOLUTE: bool>(
 pub(super) fn persist(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     let has_ttl = buffer.has_ttl(&args[1]);
     if has_ttl {
-        buffer.set_ttl(&args[1], Ttl::Never);
+        set_ttl(buffer, &args[1], Ttl::Never);
     }
     Ok(Reply::Integer(has_ttl.into()))
 }

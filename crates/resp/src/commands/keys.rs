@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 
-use super::numbers::integer;
+use super::numbers::{integer, parse_integer};
 use super::{Outcome, bad_subcommand, syntax_error, word};
-use crate::keyspace::Database;
+use crate::collection::Kind;
+use crate::keyspace::{Database, key_of};
 use crate::reply::Reply;
-use crate::transaction::{Buffer, Ttl};
+use crate::transaction::{Buffer, Class};
 
 pub(super) fn count(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     let existing = args[1..].iter().filter(|key| buffer.contains(key));
@@ -23,6 +24,7 @@ pub(super) fn delete(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     for key in &args[1..] {
         if buffer.contains(key) {
             buffer.delete(key);
+            buffer.notify(Class::Generic, "del", key);
             deleted += 1;
         }
     }
@@ -30,33 +32,84 @@ pub(super) fn delete(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
 }
 
 pub(super) fn type_of(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
-    Ok(Reply::status(if buffer.contains(&args[1]) {
-        "string"
-    } else {
-        "none"
+    Ok(Reply::status(match buffer.kind(&args[1]) {
+        Some(kind) => kind.name(),
+        None if buffer.contains(&args[1]) => "string",
+        None => "none",
     }))
 }
 
-/// `MEMORY USAGE`: the size of the row's key and value.
+/// `OBJECT ENCODING`: Redis's name for the nearest equivalent of the layout.
+pub(super) fn object(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
+    /// The longest string that Redis embeds in its object.
+    const EMBEDDED_BYTES_MAX: usize = 44;
+    let ("encoding", [key]) = (word(&args[1]).as_str(), &args[2..]) else {
+        return Err(bad_subcommand(args, &["encoding"]));
+    };
+    Ok(Reply::text(match buffer.kind(key) {
+        Some(kind @ (Kind::Hash | Kind::SortedSet)) if buffer.collection(key, kind)?.is_small() => {
+            "listpack"
+        }
+        Some(Kind::Hash | Kind::Set) => "hashtable",
+        Some(Kind::SortedSet) => "skiplist",
+        Some(Kind::List) => "quicklist",
+        Some(Kind::Stream) => "stream",
+        None => match buffer.string(key)? {
+            None => return Ok(Reply::Null),
+            Some(value) if value.len() > EMBEDDED_BYTES_MAX => "raw",
+            Some(value) => parse_integer(&value).map_or("embstr", |_| "int"),
+        },
+    }))
+}
+
+/// `MEMORY USAGE`: the size of the row's key, and of its string or elements.
 pub(super) fn memory(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     let ("usage", [key] | [key, _, _]) = (word(&args[1]).as_str(), &args[2..]) else {
         return Err(bad_subcommand(args, &["usage"]));
     };
+    if let Some(kind) = buffer.kind(key) {
+        return Ok(Reply::count(
+            key.len() as u64 + buffer.collection(key, kind)?.bytes(),
+        ));
+    }
     let size = |value: Bytes| Reply::count(key.len() + value.len());
-    Ok(buffer.value(key).map_or(Reply::Null, size))
+    Ok(buffer.string(key)?.map_or(Reply::Null, size))
 }
 
 /// Copies a key's value and TTL. Returns false if `from` is missing, or `to` is in the way.
-fn duplicate(buffer: &mut Buffer<'_>, from: &Bytes, to: &Bytes, replace: bool) -> bool {
-    let Some(value) = buffer.value(from) else {
-        return false;
-    };
-    if !replace && buffer.contains(to) {
-        return false;
+fn duplicate(
+    buffer: &mut Buffer<'_>,
+    from: &Bytes,
+    to: &Bytes,
+    replace: bool,
+) -> Result<bool, Reply> {
+    if from == to {
+        return Err(Reply::error(
+            "ERR source and destination objects are the same",
+        ));
     }
-    let ttl = buffer.deadline(from).map_or(Ttl::Never, Ttl::At);
-    buffer.put(to, value, ttl);
-    true
+    if !buffer.contains(from) || (!replace && buffer.contains(to)) {
+        return Ok(false);
+    }
+    buffer.copy(from, to).map(|()| true)
+}
+
+/// Deletes a key that has been copied, and sends these events for the old and the new key.
+fn finish_move(buffer: &mut Buffer<'_>, from: &Bytes, to: &Bytes, events: [&'static str; 2]) {
+    buffer.delete(from);
+    buffer.use_reserve();
+    buffer.notify(Class::Generic, events[0], from);
+    buffer.notify(Class::Generic, events[1], to);
+}
+
+/// `MOVE`, to another database.
+pub(super) fn move_to(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
+    let to = Database::new(integer(&args[2])?)?.row(&key_of(&args[1]))?;
+    let is_moved = duplicate(buffer, &args[1], &to, false)?;
+    if is_moved {
+        finish_move(buffer, &args[1], &to, ["move_from", "move_to"]);
+    }
+    Ok(Reply::count(is_moved))
 }
 
 fn move_key(buffer: &mut Buffer<'_>, args: &[Bytes], replace: bool) -> Result<bool, Reply> {
@@ -64,10 +117,9 @@ fn move_key(buffer: &mut Buffer<'_>, args: &[Bytes], replace: bool) -> Result<bo
     if !buffer.contains(from) {
         return Err(Reply::error("ERR no such key"));
     }
-    // A key that is renamed to itself would otherwise be copied and then deleted.
-    let is_moved = from != to && duplicate(buffer, from, to, replace);
+    let is_moved = from != to && duplicate(buffer, from, to, replace)?;
     if is_moved {
-        buffer.delete(from);
+        finish_move(buffer, from, to, ["rename_from", "rename_to"]);
     }
     Ok(is_moved)
 }
@@ -99,12 +151,9 @@ pub(super) fn copy_options(args: &[Bytes]) -> Result<(Option<Database>, bool), R
 
 pub(super) fn copy(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     let (_, replace) = copy_options(args)?;
-    if args[1] == args[2] {
-        return Err(Reply::error(
-            "ERR source and destination objects are the same",
-        ));
+    let is_copied = duplicate(buffer, &args[1], &args[2], replace)?;
+    if is_copied {
+        buffer.notify(Class::Generic, "copy_to", &args[2]);
     }
-    Ok(Reply::Integer(
-        duplicate(buffer, &args[1], &args[2], replace).into(),
-    ))
+    Ok(Reply::count(is_copied))
 }

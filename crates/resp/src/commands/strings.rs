@@ -6,7 +6,7 @@ use catena_proto::limits::VALUE_BYTES_MAX;
 use super::numbers::{add_floats, float_work, integer};
 use super::{Outcome, syntax_error, word, wrong_arity};
 use crate::reply::Reply;
-use crate::transaction::{Buffer, Ttl};
+use crate::transaction::{Buffer, Class, Ttl};
 
 /// The options of `SET` and `GETEX`.
 #[derive(Debug, Default)]
@@ -76,12 +76,23 @@ impl Expiry {
     }
 }
 
+/// Replaces any value by a string, and sends the notifications of `SET`.
+fn store(buffer: &mut Buffer<'_>, key: &Bytes, value: &Bytes, ttl: Ttl) {
+    buffer.put(key, value.clone(), ttl);
+    buffer.notify(Class::String, "set", key);
+    if matches!(ttl, Ttl::At(_)) {
+        buffer.notify(Class::Generic, "expire", key);
+    }
+}
+
 pub(super) fn get(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
-    Ok(buffer.value(&args[1]).into())
+    Ok(buffer.string(&args[1])?.into())
 }
 
 pub(super) fn mget(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
-    let values = args[1..].iter().map(|key| buffer.value(key).into());
+    let values = args[1..]
+        .iter()
+        .map(|key| buffer.string(key).unwrap_or(None).into());
     Ok(Reply::Array(values.collect()))
 }
 
@@ -102,14 +113,17 @@ pub(super) fn set(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     let ttl = expiry.ttl(options.time, buffer.now_ms(), &args[0])?;
     // The row is read only for the options that `set_reads` lists. Any other read would give a
     // plain `SET` a condition, and with it conflicts.
-    let previous = options.get.then(|| buffer.value(key).into());
+    let previous = options
+        .get
+        .then(|| buffer.string(key).map(Reply::from))
+        .transpose()?;
     if options
         .must_exist
         .is_some_and(|must| must != buffer.contains(key))
     {
         return Ok(previous.unwrap_or(Reply::Null));
     }
-    buffer.put(key, args[2].clone(), ttl);
+    store(buffer, key, &args[2], ttl);
     Ok(previous.unwrap_or(Reply::OK))
 }
 
@@ -119,13 +133,13 @@ pub(super) fn setex<const UNIT_MS: i64>(buffer: &mut Buffer<'_>, args: &[Bytes])
         is_absolute: false,
     };
     let ttl = expiry.ttl(&args[2], buffer.now_ms(), &args[0])?;
-    buffer.put(&args[1], args[3].clone(), ttl);
+    store(buffer, &args[1], &args[3], ttl);
     Ok(Reply::OK)
 }
 
 pub(super) fn mset(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     for [key, value] in pairs(args)? {
-        buffer.put(key, value.clone(), Ttl::Never);
+        store(buffer, key, value, Ttl::Never);
     }
     Ok(Reply::OK)
 }
@@ -145,22 +159,23 @@ fn pairs(args: &[Bytes]) -> Result<&[[Bytes; 2]], Reply> {
 }
 
 pub(super) fn getset(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
-    let previous = buffer.value(&args[1]);
-    buffer.put(&args[1], args[2].clone(), Ttl::Never);
+    let previous = buffer.string(&args[1])?;
+    store(buffer, &args[1], &args[2], Ttl::Never);
     Ok(previous.into())
 }
 
 pub(super) fn getdel(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
-    let previous = buffer.value(&args[1]);
+    let previous = buffer.string(&args[1])?;
     if previous.is_some() {
         buffer.delete(&args[1]);
+        buffer.notify(Class::Generic, "del", &args[1]);
     }
     Ok(previous.into())
 }
 
 pub(super) fn getex(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     let (key, options) = (&args[1], Options::parse(&args[2..], false)?);
-    let Some(value) = buffer.value(key) else {
+    let Some(value) = buffer.string(key)? else {
         return Ok(Reply::Null);
     };
     let expiry = options.expiry.unwrap_or(Expiry::Keep);
@@ -168,7 +183,7 @@ pub(super) fn getex(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
         Ttl::Kept => {}
         // A write without effect would cost a commit, and break the `WATCH` of other clients.
         Ttl::Never if !buffer.has_ttl(key) => {}
-        ttl => buffer.set_ttl(key, ttl),
+        ttl => super::expiry::set_ttl(buffer, key, ttl),
     }
     Ok(Reply::Bulk(value))
 }
@@ -188,27 +203,29 @@ pub(super) fn amount(name: &str, args: &[Bytes]) -> Option<Result<i64, Reply>> {
 pub(super) fn add(name: &str, buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     let by = amount(name, args).ok_or_else(syntax_error)??;
     let old = buffer
-        .value(&args[1])
+        .string(&args[1])?
         .map_or(Ok(0), |text| integer(&text))?;
     let overflow = || Reply::error("ERR increment or decrement would overflow");
     let sum = old.checked_add(by).ok_or_else(overflow)?;
     buffer.put(&args[1], sum.to_string().into(), Ttl::Kept);
+    buffer.notify(Class::String, "incrby", &args[1]);
     Ok(Reply::Integer(sum))
 }
 
 pub(super) fn incrbyfloat(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
-    let old = buffer.value(&args[1]).unwrap_or(Bytes::from_static(b"0"));
+    let old = buffer.string(&args[1])?.unwrap_or(Bytes::from_static(b"0"));
     buffer.count_work(float_work(&old) + float_work(&args[2]));
     let sum = Bytes::from(add_floats(&old, &args[2])?);
     buffer.put(&args[1], sum.clone(), Ttl::Kept);
+    buffer.notify(Class::String, "incrbyfloat", &args[1]);
     Ok(Reply::Bulk(sum))
 }
 
-fn length(buffer: &mut Buffer<'_>, key: &Bytes) -> usize {
-    buffer.value(key).map_or(0, |value| value.len())
+fn length(buffer: &mut Buffer<'_>, key: &Bytes) -> Result<usize, Reply> {
+    Ok(buffer.string(key)?.map_or(0, |value| value.len()))
 }
 
-fn check_length(length: usize) -> Result<usize, Reply> {
+pub(super) fn check_length(length: usize) -> Result<usize, Reply> {
     if length > VALUE_BYTES_MAX {
         return Err(Reply::error(format!(
             "ERR string exceeds maximum allowed size ({VALUE_BYTES_MAX} bytes): continue in \
@@ -219,33 +236,37 @@ fn check_length(length: usize) -> Result<usize, Reply> {
 }
 
 pub(super) fn strlen(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
-    Ok(Reply::count(length(buffer, &args[1])))
+    Ok(Reply::count(length(buffer, &args[1])?))
 }
 
 pub(super) fn append(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
-    check_length(length(buffer, &args[1]) + args[2].len())?;
+    check_length(length(buffer, &args[1])? + args[2].len())?;
     let length = buffer.edit(&args[1], |value| value.extend_from_slice(&args[2]));
+    buffer.notify(Class::String, "append", &args[1]);
     Ok(Reply::count(length))
 }
 
 pub(super) fn setrange(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     let start = usize::try_from(integer(&args[2])?);
     let start = start.map_err(|_| Reply::error("ERR offset is out of range"))?;
+    let old_length = length(buffer, &args[1])?;
     // As in Redis, an empty value neither creates the key nor pads it.
     if args[3].is_empty() {
-        return strlen(buffer, args);
+        return Ok(Reply::count(old_length));
     }
     // This precedes the edit, because a short command can name an offset of gigabytes.
     let end = check_length(start.saturating_add(args[3].len()))?;
-    Ok(Reply::count(buffer.edit(&args[1], |value| {
+    let length = buffer.edit(&args[1], |value| {
         value.resize(value.len().max(end), 0);
         value[start..end].copy_from_slice(&args[3]);
-    })))
+    });
+    buffer.notify(Class::String, "setrange", &args[1]);
+    Ok(Reply::count(length))
 }
 
 pub(super) fn getrange(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     let (first, last) = (integer(&args[2])?, integer(&args[3])?);
-    let value = buffer.value(&args[1]).unwrap_or_default();
+    let value = buffer.string(&args[1])?.unwrap_or_default();
     let position = |index: i64| match usize::try_from(index) {
         Ok(index) => index,
         Err(_) => value.len().saturating_sub(index.unsigned_abs() as usize),

@@ -2,10 +2,11 @@
 
 use bytes::Bytes;
 use catena_client::{Cause, Error, SecurityFailure};
-use catena_proto::limits::BATCH_BYTES_MAX;
+use catena_proto::limits::{BATCH_BYTES_MAX, VALUE_BYTES_MAX};
 
 use super::scripts::QUOTA_BYTES;
-use crate::limits::{REPLY_BYTES_MAX, RETRY_TIMEOUT, UNIT_OPS_MAX};
+use crate::collection::{LARGE_KEY_BYTES_MAX, Refusal};
+use crate::limits::{COPY_BYTES_MAX, COPY_ROWS_MAX, REPLY_BYTES_MAX, RETRY_TIMEOUT, UNIT_OPS_MAX};
 use crate::lua::Aborted;
 use crate::reply::{ErrorKind, Reply};
 use crate::stats::Counters;
@@ -14,6 +15,11 @@ use crate::stats::Counters;
 pub(super) enum Failure {
     Sdk(Error),
     TooLarge,
+    Refused(Refusal),
+    /// The header in this row has changed during a read of its elements.
+    Torn(Bytes),
+    /// A walk over a collection, or its copy, did not end in time.
+    SlowCollection,
     /// The rows are in several shards, which this group or this cluster cannot combine.
     CrossShard,
     /// The memory budget lacks room for this many bytes.
@@ -118,10 +124,15 @@ impl Failure {
             Self::TooLarge => format!(
                 "ERR the command or transaction is too large, and changed nothing: split it, or \
                  delete many keys with `catena del --prefix`. The limits are {UNIT_OPS_MAX} keys, \
-                 where one that is read and written counts twice, {} MiB written and {} MiB read",
+                 where one that is read and written counts twice, {} MiB written and {} MiB read. \
+                 Read a large collection in ranges, or with HSCAN, SSCAN or ZSCAN",
                 BATCH_BYTES_MAX >> 20,
                 REPLY_BYTES_MAX >> 20
             ),
+            Self::Refused(why) => format!("ERR {}. Nothing was changed", explain(*why)),
+            Self::SlowCollection => {
+                unavailable("reading or copying the collection took too long; use a smaller range")
+            }
             Self::CrossShard => "CROSSSLOT Keys in request don't belong to the same shard, so \
                 nothing was changed: finish the cluster's upgrade, which enables transactions \
                 across shards"
@@ -130,7 +141,7 @@ impl Failure {
             Self::EarlierTimeout => unavailable(
                 "an earlier command of this pipeline has timed out on the same shard or keys",
             ),
-            Self::Contended | Self::Blocked => unavailable(&format!(
+            Self::Contended | Self::Blocked | Self::Torn(_) => unavailable(&format!(
                 "other commands, or their wait for a shard, kept its keys busy for {RETRY_TIMEOUT:?}"
             )),
             Self::Listing(error) => return error.clone(),
@@ -169,9 +180,12 @@ impl Failure {
             Self::Sdk(Error::Unknown(_)) => ErrorKind::Unknown,
             Self::Sdk(error) if error.exceeded_quota().is_some() => ErrorKind::Rejected,
             Self::Sdk(error) if error.is_unavailable() => ErrorKind::Unavailable,
-            Self::Contended | Self::Blocked | Self::EarlierTimeout => ErrorKind::Unavailable,
+            Self::Contended | Self::Blocked | Self::Torn(_) | Self::EarlierTimeout => {
+                ErrorKind::Unavailable
+            }
             Self::NoMemory(_)
             | Self::SlowReads
+            | Self::SlowCollection
             | Self::OverShare
             | Self::OverRate
             | Self::ScriptsBusy
@@ -179,11 +193,35 @@ impl Failure {
             Self::Listing(Reply::Error(_, kind)) => *kind,
             Self::Sdk(_)
             | Self::TooLarge
+            | Self::Refused(_)
             | Self::CrossShard
             | Self::ScriptQuota
             | Self::Script(_)
             | Self::Listing(_) => ErrorKind::Rejected,
         }
+    }
+}
+
+/// Returns the cause of a refusal, and its fix.
+fn explain(refusal: Refusal) -> String {
+    match refusal {
+        Refusal::ReservedKey => "the key names an element of a collection: use another key".into(),
+        Refusal::LongKey => format!(
+            "the key of a collection of this size may have {LARGE_KEY_BYTES_MAX} bytes, with its \
+             database's prefix: use a shorter one"
+        ),
+        Refusal::LargeElement => format!(
+            "an element may have at most {} MiB: store it in parts",
+            VALUE_BYTES_MAX >> 20
+        ),
+        Refusal::LargeCopy => format!(
+            "the command is too large: it would copy a collection of over {COPY_ROWS_MAX} rows or \
+             {} MiB. Move, add or remove at most 10000 elements with one command",
+            COPY_BYTES_MAX >> 20
+        ),
+        Refusal::OldLevel => "hashes, lists, sets, sorted sets and streams need protocol level 6: \
+            finish the cluster's upgrade"
+            .into(),
     }
 }
 

@@ -5,14 +5,14 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::internal::{Turn, range_changes};
+use catena_client::internal::{Turn, get_each, range_changes};
 use catena_client::{Batch, Client, Seq, ShardId, Value};
 use catena_proto::internal::batch_overhead_bytes;
 use catena_proto::limits::VALUE_BYTES_MAX;
 use futures::StreamExt;
 
 use super::failure::Failure;
-use super::{Executor, Meter, Store, now_us};
+use super::{Executor, Store, now_us};
 use crate::limits::{
     CONCURRENT_READS_MAX, GROUP_BYTES_MAX, PATIENCE, REPLY_BYTES_MAX, UNIT_OPS_MAX,
 };
@@ -22,19 +22,32 @@ use crate::transaction::{Expiry, ReadTime, Row, Rows};
 /// Size of the rows that one batch reads. It is half of a batch's limit, since they may have grown.
 const HEAD_READ_BYTES_MAX: usize = VALUE_BYTES_MAX;
 
+/// The times that rows are read again to show that they are a snapshot, before a batch does it.
+const CONFIRMATIONS_MAX: usize = 3;
+/// The size of the rows up to which that is cheaper than a commit.
+const CONFIRMED_BYTES_MAX: usize = 128 << 10;
+
 /// The rows of one attempt.
 #[derive(Debug)]
 pub(super) struct Loader<'a> {
     store: &'a Store,
-    client: &'a Client,
+    pub(super) executor: &'a Executor,
+    pub(super) client: &'a Client,
     pub(super) rows: Rows,
     charge: Charge,
-    meter: &'a Meter,
+    /// The element rows that were read since this was last reset.
+    pub(super) element_rows_read: usize,
     /// For the shards of the first rows, a version that each had committed before the first read.
     start: BTreeMap<ShardId, Seq>,
     /// The client's count of range changes at that time. A merge brings rows that are newer than
     /// the start, although their versions are lower.
-    range_changes: u64,
+    pub(super) range_changes: u64,
+}
+
+impl Drop for Loader<'_> {
+    fn drop(&mut self) {
+        self.clear();
+    }
 }
 
 impl<'a> Loader<'a> {
@@ -44,15 +57,23 @@ impl<'a> Loader<'a> {
             client,
             rows: Rows::default(),
             charge: executor.charge(),
-            meter: &executor.meter,
+            executor,
+            element_rows_read: 0,
             start: BTreeMap::new(),
-            range_changes: 0,
+            range_changes: range_changes(client),
         }
     }
 
     /// Forgets all rows.
     pub(super) fn clear(&mut self) {
-        (self.rows, self.start) = (Rows::default(), BTreeMap::new());
+        let rows = std::mem::take(&mut self.rows);
+        // Freeing many elements takes as long as reading them. There is no runtime at the exit.
+        if rows.element_bytes() > GROUP_BYTES_MAX
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn_blocking(move || drop(rows));
+        }
+        self.start.clear();
         self.charge.set(0);
     }
 
@@ -133,6 +154,63 @@ impl<'a> Loader<'a> {
         Ok(())
     }
 
+    /// Returns true if further reads show that the rows of these keys, as they are known,
+    /// were all current at one moment. That takes no commit, even for missing rows.
+    pub(super) async fn confirm(&self, keys: &[Bytes]) -> Result<bool, Failure> {
+        let bytes: usize = keys.iter().map(|key| self.rows.bytes_of(key)).sum();
+        if keys.len() > CONCURRENT_READS_MAX
+            || bytes > CONFIRMED_BYTES_MAX
+            || self.rows.has_logged()
+        {
+            return Ok(false);
+        }
+        let (store, mut shards) = (self.store, BTreeMap::new());
+        let changes = range_changes(self.client);
+        for key in keys {
+            let Some(at) = store.locate(key) else {
+                return Ok(false);
+            };
+            shards
+                .entry(at.shard)
+                .or_insert((at, Vec::new()))
+                .1
+                .push(key);
+        }
+        for _ in 0..CONFIRMATIONS_MAX {
+            let starts = Vec::from_iter(shards.values().map(|(at, _)| store.committed(*at)));
+            let (mut is_same, mut was_current) = (true, true);
+            for ((at, keys), start) in shards.values().zip(starts) {
+                let mut newest = Seq::ZERO;
+                let reads = get_each(self.client, keys, |index, found| {
+                    let since = found
+                        .unchanged_since
+                        .filter(|(shard, _)| *shard == at.shard);
+                    newest = since.map_or(newest, |(_, since)| newest.max(since));
+                    is_same &= since.is_some() && self.is_unchanged(keys[index], found.value);
+                    Ok::<_, Failure>(())
+                });
+                reads.await?;
+                was_current &= newest <= start;
+                store.note_committed(*at, newest);
+            }
+            if !is_same || was_current || keys.len() == 1 {
+                return Ok(is_same && range_changes(self.client) == changes);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns true if `value` is the known row of `key`, and cannot have expired.
+    fn is_unchanged(&self, key: &Bytes, value: Option<Value>) -> bool {
+        let new = value.map(|value| self.store.row_of(key, value, None));
+        match (self.rows.get(key), new) {
+            (Some(old), Some(new)) => {
+                old.version == new.version && !matches!(new.expiry, Expiry::Soon | Expiry::Passed)
+            }
+            (old, new) => old.is_none() && new.is_none(),
+        }
+    }
+
     /// Returns how many of the first keys one batch can read, judged by their last known sizes.
     pub(super) fn count_for_head(&self, keys: &[Bytes]) -> usize {
         let mut bytes = 0;
@@ -209,7 +287,8 @@ impl<'a> Loader<'a> {
         read_time: ReadTime,
         sent_to_head_ms: Option<i64>,
     ) -> Result<(), Failure> {
-        self.meter
+        self.executor
+            .meter
             .add_rows(1, value.as_ref().map_or(0, |value| value.value.len()));
         let row = value.map(|value| self.store.row_of(&key, value, sent_to_head_ms));
         self.rows.insert(key, row, read_time);

@@ -6,8 +6,10 @@
 //! ```
 
 mod attempt;
+mod builds;
 mod cursors;
 mod deadlines;
+mod elements;
 mod failure;
 mod fairness;
 mod lanes;
@@ -23,13 +25,16 @@ mod workers;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::sync::Arc;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use bytes::Bytes;
 use catena_client::internal::{MergeTimeout, stamp};
 use catena_client::{Cause, Client, Error, Location, Options, Seq, ShardId};
+use catena_composite::internal::Seal;
 use catena_proto::ids::Epoch;
+use catena_proto::level::Level;
 use catena_shares::internal::{Party, REQUEST_COST, Throttle};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
@@ -40,6 +45,7 @@ use tokio::time::Instant;
 use self::attempt::Start;
 use self::cursors::LocalCursors;
 use self::deadlines::Deadlines;
+pub(crate) use self::elements::scan_page;
 use self::failure::Failure;
 use self::fairness::Costs;
 pub(crate) use self::fairness::{Kind, Meter};
@@ -50,7 +56,9 @@ pub(crate) use self::outage::is_blocked;
 use self::scripts::Scripts;
 pub(crate) use self::scripts::StoreScriptError;
 use self::workers::{Allowance, Workers};
+use crate::collection::Cache;
 use crate::commands::{Call, Outcome, VERSION};
+use crate::feed::Feed;
 use crate::keyspace::Database;
 use crate::limits::{
     CONCURRENT_READS_MAX, GROUP_BYTES_MAX, GROUP_OPS_MAX, HEAVY_COMMANDS_MAX,
@@ -59,7 +67,7 @@ use crate::limits::{
 use crate::memory::{Budget, Charge};
 use crate::reply::Reply;
 use crate::stats::Counters;
-use crate::transaction::Unit;
+use crate::transaction::{Context, Unit};
 
 type Connect = Box<dyn Fn() -> BoxFuture<'static, Result<Client, Error>> + Send + Sync>;
 
@@ -130,6 +138,12 @@ impl Store {
         Ok(client)
     }
 
+    /// Returns the seal of the cluster's collections. It is valid once there is a client.
+    pub(crate) fn seal(&self) -> Seal {
+        let seal = |client: &Client| Seal::new(client.cluster().to_bytes());
+        self.0.client.get().map(seal).unwrap_or_default()
+    }
+
     /// Returns the party of one of the user's connections. Each user has one store.
     pub(crate) fn party(&self, connection: u64) -> Party {
         let user = Arc::as_ptr(&self.0).addr() as u64;
@@ -175,15 +189,27 @@ impl Store {
     }
 }
 
+/// Returns the cluster's protocol level, as the listener's node knows it.
+pub(crate) struct LevelSource(pub(crate) Box<dyn Fn() -> Level + Send + Sync>);
+
+impl fmt::Debug for LevelSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LevelSource").finish_non_exhaustive()
+    }
+}
+
 /// The things that the connections of all users share.
 #[derive(Debug)]
 pub(crate) struct Resources {
     pub(crate) budget: Arc<Budget>,
     pub(crate) counters: Counters,
+    pub(crate) feed: Arc<Feed>,
     /// The store for scripts and cursors.
     internal: Store,
     workers: Workers,
     throttle: Throttle,
+    views: Arc<Cache>,
+    pub(crate) level: OnceLock<LevelSource>,
 }
 
 impl Resources {
@@ -191,10 +217,24 @@ impl Resources {
         Self {
             budget: Budget::new(scale_to_memory),
             counters: Counters::default(),
+            feed: Feed::new(internal.clone()),
             internal,
             workers: Workers::default(),
+            views: Arc::default(),
+            level: OnceLock::new(),
             throttle: Throttle::new(HEAVY_COMMANDS_MAX),
         }
+    }
+
+    /// Returns true if all members of the cluster know headers and element rows.
+    pub(crate) fn has_collections(&self) -> bool {
+        self.level
+            .get()
+            .is_none_or(|source| source.0() >= Level::RELEASE_0_6)
+    }
+
+    pub(crate) fn error_reply(&self, error: Error) -> Reply {
+        Failure::from(error).reply(&self.counters)
     }
 
     /// Returns the reply to a command that has waited in vain for its user's rate limits.
@@ -225,6 +265,13 @@ pub(crate) struct Pipeline {
 }
 
 impl Pipeline {
+    /// Returns a function for the time at which the next command began to wait. Reads do not call
+    /// it, and so save reading the clock.
+    fn take_start(&mut self) -> impl FnOnce() -> Instant + use<> {
+        let waited = std::mem::take(&mut self.rate_wait);
+        move || Instant::now() - waited
+    }
+
     fn current_outage(&mut self) -> Option<&Outage> {
         self.outage.take_if(|outage| outage.is_over());
         self.outage.as_deref()
@@ -266,6 +313,18 @@ impl Executor {
         Charge::new(&self.resources.budget, self.party)
     }
 
+    /// Returns the context of a run that begins now, and notifies nobody.
+    fn context(&self) -> Context {
+        Context {
+            now_us: now_us(),
+            seal: self.store.seal(),
+            seed: random(),
+            nonce: random(),
+            cache: Some(Arc::clone(&self.resources.views)),
+            ..Context::default()
+        }
+    }
+
     /// Removes and executes the first units of a pipeline, at least one. Returns their replies.
     pub(crate) async fn run(
         &self,
@@ -301,13 +360,13 @@ impl Executor {
         count: usize,
         pipeline: &mut Pipeline,
     ) -> Vec<Reply> {
-        let waited = std::mem::take(&mut pipeline.rate_wait);
+        let start = pipeline.take_start();
         let Pipeline { window, costs, .. } = pipeline;
         let run = &mut units.make_contiguous()[..count];
         let is_read = run.iter().all(Unit::is_read);
         let (kind, cost) = fairness::classify(run, is_read.then_some(window.len()));
         // Both waits count against the time limit of a write, which its client must not send again.
-        let write_since = (!is_read).then(|| Instant::now() - waited);
+        let write_since = (!is_read).then(start);
         let Some(_slot) = costs.begin(self, kind, cost).await else {
             let refuse = |unit| self.fail(&unit, &Failure::OverShare);
             return units.drain(..count).map(refuse).collect();
@@ -426,8 +485,38 @@ impl Executor {
     }
 }
 
+/// Does work that would hold up the other connections of an async worker.
+async fn off_worker<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
+    let lost = |_| Error::Failed(Cause::Internal("the command's task ended".into()));
+    Ok(tokio::task::spawn_blocking(work).await.map_err(lost)?)
+}
+
+pub(crate) fn random() -> u64 {
+    // Each state has other keys, which derive from the operating system's randomness.
+    RandomState::new().hash_one(0_u8)
+}
+
 /// Returns the Unix time in microseconds.
 pub(crate) fn now_us() -> i64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     since.map_or(0, |since| since.as_micros() as i64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wait_for_the_rate_counts_toward_the_time_limit_of_one_write() {
+        let rate_wait = crate::limits::RATE_WAIT_MAX;
+        let mut pipeline = Pipeline {
+            rate_wait,
+            ..Pipeline::default()
+        };
+        assert!(pipeline.take_start()().elapsed() >= rate_wait);
+        let before = Instant::now();
+        assert!(pipeline.take_start()() >= before);
+    }
 }

@@ -10,15 +10,16 @@
 use bytes::Bytes;
 use catena_client::internal::get_each;
 use catena_client::{Client, Seq};
+use catena_composite::internal::Seal;
 use catena_proto::internal::batch_overhead_bytes;
 
+use super::Executor;
 use super::failure::Failure;
 use super::load::{charge_rows, patiently};
-use super::{Executor, now_us};
 use crate::limits::{CONCURRENT_READS_MAX, GROUP_BYTES_MAX};
 use crate::memory::Charge;
 use crate::reply::Reply;
-use crate::transaction::{self, Row, Unit};
+use crate::transaction::{self, Context, Row, Unit};
 
 /// The number of reads that a connection starts together. It grows while they all take effect and
 /// their values are small, so that little is read in vain or held in memory.
@@ -78,6 +79,9 @@ impl Executor {
         bytes: &mut usize,
     ) -> Result<(), Failure> {
         let keys = Vec::from_iter(keys_of(units));
+        let reply_to = |units: &[Unit], reads: &[Read], replies: &mut Vec<Reply>| {
+            reply_to(units, reads, replies, self.store.seal(), &|| self.context())
+        };
         if keys.is_empty() {
             reply_to(units, &[], replies);
             return Ok(());
@@ -173,10 +177,15 @@ fn count_ordered(reads: &[Read]) -> usize {
 }
 
 /// Adds the replies of the units that `reads` cover, which are in the order of [`keys_of`]. Returns
-/// false if it stops sooner: at the size limit, or at a unit that needs the head for a TTL or an
-/// expired row.
-fn reply_to(units: &[Unit], reads: &[Read], replies: &mut Vec<Reply>) -> bool {
-    let (now_us, mut bytes) = (now_us(), 0);
+/// false if it stops sooner: at the size limit, or at a unit that needs a transaction.
+fn reply_to(
+    units: &[Unit],
+    reads: &[Read],
+    replies: &mut Vec<Reply>,
+    seal: Seal,
+    context: &dyn Fn() -> Context,
+) -> bool {
+    let mut bytes = 0;
     let (mut reads, mut last_key, mut row) = (reads.iter(), None, None);
     for unit in units {
         if let Some(key) = unit.first_row()
@@ -187,7 +196,7 @@ fn reply_to(units: &[Unit], reads: &[Read], replies: &mut Vec<Reply>) -> bool {
             };
             row = read.row.as_ref();
         }
-        let Some(reply) = transaction::read(unit, row, now_us) else {
+        let Some(reply) = transaction::read(unit, row, seal, context) else {
             return false;
         };
         bytes += reply.weight();
@@ -231,7 +240,13 @@ mod tests {
             let units = Vec::from_iter(rows.bytes().map(unit));
             let (reads, mut replies) = (Vec::from_iter(keys_of(&units).map(read)), Vec::new());
             let count = count_ordered(&reads);
-            assert!(reply_to(&units, &reads[..count], &mut replies));
+            assert!(reply_to(
+                &units,
+                &reads[..count],
+                &mut replies,
+                Seal::default(),
+                &Context::default
+            ));
             let expected = ordered.bytes().map(|row| Reply::Integer(row.into()));
             assert_eq!(replies, Vec::from_iter(expected), "{rows}");
         }

@@ -60,8 +60,17 @@ impl Store {
         units.chunks(1).take_while(is_same).count()
     }
 
-    /// Returns true if a commit in `shards` makes no unit depend on a shard because of another unit.
-    pub(super) fn may_share_commit(&self, units: &[Unit], shards: &Shards) -> bool {
+    /// Returns true if a commit of `rows` makes no unit depend on a shard because of another unit.
+    pub(super) fn may_share_commit<'a>(
+        &self,
+        units: &[Unit],
+        rows: impl Iterator<Item = &'a Bytes>,
+    ) -> bool {
+        // An element counts as its key, or a split inside a queue would end its shared commits.
+        let seal = self.seal();
+        let key_of =
+            |row: &Bytes| row.slice_ref(seal.element(row).map_or(row, |element| element.key));
+        let shards = self.shards_of(Vec::from_iter(rows.map(key_of)).iter());
         let needs_all = |unit: &[Unit]| {
             let named = self.shards_named_by(unit);
             let needs_no_row = unit[0].is_point_read() && unit[0].first_row().is_none();

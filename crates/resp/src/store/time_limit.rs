@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use catena_client::internal::MergeTimeout;
 use catena_client::{Cause, Client, Error};
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::failure::Failure;
-use crate::limits::RETRY_TIMEOUT;
+use crate::limits::{LONG_WORK_MAX, RETRY_TIMEOUT};
 
 /// Time by which a request may outlast the deadline, and the least time that any request gets.
 pub(super) const GRACE: Duration = Duration::from_secs(1);
@@ -31,6 +32,19 @@ impl TimeLimit<'_> {
     pub(super) fn has_passed(self, now: Instant) -> bool {
         let longer = || MergeTimeout::of(self.client).since(self.since);
         now >= self.deadline() && longer().is_none_or(|timeout| now + GRACE >= self.since + timeout)
+    }
+
+    /// Runs one of the many reads of a large collection. After the deadline, each still has the
+    /// SDK's own timeout, because the earlier ones have made progress.
+    pub(super) async fn run_part<T>(
+        self,
+        read: BoxFuture<'_, Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        match self.since.elapsed() {
+            age if age > LONG_WORK_MAX => Err(Failure::SlowCollection),
+            age if age > RETRY_TIMEOUT + GRACE => read.await,
+            _ => self.run(Error::Failed, read).await,
+        }
     }
 
     /// Ends a request soon after the deadline. `outcome` determines whether the request may still

@@ -7,12 +7,21 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
+use catena_composite::internal::Seal;
 use catena_proto::ids::Seq;
 use catena_proto::limits::TTL_MAX;
+use catena_proto::rng::Rng;
 
+use super::events::Events;
 use super::rows::{Expiry, Pattern, Row, Rows};
+use super::space::Space;
+use super::{Context, RowSource};
+use crate::collection::{Draft, Revision, Wants};
 use crate::commands::glob;
-use crate::limits::{REPLY_BYTES_MAX, UNIT_OPS_MAX};
+use crate::limits::{ASYNC_WORKER_STEPS_MAX, REPLY_BYTES_MAX, STEPS_MAX, UNIT_OPS_MAX};
+
+/// The bytes that take as long to copy as one step takes.
+const STEP_BYTES: usize = 1 << 10;
 
 /// The part of a row that the replies depend on. The commit has the weakest condition for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +45,7 @@ pub(crate) enum Ttl {
 #[derive(Clone, Debug)]
 pub(super) enum Write {
     Delete,
-    /// Without a value, the stored one is kept.
+    /// Without a value, the stored one is kept, unless the entry has a changed collection.
     Set {
         value: Option<Bytes>,
         ttl: Ttl,
@@ -47,6 +56,8 @@ pub(super) enum Write {
 pub(super) struct Entry {
     pub(super) observed: Observed,
     pub(super) write: Option<Write>,
+    /// The key's collection, once a command has opened it.
+    pub(super) draft: Option<Box<Draft>>,
 }
 
 /// The reads without which a run is void.
@@ -58,11 +69,22 @@ pub(crate) struct Needs {
     pub(crate) listing: Option<Pattern>,
     /// Rows that will probably be needed next, and are optional.
     pub(crate) ahead: Vec<Bytes>,
+    pub(crate) elements: BTreeMap<Revision, Wants>,
+    /// The number of times that a command has added to `elements`.
+    pub(super) queries: usize,
 }
 
 impl Needs {
     pub(crate) fn is_empty(&self) -> bool {
-        self.rows.is_empty() && self.ttls.is_empty() && self.listing.is_none()
+        self.rows.is_empty()
+            && self.ttls.is_empty()
+            && self.listing.is_none()
+            && self.elements.is_empty()
+    }
+
+    /// Returns the number of rows and elements that were guessed.
+    pub(crate) fn guesses(&self) -> usize {
+        self.rows.len() + self.queries
     }
 }
 
@@ -74,47 +96,110 @@ pub(crate) struct Buffer<'a> {
     /// The stamps that watched, missing keys must still have. Only their heads can tell.
     pub(super) stamps: BTreeMap<Bytes, BTreeSet<Seq>>,
     pub(super) needs: Needs,
-    /// The Unix time in microseconds. It stands still during a run, as in Redis.
-    now_us: i64,
+    pub(super) context: Context,
+    /// The source of missing rows, if the run has scripts.
+    pub(super) source: Option<&'a mut dyn RowSource>,
+    pub(super) events: Events,
+    /// The source of each command's seed, and the running command's random numbers.
+    seeds: Rng,
+    random: Rng,
+    /// The elements that were read or written, plus the equivalent of other work.
+    pub(super) steps: usize,
     /// Bytes of values that were copied or stored, plus the equivalent of other work. Their limit
     /// bounds both time and memory.
     pub(super) work_bytes: usize,
     /// The number of writes so far.
     pub(super) writes: usize,
-    /// The row to which the running unit has last given a value.
-    last_put: Option<Bytes>,
+    pub(super) space: Space,
 }
 
 impl<'a> Buffer<'a> {
-    pub(crate) fn new(rows: &'a Rows, now_us: i64) -> Self {
+    pub(crate) fn new(rows: &'a Rows, context: Context) -> Self {
         Self {
             rows: Cow::Borrowed(rows),
             entries: BTreeMap::new(),
             stamps: BTreeMap::new(),
             needs: Needs::default(),
-            now_us,
+            seeds: Rng::new(context.seed),
+            random: Rng::new(context.seed),
+            context,
+            source: None,
+            events: Events::default(),
+            steps: 0,
             work_bytes: 0,
             writes: 0,
-            last_put: None,
+            space: Space::default(),
         }
     }
 
     pub(crate) const fn now_us(&self) -> i64 {
-        self.now_us
+        self.context.now_us
     }
 
     pub(crate) const fn now_ms(&self) -> i64 {
-        self.now_us / 1000
+        self.context.now_us / 1000
+    }
+
+    pub(crate) const fn seal(&self) -> Seal {
+        self.context.seal
+    }
+
+    pub(crate) const fn random(&mut self) -> u64 {
+        self.random.next_u64()
+    }
+
+    /// Prepares for a command of `words` words. Returns false if the run has no room for it.
+    pub(super) fn begin_command(&mut self, words: usize) -> bool {
+        // Its choices must not depend on how far an earlier command got with its guesses.
+        self.random = Rng::new(self.seeds.next_u64());
+        self.take_steps(words / 4)
+    }
+
+    /// Returns true if the run is void already, so that further work is in vain.
+    pub(crate) fn has_guessed(&self) -> bool {
+        !self.needs.is_empty() || self.is_too_large()
     }
 
     /// Returns true if the run can no longer be committed.
-    pub(super) fn is_too_large(&self) -> bool {
-        self.entries.len() > UNIT_OPS_MAX || self.work_bytes > REPLY_BYTES_MAX
+    pub(crate) fn is_too_large(&self) -> bool {
+        self.entries.len() > UNIT_OPS_MAX
+            || self.work_bytes > REPLY_BYTES_MAX
+            || self.steps_left() == 0
+    }
+
+    pub(crate) const fn refuse_as_too_large(&mut self) {
+        self.hold(REPLY_BYTES_MAX + 1);
+    }
+
+    pub(crate) const fn steps_left(&self) -> usize {
+        let steps_max = if self.context.is_on_async_worker {
+            ASYNC_WORKER_STEPS_MAX
+        } else {
+            STEPS_MAX
+        };
+        steps_max.saturating_sub(self.steps)
+    }
+
+    /// Counts work on elements. Returns false if the run is too large for it.
+    pub(crate) fn take_steps(&mut self, steps: usize) -> bool {
+        self.steps = self.steps.saturating_add(steps);
+        !self.is_too_large()
+    }
+
+    /// Counts memory that the run keeps.
+    pub(crate) const fn hold(&mut self, bytes: usize) {
+        // Any excess ends the run, and the sum must not overflow.
+        self.work_bytes += if bytes > REPLY_BYTES_MAX {
+            REPLY_BYTES_MAX + 1
+        } else {
+            bytes
+        };
     }
 
     /// Counts work that takes as long as copying `bytes`.
     pub(crate) const fn count_work(&mut self, bytes: usize) {
-        self.work_bytes += bytes;
+        self.hold(bytes);
+        self.steps = self.steps.saturating_add(bytes / STEP_BYTES);
     }
 
     /// Returns the rows that were read, unless they are known to be a snapshot.
@@ -136,16 +221,6 @@ impl<'a> Buffer<'a> {
             Some(write) => matches!(write, Write::Set { .. }),
             // With the weaker condition, a concurrent change of the value causes no conflict.
             None => self.stored(key, Observed::Existence).is_some(),
-        }
-    }
-
-    pub(crate) fn value(&mut self, key: &Bytes) -> Option<Bytes> {
-        match self.written(key) {
-            Some(Write::Delete) => None,
-            Some(Write::Set {
-                value: Some(value), ..
-            }) => Some(value.clone()),
-            _ => Some(self.stored(key, Observed::Version)?.value.clone()),
         }
     }
 
@@ -224,13 +299,14 @@ impl<'a> Buffer<'a> {
 
     pub(crate) fn put(&mut self, key: &Bytes, value: Bytes, ttl: Ttl) {
         self.work_bytes += value.len();
-        self.last_put = Some(key.clone());
+        self.note_growth(key, key.len() + value.len(), self.known_bytes(key));
         self.set(key, Some(value), ttl);
     }
 
-    /// Changes a value, which is empty for a missing key, and keeps the TTL. Returns its length.
+    /// Changes a string, which is empty for a missing key, and keeps the TTL. Returns its length.
     pub(crate) fn edit(&mut self, key: &Bytes, edit: impl FnOnce(&mut BytesMut)) -> usize {
-        let value = self.value(key).unwrap_or_default();
+        let value = self.string(key).ok().flatten().unwrap_or_default();
+        let old_bytes = self.known_bytes(key);
         if let Some(Entry {
             write: Some(Write::Set { value, .. }),
             ..
@@ -247,7 +323,7 @@ impl<'a> Buffer<'a> {
         edit(&mut value);
         let length = value.len();
         self.work_bytes += length.saturating_sub(before);
-        self.last_put = Some(key.clone());
+        self.note_growth(key, key.len() + length, old_bytes);
         self.set(key, Some(value.freeze()), Ttl::Kept);
         length
     }
@@ -262,23 +338,23 @@ impl<'a> Buffer<'a> {
     }
 
     pub(crate) fn delete(&mut self, key: &Bytes) {
+        self.note_growth(key, 0, self.known_bytes(key));
         self.write(key, Write::Delete);
     }
 
-    /// Returns the row to which the last unit has last given a value, unless the head may take that
-    /// for a renewal. After a refusal, this saves the search for the units that caused it.
-    pub(super) fn take_row_with_new_data(&mut self) -> Option<Bytes> {
-        let key = self.last_put.take()?;
-        let Write::Set { value, ttl } = self.written(&key)? else {
-            return None;
+    /// Returns the size of a key's row, as far as it is known without a read.
+    fn known_bytes(&self, key: &[u8]) -> usize {
+        let value = match self.written(key) {
+            Some(Write::Delete) => None,
+            Some(Write::Set {
+                value: Some(value), ..
+            }) => Some(value),
+            _ => self.rows.get(key).map(|row| &row.value),
         };
-        let bytes = value.as_ref()?.len();
-        let fits = |row: &Row| bytes <= row.value.len();
-        let may_renew = matches!(ttl, Ttl::At(_)) && self.rows.get(&key).is_some_and(fits);
-        (!may_renew).then_some(key)
+        value.map_or(0, |value| key.len() + value.len())
     }
 
-    fn set(&mut self, key: &Bytes, value: Option<Bytes>, ttl: Ttl) {
+    pub(super) fn set(&mut self, key: &Bytes, value: Option<Bytes>, ttl: Ttl) {
         let latest = self.now_ms() + TTL_MAX.as_millis() as i64;
         let ttl = match ttl {
             // As in Redis, a deadline in the past deletes the key.
@@ -294,10 +370,14 @@ impl<'a> Buffer<'a> {
 
     fn write(&mut self, key: &Bytes, write: Write) {
         self.writes += 1;
-        self.entries.entry(key.clone()).or_default().write = Some(write);
+        let entry = self.entries.entry(key.clone()).or_default();
+        if !matches!(write, Write::Set { value: None, .. }) {
+            entry.draft = None;
+        }
+        entry.write = Some(write);
     }
 
-    fn written(&self, key: &[u8]) -> Option<&Write> {
+    pub(super) fn written(&self, key: &[u8]) -> Option<&Write> {
         self.entries.get(key)?.write.as_ref()
     }
 
@@ -310,7 +390,7 @@ impl<'a> Buffer<'a> {
     }
 
     /// Returns the stored row unless it has expired, and records that replies depend on it.
-    fn stored(&mut self, key: &Bytes, observed: Observed) -> Option<&Row> {
+    pub(super) fn stored(&mut self, key: &Bytes, observed: Observed) -> Option<&Row> {
         let entry = self.entries.entry(key.clone()).or_default();
         entry.observed = entry.observed.max(observed);
         let row = self.rows.get(key);

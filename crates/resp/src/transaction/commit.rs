@@ -12,15 +12,17 @@ use catena_proto::op::Expect;
 
 use super::Void;
 use super::buffer::{Buffer, Entry, Observed, Ttl, Write};
+use super::events::Publication;
 use super::rows::{Expiry, ReadTime, Row, Rows};
+use crate::collection::{Plan, Planner, Refusal, wrap_string};
 use crate::commands::numbers::parse_integer;
 use crate::limits::{TTL_ERROR_MS_MAX, UNIT_OPS_MAX};
 
 /// Bounds on the rows that a commit passes on to the next. They keep that memory small.
-const ASSUMED_ROWS_MAX: usize = 8;
-const ASSUMED_VALUE_BYTES_MAX: usize = 2 << 10;
+const ASSUMED_ROWS_MAX: usize = 16;
+const ASSUMED_VALUE_BYTES_MAX: usize = 8 << 10;
 
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub(crate) struct Commit {
     pub(crate) conditions: Vec<Condition>,
     pub(crate) changes: Vec<Change>,
@@ -32,6 +34,10 @@ pub(crate) struct Commit {
     pub(crate) is_snapshot: bool,
     /// True if a condition names a stamp, which no read can confirm.
     pub(crate) has_stamps: bool,
+    /// True if a change writes a header, which needs protocol level 6.
+    pub(crate) has_headers: bool,
+    pub(crate) plan: Plan,
+    pub(crate) publication: Option<Publication>,
     /// The new values of a few keys that were read and written, and that will not expire soon.
     updated: Vec<(Bytes, Bytes, Expiry)>,
 }
@@ -72,17 +78,53 @@ impl Commit {
 }
 
 impl Buffer<'_> {
-    pub(super) fn into_commit(mut self) -> Result<Commit, Void> {
+    /// Returns the reason to discard a run that has exceeded a limit.
+    pub(super) fn into_excess(self) -> Void {
+        if self.context.is_on_async_worker && self.steps_left() == 0 {
+            Void::Heavy
+        } else if self.needs.elements.is_empty() {
+            Void::TooLarge
+        } else {
+            // A difference of sets, for one, is larger while the sets to subtract seem empty.
+            Void::Needs(self.needs.into())
+        }
+    }
+
+    pub(crate) fn into_commit(mut self) -> Result<Commit, Void> {
         if self.is_too_large() {
-            return Err(Void::TooLarge);
+            return Err(self.into_excess());
         }
-        let mut commit = Commit::default();
-        for (key, entry) in std::mem::take(&mut self.entries) {
-            self.add(&mut commit, key, entry);
+        // No refusal may rest on a guess.
+        if self.needs.guesses() > 0 || self.needs.listing.is_some() {
+            return Err(Void::Needs(self.needs.into()));
         }
+        let (mut commit, seal) = (Commit::default(), self.seal());
+        self.add_events(&mut commit);
+        let other_ops = commit.ops() + 2 * self.entries.len();
+        let mut planner = Planner::new(seal, self.context.layout, self.context.nonce, other_ops);
+        for (key, mut entry) in std::mem::take(&mut self.entries) {
+            if seal.element(&key).is_some() {
+                return Err(Void::Refused(Refusal::ReservedKey));
+            }
+            let header = match (entry.draft.take(), &entry.write) {
+                (Some(draft), _) if draft.is_changed && self.needs.is_empty() => {
+                    Some(planner.add(&key, *draft).map_err(Void::Refused)?)
+                }
+                (
+                    _,
+                    Some(Write::Set {
+                        value: Some(value), ..
+                    }),
+                ) => wrap_string(seal, &key, value),
+                _ => None,
+            };
+            self.add(&mut commit, key, entry, header);
+        }
+        commit.changes.append(&mut planner.changes);
+        commit.plan = planner.plan;
         // This follows the loop, because a change that keeps a TTL can add a need of its own.
         if !self.needs.is_empty() {
-            return Err(Void::Needs(self.needs));
+            return Err(Void::Needs(self.needs.into()));
         }
         if commit.ops() > UNIT_OPS_MAX || commit.bytes() > BATCH_BYTES_MAX {
             return Err(Void::TooLarge);
@@ -92,7 +134,15 @@ impl Buffer<'_> {
         Ok(commit)
     }
 
-    fn add(&mut self, commit: &mut Commit, key: Bytes, Entry { observed, write }: Entry) {
+    /// Adds the condition and the change of a key. A `header` replaces the value that was written.
+    fn add(&mut self, commit: &mut Commit, key: Bytes, entry: Entry, header: Option<Bytes>) {
+        let (
+            Entry {
+                observed, write, ..
+            },
+            is_header,
+        ) = (entry, header.is_some());
+        commit.has_headers |= is_header;
         let row = self.rows.get(&key).cloned();
         let row = row.as_ref();
         let expect = match (observed, row) {
@@ -104,7 +154,8 @@ impl Buffer<'_> {
         let op = match write {
             Some(Write::Delete) => Some(ChangeOp::Delete),
             Some(Write::Set { value, ttl }) => {
-                let (op, deadline) = self.change(&key, row, value.clone(), ttl);
+                let value = header.or(value);
+                let (op, deadline) = self.change(&key, row, value.clone(), ttl, is_header);
                 // A key that may expire before the next group runs must be read again.
                 let expiry = match deadline {
                     None => (ttl == Ttl::Never).then_some(Expiry::Never),
@@ -147,6 +198,7 @@ impl Buffer<'_> {
         row: Option<&Row>,
         value: Option<Bytes>,
         ttl: Ttl,
+        is_header: bool,
     ) -> (ChangeOp, Option<i64>) {
         let deadline = match (ttl, row.map(|row| row.expiry)) {
             (Ttl::At(deadline), _) | (Ttl::Kept, Some(Expiry::At(deadline))) => Some(deadline),
@@ -158,6 +210,10 @@ impl Buffer<'_> {
             return (ChangeOp::SetTtl { ttl: left }, deadline);
         };
         if ttl == Ttl::Kept {
+            // Strings cannot use this operation, because they must work below level 6.
+            if is_header {
+                return (ChangeOp::PutKeepingTtl { value }, deadline);
+            }
             // Such an operation leaves the deadline as it is, and saves the commit that would read
             // it.
             if let Some(op) = row.and_then(|row| difference(&row.value, &value)) {

@@ -5,27 +5,40 @@
 
 mod buffer;
 mod commit;
+mod context;
+mod detached;
+#[cfg(test)]
+pub(crate) mod driver;
+pub(crate) mod events;
 mod rows;
 mod script;
+mod space;
 #[cfg(test)]
 mod tests;
 mod unit;
+mod values;
 
 use bytes::Bytes;
+use catena_composite::internal::{Seal, may_be_header};
 use catena_proto::ids::Seq;
 use catena_proto::internal::turn::is_stamp;
 
 pub(crate) use self::buffer::{Buffer, Needs, Ttl};
 pub(crate) use self::commit::Commit;
+pub(crate) use self::context::Context;
+pub(crate) use self::events::Class;
 pub(crate) use self::rows::{Expiry, Pattern, ReadTime, Row, Rows};
 pub(crate) use self::script::{RowSource, ScriptClock, Scripting};
+pub(crate) use self::space::Wrote;
 pub(crate) use self::unit::{Eval, Exec, Unit};
-use crate::limits::{GROUP_BYTES_MAX, REPLY_BYTES_MAX};
+use crate::collection::Refusal;
+use crate::commands::Call;
+use crate::limits::{ASYNC_WORKER_STEPS_MAX, GROUP_BYTES_MAX, REPLY_BYTES_MAX};
 use crate::lua::Aborted;
 use crate::reply::Reply;
 
 /// A run that may be committed.
-#[derive(Debug, PartialEq)]
+#[derive(Debug)]
 pub(crate) struct Run {
     /// The replies of the first units, at least one. The other units have not run.
     pub(crate) replies: Vec<Reply>,
@@ -36,21 +49,15 @@ pub(crate) struct Run {
     pub(crate) bytes: usize,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Wrote {
-    Nothing,
-    /// Changes that a full disk or quota may accept, such as deletes and renewals.
-    Changes,
-    /// New data in this row, and perhaps in others.
-    Data(Bytes),
-}
-
 /// The reason why a run must be discarded.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Void {
-    Needs(Needs),
+    Needs(Box<Needs>),
     /// The run exceeds the limits of a batch or a reply.
     TooLarge,
+    /// The run takes too long for an async worker.
+    Heavy,
+    Refused(Refusal),
     /// A script exceeded a limit.
     Aborted {
         /// The position of its unit.
@@ -61,14 +68,16 @@ pub(crate) enum Void {
     },
 }
 
-/// Runs units at the Unix time `now_us`. `scripting` is required if they have scripts.
-pub(crate) fn run(
+/// Runs units. `scripts` is required if they have any.
+pub(crate) fn run<'a>(
     units: &[Unit],
-    rows: &Rows,
-    now_us: i64,
-    mut scripting: Option<Scripting<'_>>,
+    rows: &'a Rows,
+    context: Context,
+    scripts: Option<(Scripting<'_>, &'a mut dyn RowSource)>,
 ) -> Result<Run, Void> {
-    let mut buffer = Buffer::new(rows, now_us);
+    let (mut scripting, source) = scripts.unzip();
+    let mut buffer = Buffer::new(rows, context);
+    buffer.source = source;
     let (mut replies, mut wrote, mut bytes) = (Vec::new(), Vec::new(), 0);
     for (index, unit) in units.iter().enumerate() {
         let writes = buffer.writes;
@@ -80,32 +89,35 @@ pub(crate) fn run(
                 let torn = buffer.torn_rows();
                 return Err(Void::Aborted { index, why, torn });
             }
-            Err(_) => return Err(Void::TooLarge),
+            Err(_) => return Err(buffer.into_excess()),
         };
         let weight = reply.weight();
         if weight > REPLY_BYTES_MAX {
-            return Err(Void::TooLarge);
+            return Err(buffer.into_excess());
         }
         bytes += weight;
         replies.push(reply);
-        wrote.push(match buffer.take_row_with_new_data() {
-            Some(row) => Wrote::Data(row),
-            None if buffer.writes > writes => Wrote::Changes,
-            None => Wrote::Nothing,
-        });
+        wrote.push(buffer.take_wrote(buffer.writes > writes));
         let is_slow = scripting
             .as_mut()
             .is_some_and(|scripting| scripting.clock.is_slice_over());
         // The units so far commit now, so that their clients do not wait for all the rest.
-        if is_slow || bytes + buffer.work_bytes > GROUP_BYTES_MAX {
+        if is_slow
+            || buffer.steps > ASYNC_WORKER_STEPS_MAX / 2
+            || bytes + buffer.work_bytes > GROUP_BYTES_MAX
+        {
             break;
         }
     }
     let commit = buffer.into_commit()?;
+    // Staging takes long, and smaller groups may need none.
+    if replies.len() > 1 && commit.plan.has_staging() {
+        return Err(Void::TooLarge);
+    }
     // The arguments have been charged already, and most written values are among them.
     let argument_bytes = units[..replies.len()].iter().map(Unit::bytes).sum();
     Ok(Run {
-        bytes: bytes + commit.bytes().saturating_sub(argument_bytes),
+        bytes: bytes + commit.plan.staged_bytes + commit.bytes().saturating_sub(argument_bytes),
         replies,
         wrote,
         commit,
@@ -113,10 +125,23 @@ pub(crate) fn run(
 }
 
 /// Runs a point read, whose row is `row` if it names one. Returns `None` if it needs a transaction,
-/// for a TTL or an expired row.
-pub(crate) fn read(unit: &Unit, row: Option<&Row>, now_us: i64) -> Option<Reply> {
+/// for a TTL, an expired row or elements.
+pub(crate) fn read(
+    unit: &Unit,
+    row: Option<&Row>,
+    seal: Seal,
+    context: &dyn Fn() -> Context,
+) -> Option<Reply> {
+    if unit
+        .first_row()
+        .is_some_and(|key| seal.element(key).is_some())
+    {
+        return None;
+    }
     // A buffer would cost a `GET` as much as the read itself.
-    if matches!(unit, Unit::Call(call) if call.spec().name == "get") {
+    if matches!(unit, Unit::Call(call) if call.spec().name == "get")
+        && row.is_none_or(|row| !may_be_header(&row.value))
+    {
         let is_alive = row.is_none_or(|row| !matches!(row.expiry, Expiry::Soon | Expiry::Passed));
         return is_alive.then(|| row.map(|row| row.value.clone()).into());
     }
@@ -124,10 +149,27 @@ pub(crate) fn read(unit: &Unit, row: Option<&Row>, now_us: i64) -> Option<Reply>
     if let Some(key) = unit.first_row() {
         rows.insert(key.clone(), row.cloned(), ReadTime::Start);
     }
-    let mut buffer = Buffer::new(&rows, now_us);
+    let mut buffer = Buffer::new(&rows, context());
+    buffer.context.is_on_async_worker = true;
     let reply = run_unit(unit, &mut buffer, &mut None).ok()?;
     let has_expired = unit.first_row().is_some_and(|row| rows.has_expired(row));
-    (buffer.needs.is_empty() && !has_expired).then_some(reply)
+    let is_valid = buffer.needs.is_empty() && !has_expired && reply.weight() <= REPLY_BYTES_MAX;
+    is_valid.then_some(reply)
+}
+
+/// Runs a command, unless the run is too large for it.
+fn run_call(call: &Call, buffer: &mut Buffer<'_>) -> Option<Reply> {
+    buffer
+        .begin_command(call.args().len())
+        .then(|| call.run(buffer))
+}
+
+/// Returns the reply of a command inside `MULTI` or a script, where none waits.
+fn unblocked(reply: Reply) -> Reply {
+    match reply {
+        Reply::Blocked(blocked) => blocked.otherwise,
+        reply => reply,
+    }
 }
 
 enum Stop {
@@ -142,7 +184,7 @@ fn run_unit(
 ) -> Result<Reply, Stop> {
     let reply = match unit {
         Unit::Ready(reply) => reply.clone(),
-        Unit::Call(call) => call.run(buffer),
+        Unit::Call(call) => run_call(call, buffer).ok_or(Stop::TooLarge)?,
         Unit::Eval(eval) => {
             let scripting = scripting.as_mut().ok_or(Stop::Script(Aborted::ByHost))?;
             scripting.run(eval, buffer).map_err(Stop::Script)?
@@ -151,7 +193,7 @@ fn run_unit(
         Unit::Exec(exec) => {
             let (mut replies, mut bytes) = (Vec::with_capacity(exec.units.len()), 0);
             for unit in &exec.units {
-                let reply = run_unit(unit, buffer, scripting)?;
+                let reply = unblocked(run_unit(unit, buffer, scripting)?);
                 bytes += reply.weight();
                 if bytes > REPLY_BYTES_MAX {
                     return Err(Stop::TooLarge);

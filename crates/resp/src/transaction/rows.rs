@@ -6,6 +6,7 @@ use bytes::Bytes;
 use catena_proto::ids::Seq;
 
 use super::Needs;
+use crate::collection::{Revision, View};
 use crate::keyspace::Database;
 
 /// A row that exists in the cluster, though its key may have expired.
@@ -53,6 +54,8 @@ pub(crate) struct Rows {
     read: BTreeMap<Bytes, (Option<Row>, ReadTime)>,
     /// The rows that match each pattern for which a script has called `KEYS`.
     listings: BTreeMap<Pattern, Vec<Bytes>>,
+    /// The elements of large collections by their keys, and the bytes that were read for each.
+    views: BTreeMap<Bytes, (View, usize)>,
     reads: u32,
     bytes: usize,
 }
@@ -119,7 +122,28 @@ impl Rows {
         }
     }
 
-    /// Returns the rows and the listing of `needs` that have been read.
+    pub(crate) fn view(&self, revision: &Revision) -> Option<View> {
+        let (view, _) = self.views.get(&revision.key)?;
+        (view.revision == *revision).then(|| view.clone())
+    }
+
+    /// Sets the view of a key, to which this transaction has just added `bytes`.
+    pub(crate) fn insert_view(&mut self, view: View, mut bytes: usize) {
+        self.bytes += bytes;
+        match self.views.remove(&view.revision.key) {
+            Some((old, old_bytes)) if old.revision == view.revision => bytes += old_bytes,
+            Some((_, old_bytes)) => self.bytes -= old_bytes,
+            None => {}
+        }
+        self.views.insert(view.revision.key.clone(), (view, bytes));
+    }
+
+    /// Returns the size of the elements that were read.
+    pub(crate) fn element_bytes(&self) -> usize {
+        self.views.values().map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Returns the rows, the views and the listing of `needs` that have been read.
     pub(crate) fn select(&self, needs: &Needs) -> Self {
         let mut selected = Self::default();
         for key in needs.rows.iter().chain(&needs.ahead) {
@@ -132,13 +156,21 @@ impl Rows {
         {
             selected.insert_listing(pattern.clone(), rows.clone());
         }
+        for view in needs
+            .elements
+            .keys()
+            .filter_map(|revision| self.view(revision))
+        {
+            selected.insert_view(view, 0);
+        }
         selected
     }
 
-    /// Adds rows and listings that were missing.
+    /// Adds rows, views and listings that were missing.
     pub(super) fn merge(&mut self, more: Self) {
         self.bytes += more.bytes;
         self.read.extend(more.read);
+        self.views.extend(more.views);
         self.listings.extend(more.listings);
     }
 

@@ -6,6 +6,7 @@ use super::buffer::{Buffer, Needs};
 use super::rows::Rows;
 use super::unit::Eval;
 use crate::commands::numbers::integer;
+use crate::commands::streams::{BadSubcommand, check_in_script};
 use crate::commands::{self, Call, Effect, Handler, Local, Range};
 use crate::keyspace::Database;
 use crate::limits::{CONCURRENT_READS_MAX, UNIT_OPS_MAX};
@@ -19,7 +20,7 @@ const POLLS_AFTER_GUESS_MAX: u32 = 256;
 const GUESSED_ROWS_MAX: usize = 4096;
 
 /// Reads rows while a script is suspended.
-pub(crate) trait RowSource {
+pub(crate) trait RowSource: std::fmt::Debug {
     /// Returns the rows, or `None` if the script must continue with guesses.
     fn fetch(&mut self, needs: Needs) -> Option<Rows>;
 }
@@ -35,7 +36,6 @@ pub(crate) trait ScriptClock {
 pub(crate) struct Scripting<'a> {
     pub(crate) interpreter: &'a mut Interpreter,
     pub(crate) clock: &'a mut dyn ScriptClock,
-    pub(crate) source: &'a mut dyn RowSource,
 }
 
 impl Scripting<'_> {
@@ -43,7 +43,6 @@ impl Scripting<'_> {
         let mut host = ScriptHost {
             buffer,
             clock: self.clock,
-            source: self.source,
             database: eval.database,
             is_read_only: eval.is_read_only,
             guesses: 0,
@@ -57,7 +56,6 @@ impl Scripting<'_> {
 struct ScriptHost<'a, 'rows> {
     buffer: &'a mut Buffer<'rows>,
     clock: &'a mut dyn ScriptClock,
-    source: &'a mut dyn RowSource,
     database: Database,
     is_read_only: bool,
     guesses: usize,
@@ -66,22 +64,33 @@ struct ScriptHost<'a, 'rows> {
 
 impl ScriptHost<'_, '_> {
     fn try_call(&mut self, args: Vec<Bytes>) -> Result<Reply, Reply> {
-        let Some(spec) = commands::find(&args[0]) else {
+        let spec = commands::find(&args[0]);
+        let bad_subcommand = spec.and_then(|spec| BadSubcommand::find(spec, &args));
+        let Some(spec) = spec.filter(|_| bad_subcommand != Some(BadSubcommand::Unknown)) else {
             let unknown = || Reply::error("ERR Unknown Redis command called from script");
             return Err(commands::unsupported(&args[0]).unwrap_or_else(unknown));
         };
-        if !spec.accepts(args.len()) {
+        if !spec.accepts(args.len()) || bad_subcommand.is_some() {
             let why = "ERR Wrong number of args calling Redis command from script";
             return Err(Reply::error(why));
         }
+        let forbidden = || Reply::error("ERR This Redis command is not allowed from script");
         match spec.handler {
+            // Redis 7.0 refuses the blocking pops, except for `BLMPOP` and `BZMPOP`.
+            _ if spec.may_block()
+                && !matches!(spec.name, "blmpop" | "bzmpop" | "xread" | "xreadgroup") =>
+            {
+                Err(forbidden())
+            }
             Handler::Data(..) if self.is_read_only && spec.is_write() => Err(Reply::error(
                 "ERR Write commands are not allowed from read-only scripts.",
             )),
             Handler::Data(..) => {
+                check_in_script(spec, &args)?;
                 let call = Call::new(spec, args, self.database)?;
                 self.fetch_rows(&call);
-                Ok(call.run(self.buffer))
+                // The script is stopped after a command that had no room.
+                Ok(super::run_call(&call, self.buffer).map_or(Reply::Null, super::unblocked))
             }
             // As in Redis, this lasts only for the script, and the connection keeps its database.
             Handler::Local(Local::Select) => {
@@ -91,7 +100,7 @@ impl ScriptHost<'_, '_> {
             Handler::Range(Range::Keys) => {
                 let pattern = (self.database, args[1].clone());
                 if self.buffer.rows.listing(&pattern).is_none() {
-                    self.fetch(Needs {
+                    self.buffer.fetch(Needs {
                         listing: Some(pattern.clone()),
                         ..Needs::default()
                     });
@@ -100,9 +109,7 @@ impl ScriptHost<'_, '_> {
                 Ok(Reply::Array(keys.into_iter().map(Reply::Bulk).collect()))
             }
             Handler::Range(_) => Err(commands::not_atomic(spec)),
-            _ => Err(Reply::error(
-                "ERR This Redis command is not allowed from script",
-            )),
+            _ => Err(forbidden()),
         }
     }
 
@@ -119,13 +126,7 @@ impl ScriptHost<'_, '_> {
             // A script that has read many of the keys that it listed will read the next ones.
             let count = buffer.entries.len().min(CONCURRENT_READS_MAX);
             needs.ahead = buffer.rows.listed_after(last, count);
-            self.fetch(needs);
-        }
-    }
-
-    fn fetch(&mut self, needs: Needs) {
-        if let Some(rows) = self.source.fetch(needs) {
-            self.buffer.rows.to_mut().merge(rows);
+            self.buffer.fetch(needs);
         }
     }
 }
@@ -137,7 +138,7 @@ impl Host for ScriptHost<'_, '_> {
 
     fn should_stop(&mut self) -> bool {
         let needs = &self.buffer.needs;
-        let guesses = needs.rows.len().min(GUESSED_ROWS_MAX) + needs.ttls.len();
+        let guesses = needs.guesses().min(GUESSED_ROWS_MAX) + needs.ttls.len();
         if std::mem::replace(&mut self.guesses, guesses) < guesses {
             self.polls_after_guess = 0;
         }

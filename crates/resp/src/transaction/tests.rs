@@ -1,110 +1,23 @@
 //! Runs of units against a model of a shard.
 
-use std::collections::BTreeMap;
-
-use catena_proto::batch::{Change, ChangeOp};
 use catena_proto::op::Expect;
 use proptest::prelude::*;
 
+use super::driver::{Driver, NOW_MS, unit};
 use super::*;
-use crate::commands::{self, Call, numbers::parse_integer};
-use crate::keyspace::Database;
-
-const NOW_MS: i64 = 1_000_000;
-
-/// The rows of a shard at `NOW_MS`: value, version and deadline.
-#[derive(Clone, Debug, Default)]
-struct Shard {
-    rows: BTreeMap<Bytes, (Bytes, u64, Option<i64>)>,
-    position: u64,
-}
-
-fn unit(line: &str) -> Unit {
-    let args: Vec<Bytes> = line.split(' ').map(|word| word.to_owned().into()).collect();
-    let spec = commands::resolve(&args).expect("a command");
-    Call::new(spec, args, Database::default()).map_or_else(Unit::Ready, Unit::Call)
-}
+use crate::commands;
 
 fn row(key: &str) -> Bytes {
     format!("resp/0/{key}").into()
 }
 
-impl Shard {
+impl Driver {
     fn with(rows: &[(&str, &'static str, Option<i64>)]) -> Self {
-        let stored =
-            |(key, value, at): &(&str, &'static str, _)| (row(key), ((*value).into(), 1, *at));
-        Self {
-            rows: rows.iter().map(stored).collect(),
-            position: 1,
+        let mut shard = Self::default();
+        for &(key, value, at) in rows {
+            shard.rows.insert(row(key), (value.into(), 1, at));
         }
-    }
-
-    /// Runs units with the reads that they ask for. A first read knows no exact TTL.
-    fn plan(&self, units: &[Unit]) -> Run {
-        self.plan_from(&mut Rows::default(), units)
-    }
-
-    fn plan_from(&self, rows: &mut Rows, units: &[Unit]) -> Run {
-        loop {
-            match run(units, rows, NOW_MS * 1000, None) {
-                Err(Void::Needs(needs)) => self.read(rows, &needs),
-                run => return run.expect("the units fit a batch"),
-            }
-        }
-    }
-
-    fn read(&self, rows: &mut Rows, needs: &Needs) {
-        for key in needs.rows.union(&needs.ttls) {
-            let read = self.rows.get(key).map(|(value, version, deadline)| Row {
-                value: value.clone(),
-                version: Seq::new(*version),
-                expiry: match (deadline, needs.ttls.contains(key)) {
-                    (None, _) => Expiry::Never,
-                    (Some(..=NOW_MS), true) => Expiry::Passed,
-                    (Some(..=NOW_MS), false) => Expiry::Soon,
-                    (Some(deadline), true) => Expiry::At(*deadline),
-                    (Some(_), false) => Expiry::Later,
-                },
-            });
-            let read_time = rows.next_read_time();
-            rows.insert(key.clone(), read, read_time);
-        }
-    }
-
-    /// Applies a commit as the head does. Returns false if a condition fails.
-    fn commit(&mut self, commit: &Commit) -> bool {
-        let holds = commit.conditions.iter().all(|condition| {
-            match (&condition.expect, self.rows.get(&condition.key)) {
-                (Expect::Version(expected), Some((_, version, _))) => expected.get() == *version,
-                (Expect::Value(expected), Some((value, ..))) => expected == value,
-                (expect, row) => *expect == row.map_or(Expect::Absent, |_| Expect::Present),
-            }
-        });
-        self.position += 1;
-        for Change { key, op } in commit.changes.iter().filter(|_| holds) {
-            let (old, _, kept) = self.rows.remove(key).unwrap_or_default();
-            let at = op.ttl().map(|ttl| NOW_MS + ttl.as_millis() as i64);
-            let (value, deadline) = match op {
-                ChangeOp::Delete => continue,
-                ChangeOp::Put { value, .. } => (value.clone(), at),
-                ChangeOp::PutKeepingTtl { value } => (value.clone(), kept),
-                ChangeOp::SetTtl { .. } => (old, at),
-                ChangeOp::Append { suffix } => ([&old[..], suffix].concat().into(), kept),
-                ChangeOp::Incr { by } => {
-                    let sum = parse_integer(&old).expect("an integer") + by;
-                    (sum.to_string().into(), kept)
-                }
-            };
-            self.rows
-                .insert(key.clone(), (value, self.position, deadline));
-        }
-        holds
-    }
-
-    fn execute(&mut self, units: &[Unit]) -> Vec<Reply> {
-        let run = self.plan(units);
-        assert!(self.commit(&run.commit));
-        run.replies
+        shard
     }
 
     fn live(&self) -> Vec<(&Bytes, &Bytes, Option<i64>)> {
@@ -133,8 +46,8 @@ fn lines() -> impl Strategy<Value = Vec<String>> {
     prop::collection::vec(line.prop_filter("wrong arity", is_command), 1..8)
 }
 
-fn start() -> Shard {
-    Shard::with(&[
+fn start() -> Driver {
+    Driver::with(&[
         ("a", "5", None),
         ("b", "9", Some(NOW_MS + 500)),
         ("c", "7", Some(NOW_MS)),
@@ -159,10 +72,10 @@ proptest! {
     #[test]
     fn a_late_commit_fails_or_is_as_if_it_ran_late(own in lines(), others in lines()) {
         let mut shard = start();
-        let early = shard.plan(&units(&own));
+        let early = shard.plan(Rows::default(), &units(&own)).unwrap();
         shard.execute(&units(&others));
         let mut expected = shard.clone();
-        if shard.commit(&early.commit) {
+        if shard.commit(early.commit) {
             prop_assert_eq!(early.replies, expected.execute(&units(&own)));
             prop_assert_eq!(shard.live(), expected.live());
         }
@@ -182,7 +95,7 @@ fn a_read_of_one_row_from_a_turn_needs_a_commit() {
         }),
         ReadTime::Logged,
     );
-    let commit = start().plan_from(&mut rows, &[unit("GET a")]).commit;
+    let commit = start().plan(rows, &[unit("GET a")]).unwrap().commit;
     assert!(!commit.is_snapshot);
     assert_eq!(commit.conditions[0].expect, Expect::Version(version));
 }
@@ -216,16 +129,22 @@ fn is_stopped(lines: Vec<&str>) {
         units: lines.into_iter().map(unit).collect(),
         watched: Vec::new(),
     }));
-    assert_eq!(run(&[exec], &Rows::default(), 0, None), Err(Void::TooLarge));
+    assert_eq!(
+        run(&[exec], &Rows::default(), Context::default(), None).err(),
+        Some(Void::TooLarge)
+    );
 }
 
 #[test]
 fn a_row_that_is_assumed_after_a_commit_needs_a_condition() {
-    let shard = Shard::with(&[("n", "1", None), ("soon", "1", Some(NOW_MS + 1000))]);
-    let commit = shard.plan(&[unit("incr n"), unit("incr soon")]).commit;
+    let mut shard = Driver::with(&[("n", "1", None), ("soon", "1", Some(NOW_MS + 1000))]);
+    let commit = shard
+        .plan(Rows::default(), &[unit("incr n"), unit("incr soon")])
+        .unwrap()
+        .commit;
     let rows = commit.assumed_rows(Seq::new(2));
     assert!(!rows.has_read(&row("soon")));
-    let read = run(&[unit("get n")], &rows, NOW_MS * 1000, None).expect("a run");
+    let read = shard.plan(rows, &[unit("get n")]).expect("a run");
     assert_eq!(read.replies, [Reply::Bulk("2".into())]);
     assert_eq!(
         read.commit.conditions[0].expect,

@@ -3,39 +3,62 @@
 use std::mem::take;
 
 use bytes::Bytes;
-use catena_client::internal::{Claim, no_wait};
+use catena_client::internal::{Claim, no_wait, retry_for, use_reserve};
 use catena_client::{Batch, BatchOutcome, Cause, Error, Expect, Seq};
 use catena_proto::batch::{Change, ChangeOp, Condition};
 use catena_proto::internal::turn::is_stamp;
 
 use super::step::Rerun;
 use super::{Attempt, Transaction};
+use crate::generations::Build;
+use crate::limits::POP_TIMEOUT;
 use crate::reply::Reply;
 use crate::store::failure::Failure;
 use crate::store::shards::Shards;
 use crate::transaction::{Run, Unit};
 
 impl Transaction<'_> {
-    /// Commits a run whose rows are in `shards`.
-    pub(super) async fn commit(&mut self, run: Run, shards: &Shards) -> Result<Attempt, Failure> {
+    /// Commits a run whose rows are in `shards`, and finishes its `builds`.
+    pub(super) async fn commit(
+        &mut self,
+        run: Run,
+        shards: &Shards,
+        builds: &[Build],
+    ) -> Result<Attempt, Failure> {
         match self.counter(&run) {
             Some((row, amounts)) => self.increment(row, &amounts).await,
-            None => self.send_batch(run, shards).await,
+            None => self.send_batch(run, shards, builds).await,
         }
     }
 
-    async fn send_batch(&mut self, run: Run, shards: &Shards) -> Result<Attempt, Failure> {
+    async fn send_batch(
+        &mut self,
+        run: Run,
+        shards: &Shards,
+        builds: &[Build],
+    ) -> Result<Attempt, Failure> {
         let Run {
             replies,
             mut commit,
             ..
         } = run;
         let read = commit.conditions.clone();
-        // A batch without conditions cannot fail.
-        let changes = commit.changes.iter().filter(|_| !read.is_empty());
+        // A batch without conditions cannot fail, and a turn on a header covers its elements.
+        let seal = self.executor.store.seal();
+        let is_claimed = |change: &&Change| !read.is_empty() && seal.element(&change.key).is_none();
+        let changes = commit.changes.iter().filter(is_claimed);
         let changed = Vec::from_iter(changes.map(|change| change.key.clone()));
         let ends = [commit.keys().min().cloned(), commit.keys().max().cloned()];
         let batch = fill(take(&mut commit.conditions), take(&mut commit.changes));
+        let mut batch = builds
+            .iter()
+            .fold(batch, |batch, build| build.finish(batch));
+        if let Some(reserve) = self.reserve() {
+            batch = use_reserve(batch, reserve);
+        }
+        if self.pops().flatten().next().is_some() {
+            batch = retry_for(batch, POP_TIMEOUT);
+        }
         // The batch would otherwise wait behind its own turn.
         let mut batch = self.contention.end_turn_with(batch);
         if self.gives_way() {
@@ -68,6 +91,17 @@ impl Transaction<'_> {
             self.contention.on_batch_failed(claim, work);
             return Ok(Attempt::Again(Rerun::Conflict));
         };
+        let (resources, position) = (&self.executor.resources, (written.shard, written.version));
+        resources.feed.on_commit(
+            commit.publication.take(),
+            &self.executor.meter.commits,
+            position,
+        );
+        // A view that the loader still holds would have to be copied.
+        self.loader.clear();
+        for succession in take(&mut commit.plan.successions) {
+            resources.views.advance(succession);
+        }
         if written.version == Seq::ZERO {
             // The batch spanned shards. Only a read reveals the versions of its rows.
             if shards.len() <= 1 {
@@ -102,7 +136,12 @@ impl Transaction<'_> {
         // A native increment cannot end a turn, and would wait behind it.
         let is_contended =
             is_contended && !self.contention.has_turn() && !self.loader.rows.has_logged();
-        let ([condition], true) = (&run.commit.conditions[..], is_contended) else {
+        // A second change is a notification, which only a batch can carry.
+        let ([condition], [_], true) = (
+            &run.commit.conditions[..],
+            &run.commit.changes[..],
+            is_contended,
+        ) else {
             return None;
         };
         let amount = |(unit, reply): (&Unit, &Reply)| match (unit, reply) {

@@ -139,6 +139,10 @@ impl Contention {
     pub(super) fn on_conflict(&mut self) {
         self.conflicts += 1;
         self.has_met_rival = true;
+        self.restart_work();
+    }
+
+    pub(super) fn restart_work(&mut self) {
         self.work_began = Instant::now();
     }
 }

@@ -2,33 +2,41 @@
 
 mod commit;
 mod contention;
+mod pin;
+mod pops;
+mod run;
+mod stage;
 mod stamps;
 mod step;
 mod suspend;
 mod turn;
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_client::internal::Reserve;
 use catena_client::{Cause, Client, Error};
 use catena_proto::internal::transaction::SHARDS_AT_LEVEL_4_MAX;
 use tokio::time::Instant;
 
 use self::contention::Contention;
-use self::step::{Progress, Rerun, Step};
+use self::pin::Tears;
+use self::step::{Progress, Rerun, Room, Step};
 use self::suspend::Discovery;
 use super::failure::Failure;
 use super::load::{Loader, patiently};
 use super::time_limit::{GRACE, TimeLimit};
-use super::{Executor, now_us};
-use crate::commands::Effect;
-use crate::limits::UNIT_OPS_MAX;
+use super::{Executor, random};
+use crate::collection::Refusal;
 use crate::reply::Reply;
-use crate::transaction::{self, Needs, Rows, Run, Unit, Void, Wrote};
+use crate::transaction::events::is_notification_row;
+use crate::transaction::{self, Rows, Run, Unit, Void, Wrote};
 
 /// Interval at which a user who may not delete an expired row checks whether the head has.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The size of a group from which a quota that is not yet full may refuse it.
+const OVERSHOOT_BYTES_MIN: usize = 64 << 10;
 
 /// The state that a transaction inherits from the previous one in its lane.
 #[derive(Debug, Default)]
@@ -83,6 +91,14 @@ struct Transaction<'a> {
     has_retried_script: bool,
     /// The result of the last run: what each unit wrote.
     wrote: Vec<Wrote>,
+    /// True if the last batch had notifications.
+    has_notifications: bool,
+    room: Room,
+    tears: Option<Box<Tears>>,
+    /// The seed of the commands' random choices.
+    seed: u64,
+    /// The time by which work on large collections has extended the limit.
+    extension: Duration,
     next: Start,
 }
 
@@ -94,6 +110,7 @@ impl Executor {
         since: Instant,
         start: Start,
     ) -> Transacted {
+        self.resources.feed.refresh_setting(since).await;
         let client = match self.store.client().await {
             Ok(client) => client,
             Err(error) => {
@@ -119,6 +136,11 @@ impl Executor {
             discovery: Discovery::Guessing,
             has_retried_script: false,
             wrote: Vec::new(),
+            has_notifications: false,
+            room: Room::Ordinary,
+            tears: None,
+            seed: random(),
+            extension: Duration::ZERO,
             next: Start::default(),
         };
         transaction.loader.rows = start.assumed;
@@ -155,7 +177,8 @@ impl Executor {
     /// Returns the reply of a unit in a group that failed. One such as `PING` still succeeds.
     pub(super) fn fail(&self, unit: &Unit, failure: &Failure) -> Reply {
         let needs_no_row = unit.is_point_read() && unit.first_row().is_none();
-        let reply = needs_no_row.then(|| transaction::read(unit, None, now_us()));
+        let reply = needs_no_row
+            .then(|| transaction::read(unit, None, self.store.seal(), &|| self.context()));
         reply
             .flatten()
             .unwrap_or_else(|| failure.reply(&self.resources.counters))
@@ -181,10 +204,24 @@ impl<'a> Transaction<'a> {
                     }
                     self.progress().step_after_rerun()
                 }
+                Err(Failure::Torn(key)) => {
+                    self.executor.resources.counters.conflicts.increment();
+                    let step = self.progress().step_after_rerun();
+                    if matches!(step, Step::RunAgain) {
+                        Box::pin(self.on_torn(key)).await;
+                    }
+                    step
+                }
                 Err(failure) => {
                     // The handling of an error may take long, or end with other units.
                     self.contention.release_turn();
+                    self.unpin();
+                    let bytes: usize = self.units[..self.count].iter().map(Unit::bytes).sum();
+                    let is_quota = failure.is_specific() && failure.full_prefix().is_some();
                     let progress = Progress {
+                        may_fit_in_parts: is_quota && bytes > OVERSHOOT_BYTES_MIN,
+                        has_assumed_rows: self.loader.rows.has_assumed(),
+                        next_room: self.next_room(),
                         adds_refused_data: !self.refused_units(&failure).is_empty(),
                         ..self.progress()
                     };
@@ -194,6 +231,12 @@ impl<'a> Transaction<'a> {
             match step {
                 Step::RunAgain => {}
                 Step::UseCommittedRows => self.forget_logged_rows(),
+                Step::ReadAgain => self.loader.clear(),
+                Step::AskFor(room) => {
+                    // The rows of a turn are confirmed only by the batch that ends it.
+                    self.loader.clear();
+                    self.room = room;
+                }
                 Step::FailWriters(failure) => self.fail_writers(&failure),
                 // The rows are released first, because waiters that hold memory could wait for each
                 // other.
@@ -233,8 +276,26 @@ impl<'a> Transaction<'a> {
             is_past_deadline: self.limit.has_passed(Instant::now()),
             reads_one_by_one: self.discovery == Discovery::OneByOne,
             has_uncommitted_rows: self.loader.rows.has_logged(),
-            adds_refused_data: false,
+            ..Progress::default()
         }
+    }
+
+    /// Returns the reserve that the last run's batch asks for.
+    fn reserve(&self) -> Option<Reserve> {
+        Wrote::common_reserve(&self.wrote).filter(|_| self.room >= Room::Reserve)
+    }
+
+    fn next_room(&self) -> Option<Room> {
+        if self.room == Room::Ordinary && Wrote::common_reserve(&self.wrote).is_some() {
+            return Some(Room::Reserve);
+        }
+        // A notification must not keep a command from freeing space.
+        let may_free = matches!(
+            self.wrote[..],
+            [Wrote::Changes | Wrote::Step(Reserve::Freeing)]
+        );
+        Some(Room::WithoutNotifications)
+            .filter(|room| may_free && self.has_notifications && self.room < *room)
     }
 
     /// Returns the positions of the units that are known to add data which `failure` refuses.
@@ -257,7 +318,9 @@ impl<'a> Transaction<'a> {
     /// Returns the replies of the attempted units after `failure`.
     fn error_replies(&self, failure: &Failure) -> Vec<Reply> {
         let fail = |(index, unit)| match self.wrote.get(index) {
-            Some(Wrote::Changes | Wrote::Data(_)) => self.executor.fail(unit, failure),
+            Some(Wrote::Changes | Wrote::Step(_) | Wrote::Data(_)) => {
+                self.executor.fail(unit, failure)
+            }
             // A unit that wrote nothing may safely be sent again, whatever became of the group's
             // batch.
             _ => self.executor.fail(unit, &failure.of_read()),
@@ -288,19 +351,34 @@ impl<'a> Transaction<'a> {
         if run.commit.changes.is_empty() && run.commit.is_snapshot {
             return Ok(Attempt::Done(run.replies));
         }
-        let store = &self.executor.store;
+        if run.commit.has_headers && !self.executor.resources.has_collections() {
+            return Err(Failure::Refused(Refusal::OldLevel));
+        }
+        let (store, seal) = (&self.executor.store, self.executor.store.seal());
+        let changes = &mut run.commit.changes;
+        if self.room == Room::WithoutNotifications {
+            changes.retain(|change| !is_notification_row(seal, &change.key));
+        }
+        self.has_notifications = self.count == 1
+            && changes
+                .iter()
+                .any(|change| is_notification_row(seal, &change.key));
         let shards = store.shards_of(run.commit.keys());
         // A script has discovered rows of another shard.
-        if !store.may_share_commit(&self.units[..self.count], &shards) {
+        if shards.len() > 1 && !store.may_share_commit(&self.units[..self.count], run.commit.keys())
+        {
             return Err(Failure::CrossShard);
         }
         // With a turn, a batch of conditions both confirms its rows and ends it.
         if run.commit.changes.is_empty() && !self.contention.has_turn() && !run.commit.has_stamps {
+            let keys: Vec<Bytes> = run.commit.keys().cloned().collect();
+            if reading(self.read_limits(), Box::pin(self.loader.confirm(&keys))).await? {
+                return Ok(Attempt::Done(run.replies));
+            }
             if self.loader.rows.has_assumed() {
                 self.loader.clear();
                 return Ok(Attempt::Again(Rerun::UnconfirmedRows));
             }
-            let keys: Vec<Bytes> = run.commit.keys().cloned().collect();
             // A batch that reads the rows cannot conflict, while one of conditions could fail again
             // and again.
             if self.loader.count_for_head(&keys) == keys.len() {
@@ -309,14 +387,27 @@ impl<'a> Transaction<'a> {
             }
         }
         self.executor.meter.add_rows(run.commit.ops(), run.bytes);
-        let _permit = store.admit(run.commit.ops()).await?;
         self.wrote = std::mem::take(&mut run.wrote);
+        let builds = match std::mem::take(&mut run.commit.plan.generations) {
+            generations if generations.is_empty() => Vec::new(),
+            generations => Box::pin(self.build(generations)).await?,
+        };
+        let _permit = store.admit(run.commit.ops()).await?;
+        self.unpin();
         let deletes_expired = run.commit.expired > 0;
         let is_impatient = self.gives_way();
-        let result = self
-            .limit
-            .run(Error::Unknown, self.commit(run, &shards))
-            .await;
+        // The run may be long ago, after a wait for a generation or a permit.
+        if self.pops().flatten().any(|pop| pop.is_closed()) {
+            return Ok(Attempt::Again(Rerun::Canceled));
+        }
+        let result = if self.pops().flatten().next().is_some() {
+            let pops = self.pops().map(Option::<&_>::cloned).collect();
+            pops::unless_closed(pops, Box::pin(self.commit(run, &shards, &builds))).await
+        } else {
+            self.limit
+                .run(Error::Unknown, self.commit(run, &shards, &builds))
+                .await
+        };
         match result {
             Ok(Attempt::Done(_)) => self.executor.resources.counters.commits.increment(),
             // The delete was the listener's and not the user's, so a reader must not be refused for
@@ -340,10 +431,11 @@ impl<'a> Transaction<'a> {
     /// Removes the cause of a void run, so that the next one gets further.
     async fn prepare_rerun(&mut self, void: Void) -> Result<Rerun, Failure> {
         match void {
-            Void::TooLarge => Err(Failure::TooLarge),
+            Void::TooLarge | Void::Heavy => Err(Failure::TooLarge),
+            Void::Refused(why) => Err(Failure::Refused(why)),
             Void::Needs(needs) => {
-                self.discovery.on_rows_revealed(needs.rows.len());
-                reading(self.read_limits(), self.load_needs(&needs)).await?;
+                self.discovery.on_rows_revealed(needs.guesses());
+                Box::pin(self.load_needs(&needs)).await?;
                 Ok(Rerun::MissingRows)
             }
             Void::Aborted { index, why, torn } => {
@@ -385,67 +477,6 @@ impl<'a> Transaction<'a> {
     fn forget_logged_rows(&mut self) {
         self.contention.stop_requesting_turns();
         self.loader.clear();
-    }
-
-    /// Reads the rows that the units name, so that most transactions need only one run.
-    async fn load_named_rows(&mut self) -> Result<(), Failure> {
-        let mut missing = BTreeSet::new();
-        for unit in &self.units[..self.count] {
-            unit.visit_rows(&mut |row, effect| {
-                if effect != Effect::Overwrite && !self.loader.rows.has_read(row) {
-                    missing.insert(row);
-                }
-            });
-        }
-        match missing.len() {
-            0 => Ok(()),
-            1..=UNIT_OPS_MAX => {
-                self.loader
-                    .load(missing.into_iter().cloned().collect())
-                    .await
-            }
-            _ => Err(Failure::TooLarge),
-        }
-    }
-
-    async fn load_needs(&mut self, needs: &Needs) -> Result<(), Failure> {
-        let script = self.units.iter().find_map(Unit::first_script);
-        if let Some((pattern, script)) = needs.listing.clone().zip(script) {
-            let rows = self
-                .executor
-                .matching_rows(&pattern, &script.readable)
-                .await;
-            self.loader
-                .rows
-                .insert_listing(pattern, rows.map_err(Failure::Listing)?);
-            return self.loader.charge(0);
-        }
-        // Exact TTLs cost a commit, so they wait until all rows are known and one batch can read
-        // them.
-        if needs.rows.is_empty() {
-            let rows = Vec::from_iter(needs.ttls.iter().cloned());
-            return self.load_ttls(&rows).await;
-        }
-        let rows = Vec::from_iter(needs.rows.iter().cloned());
-        self.loader.load(rows).await?;
-        self.loader.load_ahead(&needs.ahead).await;
-        Ok(())
-    }
-
-    async fn run(&mut self) -> Result<RunResult, Failure> {
-        let units = &self.units[..self.count];
-        if units.iter().any(|unit| unit.first_script().is_some()) {
-            return Box::pin(self.run_scripts()).await;
-        }
-        let ops = units.iter().map(Unit::ops).sum();
-        let Some(_permit) = self.executor.store.admit(ops).await? else {
-            return Ok(transaction::run(units, &self.loader.rows, now_us(), None));
-        };
-        // A transaction of this size would hold up the other connections of an async worker.
-        let (units, rows) = (units.to_vec(), self.loader.rows.clone());
-        let run = move || transaction::run(&units, &rows, now_us(), None);
-        let lost = |_| Error::Failed(Cause::Internal("the command's task ended".into()));
-        Ok(tokio::task::spawn_blocking(run).await.map_err(lost)?)
     }
 }
 

@@ -23,6 +23,8 @@ pub(super) enum Rerun {
     WatchEnded,
     /// The user may not delete an expired row, and has waited for the head to do so.
     ExpiredRow,
+    /// The connection of a blocking pop has closed.
+    Canceled,
 }
 
 /// The facts about a transaction on which its next step depends.
@@ -39,6 +41,22 @@ pub(super) struct Progress {
     pub(super) has_uncommitted_rows: bool,
     /// True if a unit of the last run adds data where a full disk or quota has refused it.
     pub(super) adds_refused_data: bool,
+    /// True if a quota may have refused the batch only for its size, and would accept a part.
+    pub(super) may_fit_in_parts: bool,
+    /// True if rows of an earlier commit were used, which may be outdated.
+    pub(super) has_assumed_rows: bool,
+    /// The next way to get a batch past a full disk or quota, if there is one.
+    pub(super) next_room: Option<Room>,
+}
+
+/// The space that a transaction asks for. Each refusal moves it on, if its units qualify.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Room {
+    Ordinary,
+    /// The workers' reserve.
+    Reserve,
+    /// The same, without the rows of keyspace notifications.
+    WithoutNotifications,
 }
 
 /// The next step of a transaction. All but the last two are followed by another attempt.
@@ -47,6 +65,9 @@ pub(super) enum Step {
     RunAgain,
     /// Discards the rows, and takes no further turn.
     UseCommittedRows,
+    /// Discards the rows.
+    ReadAgain,
+    AskFor(Room),
     /// Fails the units that add refused data, so that the others succeed.
     FailWriters(Failure),
     /// Halves the group, and waits until the memory budget has room for this many bytes.
@@ -74,12 +95,19 @@ impl Progress {
     /// Chooses the step after an attempt that failed.
     pub(super) fn step_after_failure(self, failure: Failure) -> Step {
         let may_depend_on_rows = failure.is_specific() || failure.full_prefix().is_some();
+        let next_room = failure.full_prefix().and(self.next_room);
+        // This ends no unit, so it needs no committed rows, and a contended queue keeps its turns.
+        if let Some(room) = next_room.filter(|_| !self.adds_refused_data) {
+            return Step::AskFor(room);
+        }
         match failure {
             Failure::Blocked => Step::GiveWay,
             // Uncommitted rows may show a state that never existed, which must cause no error.
             _ if may_depend_on_rows && self.has_uncommitted_rows => Step::UseCommittedRows,
             // Halving would run the script again, and get another thread stuck.
             Failure::ScriptStuck if self.units == 1 => Step::Fail(Failure::Script(Aborted::ByHost)),
+            Failure::TooLarge | Failure::Refused(_) if self.has_assumed_rows => Step::ReadAgain,
+            _ if self.may_fit_in_parts && self.units > 1 => Step::Halve,
             _ if self.adds_refused_data => Step::FailWriters(failure),
             Failure::NoMemory(bytes) => Step::AwaitMemory(bytes),
             // One client's command must not fail those that only share its commit. An unknown

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use futures::future::{Either, select};
 use tokio::sync::mpsc;
 
-use super::{RunResult, Transaction, reading};
+use super::{RunResult, Transaction};
 use crate::limits::RETRY_TIMEOUT;
 use crate::store::failure::Failure;
 use crate::store::now_us;
@@ -20,6 +20,8 @@ use crate::transaction::{self, Needs, RowSource, Rows, Scripting, Unit};
 
 /// Suspensions of a run before it guesses, and the rows that make guessing worth a new run.
 const SUSPENSIONS_BEFORE_GUESSING: usize = 16;
+/// The units of a group that each add so many. Eight workers of a queue then need one run.
+const SUSPENDED_UNITS_MAX: usize = 8;
 /// Time for which a thread waits for one read, so that a failover does not occupy all threads.
 const READ_WAIT_MAX: Duration = Duration::from_millis(100);
 /// Time for which a thread waits in one run. The next run starts with the rows of this one.
@@ -42,15 +44,16 @@ impl Discovery {
         }
     }
 
-    const fn suspensions_max(self) -> usize {
+    fn suspensions_max(self, units: usize) -> usize {
         match self {
-            Self::Guessing => SUSPENSIONS_BEFORE_GUESSING,
+            Self::Guessing => SUSPENSIONS_BEFORE_GUESSING * units.min(SUSPENDED_UNITS_MAX),
             Self::OneByOne => usize::MAX,
         }
     }
 }
 
 /// The script thread's end of the exchange.
+#[derive(Debug)]
 struct Suspender {
     requests: mpsc::Sender<(Needs, SyncSender<Rows>)>,
     suspensions_left: usize,
@@ -114,22 +117,20 @@ impl Transaction<'_> {
         let (requests, mut requested) = mpsc::channel(1);
         let mut source = Suspender {
             requests,
-            suspensions_left: self.discovery.suspensions_max(),
+            suspensions_left: self.discovery.suspensions_max(self.count),
             waited: Duration::ZERO,
         };
-        let executor = self.executor;
+        let (executor, mut context) = (self.executor, self.context());
         let allowance = &executor.store.0.script_threads;
         let run = executor.resources.workers.run_as(
             length,
             deadline,
             allowance,
             move |interpreter, clock| {
-                let scripting = Scripting {
-                    interpreter,
-                    clock,
-                    source: &mut source,
-                };
-                let result = transaction::run(&units, &rows, now_us(), Some(scripting));
+                let scripting = Scripting { interpreter, clock };
+                context.now_us = now_us();
+                let result =
+                    transaction::run(&units, &rows, context, Some((scripting, &mut source)));
                 (result, clock.timing())
             },
         );
@@ -140,8 +141,7 @@ impl Transaction<'_> {
                 Either::Right((None, _)) => return run.await,
                 Either::Right((Some(request), _)) => request,
             };
-            let read = reading(self.read_limits(), self.load_needs(&needs));
-            if let Err(failure) = Box::pin(read).await {
+            if let Err(failure) = Box::pin(self.load_needs(&needs)).await {
                 // This wakes the script. Its run is still awaited, because that is what notices a
                 // stuck thread.
                 drop(sender);

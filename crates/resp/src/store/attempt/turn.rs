@@ -15,7 +15,7 @@ const CONFLICTS_OF_INCREMENTS: u32 = 2;
 
 impl Transaction<'_> {
     pub(super) fn should_take_turn(&self) -> bool {
-        if !self.contention.may_request_turn() {
+        if !self.contention.may_request_turn() || self.is_pinned() {
             return false;
         }
         let units = &self.units[..self.count];

@@ -1,0 +1,299 @@
+//! A command's handle of a collection, and the operations on single elements.
+//!
+//! Like the buffer, a handle never fails. If it lacks an element, it guesses and records the need.
+
+use bytes::Bytes;
+
+use super::draft::{Edit, Summary, edge_of};
+use super::header::packed_elements;
+use super::view::{Known, Query};
+use super::{Direction, Draft, ELEMENT_OVERHEAD_BYTES, Kind, Section, Span, View, Wants};
+use crate::transaction::Buffer;
+
+/// An open collection. Dropping it passes the changes to the buffer.
+#[derive(Debug)]
+pub(crate) struct Collection<'b, 'a> {
+    pub(super) buffer: &'b mut Buffer<'a>,
+    key: Bytes,
+    pub(super) draft: Draft,
+    has_existed: bool,
+    is_written: bool,
+    /// The sections whose first element in a direction may have been removed.
+    loose_ends: Vec<(Section, Direction)>,
+}
+
+impl<'b, 'a> Collection<'b, 'a> {
+    /// Opens `existing`, or else an empty collection.
+    pub(crate) fn new(
+        buffer: &'b mut Buffer<'a>,
+        key: Bytes,
+        kind: Kind,
+        existing: Option<Draft>,
+    ) -> Self {
+        let has_existed = existing.is_some();
+        let mut draft = existing.unwrap_or_else(|| Draft::new(kind));
+        if let (Some(base), None) = (&draft.base, &draft.view) {
+            draft.view = buffer.view(base);
+        }
+        Self {
+            buffer,
+            key,
+            draft,
+            has_existed,
+            is_written: false,
+            loose_ends: Vec::new(),
+        }
+    }
+
+    pub(crate) fn exists(&self) -> bool {
+        match self.draft.kind {
+            Kind::Stream => self.has_existed || self.is_written,
+            _ => self.len(Section(0)) > 0,
+        }
+    }
+
+    pub(crate) fn len(&self, section: Section) -> u64 {
+        let part = self.draft.parts.get(usize::from(section.0));
+        part.map_or(0, |part| part.current.len)
+    }
+
+    /// Returns the approximate size of all names and values.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.draft.size().1
+    }
+
+    /// Returns true if the elements fit the header.
+    pub(crate) fn is_small(&self) -> bool {
+        self.buffer.layout().is_small(&self.draft)
+    }
+
+    /// See [`Buffer::has_guessed`].
+    pub(crate) fn has_guessed(&self) -> bool {
+        self.buffer.has_guessed()
+    }
+
+    pub(crate) fn random(&mut self) -> u64 {
+        self.buffer.random()
+    }
+
+    pub(crate) fn count_work(&mut self, bytes: usize) {
+        self.buffer.count_work(bytes);
+    }
+
+    pub(crate) fn now_ms(&self) -> i64 {
+        self.buffer.now_ms()
+    }
+
+    /// Returns the type's own bytes in the header, which are empty in a new collection.
+    pub(crate) fn meta(&self) -> Bytes {
+        self.draft.meta.clone()
+    }
+
+    pub(crate) fn set_meta(&mut self, meta: Bytes) {
+        (self.draft.meta, self.is_written) = (meta, true);
+    }
+
+    /// Reads the elements with these names in one round trip.
+    pub(crate) fn prefetch(&mut self, section: Section, names: &[Bytes]) {
+        if self.draft.base.is_some() && self.buffer.take_steps(names.len()) {
+            let missing = names.iter().filter(|name| !self.knows(section, name));
+            let queries = missing.cloned().map(Query::Get).collect();
+            self.read(section, queries, 1);
+        }
+    }
+
+    pub(crate) fn get(&mut self, section: Section, name: &[u8]) -> Option<Bytes> {
+        if !self.buffer.take_steps(1) {
+            return None;
+        }
+        if !self.knows(section, name) {
+            self.read(section, vec![Query::Get(Bytes::copy_from_slice(name))], 1);
+        }
+        self.known_value(section, name)
+    }
+
+    /// Sets an element, and returns its old value.
+    pub(crate) fn put(&mut self, section: Section, name: Bytes, value: Bytes) -> Option<Bytes> {
+        let old = self.get(section, &name);
+        self.write(section, name, value, old.as_ref());
+        old
+    }
+
+    /// Adds an element that is known to be absent, without a read.
+    pub(crate) fn insert_new(&mut self, section: Section, name: Bytes, value: Bytes) {
+        self.write(section, name, value, None);
+    }
+
+    /// Removes an element, and returns its value.
+    pub(crate) fn remove(&mut self, section: Section, name: &[u8]) -> Option<Bytes> {
+        let old = self.get(section, name)?;
+        self.remove_known(section, name);
+        Some(old)
+    }
+
+    /// Removes an element that is known to exist, without a read.
+    pub(crate) fn remove_known(&mut self, section: Section, name: &[u8]) {
+        if !self.buffer.take_steps(1) {
+            return;
+        }
+        self.unpack(section);
+        let (old, is_large) = (self.known_value(section, name), self.draft.base.is_some());
+        let is_tight = is_large && self.draft.kind.has_tight_bounds();
+        let part = self.draft.part(section);
+        if part
+            .edits
+            .remove(name)
+            .map_or(is_large, |edit| edit.has_row)
+        {
+            let (value, has_row) = (None, true);
+            part.edits
+                .insert(Bytes::copy_from_slice(name), Edit { value, has_row });
+            self.buffer.hold(name.len() + ELEMENT_OVERHEAD_BYTES);
+        }
+        let summary = &mut part.current;
+        let bytes = old.map(|value| (name.len() + value.len()) as u64);
+        summary.is_estimate |= bytes.is_none();
+        let bytes = bytes.unwrap_or(summary.average_bytes());
+        self.buffer.note_growth(&self.key, 0, bytes as usize + 1);
+        summary.bytes = summary.bytes.saturating_sub(bytes);
+        summary.len = summary.len.saturating_sub(1);
+        if summary.len == 0 {
+            *summary = Summary::default();
+        }
+        for (edge, direction) in [
+            (&summary.first, Direction::Forward),
+            (&summary.last, Direction::Backward),
+        ] {
+            if is_tight && edge == edge_of(name) && !self.loose_ends.contains(&(section, direction))
+            {
+                self.loose_ends.push((section, direction));
+            }
+        }
+        self.is_written = true;
+        self.buffer.use_reserve();
+    }
+
+    /// Removes all elements in constant time, and keeps the TTL and the type's own bytes.
+    pub(crate) fn clear(&mut self) {
+        let (len, bytes) = self.draft.size();
+        self.buffer
+            .note_growth(&self.key, 0, (len + bytes) as usize);
+        self.draft = Draft {
+            meta: self.meta(),
+            ..Draft::new(self.draft.kind)
+        };
+        self.loose_ends.clear();
+        if self.has_existed {
+            self.is_written = true;
+            self.buffer.use_reserve();
+        }
+    }
+
+    fn write(&mut self, section: Section, name: Bytes, value: Bytes, old: Option<&Bytes>) {
+        if !self.buffer.take_steps(1) {
+            return;
+        }
+        self.unpack(section);
+        self.buffer
+            .hold(name.len() + value.len() + ELEMENT_OVERHEAD_BYTES);
+        let part = self.draft.part(section);
+        let summary = &mut part.current;
+        summary.widen(&name);
+        summary.len += u64::from(old.is_none());
+        summary.bytes += (name.len() + value.len()) as u64;
+        let old_bytes = old.map_or(0, |old| name.len() + old.len());
+        summary.bytes = summary.bytes.saturating_sub(old_bytes as u64);
+        // An element takes space even if its name and value are empty.
+        self.buffer.note_growth(
+            &self.key,
+            name.len() + value.len() + usize::from(old.is_none()),
+            old_bytes,
+        );
+        let unedited = Edit {
+            value: None,
+            has_row: old.is_some(),
+        };
+        part.edits.entry(name).or_insert(unedited).value = Some(value);
+        self.is_written = true;
+    }
+
+    pub(super) fn unpack(&mut self, section: Section) {
+        let part = self.draft.part(section);
+        if !part.packed.is_empty() {
+            part.unpack();
+            self.buffer
+                .count_work(part.edits.len() * ELEMENT_OVERHEAD_BYTES);
+        }
+    }
+
+    /// Calls `look` with the facts about a section's rows.
+    pub(super) fn with_known<T>(&self, section: Section, look: impl FnOnce(&Known) -> T) -> T {
+        let sections = self.draft.view.as_ref().map(View::read);
+        match sections.as_ref().and_then(|all| all.get(&section)) {
+            Some(known) => look(known),
+            None => look(&Known::default()),
+        }
+    }
+
+    /// Returns true if no read is needed to get an element.
+    fn knows(&self, section: Section, name: &[u8]) -> bool {
+        self.draft
+            .parts
+            .get(usize::from(section.0))
+            .is_none_or(|part| {
+                !part.stored.may_have(name)
+                    || part.edits.contains_key(name)
+                    || self.with_known(section, |known| known.covers(name))
+            })
+    }
+
+    fn known_value(&self, section: Section, name: &[u8]) -> Option<Bytes> {
+        let part = self.draft.parts.get(usize::from(section.0))?;
+        if let Some(edit) = part.edits.get(name) {
+            return edit.value.clone();
+        }
+        match packed_elements(&part.packed).find(|(other, _)| *other == name) {
+            Some((_, value)) => Some(part.packed.slice_ref(value)),
+            None => self.with_known(section, |known| known.elements.get(name).cloned()),
+        }
+    }
+
+    /// Asks for `count` elements of each query. Returns true if the view has them now, because a
+    /// script was suspended for them, and false if the run is void.
+    pub(super) fn read(&mut self, section: Section, queries: Vec<Query>, count: u64) -> bool {
+        let Some(base) = self.draft.base.clone().filter(|_| !queries.is_empty()) else {
+            return false;
+        };
+        let mut wants = Wants::default();
+        for query in queries {
+            wants.add(section, &self.draft.part(section).stored, query, count);
+        }
+        let view = self.buffer.need_elements(base, wants);
+        view.map(|view| self.draft.view = Some(view)).is_some()
+    }
+
+    /// Moves the bounds past the removed elements, so that no later read passes their tombstones.
+    fn tighten(&mut self) {
+        for (section, direction) in std::mem::take(&mut self.loose_ends) {
+            if let Some(next) = self.range(section, &Span::all(), direction, 0, 1).pop() {
+                self.draft
+                    .part(section)
+                    .current
+                    .narrow(direction, &next.name);
+            }
+        }
+    }
+}
+
+impl Drop for Collection<'_, '_> {
+    fn drop(&mut self) {
+        if self.exists() {
+            self.tighten();
+            let empty = Draft::new(self.draft.kind);
+            let draft = std::mem::replace(&mut self.draft, empty);
+            self.buffer.close(&self.key, draft, self.is_written);
+        } else if self.has_existed && self.is_written {
+            self.buffer.delete(&self.key);
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! The body of a header. Numbers are LEB128, and a byte string follows its length.
+//!
+//! ```text
+//! string  0, the value
+//! small   kind, meta; for each section: count, size, the string of its names and values
+//! large   extent, kind, meta, tag; for each section: count, size, is_estimate, four edges
+//! ```
+//!
+//! A native client can seal any body, so decoding trusts nothing.
+
+use bytes::Bytes;
+use catena_composite::internal::{Extent, Header, Seal};
+
+use super::draft::{Part, Summary};
+use super::{Draft, Kind, Revision};
+
+const STRING: u8 = 0;
+const SECTIONS_MAX: usize = 8;
+/// The largest count or size in a header. Sums of such numbers cannot overflow.
+const AMOUNT_MAX: u64 = 1 << 52;
+
+/// The meaning of a key's row.
+#[derive(Debug)]
+pub(crate) enum Stored {
+    String(Bytes),
+    Collection(Kind, Header),
+}
+
+impl Stored {
+    pub(crate) fn of(seal: Seal, key: &[u8], value: &Bytes) -> Self {
+        let Some(header) = seal.open(key, value) else {
+            return Self::String(value.clone());
+        };
+        let kinds = [
+            Kind::Hash,
+            Kind::Set,
+            Kind::List,
+            Kind::SortedSet,
+            Kind::Stream,
+        ];
+        let number = after_extent(&header).first().copied();
+        match kinds.into_iter().find(|kind| Some(*kind as u8) == number) {
+            Some(kind) => Self::Collection(kind, header),
+            None if number == Some(STRING) => Self::String(header.body.slice(1..)),
+            None => Self::String(value.clone()),
+        }
+    }
+}
+
+fn after_extent(header: &Header) -> &[u8] {
+    let start = header.generation.map_or(0, |_| Extent::BYTES);
+    header.body.get(start..).unwrap_or_default()
+}
+
+fn draft_of(seal: Seal, key: &Bytes, value: &Bytes) -> Option<Draft> {
+    match Stored::of(seal, key, value) {
+        Stored::Collection(kind, header) => Draft::decode(key, kind, &header),
+        Stored::String(_) => None,
+    }
+}
+
+/// Returns the type of the collection in a row, and the number of elements that users count.
+pub(crate) fn length_of(seal: Seal, row: &[u8], value: &Bytes) -> Option<(Kind, u64)> {
+    let draft = draft_of(seal, &Bytes::copy_from_slice(row), value)?;
+    Some((
+        draft.kind,
+        draft.parts.first().map_or(0, |part| part.current.len),
+    ))
+}
+
+/// Returns the type of the collection in a row, or `None` for a string.
+pub(crate) fn kind_of(seal: Seal, row: &[u8], value: &Bytes) -> Option<Kind> {
+    match Stored::of(seal, row, value) {
+        Stored::Collection(kind, _) => Some(kind),
+        Stored::String(_) => None,
+    }
+}
+
+/// Returns the row for a string that would pass as its key's header. Any other is stored as it is.
+pub(crate) fn wrap_string(seal: Seal, key: &[u8], value: &Bytes) -> Option<Bytes> {
+    seal.open(key, value)?;
+    Some(seal.header(key, None, &[&[STRING], &value[..]].concat()))
+}
+
+impl Revision {
+    /// Returns true if `value` is a header of this revision.
+    pub(crate) fn is_in(&self, seal: Seal, value: &Bytes) -> bool {
+        let draft = draft_of(seal, &self.key, value);
+        draft.is_some_and(|draft| draft.base.as_ref() == Some(self))
+    }
+}
+
+impl Draft {
+    /// Returns `None` if the body is corrupt.
+    pub(crate) fn decode(key: &Bytes, kind: Kind, header: &Header) -> Option<Self> {
+        let (body, mut draft) = (&header.body, Self::new(kind));
+        let input = &mut after_extent(header).get(1..)?;
+        draft.meta = body.slice_ref(take_bytes(input)?);
+        if let Some(generation) = header.generation {
+            let (tag, rest) = input.split_first_chunk()?;
+            *input = rest;
+            draft.base = Some(Revision {
+                key: key.clone(),
+                generation,
+                tag: u64::from_le_bytes(*tag),
+            });
+        }
+        while !input.is_empty() && draft.parts.len() < SECTIONS_MAX {
+            let (len, bytes) = (take_number(input)?, take_number(input)?);
+            let mut part = Part::default();
+            if draft.base.is_some() {
+                part.stored = Summary {
+                    len,
+                    bytes,
+                    is_estimate: take_number(input)? != 0,
+                    first: body.slice_ref(take_bytes(input)?),
+                    last: body.slice_ref(take_bytes(input)?),
+                    front: body.slice_ref(take_bytes(input)?),
+                    below_front: body.slice_ref(take_bytes(input)?),
+                    is_loose: !kind.has_tight_bounds(),
+                };
+                part.current = part.stored.clone();
+            } else {
+                (part.current.len, part.current.bytes) = (len, bytes);
+                part.packed = body.slice_ref(take_bytes(input)?);
+            }
+            draft.parts.push(part);
+        }
+        input.is_empty().then_some(draft)
+    }
+
+    /// Returns the body of a large collection with this `tag`, or else that of a small one.
+    pub(super) fn encode(&self, tag: Option<u64>) -> Vec<u8> {
+        let (rows, bytes) = self.size();
+        let mut body = tag.map_or(Vec::new(), |_| Extent { rows, bytes }.to_bytes().into());
+        body.push(self.kind as u8);
+        put_bytes(&mut body, &self.meta);
+        body.extend(tag.into_iter().flat_map(u64::to_le_bytes));
+        for part in &self.parts {
+            put_number(&mut body, part.current.len);
+            put_number(&mut body, part.current.bytes);
+            if tag.is_some() {
+                put_number(&mut body, part.current.is_estimate.into());
+                put_bytes(&mut body, &part.current.first);
+                put_bytes(&mut body, &part.current.last);
+                put_bytes(&mut body, &part.current.front);
+                put_bytes(&mut body, &part.current.below_front);
+                continue;
+            }
+            let mut packed = part.packed.to_vec();
+            for (name, edit) in &part.edits {
+                if let Some(value) = &edit.value {
+                    put_bytes(&mut packed, name);
+                    put_bytes(&mut packed, value);
+                }
+            }
+            put_bytes(&mut body, &packed);
+        }
+        body
+    }
+}
+
+/// Returns the names and values of a small collection's section.
+pub(super) fn packed_elements(mut packed: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+    std::iter::from_fn(move || Some((take_bytes(&mut packed)?, take_bytes(&mut packed)?)))
+}
+
+fn put_number(output: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        output.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    output.push(number as u8);
+}
+
+fn take_number(input: &mut &[u8]) -> Option<u64> {
+    let mut number = 0;
+    for shift in (0..56).step_by(7) {
+        let byte = *input.split_off_first()?;
+        number |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return (number <= AMOUNT_MAX).then_some(number);
+        }
+    }
+    None
+}
+
+pub(super) fn put_bytes(output: &mut Vec<u8>, bytes: &[u8]) {
+    put_number(output, bytes.len() as u64);
+    output.extend_from_slice(bytes);
+}
+
+pub(super) fn take_bytes<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = usize::try_from(take_number(input)?).ok()?;
+    input.split_off(..length)
+}

@@ -1,0 +1,290 @@
+//! The writes that store a run's collections: headers, element rows and new generations.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use catena_composite::internal::{self as composite, Generation, Seal};
+use catena_proto::batch::{Change, ChangeOp};
+use catena_proto::limits::{BATCH_BYTES_MAX, KEY_BYTES_MAX, LARGE_BATCH_OP_BYTES, VALUE_BYTES_MAX};
+use catena_proto::range::KeyRange;
+use catena_proto::rng::Rng;
+
+use super::draft::{Part, edge_of};
+use super::names::{SUFFIX_BYTES_MAX, row_key, row_range, row_value};
+use super::view::SHARED_BYTES_MAX;
+use super::{Draft, ELEMENT_OVERHEAD_BYTES, Revision, Section};
+use crate::limits::{COPY_BYTES_MAX, COPY_ROWS_MAX, GROUP_OPS_MAX, UNIT_OPS_MAX};
+
+/// The longest row key that leaves room for the names of elements.
+pub(crate) const LARGE_KEY_BYTES_MAX: usize =
+    KEY_BYTES_MAX - composite::ELEMENT_OVERHEAD_BYTES - SUFFIX_BYTES_MAX;
+/// The part of a batch that element rows may fill. The rest is for headers, strings and events.
+const BATCH_ELEMENT_BYTES_MAX: usize = BATCH_BYTES_MAX / 4 * 3;
+
+/// The sizes at which collections are handled differently. Only tests change them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Layout {
+    /// A collection is small while its elements and bytes are within one of these pairs.
+    pub(crate) small_max: [(u64, u64); 2],
+    /// The elements that a range skips by reading them, which saves a round trip.
+    pub(crate) kept_skip_max: u64,
+    /// The operations of a batch, beyond which element rows are staged.
+    pub(crate) batch_ops_max: usize,
+}
+
+impl Default for Layout {
+    fn default() -> Self {
+        Self {
+            // Every write copies the header. But a generation costs two commits, which a nearly
+            // empty queue of large jobs must not pay for each job.
+            small_max: [(256, 7 << 10), (16, 32 << 10)],
+            kept_skip_max: 128,
+            batch_ops_max: UNIT_OPS_MAX - GROUP_OPS_MAX,
+        }
+    }
+}
+
+impl Layout {
+    pub(super) fn is_small(&self, draft: &Draft) -> bool {
+        let (len, bytes) = draft.size();
+        let fits = |&(len_max, bytes_max): &(u64, u64)| len <= len_max && bytes <= bytes_max;
+        draft.base.is_none() && self.small_max.iter().any(fits)
+    }
+}
+
+/// The reason why the result of a run cannot be stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    /// A key is that of an element row.
+    ReservedKey,
+    LongKey,
+    LargeElement,
+    LargeCopy,
+    /// The cluster has members that would take a header for a string.
+    OldLevel,
+}
+
+/// A generation that a commit's header is the first to name.
+#[derive(Debug)]
+pub(crate) struct NewGeneration {
+    pub(crate) key: Bytes,
+    pub(crate) generation: Generation,
+    /// The rows to write before the commit, if they are not part of it.
+    pub(crate) staging: Option<Staging>,
+}
+
+/// The rows of a new generation: those of an old one, if any, with edits.
+#[derive(Debug)]
+pub(crate) struct Staging {
+    /// The old generation, and the ranges of its rows.
+    pub(crate) source: Option<(Revision, Vec<KeyRange>)>,
+    source_prefix_bytes: usize,
+    prefix: Bytes,
+    /// The edited rows, by their new keys. A removed one has no value.
+    edits: BTreeMap<Bytes, Option<Bytes>>,
+}
+
+impl Staging {
+    /// Returns the new rows for rows of the source, except for the edited ones.
+    pub(crate) fn copies(&self, mut rows: Vec<(Bytes, Bytes)>) -> Vec<(Bytes, Bytes)> {
+        rows.retain_mut(|(key, _)| {
+            *key = [&self.prefix, &key[self.source_prefix_bytes..]]
+                .concat()
+                .into();
+            !self.edits.contains_key(key)
+        });
+        rows
+    }
+
+    /// Returns the rows that the run has written.
+    pub(crate) fn into_written(self) -> impl Iterator<Item = (Bytes, Bytes)> {
+        self.edits
+            .into_iter()
+            .filter_map(|(key, value)| Some((key, value?)))
+    }
+}
+
+/// The edits that lead from one revision to the next, for the [cache](super::Cache).
+#[derive(Debug)]
+pub(crate) struct Succession {
+    pub(super) base: Option<Revision>,
+    pub(super) revision: Revision,
+    pub(super) parts: Vec<Part>,
+}
+
+/// The part of a commit that large collections add to its batch.
+#[derive(Debug, Default)]
+pub(crate) struct Plan {
+    pub(crate) generations: Vec<NewGeneration>,
+    pub(crate) successions: Vec<Succession>,
+    /// The memory of the rows to stage.
+    pub(crate) staged_bytes: usize,
+}
+
+impl Plan {
+    pub(crate) fn has_staging(&self) -> bool {
+        self.generations.iter().any(|new| new.staging.is_some())
+    }
+}
+
+/// Turns the changed collections of a run into rows.
+#[derive(Debug)]
+pub(crate) struct Planner {
+    seal: Seal,
+    layout: Layout,
+    nonces: Rng,
+    /// The room for further element rows in the batch.
+    ops_left: usize,
+    bytes_left: usize,
+    pub(crate) changes: Vec<Change>,
+    pub(crate) plan: Plan,
+}
+
+impl Planner {
+    /// Begins a batch with up to `other_ops` conditions and changes. `seed` must be used only once.
+    pub(crate) fn new(seal: Seal, layout: Layout, seed: u64, other_ops: usize) -> Self {
+        Self {
+            seal,
+            layout,
+            nonces: Rng::new(seed),
+            ops_left: layout.batch_ops_max.saturating_sub(other_ops),
+            bytes_left: BATCH_ELEMENT_BYTES_MAX,
+            changes: Vec::new(),
+            plan: Plan::default(),
+        }
+    }
+
+    /// Lifts the limits of a batch, for a caller that writes the changes in several.
+    pub(crate) const fn without_staging(mut self) -> Self {
+        (self.ops_left, self.bytes_left) = (usize::MAX, usize::MAX);
+        self
+    }
+
+    /// Plans the element rows of a collection, and returns its header.
+    pub(crate) fn add(&mut self, key: &Bytes, mut draft: Draft) -> Result<Bytes, Refusal> {
+        if self.layout.is_small(&draft) {
+            return Ok(self.seal.header(key, None, &draft.encode(None)));
+        }
+        if key.len() > LARGE_KEY_BYTES_MAX {
+            return Err(Refusal::LongKey);
+        }
+        if draft.base.is_none() {
+            draft.parts.iter_mut().for_each(leave_header);
+        }
+        let (ops, bytes) = (draft.edit_count(), batch_bytes(key, &draft));
+        let is_moved = draft.base.as_ref().is_some_and(|base| base.key != key);
+        let is_staged = is_moved || ops > self.ops_left || bytes > self.bytes_left;
+        let kept = draft
+            .base
+            .as_ref()
+            .filter(|_| !is_staged)
+            .map(|base| base.generation);
+        let generation = kept.unwrap_or_else(|| Generation(self.nonces.next_u64().max(1)));
+        let (prefix, tag) = (
+            self.seal.element_prefix(key, generation),
+            self.nonces.next_u64(),
+        );
+        let (key, changes) = (key.clone(), element_changes(&prefix, &draft)?);
+        let header = self
+            .seal
+            .header(&key, Some(generation), &draft.encode(Some(tag)));
+        let mut staging = None;
+        if is_staged {
+            self.plan.staged_bytes += bytes;
+            staging = Some(self.staging(prefix, &draft, changes)?);
+        } else {
+            // The fence of a new generation takes a condition and a change.
+            self.ops_left = self.ops_left.saturating_sub(ops + 2);
+            self.bytes_left -= bytes;
+            self.changes.extend(changes);
+        }
+        if kept.is_none() {
+            let key = key.clone();
+            self.plan.generations.push(NewGeneration {
+                key,
+                generation,
+                staging,
+            });
+        }
+        if bytes + ops * ELEMENT_OVERHEAD_BYTES <= SHARED_BYTES_MAX {
+            self.plan.successions.push(Succession {
+                base: draft.base,
+                revision: Revision {
+                    key,
+                    generation,
+                    tag,
+                },
+                parts: draft.parts,
+            });
+        }
+        Ok(header)
+    }
+
+    fn staging(
+        &self,
+        prefix: Bytes,
+        draft: &Draft,
+        changes: Vec<Change>,
+    ) -> Result<Staging, Refusal> {
+        let (rows, bytes) = draft.size();
+        if rows > COPY_ROWS_MAX || bytes > COPY_BYTES_MAX {
+            return Err(Refusal::LargeCopy);
+        }
+        let edit = |Change { key, op }| match op {
+            ChangeOp::Put { value, .. } | ChangeOp::PutKeepingTtl { value } => (key, Some(value)),
+            _ => (key, None),
+        };
+        let mut staging = Staging {
+            source: None,
+            source_prefix_bytes: 0,
+            prefix,
+            edits: changes.into_iter().map(edit).collect(),
+        };
+        if let Some(base) = &draft.base {
+            let source = self.seal.element_prefix(&base.key, base.generation);
+            let range = |(number, part): (u8, &Part)| {
+                let kept = part.stored.bounds().within(&part.current.bounds());
+                (!kept.is_empty()).then(|| row_range(&source, Section(number), &kept))
+            };
+            let ranges = (0..).zip(&draft.parts).filter_map(range).collect();
+            staging.source = Some((base.clone(), ranges));
+            staging.source_prefix_bytes = source.len();
+        }
+        Ok(staging)
+    }
+}
+
+/// Makes edits of all elements of a small collection's section, and finds its bounds.
+fn leave_header(part: &mut Part) {
+    part.unpack();
+    let edge = |name: &Bytes| name.slice_ref(edge_of(name));
+    part.current.first = part.edits.keys().next().map(edge).unwrap_or_default();
+    part.current.last = part.edits.keys().next_back().map(edge).unwrap_or_default();
+}
+
+/// Returns about the size that the edits would add to a batch.
+fn batch_bytes(key: &[u8], draft: &Draft) -> usize {
+    let row_bytes = key.len() + composite::ELEMENT_OVERHEAD_BYTES + LARGE_BATCH_OP_BYTES;
+    let edits = draft.parts.iter().flat_map(|part| &part.edits);
+    edits
+        .map(|(name, edit)| row_bytes + name.len() + edit.value.as_ref().map_or(0, Bytes::len))
+        .sum()
+}
+
+fn element_changes(prefix: &[u8], draft: &Draft) -> Result<Vec<Change>, Refusal> {
+    let mut changes = Vec::with_capacity(draft.edit_count());
+    for (number, part) in (0..).zip(&draft.parts) {
+        for (name, edit) in &part.edits {
+            let op = match edit.value.as_ref().map(|value| row_value(name, value)) {
+                None => ChangeOp::Delete,
+                Some(value) if value.len() > VALUE_BYTES_MAX => return Err(Refusal::LargeElement),
+                // The head reads the old row for this, and a quota then counts only the growth.
+                Some(value) if edit.has_row => ChangeOp::PutKeepingTtl { value },
+                Some(value) => ChangeOp::Put { value, ttl: None },
+            };
+            let key = row_key(prefix, Section(number), name);
+            changes.push(Change { key, op });
+        }
+    }
+    Ok(changes)
+}

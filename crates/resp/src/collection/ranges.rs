@@ -1,0 +1,224 @@
+//! Ranges and counts of an open collection, which combine its rows with the run's edits.
+
+use std::cmp::Ordering;
+
+use bytes::Bytes;
+
+use super::draft::Edit;
+use super::view::{Content, Query, Walked};
+use super::{Collection, Direction, ELEMENT_OVERHEAD_BYTES, Element, Kind, Section, Span};
+use crate::limits::REPLY_BYTES_MAX;
+
+/// The edits that take as long to sum up as one element takes to return.
+const EDITS_PER_STEP: usize = 32;
+
+impl Collection<'_, '_> {
+    /// Returns up to `limit` elements of `span`, after the first `skip`.
+    pub(crate) fn range(
+        &mut self,
+        section: Section,
+        span: &Span,
+        direction: Direction,
+        skip: u64,
+        limit: u64,
+    ) -> Vec<Element> {
+        let limit = limit.min(self.len(section).saturating_sub(skip));
+        if limit == 0 || !self.buffer.take_steps(1) {
+            return Vec::new();
+        }
+        self.unpack(section);
+        let bounds = self.bounds(section);
+        let span = span.within(&bounds);
+        // The limit of a list is exact, so its size is known for any span.
+        if span == bounds || self.draft.kind == Kind::List {
+            let summary = &self.draft.part(section).current;
+            let is_all = limit == summary.len && !summary.is_estimate;
+            let bytes =
+                limit * ELEMENT_OVERHEAD_BYTES as u64 + if is_all { summary.bytes } else { 0 };
+            if bytes > REPLY_BYTES_MAX as u64 {
+                self.buffer.refuse_as_too_large();
+                return Vec::new();
+            }
+            let behind = summary.len - skip - limit;
+            if behind < skip && span == bounds {
+                let mut elements = self.range(section, &span, direction.reversed(), behind, limit);
+                elements.reverse();
+                return elements;
+            }
+        }
+        let Some((span, skip)) = self.seek(section, span, direction, skip) else {
+            return Vec::new();
+        };
+        let mut elements = self.take(section, span, direction, skip + limit, Content::Elements);
+        elements.drain(..elements.len().min(skip as usize));
+        elements
+    }
+
+    /// Returns the first `limit` names of `span`, without reading their values.
+    pub(crate) fn names(
+        &mut self,
+        section: Section,
+        span: &Span,
+        direction: Direction,
+        limit: u64,
+    ) -> Vec<Bytes> {
+        self.unpack(section);
+        let (span, limit) = (
+            span.within(&self.bounds(section)),
+            limit.min(self.len(section)),
+        );
+        let elements = self.take(section, span, direction, limit, Content::Names);
+        elements.into_iter().map(|element| element.name).collect()
+    }
+
+    /// Returns the number of elements in `span`.
+    pub(crate) fn count(&mut self, section: Section, span: &Span) -> u64 {
+        let bounds = self.bounds(section);
+        if span.within(&bounds) == bounds {
+            return self.len(section);
+        }
+        if !self.buffer.take_steps(1) {
+            return 0;
+        }
+        self.unpack(section);
+        let rows = span.within(&self.draft.part(section).stored.bounds());
+        let steps_left = self.buffer.steps_left();
+        let known = self.with_known(section, |known| {
+            let is_known = known.unknown(&rows, Direction::Forward).is_empty();
+            is_known.then(|| rows.select(&known.elements).take(steps_left + 1).count())
+        });
+        self.buffer.take_steps(known.unwrap_or(0));
+        let known = known.map(|count| count as u64);
+        let stored = known.or_else(|| Some(self.walk(section, &Query::Count(rows))?.count));
+        let growth = self.sum_edits(section, span, Edit::growth);
+        stored.map_or(0, |count| count.saturating_add_signed(growth))
+    }
+
+    fn bounds(&mut self, section: Section) -> Span {
+        match self.draft.base {
+            Some(_) => self.draft.part(section).current.bounds(),
+            None => Span::all(),
+        }
+    }
+
+    fn sum_edits(&mut self, section: Section, span: &Span, term: fn(&Edit) -> i64) -> i64 {
+        let edits = span.select(&self.draft.part(section).edits);
+        let (count, sum) = edits.fold((0, 0), |(count, sum), (_, edit)| {
+            (count + 1, sum + term(edit))
+        });
+        self.buffer.take_steps(count / EDITS_PER_STEP);
+        sum
+    }
+
+    fn walk(&mut self, section: Section, query: &Query) -> Option<Walked> {
+        loop {
+            let walked = self.with_known(section, |known| known.walks.get(query).cloned());
+            if walked.is_some() || !self.read(section, vec![query.clone()], 1) {
+                return walked;
+            }
+        }
+    }
+
+    /// Passes most of the first `skip` elements of `span` without keeping them. Returns the rest of
+    /// the span and of `skip`, or `None` if the run is void.
+    fn seek(
+        &mut self,
+        section: Section,
+        span: Span,
+        direction: Direction,
+        skip: u64,
+    ) -> Option<(Span, u64)> {
+        if self.draft.base.is_none() || skip <= self.buffer.layout().kept_skip_max {
+            return Some((span, skip));
+        }
+        // All added elements may lie among the rows that are passed.
+        let added = self.sum_edits(section, &span, |edit| edit.growth().max(0));
+        let rows = span.within(&self.draft.part(section).stored.bounds());
+        let query = Query::Skip(rows, direction, skip.saturating_add_signed(-added));
+        let Walked { count, last } = self.walk(section, &query)?;
+        let Some(last) = last else {
+            return Some((span, skip));
+        };
+        let rest = span.after(&Span::only(&last), direction);
+        let growth = self.sum_edits(section, &span.before(&rest, direction), Edit::growth);
+        Some((
+            rest,
+            skip.saturating_sub(count.saturating_add_signed(growth)),
+        ))
+    }
+
+    /// Returns the first `count` elements of `span`, as far as they are known or can be read now.
+    fn take(
+        &mut self,
+        section: Section,
+        mut span: Span,
+        direction: Direction,
+        count: u64,
+        content: Content,
+    ) -> Vec<Element> {
+        let occupied = self.draft.part(section).stored.occupied();
+        let mut elements = Vec::new();
+        loop {
+            let edits = &self.draft.parts[usize::from(section.0)].edits;
+            let (mut steps, steps_left) = (0, self.buffer.steps_left());
+            let unknown = self.with_known(content.of(section), |known| {
+                let unknown = occupied
+                    .iter()
+                    .map(|stored| known.unknown(&span.within(stored), direction));
+                let unknown = direction
+                    .walk(unknown)
+                    .find(|unknown| !unknown.is_empty())
+                    .unwrap_or(Span::none());
+                let readable = if unknown.is_empty() {
+                    span.clone()
+                } else {
+                    span.before(&unknown, direction)
+                };
+                let rows = direction.walk(readable.select(&known.elements));
+                let mut merged = merge(rows, direction.walk(readable.select(edits)), direction);
+                while (elements.len() as u64) < count
+                    && steps <= steps_left
+                    && let Some((name, value)) = merged.next()
+                {
+                    let name = name.clone();
+                    elements.extend(value.cloned().map(|value| Element { name, value }));
+                    steps += 1;
+                }
+                if !readable.is_empty() {
+                    span = span.after(&readable, direction);
+                }
+                unknown
+            });
+            let missing = count - elements.len() as u64;
+            if !self.buffer.take_steps(steps) || missing == 0 || unknown.is_empty() {
+                return elements;
+            }
+            // The rows that this run has removed are still stored, and may all come first.
+            let removed = self.sum_edits(section, &unknown, |edit| edit.value.is_none().into());
+            let query = Query::Range(unknown, direction, content);
+            if !self.read(section, vec![query], missing.saturating_add_signed(removed)) {
+                return elements;
+            }
+        }
+    }
+}
+
+/// Merges rows with the edits that replace them. A removed element has no value.
+fn merge<'a>(
+    rows: impl Iterator<Item = (&'a Bytes, &'a Bytes)>,
+    edits: impl Iterator<Item = (&'a Bytes, &'a Edit)>,
+    direction: Direction,
+) -> impl Iterator<Item = (&'a Bytes, Option<&'a Bytes>)> {
+    let (mut rows, mut edits) = (rows.peekable(), edits.peekable());
+    std::iter::from_fn(move || {
+        let order = match (rows.peek(), edits.peek()) {
+            (Some((row, _)), Some((edit, _))) => direction.compare(row, edit),
+            (_, None) => Ordering::Less,
+            (None, _) => Ordering::Greater,
+        };
+        let row = rows.next_if(|_| order.is_le());
+        let edit = edits.next_if(|_| order.is_ge());
+        let edited = edit.map(|(name, edit)| (name, edit.value.as_ref()));
+        edited.or(row.map(|(name, value)| (name, Some(value))))
+    })
+}

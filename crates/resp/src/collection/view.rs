@@ -1,0 +1,292 @@
+//! The known elements of one revision of a large collection, and the reads that would add to them.
+//!
+//! A revision never changes, so a view only gains facts, and transactions can share it. A fact must
+//! not enter a view before the header has been seen with that revision on both sides of its read.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Included, Unbounded};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::{RwLock, RwLockReadGuard};
+
+use super::draft::{Part, Summary};
+use super::{Direction, ELEMENT_OVERHEAD_BYTES, Element, Revision, Section, Span};
+
+/// The largest view that transactions share. It bounds the time for which one holds the lock.
+pub(super) const SHARED_BYTES_MAX: usize = 256 << 10;
+
+/// The part of its elements that a range returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Content {
+    Elements,
+    Names,
+}
+
+impl Content {
+    /// Returns the section of a view that has this content of `section`.
+    pub(super) const fn of(self, section: Section) -> Section {
+        match self {
+            Self::Elements => section,
+            Self::Names => Section(section.0 | 0x80),
+        }
+    }
+}
+
+/// A read of one section's rows.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Query {
+    Get(Bytes),
+    Range(Span, Direction, Content),
+    /// Passes this many elements, and keeps only the last name.
+    Skip(Span, Direction, u64),
+    Count(Span),
+}
+
+/// The elements that the commands of a run want from one query.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Demand {
+    /// The most that one command wants.
+    pub(super) most: u64,
+    /// The sum, which they need if each removes its elements.
+    pub(super) total: u64,
+}
+
+/// The reads that a run needs from one revision.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Wants(pub(super) BTreeMap<Section, (Summary, BTreeMap<Query, Demand>)>);
+
+impl Wants {
+    pub(super) fn add(&mut self, section: Section, stored: &Summary, query: Query, count: u64) {
+        let new = || (stored.clone(), BTreeMap::new());
+        let (_, queries) = self.0.entry(section).or_insert_with(new);
+        let demand = queries.entry(query).or_default();
+        demand.most = demand.most.max(count);
+        demand.total = demand.total.saturating_add(count);
+    }
+
+    /// Returns the number of queries.
+    pub(crate) fn len(&self) -> usize {
+        self.0.values().map(|(_, queries)| queries.len()).sum()
+    }
+
+    pub(crate) fn merge(&mut self, more: Self) {
+        for (section, (stored, queries)) in more.0 {
+            for (query, demand) in queries {
+                self.add(section, &stored, query, demand.most);
+            }
+        }
+    }
+}
+
+/// The result of a skip or a count.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Walked {
+    pub(super) count: u64,
+    pub(super) last: Option<Bytes>,
+}
+
+/// The result of a query.
+#[derive(Debug)]
+pub(crate) struct Finding(pub(super) Section, pub(super) Fact);
+
+impl Finding {
+    /// Returns the most that the finding adds to the size of a view.
+    pub(crate) fn bytes(&self) -> usize {
+        match &self.1 {
+            Fact::Elements(span, elements) => {
+                span_bytes(span) + elements.iter().map(Element::bytes).sum::<usize>()
+            }
+            Fact::Walked(Query::Get(_), _) => 0,
+            Fact::Walked(
+                Query::Range(span, ..) | Query::Skip(span, ..) | Query::Count(span),
+                walked,
+            ) => span_bytes(span) + walked.last.as_ref().map_or(0, Bytes::len),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) enum Fact {
+    /// All elements of a span.
+    Elements(Span, Vec<Element>),
+    Walked(Query, Walked),
+}
+
+/// The facts about one section.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Known {
+    pub(super) elements: BTreeMap<Bytes, Bytes>,
+    /// The spans that have no other elements, by their starts. No two overlap or touch.
+    complete: BTreeMap<Bytes, Span>,
+    pub(super) walks: BTreeMap<Query, Walked>,
+    /// The memory of `elements` and `complete`, and that of `walks`.
+    bytes: usize,
+    walk_bytes: usize,
+}
+
+fn span_bytes(span: &Span) -> usize {
+    2 * ELEMENT_OVERHEAD_BYTES + span.start.len() + span.end.as_ref().map_or(0, Bytes::len)
+}
+
+impl Known {
+    /// Returns the last complete span that starts at or before `name`, or the last of all.
+    fn span_at(&self, name: Option<&[u8]>) -> Option<&Span> {
+        let end = name.map_or(Unbounded, Included);
+        let (_, span) = self
+            .complete
+            .range::<[u8], _>((Unbounded, end))
+            .next_back()?;
+        Some(span)
+    }
+
+    pub(super) fn covers(&self, name: &[u8]) -> bool {
+        self.span_at(Some(name))
+            .is_some_and(|span| span.contains(name))
+    }
+
+    /// Returns the rest of `span` from the first name on that a read in `direction` does not know.
+    pub(super) fn unknown(&self, span: &Span, direction: Direction) -> Span {
+        let nearest = self.span_at(match direction {
+            Direction::Forward => Some(&span.start),
+            Direction::Backward => span.end.as_deref(),
+        });
+        match nearest {
+            Some(known) if span.before(known, direction).is_empty() => span.after(known, direction),
+            _ => span.clone(),
+        }
+    }
+
+    fn cover(&mut self, span: &Span) {
+        if span.is_empty() {
+            return;
+        }
+        // A bound may be a slice of a command or of a frame, which a cached view must not keep.
+        let mut span = Span {
+            start: Bytes::copy_from_slice(&span.start),
+            end: span.end.as_deref().map(Bytes::copy_from_slice),
+        };
+        while let Some(other) = self.span_at(span.end.as_deref()).cloned()
+            && other.end.as_ref().is_none_or(|end| *end >= span.start)
+        {
+            self.complete.remove(&other.start);
+            self.bytes -= span_bytes(&other);
+            span.start = span.start.min(other.start);
+            span.end = span.end.zip(other.end).map(|(own, other)| own.max(other));
+        }
+        self.bytes += span_bytes(&span);
+        self.complete.insert(span.start.clone(), span);
+    }
+
+    fn set(&mut self, name: Bytes, value: Option<Bytes>) {
+        let fixed_bytes = name.len() + ELEMENT_OVERHEAD_BYTES;
+        // The old name shares its memory with the old value, so it goes too.
+        if let Some(old) = self.elements.remove(&name) {
+            self.bytes -= fixed_bytes + old.len();
+        }
+        if let Some(value) = value {
+            self.bytes += fixed_bytes + value.len();
+            self.elements.insert(name, value);
+        }
+    }
+
+    fn learn(&mut self, fact: Fact) {
+        match fact {
+            Fact::Elements(span, elements) => {
+                self.cover(&span);
+                for Element { name, value } in elements {
+                    self.set(name, Some(value));
+                }
+            }
+            Fact::Walked(mut query, walked) => {
+                if let Query::Skip(span, ..) | Query::Count(span) = &mut query {
+                    span.start = Bytes::copy_from_slice(&span.start);
+                    span.end = span.end.as_deref().map(Bytes::copy_from_slice);
+                    self.walk_bytes += span_bytes(span);
+                }
+                self.walk_bytes += walked.last.as_ref().map_or(0, Bytes::len);
+                self.walks.insert(query, walked);
+            }
+        }
+    }
+
+    /// Applies the committed edits of a section.
+    fn apply(&mut self, part: &Part, content: Content) {
+        (self.walks, self.walk_bytes) = (BTreeMap::new(), 0);
+        // Beyond the old bounds there are only these edits, so pushed elements need no read.
+        for outside in Span::all().without(&part.stored.bounds()) {
+            self.cover(&outside);
+        }
+        for (name, edit) in &part.edits {
+            if !self.covers(name) {
+                self.cover(&Span::only(name));
+            }
+            let value = edit.value.as_deref().map(|value| match content {
+                Content::Elements => Bytes::copy_from_slice(value),
+                Content::Names => Bytes::new(),
+            });
+            self.set(Bytes::copy_from_slice(name), value);
+        }
+    }
+}
+
+type Sections = BTreeMap<Section, Known>;
+
+fn bytes_of(sections: &Sections) -> usize {
+    sections
+        .values()
+        .map(|known| known.bytes + known.walk_bytes)
+        .sum()
+}
+
+/// The facts about one revision. Clones share them.
+#[derive(Clone, Debug)]
+pub(crate) struct View {
+    pub(crate) revision: Revision,
+    sections: Arc<RwLock<Sections>>,
+}
+
+impl View {
+    pub(crate) fn new(revision: Revision) -> Self {
+        let sections = Arc::default();
+        Self { revision, sections }
+    }
+
+    pub(super) fn read(&self) -> RwLockReadGuard<'_, Sections> {
+        self.sections.read()
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        bytes_of(&self.read())
+    }
+
+    /// Adds validated findings of about this size. A view that outgrows sharing becomes a copy.
+    pub(crate) fn learn(&mut self, findings: Vec<Finding>, bytes: usize) {
+        let old_bytes = self.bytes();
+        if (old_bytes..old_bytes + bytes).contains(&SHARED_BYTES_MAX) {
+            let copy = self.read().clone();
+            self.sections = Arc::new(RwLock::new(copy));
+        }
+        let mut sections = self.sections.write();
+        for Finding(section, fact) in findings {
+            sections.entry(section).or_default().learn(fact);
+        }
+    }
+
+    /// Returns the view of the `revision` that the edits of `parts` have made from this one.
+    pub(super) fn advance(self, revision: Revision, parts: &[Part]) -> Self {
+        let unshared = Arc::try_unwrap(self.sections).map(RwLock::into_inner);
+        let mut sections = unshared.unwrap_or_else(|shared| shared.read().clone());
+        for (number, part) in (0..).zip(parts).filter(|(_, part)| !part.edits.is_empty()) {
+            sections
+                .entry(Section(number))
+                .or_default()
+                .apply(part, Content::Elements);
+            if let Some(names) = sections.get_mut(&Content::Names.of(Section(number))) {
+                names.apply(part, Content::Names);
+            }
+        }
+        let sections = Arc::new(RwLock::new(sections));
+        Self { revision, sections }
+    }
+}

@@ -1,0 +1,120 @@
+//! One run of a transaction's units, on the thread that suits its size, and the reads for the next.
+
+use std::collections::BTreeSet;
+
+use tokio::time::Instant;
+
+use super::{RunResult, Transaction, reading};
+use crate::commands::Effect;
+use crate::limits::{GROUP_OPS_MAX, LONG_WORK_MAX, UNIT_OPS_MAX};
+use crate::store::failure::Failure;
+use crate::store::load::patiently;
+use crate::store::off_worker;
+use crate::transaction::{self, Context, Needs, Unit, Void};
+
+impl Transaction<'_> {
+    pub(super) async fn run(&mut self) -> Result<RunResult, Failure> {
+        let units = &self.units[..self.count];
+        if units.iter().any(|unit| unit.first_script().is_some()) {
+            return Box::pin(self.run_scripts()).await;
+        }
+        let has_many_keys = units.iter().map(Unit::ops).sum::<usize>() > GROUP_OPS_MAX;
+        if !has_many_keys {
+            let context = Context {
+                is_on_async_worker: true,
+                ..self.context()
+            };
+            match transaction::run(units, &self.loader.rows, context, None) {
+                Err(Void::Heavy) => {}
+                result => return Ok(result),
+            }
+        }
+        // A transaction of this size would hold up the other connections of an async worker.
+        let _permit = self.executor.store.admit(UNIT_OPS_MAX).await?;
+        let (units, rows) = (units.to_vec(), self.loader.rows.clone());
+        let (context, began) = (self.context(), Instant::now());
+        let result = off_worker(move || transaction::run(&units, &rows, context, None)).await;
+        if !has_many_keys {
+            self.extend_limit(began);
+        }
+        result
+    }
+
+    /// Returns the context of the next run.
+    pub(super) fn context(&self) -> Context {
+        Context {
+            seed: self.seed,
+            audience: Some(self.executor.resources.feed.audience()),
+            ..self.executor.context()
+        }
+    }
+
+    /// Exempts the time since `began` from the time limit. That is meant for waits, and work on a
+    /// large collection could never finish within it.
+    pub(super) fn extend_limit(&mut self, began: Instant) {
+        let more = began.elapsed().min(LONG_WORK_MAX - self.extension);
+        self.extension += more;
+        self.limit.since += more;
+    }
+
+    /// Reads the rows that the units name, so that most transactions need only one run.
+    pub(super) async fn load_named_rows(&mut self) -> Result<(), Failure> {
+        let mut missing = BTreeSet::new();
+        for unit in &self.units[..self.count] {
+            unit.visit_rows(&mut |row, effect| {
+                if effect != Effect::Overwrite && !self.loader.rows.has_read(row) {
+                    missing.insert(row);
+                }
+            });
+        }
+        match missing.len() {
+            0 => Ok(()),
+            1..=UNIT_OPS_MAX => {
+                self.loader
+                    .load(missing.into_iter().cloned().collect())
+                    .await
+            }
+            _ => Err(Failure::TooLarge),
+        }
+    }
+
+    pub(super) async fn load_needs(&mut self, needs: &Needs) -> Result<(), Failure> {
+        if !needs.elements.is_empty() {
+            let (began, is_impatient) = (Instant::now(), self.gives_way());
+            let reads_ahead = !self.units[..self.count].iter().all(Unit::is_read);
+            let load = self
+                .loader
+                .load_elements(&needs.elements, self.limit, reads_ahead);
+            let loaded = patiently(is_impatient, Box::pin(load)).await;
+            if std::mem::take(&mut self.loader.element_rows_read) > GROUP_OPS_MAX {
+                self.extend_limit(began);
+            }
+            loaded?;
+        }
+        reading(self.read_limits(), self.load_keys(needs)).await
+    }
+
+    async fn load_keys(&mut self, needs: &Needs) -> Result<(), Failure> {
+        let script = self.units.iter().find_map(Unit::first_script);
+        if let Some((pattern, script)) = needs.listing.clone().zip(script) {
+            let rows = self
+                .executor
+                .matching_rows(&pattern, &script.readable)
+                .await;
+            self.loader
+                .rows
+                .insert_listing(pattern, rows.map_err(Failure::Listing)?);
+            return self.loader.charge(0);
+        }
+        // Exact TTLs cost a commit, so they wait until all rows are known and one batch can read
+        // them.
+        if needs.rows.is_empty() {
+            let rows = Vec::from_iter(needs.ttls.iter().cloned());
+            return self.load_ttls(&rows).await;
+        }
+        let rows = Vec::from_iter(needs.rows.iter().cloned());
+        self.loader.load(rows).await?;
+        self.loader.load_ahead(&needs.ahead).await;
+        Ok(())
+    }
+}

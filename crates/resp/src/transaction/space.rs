@@ -1,0 +1,70 @@
+//! The space that each unit needs, which decides who still commits over a quota or on a full disk.
+
+use bytes::Bytes;
+use catena_client::internal::Reserve;
+
+use super::Buffer;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Wrote {
+    Nothing,
+    /// Changes that a full disk or quota may accept, such as deletes and renewals.
+    Changes,
+    /// A worker's step, such as a pop, which may use this reserve.
+    Step(Reserve),
+    /// New data in this row, and perhaps in others.
+    Data(Bytes),
+}
+
+impl Wrote {
+    /// Returns the reserve that all writers among some units may use, if there is one.
+    pub(crate) fn common_reserve(units: &[Self]) -> Option<Reserve> {
+        let mut writers = units.iter().filter(|wrote| **wrote != Self::Nothing);
+        match writers.next()? {
+            first @ Self::Step(reserve) if writers.all(|other| other == first) => Some(*reserve),
+            _ => None,
+        }
+    }
+}
+
+/// The account of the running unit.
+#[derive(Debug, Default)]
+pub(super) struct Space {
+    /// The bytes that it has written, less those that it is known to have replaced or removed.
+    growth: i64,
+    /// The last row that has grown.
+    grown: Option<Bytes>,
+    is_step: bool,
+}
+
+impl Buffer<'_> {
+    /// Marks the running unit as a worker's step.
+    pub(crate) const fn use_reserve(&mut self) {
+        self.space.is_step = true;
+    }
+
+    /// Records that data of the row `key`, or of its elements, has a new size.
+    pub(crate) fn note_growth(&mut self, key: &Bytes, new_bytes: usize, old_bytes: usize) {
+        let growth = new_bytes as i64 - old_bytes as i64;
+        self.space.growth = self.space.growth.saturating_add(growth);
+        if growth > 0 {
+            self.space.grown = Some(key.clone());
+        }
+    }
+
+    /// Ends the account of a unit. After a refusal, it saves the search for the units that caused it.
+    pub(super) fn take_wrote(&mut self, has_written: bool) -> Wrote {
+        let Space {
+            growth,
+            grown,
+            is_step,
+        } = std::mem::take(&mut self.space);
+        match grown.filter(|_| growth > 0) {
+            _ if !has_written => Wrote::Nothing,
+            Some(_) if is_step => Wrote::Step(Reserve::Growing),
+            None if is_step => Wrote::Step(Reserve::Freeing),
+            Some(row) if self.contains(&row) => Wrote::Data(row),
+            _ => Wrote::Changes,
+        }
+    }
+}
