@@ -39,6 +39,13 @@ pub(crate) struct Args {
     /// resp: Replicas that each write waits for with WAIT
     #[arg(long, default_value = "0")]
     pub(crate) wait_replicas: u32,
+    /// resp: Wait with WAITAOF instead, until the primary and those replicas have synced the write
+    #[arg(long)]
+    pub(crate) wait_aof: bool,
+    /// resp: Comma-separated commands. The words {value} and {number} are random, and so is {key}
+    /// at the end of a word, which is below --keys
+    #[arg(long, value_delimiter = ',', default_value = "PING")]
+    pub(crate) commands: Vec<String>,
 
     /// The workload to run, or to fill the keys for
     #[arg(long, default_value = "put")]
@@ -128,6 +135,10 @@ pub(crate) enum Task {
     Follow,
     /// resp: Measure a script that only computes
     Script,
+    /// resp: Measure --commands, which each client sends in turn
+    Commands,
+    /// resp: Measure one push at a time, until a blocked pop at the last endpoint has it
+    Handoff,
 }
 
 impl Args {

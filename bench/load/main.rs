@@ -22,7 +22,7 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 
 use crate::args::{Args, Protocol, Task};
-use crate::operations::{accounts, bystander, floods, holders, puts, watch};
+use crate::operations::{accounts, bystander, commands, floods, holders, puts, watch};
 use crate::stores::Store;
 use crate::stores::etcd::Etcd;
 use crate::stores::resp::Resp;
@@ -77,6 +77,8 @@ async fn run(args: &Args) -> Result<Value> {
         Protocol::Resp => {
             let pool: Vec<Resp> = stores::connect(args).await?;
             match args.task {
+                Task::Commands => commands::from_templates(args, &pool).await,
+                Task::Handoff => commands::handoff(args, pool[0].clone()).await,
                 Task::Script => floods::scripts(args, &pool).await,
                 _ => run_on_any_store(args, &pool).await,
             }

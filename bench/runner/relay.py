@@ -7,6 +7,9 @@ from asyncio import StreamReader, StreamWriter
 
 from runner.process import Scope, free_address, host_and_port
 
+# The event loop refers to its tasks only weakly, and would drop a half-closed connection.
+CONNECTIONS: set[object] = set()
+
 
 @functools.cache
 def event_loop() -> asyncio.AbstractEventLoop:
@@ -31,7 +34,10 @@ class Relay:
         except OSError:
             self.loop.call_later(self.handshake_s, near_out.close)
             return
-        await asyncio.gather(self.carry(near_in, far_out), self.carry(far_in, near_out))
+        both = asyncio.gather(self.carry(near_in, far_out), self.carry(far_in, near_out))
+        CONNECTIONS.add(both)
+        both.add_done_callback(CONNECTIONS.discard)
+        await both
 
     async def carry(self, reader: StreamReader, writer: StreamWriter) -> None:
         established, due = self.loop.time() + self.handshake_s, 0.0

@@ -3,6 +3,7 @@
 
 pub(crate) mod accounts;
 pub(crate) mod bystander;
+pub(crate) mod commands;
 pub(crate) mod floods;
 pub(crate) mod holders;
 pub(crate) mod puts;

@@ -1,7 +1,10 @@
 //! Redis, Valkey and Kvrocks, and Catena's listener for Redis clients.
 
+use std::net::SocketAddr;
+
 use bytes::Bytes;
 use catena_bench::Connection;
+use redis::Value;
 use redis::aio::MultiplexedConnection;
 
 use super::{Store, expect_rows};
@@ -19,33 +22,59 @@ pub(crate) struct Resp {
     pub(crate) connection: MultiplexedConnection,
     /// The number of replicas that each write waits for with `WAIT`.
     replicas: u32,
+    /// True if writes wait with `WAITAOF` instead.
+    waits_for_sync: bool,
     /// True if new keys are added to [`INDEX`], so that they can be scanned.
     is_indexed: bool,
 }
 
 impl Resp {
+    pub(crate) async fn connect_to(args: &Args, endpoint: SocketAddr) -> Result<Self> {
+        let client = redis::Client::open(format!("redis://{endpoint}/"))?;
+        Ok(Self {
+            connection: client.get_multiplexed_async_connection().await?,
+            replicas: args.wait_replicas,
+            waits_for_sync: args.wait_aof,
+            is_indexed: args.workload.is_ycsb(),
+        })
+    }
+
+    /// Sends one command, waits for the replicas, and returns the command's reply.
+    pub(crate) async fn call(&mut self, command: redis::Cmd) -> Result<Value> {
+        let mut replies = self.send(redis::pipe().add_command(command)).await?;
+        Ok(replies.pop().unwrap_or(Value::Nil))
+    }
+
     /// Sends writes whose replies are ignored unless they are errors, and waits for the replicas.
     async fn write(&mut self, pipeline: &mut redis::Pipeline) -> Result<()> {
+        self.send(pipeline).await.map(drop)
+    }
+
+    async fn send(&mut self, pipeline: &mut redis::Pipeline) -> Result<Vec<Value>> {
         if self.replicas == 0 {
-            return Ok(pipeline.exec_async(&mut self.connection).await?);
+            return Ok(pipeline.query_async(&mut self.connection).await?);
         }
-        pipeline.cmd("WAIT").arg(self.replicas).arg(WAIT_MS);
-        let (replicas,): (u32,) = pipeline.query_async(&mut self.connection).await?;
-        if replicas < self.replicas {
-            return Err(format!("only {replicas} replicas acknowledged the write").into());
+        if self.waits_for_sync {
+            pipeline.cmd("WAITAOF").arg(1);
+        } else {
+            pipeline.cmd("WAIT");
         }
-        Ok(())
+        pipeline.arg(self.replicas).arg(WAIT_MS);
+        let mut replies: Vec<Value> = pipeline.query_async(&mut self.connection).await?;
+        let replicas = match replies.pop() {
+            Some(Value::Array(mut counts)) => counts.pop(),
+            count => count,
+        };
+        match replicas {
+            Some(Value::Int(count)) if count >= i64::from(self.replicas) => Ok(replies),
+            _ => Err(format!("too few replicas acknowledged the write: {replicas:?}").into()),
+        }
     }
 }
 
 impl Store for Resp {
     async fn connect(args: &Args, _: usize) -> Result<Self> {
-        let client = redis::Client::open(format!("redis://{}/", args.endpoints[0]))?;
-        Ok(Self {
-            connection: client.get_multiplexed_async_connection().await?,
-            replicas: args.wait_replicas,
-            is_indexed: args.workload.is_ycsb(),
-        })
+        Self::connect_to(args, args.endpoints[0]).await
     }
 
     async fn put_many(&mut self, rows: Vec<(Bytes, Bytes)>) -> Result<()> {
