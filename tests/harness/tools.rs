@@ -33,6 +33,20 @@ pub(crate) fn node() -> Option<Command> {
     Some(node)
 }
 
+/// Returns a command for Ruby in which `require` finds Sidekiq.
+#[track_caller]
+pub(crate) fn ruby() -> Option<Command> {
+    let dir = installed("sidekiq", "sidekiq")?;
+    let mut ruby = Command::new("ruby");
+    // The target directory may come from another machine.
+    if Command::new("ruby").arg("--version").output().is_err() {
+        skip("sidekiq", "ruby is not in PATH: install Ruby");
+        return None;
+    }
+    ruby.env("RUBYLIB", dir.join("lib"));
+    Some(ruby)
+}
+
 /// Returns a command for `redis-server`, `redis-cli` or `redis-benchmark`.
 #[track_caller]
 pub(crate) fn redis(program: &str) -> Option<Command> {

@@ -1,6 +1,7 @@
 //! Unchanged clients and libraries. The programs in `scripts/` hold the assertions for libraries,
 //! and each uses a database of its own.
 
+use std::cell::LazyCell;
 use std::process::Command;
 
 use super::{path, port, run};
@@ -46,6 +47,23 @@ fn ioredis_node_redis_and_redlock_work_unchanged() {
     let cluster = Cluster::start_with_resp(3);
     for script in ["use_ioredis.cjs", "use_node_redis.cjs", "use_redlock.cjs"] {
         run_script(tools::node().expect("Node.js"), &cluster, script, &[]);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn celery_rq_sidekiq_bullmq_and_socket_io_work_unchanged() {
+    let cluster = LazyCell::new(|| Cluster::start_with_resp(3));
+    for (interpreter, script) in [
+        (tools::python(), "use_celery.py"),
+        (tools::python(), "use_rq.py"),
+        (tools::ruby(), "use_sidekiq.rb"),
+        (tools::node(), "use_bullmq.cjs"),
+        (tools::node(), "use_socket_io.cjs"),
+    ] {
+        if let Some(interpreter) = interpreter {
+            run_script(interpreter, &cluster, script, &[]);
+        }
     }
 }
 

@@ -4,6 +4,8 @@ mod clients;
 mod differential;
 mod expected;
 mod import;
+mod import_collections;
+mod job_loss;
 mod sentinel;
 mod suites;
 
@@ -18,7 +20,7 @@ use crate::harness::{Cluster, Finished};
 
 /// The time after which a client or a unit of a suite counts as stuck. It allows for a machine
 /// that is many times slower than an idle one.
-const PROGRAM_TIMEOUT: Duration = Duration::from_secs(600);
+const PROGRAM_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Returns the path of a file below this module's directory.
 fn path(file: &str) -> PathBuf {
