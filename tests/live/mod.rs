@@ -257,11 +257,11 @@ fn redis_clients_and_paused_lock_holders_stay_correct_through_failovers() {
     }
     let dir = tempfile::tempdir().expect("a directory");
     let history = dir.path().join("history.jsonl").display().to_string();
-    let flags = "--seed 11 --faults kill,stop --workload resp,lock --history".split(' ');
+    let flags = "--seed 11 --faults kill,stop --workload resp,resp-queue,lock --history".split(' ');
     let flags: Vec<&str> = flags.chain([history.as_str()]).collect();
     let (stderr, summary) = live(&flags);
     assert!(stderr.contains("kill: node"), "{stderr}");
-    assert_eq!(summary["verdicts"].as_array().map(Vec::len), Some(5));
+    assert_eq!(summary["verdicts"].as_array().map(Vec::len), Some(6));
     assert!(has_kept(
         &summary,
         "Redis clients got only expected replies"

@@ -15,6 +15,7 @@
 //! | checks without a search | [`page`] (snapshots), [`bank`] (atomicity), [`watch`], [`pipeline`], [`lock`], [`exactly_once`] |
 //! | the histories of etcd clients, which have their own records | `etcd` |
 //! | transactions across shards | `list_append` (strict serializability), `snapshots` (invariants) |
+//! | the queues of Redis clients | `queue` |
 //! | results | [`report`], [`property`] |
 //! | all checks by name | [`specification`] |
 //!
@@ -28,6 +29,7 @@ mod linearizability;
 pub(crate) mod list_append;
 pub mod operation;
 pub mod property;
+pub(crate) mod queue;
 pub mod report;
 pub(crate) mod snapshots;
 pub mod specification;

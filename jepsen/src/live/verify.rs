@@ -14,7 +14,7 @@ use crate::check::property::PropertyReport;
 use crate::check::report::Verdict;
 use crate::check::snapshots::{self, Snapshot};
 use crate::check::specification::{CheckResult, Specification};
-use crate::check::{Limits, Options, etcd, list_append, parse};
+use crate::check::{Limits, Options, etcd, list_append, parse, queue};
 
 /// Memory limit of one search, which shares the machine with the cluster under test.
 const SEARCH_BYTES_MAX: usize = 512 << 20;
@@ -52,7 +52,11 @@ impl Workload {
             Self::Scan => &[KEYS, Specification::Scan],
             Self::Watch => &[KEYS, Specification::Watch],
             Self::Bank => &[KEYS, Specification::Scan, Specification::Bank],
-            Self::Etcd | Self::ListAppend | Self::CrossShardBank | Self::Phantoms => &[],
+            Self::Etcd
+            | Self::ListAppend
+            | Self::CrossShardBank
+            | Self::Phantoms
+            | Self::RespQueue => &[],
         }
     }
 }
@@ -66,6 +70,7 @@ pub fn check_history(history: &Path, workloads: &[Workload]) -> io::Result<Workl
     let parsed = parse::parse(&text, None).map_err(io::Error::other)?;
     let etcd_records = Record::parse_all(&text).map_err(io::Error::other)?;
     let snapshots = Snapshot::parse_all(&text).map_err(io::Error::other)?;
+    let queue_records = queue::Record::parse_all(&text).map_err(io::Error::other)?;
     drop(text);
     let options = Options {
         limits: Limits {
@@ -92,6 +97,10 @@ pub fn check_history(history: &Path, workloads: &[Workload]) -> io::Result<Workl
                 *workload,
                 snapshots::has_no_phantom,
             )),
+            Workload::RespQueue => {
+                let (report, queues) = queue::check(&queue_records);
+                Some(WorkloadResult::of(report, queues))
+            }
             _ => None,
         };
         if let Some(result) = own {

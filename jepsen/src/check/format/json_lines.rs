@@ -196,7 +196,7 @@ fn parse_line(history: &mut History, line: &str) -> Result<(), LineError> {
     let fields = Fields(&event);
     let kind = fields.text("type")?;
     // `check::etcd` and `check::snapshots` read their own lines.
-    if matches!(kind, "note" | "etcd" | "snapshot") {
+    if matches!(kind, "note" | "etcd" | "snapshot" | "queue") {
         return Ok(());
     }
     let process = Process::new(

@@ -77,6 +77,8 @@ pub enum Workload {
     CrossShardBank,
     /// Transactions that insert into a range across shards unless it is full.
     Phantoms,
+    /// Redis clients' pushes, blocking pops and blocking moves.
+    RespQueue,
 }
 
 /// Returns the keys at which `workload` needs shard boundaries.
@@ -101,7 +103,7 @@ impl Workload {
         Self::Watch,
     ];
 
-    /// The workloads of Redis clients. Every node must listen at its
+    /// The workloads of Redis clients on strings. Every node must listen at its
     /// [`resp_address`](super::testbed::resp_address).
     pub const RESP: [Self; 4] = [
         Self::RespRegister,
@@ -118,13 +120,17 @@ impl Workload {
         let others = [Self::Lock, Self::Etcd]
             .into_iter()
             .chain(Self::CROSS_SHARD);
-        Self::ALL.into_iter().chain(others).chain(Self::RESP)
+        Self::ALL
+            .into_iter()
+            .chain(others)
+            .chain(Self::RESP)
+            .chain([Self::RespQueue])
     }
 
     /// Returns true for a workload of Redis clients.
     #[must_use]
     pub fn is_resp(self) -> bool {
-        Self::RESP.contains(&self)
+        Self::RESP.contains(&self) || self == Self::RespQueue
     }
 
     /// Returns the key at which the workload needs a shard boundary, if any.
@@ -144,7 +150,7 @@ impl Workload {
                     .concat()
                     .into(),
             ),
-            Self::RespPipeline => Some(used.clone()),
+            Self::RespPipeline | Self::RespQueue => Some(used.clone()),
             // A namespace is never divided; see `etcd::split_key_at`.
             Self::Etcd => None,
             Self::ListAppend | Self::CrossShardBank | Self::Phantoms => {
@@ -180,6 +186,7 @@ impl Workload {
             Self::RespCounter => "resp-counter",
             Self::RespBank => "resp-bank",
             Self::RespPipeline => "resp-pipeline",
+            Self::RespQueue => "resp-queue",
             Self::Etcd => "etcd",
             Self::ListAppend => "list-append",
             Self::CrossShardBank => "cross-shard-bank",

@@ -121,6 +121,8 @@ impl Segment {
                 Workload::ListAppend | Workload::CrossShardBank | Workload::Phantoms => {
                     (cross_shard::ACTIVE_KEYS, cross_shard::USES_MAX)
                 }
+                // The queues last for the segment, and use only the prefix.
+                Workload::RespQueue => (0, 0),
                 Workload::Etcd => continue,
             };
             let prefix = format!("{}{:05}/", workload.prefix(), spec.number);
@@ -141,6 +143,7 @@ impl Segment {
                     Workload::RespRegister => clients.spawn(resp::register::run(worker, keys)),
                     Workload::RespCounter => clients.spawn(resp::counter::run(worker, keys)),
                     Workload::RespBank => clients.spawn(resp::bank::run(worker, keys)),
+                    Workload::RespQueue => clients.spawn(resp::queue::run(worker, keys)),
                     Workload::RespPipeline => {
                         clients.spawn(resp::pipeline::run(worker, keys, client == 0))
                     }
@@ -197,6 +200,9 @@ impl Segment {
                     ended.map_err(io::Error::other)?;
                 }
             }
+            if workload == Workload::RespQueue {
+                resp::queue::finish(&mut self.finalizer, &keys).await;
+            }
             let keys = keys.all();
             match workload {
                 Workload::Bank => {
@@ -249,7 +255,7 @@ impl Segment {
                         ledger.lock().add(self.number, key, version, is_certain);
                     }
                 }
-                Workload::Etcd => {}
+                Workload::Etcd | Workload::RespQueue => {}
             }
         }
         if let Some(etcd) = self.etcd {

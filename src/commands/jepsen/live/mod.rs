@@ -91,8 +91,8 @@ pub(crate) struct LiveArgs {
     list_faults: bool,
     /// Comma-separated client workloads: the default ones; `lock`; `etcd`; `list-append`,
     /// `cross-shard-bank` and `phantoms`; `resp-register`, `resp-counter`, `resp-bank` and
-    /// `resp-pipeline`, or `resp` for these four; `copies`; or `ageing` or `containment`, which run
-    /// alone [default: register, counter, append, scan, bank, ttl, watch]
+    /// `resp-pipeline`, or `resp` for these four; `resp-queue`; `copies`; or `ageing` or
+    /// `containment`, which run alone [default: register, counter, append, scan, bank, ttl, watch]
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = workload)]
     workload: Option<Vec<WorkloadArg>>,
     /// Clients per workload, each with one operation in flight

@@ -63,6 +63,12 @@ impl<'a> RespClient<'a> {
         outcome.unwrap_or(Outcome::Failed)
     }
 
+    /// Performs one request for a workload that writes its own kind of records.
+    pub(super) async fn invoke_unrecorded(&mut self, request: Request) -> Outcome {
+        let outcome = self.exchange(&[request], false).await.pop();
+        outcome.unwrap_or(Outcome::Failed)
+    }
+
     /// Watches `names` and performs `read`. Returns the value that was read, if the connection is
     /// ready for the transaction.
     pub(super) async fn watch(
@@ -86,6 +92,10 @@ impl<'a> RespClient<'a> {
     /// Sends all requests at once, and records their outcomes as the replies arrive. Returns no
     /// outcomes if no connection could be opened.
     pub(super) async fn pipeline(&mut self, requests: &[Request]) -> Vec<Outcome> {
+        self.exchange(requests, true).await
+    }
+
+    async fn exchange(&mut self, requests: &[Request], is_recorded: bool) -> Vec<Outcome> {
         let began = Instant::now();
         let Some(mut connection) = self.take_connection().await else {
             let is_read = requests.iter().all(|request| request.op.is_read());
@@ -94,7 +104,8 @@ impl<'a> RespClient<'a> {
             self.move_on();
             return Vec::new();
         };
-        let processes = self.record_invocations(requests);
+        let processes = is_recorded.then(|| self.record_invocations(requests));
+        let mut processes = processes.into_iter().flatten();
         let commands: Vec<&Command> = requests
             .iter()
             .flat_map(|request| &request.commands)
@@ -102,7 +113,7 @@ impl<'a> RespClient<'a> {
         let began = Instant::now();
         let mut broken = connection.send(&commands).await.err();
         let mut outcomes = Vec::new();
-        for (request, process) in requests.iter().zip(processes) {
+        for request in requests {
             let mut replies = Vec::new();
             while broken.is_none() && replies.len() < request.commands.len() {
                 match connection.receive().await {
@@ -111,7 +122,7 @@ impl<'a> RespClient<'a> {
                 }
             }
             let (outcome, why) = self.interpret(request, broken.as_ref().map_or(Ok(&replies), Err));
-            self.record_end(request, process, &outcome, why.as_deref(), began);
+            self.record_end(request, processes.next(), &outcome, why.as_deref(), began);
             outcomes.push(outcome);
         }
         match broken {
@@ -188,14 +199,16 @@ impl<'a> RespClient<'a> {
     fn record_end(
         &self,
         request: &Request,
-        process: Process,
+        process: Option<Process>,
         outcome: &Outcome,
         why: Option<&str>,
         began: Instant,
     ) {
         let shared = self.worker.shared();
-        let now = Some(shared.recorder.now_ns());
-        shared.recorder.line(&end_line(process, outcome, why, now));
+        if let Some(process) = process {
+            let now = Some(shared.recorder.now_ns());
+            shared.recorder.line(&end_line(process, outcome, why, now));
+        }
         let is_read = request.op.is_read();
         let done = match outcome {
             Outcome::Failed if why.is_some() => OpOutcome::Failed,

@@ -9,13 +9,14 @@
 //! | `connection` | the wire protocol |
 //! | `request` | operations as commands, and replies as outcomes |
 //! | `client` | sends and records requests, and moves between nodes |
-//! | `register`, `counter`, `bank`, `pipeline` | the workloads |
+//! | `register`, `counter`, `bank`, `pipeline`, `queue` | the workloads |
 
 pub(super) mod bank;
 mod client;
 pub(in crate::live) mod connection;
 pub(super) mod counter;
 pub(super) mod pipeline;
+pub(super) mod queue;
 pub(super) mod register;
 mod request;
 
