@@ -80,6 +80,8 @@ const MAY_SPAWN: &[&str] = &[
     "master/src/runtime/admin/mod.rs",
     "master/src/runtime/relay/follower.rs",
     "master/src/runtime/subscriptions/mod.rs",
+    "crates/resp/src/feed/chores.rs",
+    "crates/resp/src/feed/watches.rs",
     "crates/resp/src/info/census.rs",
     "crates/resp/src/store/attempt/commit.rs:learn_routes",
     "crates/resp/src/store/lanes/mod.rs",

@@ -126,12 +126,12 @@ fn every_node_is_a_master_to_a_direct_client_while_others_use_sentinel() {
 }
 
 #[test]
-fn only_a_bounded_number_of_sentinels_events_can_be_subscribed_to() {
+fn sentinels_events_can_be_subscribed_to_but_not_published() {
     let cluster = Cluster::start_with_resp(1);
     let mut client = open(&cluster, 1);
-    for line in ["SUBSCRIBE +sdown news", "SUBSCRIBE *", "PSUBSCRIBE news.*"] {
-        client.run(line).expect_error("ERR unknown command");
-    }
+    client
+        .run("PUBLISH +switch-master x")
+        .expect_error("NOPERM");
     let confirmation = |command, name, count| {
         vec![
             Value::bulk(command),
@@ -161,11 +161,6 @@ fn only_a_bounded_number_of_sentinels_events_can_be_subscribed_to() {
         let expected = Value::Push(confirmation("subscribe", channel, count));
         assert_eq!(client.run(&format!("SUBSCRIBE {channel}")), expected);
     }
-    for index in count..256 {
-        assert!(!client.run(&format!("PSUBSCRIBE [+{index}]*")).is_error(""));
-    }
-    let refusal = client.run("PSUBSCRIBE *");
-    refusal.expect_error("ERR a connection may have at most 256");
 }
 
 #[test]

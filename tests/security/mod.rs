@@ -17,6 +17,7 @@ mod may_stop;
 mod quota_changes;
 mod readiness;
 mod resp;
+mod resp_channels;
 mod revocation;
 mod routes;
 mod tools;

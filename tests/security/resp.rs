@@ -27,7 +27,7 @@ impl SecureCluster {
     }
 
     #[track_caller]
-    fn logged_in(&self, node: &str, token: &str) -> Connection {
+    pub(super) fn logged_in(&self, node: &str, token: &str) -> Connection {
         let mut connection = self.redis(node, &self.anonymous());
         assert_eq!(connection.call(&["AUTH", token]), Value::ok());
         connection
@@ -334,7 +334,8 @@ fn a_node_that_names_a_node_as_its_caller_reaches_only_the_scripts() {
             .header(FORWARDED_FOR_HEADER, "node/1")
     };
     assert_eq!(may_put(&as_node("node/1"), "resp/internal/a"), [true; 3]);
-    assert_eq!(may_put(&as_node("node/1"), "resp/0/a"), [false; 3]);
+    assert_eq!(may_put(&as_node("node/1"), "resp/0/a"), [true; 3]);
+    assert_eq!(may_put(&as_node("node/1"), "user/a"), [false; 3]);
     for credentials in [as_node(MASTER), cluster.holder("node/1")] {
         assert_eq!(may_put(&credentials, "resp/internal/a"), [false; 3]);
     }
@@ -513,4 +514,46 @@ fn a_user_above_its_rate_is_refused_and_can_still_release_a_lock() {
     alice.read().expect_error("EXECABORT");
     assert_eq!(holder.run("DEL lock"), Value::Integer(1));
     assert_eq!(bob.run("EXISTS large"), Value::Integer(1));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_revoked_admin_does_not_change_maxmemory_at_the_end_of_its_pipeline() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
+    let cluster = SecureCluster::start();
+    let old = cluster.admin("user add root --role admin");
+    let new = cluster.admin("user token add root");
+    let [mut revoked, mut other] = [&old, &new].map(|token| cluster.logged_in(NODES[0], token));
+    wait_until("the quota is set", || {
+        revoked.run("CONFIG SET maxmemory 2m") == Value::ok()
+    });
+    let busy = "local n = 0 while n < 3e6 do n = n + 1 end return redis.call('INCR', KEYS[1])";
+    let scripts = encode(&["EVAL", busy, "1", "n"]).repeat(30);
+    revoked.send_raw(&[scripts, encode(&["CONFIG", "SET", "maxmemory", "3m"])].concat());
+    cluster.admin("user token revoke root --oldest");
+    let was_waiting = other.run("GET n") != Value::bulk("30");
+    let last = (0..=30).map_while(|_| revoked.try_read().ok()).last();
+    assert!(!was_waiting || last != Some(Value::ok()));
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_grants_on_a_key_cover_its_elements_and_the_sweeper_needs_none() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
+    let cluster = SecureCluster::start();
+    let token = cluster.add_user("tenant", "--read-write resp/0/a --read resp/0/b");
+    let mut tenant = cluster.logged_in(NODES[0], &token);
+    let items = " item".repeat(2000);
+    assert_eq!(tenant.run(&format!("RPUSH a{items}")).integer(), 2000);
+    assert_eq!(tenant.run("LRANGE a 0 -1").items().len(), 2000);
+    tenant.run("COPY a b").expect_error("NOPERM");
+    assert_eq!(scan(&mut tenant), Value::bulks(&["a"]));
+    let rows = || cluster.admin("scan --prefix resp/0/ --output json");
+    assert!(rows().lines().count() > 2000);
+    assert_eq!(tenant.run("DEL a").integer(), 1);
+    wait_until("the elements are swept", || rows().is_empty());
 }

@@ -10,8 +10,8 @@ use crate::reply::{ErrorKind, Reply};
 
 /// The credentials of one connection.
 ///
-/// The listener checks no grants itself. It sends every read and write through the user's own
-/// [`Store`], and the nodes check them.
+/// The listener sends every read and write through the user's own [`Store`], and the nodes check
+/// their grants. It checks messages and notifications itself, with [`Access::readable`].
 pub trait Access: Debug + Send {
     /// Handles `AUTH` and `HELLO AUTH`. After a failure, the connection keeps its previous user.
     ///
@@ -54,7 +54,7 @@ pub trait Access: Debug + Send {
         false
     }
 
-    /// Returns true if the user may change the quota of a database.
+    /// Returns true if the user may change a setting, or unblock any client.
     fn is_admin(&self) -> bool {
         false
     }

@@ -3,17 +3,22 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use catena_proto::ids::NodeId;
+use catena_proto::level::Level;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
 
 use crate::connection::{self, Socket};
 use crate::database_quotas::DatabaseQuotas;
+use crate::feed::Chore;
 use crate::info::Listener;
+use crate::limits::PATIENCE;
 use crate::node::Node;
 use crate::sentinel::{Address, Peers, Report};
-use crate::store::Resources;
+use crate::store::{LevelSource, Resources};
 use crate::{Access, Stats, Store};
 
 /// The listener of one node. Clones share it.
@@ -49,10 +54,25 @@ pub fn set_database_quotas(server: &Server, quotas: Box<dyn DatabaseQuotas>) {
     server.listener.database_quotas.get_or_init(|| quotas);
 }
 
+/// Gives `server` the cluster's protocol level. Without it, the server assumes the newest.
+pub fn set_level_source(server: &Server, level: Box<dyn Fn() -> Level + Send + Sync>) {
+    server.resources.level.get_or_init(|| LevelSource(level));
+}
+
 /// Handles a probe in which the node `from` names `master`. Returns a report if `server` serves.
 #[must_use]
 pub fn on_probe(server: &Server, from: NodeId, master: Option<Address>) -> Option<Report> {
     server.listener.sentinel.on_probe(from, master)
+}
+
+/// Sends the keyspace notifications for `rows`, which the server's node has evicted.
+#[must_use]
+pub fn on_evicted(server: &Server, rows: Vec<Bytes>) -> BoxFuture<'_, ()> {
+    Box::pin(async move {
+        if let Err(why) = server.resources.feed.on_evicted(rows).await {
+            tracing::debug!(%why, "cannot notify Redis clients of evicted keys");
+        }
+    })
 }
 
 impl Server {
@@ -81,6 +101,11 @@ impl Server {
     pub async fn drain(&self) {
         self.set_closing(true);
         self.is_draining.closed().await;
+        // The other nodes would count the closed subscriptions for some seconds more.
+        let feed = &self.resources.feed;
+        if feed.directory.lock().is_listed() {
+            drop(timeout(PATIENCE, feed.finish(Chore::WriteDirectory, Instant::now())).await);
+        }
     }
 
     /// While `is_closing`, each connection ends after the commands that it has received.

@@ -1,15 +1,32 @@
-//! The node's quotas, as the listener reads and changes them for `maxmemory`.
+//! The node's quotas, as the listener reads and changes them for `maxmemory`, and its evictions.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use catena_chainnode::internal::{QuotaChangeError, QuotaChanger};
 use catena_chainnode::runtime::RunningNode;
 use catena_proto::internal::node_quotas::{NodeQuotas, PrefixStatus};
 use catena_proto::internal::quota::QuotaChange;
-use catena_resp::Denied;
-use catena_resp::internal::DatabaseQuotas;
+use catena_proto::limits::BATCH_OPS_MAX;
+use catena_resp::internal::{DatabaseQuotas, on_evicted};
+use catena_resp::{Denied, Server};
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::RecvError;
+
+/// Passes the keys that the node evicts on to its listener, until the node is gone.
+pub(super) async fn report_evictions(server: Server, mut evictions: Receiver<Bytes>) {
+    loop {
+        let mut rows = match evictions.recv().await {
+            Ok(row) => vec![row],
+            Err(RecvError::Lagged(_)) => continue,
+            Err(RecvError::Closed) => return,
+        };
+        rows.extend(std::iter::from_fn(|| evictions.try_recv().ok()).take(BATCH_OPS_MAX - 1));
+        on_evicted(&server, rows).await;
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct LocalQuotas {

@@ -52,7 +52,7 @@ impl Stores {
     pub(super) fn new(cluster: LocalCluster, users_max: usize) -> Self {
         Self {
             anonymous: Upstream::new(&cluster, None),
-            // A node that names itself as the caller has rights on the internal rows alone.
+            // A node that names itself as the caller has rights on the listeners' prefixes alone.
             internal: Upstream::new(&cluster, Some(&Identity::Node(cluster.node))),
             cluster,
             users: Mutex::default(),

@@ -33,6 +33,12 @@ pub const WATCH_READ_BYTES: usize = 256 << 10;
 /// Minimum interval between polls of a watch that has caught up, so that one poll covers many
 /// commits on a busy shard.
 const COALESCE_INTERVAL: Duration = Duration::from_millis(5);
+/// The rows of Redis clients. Only the few listeners watch them, and blocked clients wait for that.
+const URGENT_PREFIX: &[u8] = b"resp/";
+/// The coalescing interval of a watch of those rows, for a second after it has had a change.
+const URGENT_COALESCE_INTERVAL: Duration = Duration::from_millis(1);
+/// The most records of one poll after which such a watch does not pause, as its shard is not busy.
+const URGENT_RECORDS_MAX: u64 = 4;
 /// Poll interval while the replica is not up to date.
 const POLL_INTERVAL: Duration = limits::RETRY_INTERVAL;
 /// Size of a change in a message beyond its key and value, in bytes.
@@ -67,6 +73,8 @@ pub struct Watch {
     /// The commit point at the last poll. A watch that has reached it may pause.
     commit: Seq,
     coalesce_until: Mono,
+    /// The time until which [`URGENT_COALESCE_INTERVAL`] applies.
+    urgent_until: Mono,
     /// A commit point at which watched keys had left the shard. The watch must meet their split
     /// record by then.
     split_by: Option<Seq>,
@@ -128,6 +136,7 @@ impl Watch {
             sent_at: None,
             commit: Seq::ZERO,
             coalesce_until: Mono::ZERO,
+            urgent_until: Mono::ZERO,
             split_by: None,
             end: None,
             merge: None,
@@ -315,7 +324,7 @@ impl Watch {
         let Some(mut at) = self.at else {
             return Err(unreadable("the watch has not been polled yet".into()));
         };
-        let mut batches = Vec::new();
+        let (from, mut batches) = (at.seq, Vec::new());
         let (mut changes, mut bytes) = (Vec::new(), 0);
         for group in groups {
             if group.first != at.seq.next() {
@@ -361,11 +370,18 @@ impl Watch {
         self.at = Some(at);
         if !batches.is_empty() {
             self.sent_at = Some(now);
+            if self.range.start.starts_with(URGENT_PREFIX) {
+                self.urgent_until = now.plus(limits::WATCH_PROGRESS_INTERVAL);
+            }
         }
         if at.seq >= self.commit {
             // Each poll takes the replica's lock, so a watch that has caught up does not poll for
             // every commit.
-            self.coalesce_until = now.plus(COALESCE_INTERVAL);
+            self.coalesce_until = now.plus(match at.seq.get().saturating_sub(from.get()) {
+                _ if now >= self.urgent_until => COALESCE_INTERVAL,
+                0..=URGENT_RECORDS_MAX => Duration::ZERO,
+                _ => URGENT_COALESCE_INTERVAL,
+            });
         }
         Ok(batches)
     }

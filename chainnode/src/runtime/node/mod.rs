@@ -2,6 +2,7 @@
 //! creates their state and gives each one its handles.
 
 mod components;
+pub(crate) mod redis_shards;
 mod services;
 mod shutdown;
 mod startup;
@@ -35,6 +36,7 @@ use crate::runtime::base::clock;
 use crate::runtime::config::settings::SettingsStore;
 use crate::runtime::control::leader_quotas::QuotaChanger;
 use crate::runtime::peer::sentinels::{ProbeHandler, Prober};
+use crate::runtime::quota::QuotaState;
 use crate::runtime::server::pipe::LocalPipes;
 use crate::runtime::state::lifecycle::Fatal;
 use crate::runtime::state::topology::Topology;
@@ -172,7 +174,7 @@ pub struct RunningNode {
     pub http: SocketAddr,
     pipes: LocalPipes,
     prober: Arc<Prober>,
-    quotas: Arc<dyn NodeQuotas>,
+    quotas: Arc<QuotaState>,
     quota_changer: Arc<QuotaChanger>,
     stop: watch::Sender<bool>,
     threads: Vec<std::thread::JoinHandle<()>>,
@@ -369,7 +371,14 @@ impl RunningNode {
     #[doc(hidden)]
     #[must_use]
     pub fn quotas(&self) -> Arc<dyn NodeQuotas> {
-        Arc::clone(&self.quotas)
+        Arc::<QuotaState>::clone(&self.quotas)
+    }
+
+    /// Returns a receiver of the keys that this node evicts, for keyspace notifications.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn evictions(&self) -> tokio::sync::broadcast::Receiver<bytes::Bytes> {
+        self.quotas.evictions.subscribe()
     }
 
     /// Returns the sender of probes for the listener for Redis clients.

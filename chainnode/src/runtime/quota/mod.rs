@@ -16,11 +16,14 @@ use catena_proto::ids::ShardId;
 use catena_proto::internal::node_quotas::{NodeQuotas, PrefixStatus};
 use catena_proto::internal::quota::{PrefixUse, QuotaUse};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, broadcast};
 
 use self::users::UserRates;
 use crate::quota::{Ledger, Limit};
 use crate::runtime::state::topology::Topology;
+
+/// The number of evicted keys by which a receiver may fall behind before it misses some.
+const UNREPORTED_EVICTIONS_MAX: usize = 8192;
 
 /// The use of quotas, as this node knows it.
 #[derive(Debug)]
@@ -30,6 +33,8 @@ pub(crate) struct QuotaState {
     pub(crate) users: UserRates,
     /// Signaled when the replicas have received a config.
     pub(crate) configured: Notify,
+    /// The keys that this node evicts.
+    pub(crate) evictions: broadcast::Sender<Bytes>,
 }
 
 impl QuotaState {
@@ -41,6 +46,7 @@ impl QuotaState {
             ledger: Mutex::default(),
             users,
             configured: Notify::new(),
+            evictions: broadcast::Sender::new(UNREPORTED_EVICTIONS_MAX),
         }
     }
 
@@ -105,6 +111,6 @@ impl NodeQuotas for QuotaState {
     }
 
     fn delay(&self, user: &Name) -> Option<Duration> {
-        self.users.of(user)?.check().err()?.retry_after
+        self.users.of(user)?.delay()
     }
 }

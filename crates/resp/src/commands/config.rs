@@ -1,5 +1,5 @@
-//! The syntax and the settings of `CONFIG`. Only `maxmemory` and its policy can change, and they
-//! stand for the quota of the selected database.
+//! The syntax and the settings of `CONFIG`. Only keyspace notifications can change, and `maxmemory`
+//! with its policy, which stand for the quota of the selected database.
 
 use bytes::Bytes;
 use catena_proto::internal::node_quotas::PrefixStatus;
@@ -10,6 +10,9 @@ use super::introspection::NAMES_MAX;
 use super::{bad_subcommand, glob, quoted, word};
 use crate::limits::DATABASES;
 use crate::reply::Reply;
+use crate::transaction::events::Flags;
+
+const NOTIFICATIONS: &str = "notify-keyspace-events";
 
 /// The quota of a database, in Redis's terms.
 #[derive(Clone, Copy, Debug, Default)]
@@ -30,7 +33,7 @@ pub(crate) struct MaxmemoryChange {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Config<'a> {
     Get { patterns: &'a [Bytes] },
-    Set(MaxmemoryChange),
+    Set(MaxmemoryChange, Option<Flags>),
 }
 
 impl Maxmemory {
@@ -62,14 +65,14 @@ const fn name_of(policy: Policy) -> &'static str {
 }
 
 /// Returns the settings of Redis that describe Catena's behavior.
-fn settings(maxmemory: Maxmemory) -> [(&'static str, String); 9] {
+fn settings(maxmemory: Maxmemory, notifications: Flags) -> [(&'static str, String); 9] {
     [
         ("appendfsync", "always".into()),
         ("appendonly", "yes".into()),
         ("databases", DATABASES.to_string()),
         ("maxmemory", maxmemory.bytes.to_string()),
         ("maxmemory-policy", maxmemory.policy_name().into()),
-        ("notify-keyspace-events", String::new()),
+        (NOTIFICATIONS, notifications.to_string()),
         ("proto-max-bulk-len", VALUE_BYTES_MAX.to_string()),
         ("save", String::new()),
         ("timeout", "0".into()),
@@ -80,30 +83,33 @@ pub(crate) fn parse(args: &[Bytes]) -> Result<Config<'_>, Reply> {
     match (word(&args[1]).as_str(), &args[2..]) {
         ("get", patterns @ [_, ..]) if patterns.len() <= NAMES_MAX => Ok(Config::Get { patterns }),
         ("set", pairs @ [_, ..]) if pairs.len() % 2 == 0 => {
-            let mut change = MaxmemoryChange::default();
+            let (mut change, mut notifications) = (MaxmemoryChange::default(), None);
             for pair in pairs.chunks(2) {
                 let (name, value) = (word(&pair[0]), &pair[1]);
                 match name.as_str() {
                     "maxmemory" => set_once(&name, &mut change.bytes, parse_bytes(value)?),
                     "maxmemory-policy" => set_once(&name, &mut change.policy, parse_policy(value)?),
+                    NOTIFICATIONS => set_once(&name, &mut notifications, parse_flags(value)?),
                     _ => check_setting(&pair[0], value),
                 }?;
             }
-            Ok(Config::Set(change))
+            Ok(Config::Set(change, notifications))
         }
         _ => Err(bad_subcommand(args, &["get", "set"])),
     }
 }
 
 /// Returns the reply to `CONFIG GET`.
-pub(crate) fn get(patterns: &[Bytes], maxmemory: Maxmemory) -> Reply {
+pub(crate) fn get(patterns: &[Bytes], maxmemory: Maxmemory, notifications: Flags) -> Reply {
     let patterns: Vec<_> = patterns.iter().map(|pattern| word(pattern)).collect();
     let is_wanted = |(name, _): &(&str, String)| {
         patterns
             .iter()
             .any(|pattern| glob::matches(pattern.as_bytes(), name.as_bytes()))
     };
-    let wanted = settings(maxmemory).into_iter().filter(is_wanted);
+    let wanted = settings(maxmemory, notifications)
+        .into_iter()
+        .filter(is_wanted);
     let pairs = wanted.map(|(name, value)| (Reply::text(name), Reply::text(value)));
     Reply::Map(pairs.collect())
 }
@@ -120,6 +126,11 @@ fn set_once<T: Copy + Eq>(name: &str, field: &mut Option<T>, value: T) -> Result
         Some(earlier) if earlier != value => Err(invalid(name, "duplicate parameter")),
         _ => Ok(()),
     }
+}
+
+fn parse_flags(value: &[u8]) -> Result<Flags, Reply> {
+    let why = "Invalid event class character. Use 'Ag$lshzxeKEtdn'.";
+    Flags::parse(value).ok_or_else(|| invalid(NOTIFICATIONS, why))
 }
 
 fn parse_bytes(value: &[u8]) -> Result<u64, Reply> {
@@ -160,7 +171,8 @@ fn parse_policy(value: &[u8]) -> Result<Policy, Reply> {
 /// Accepts a setting only if Catena already behaves that way.
 fn check_setting(name: &[u8], value: &[u8]) -> Result<(), Reply> {
     let lower = word(name);
-    let is_in_effect = settings(Maxmemory::default()).contains(&(lower.as_str(), word(value)));
+    let is_in_effect =
+        settings(Maxmemory::default(), Flags::default()).contains(&(lower.as_str(), word(value)));
     let is_for_collections = ["hash-", "list-", "set-", "stream-", "zset-"];
     if is_in_effect
         || is_for_collections
@@ -182,7 +194,7 @@ mod tests {
     fn set(pairs: &'static str) -> Option<(Option<u64>, Option<Policy>)> {
         let words = ["CONFIG", "SET"].into_iter().chain(pairs.split(' '));
         match parse(&Vec::from_iter(words.map(Bytes::from))) {
-            Ok(Config::Set(change)) => Some((change.bytes, change.policy)),
+            Ok(Config::Set(change, _)) => Some((change.bytes, change.policy)),
             _ => None,
         }
     }

@@ -1,24 +1,47 @@
-//! `CONFIG`, which reads and changes the quota of the selected database.
+//! `CONFIG`, which reads and changes the quota of the selected database, and notifications.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_proto::internal::node_quotas::PrefixStatus;
 use catena_proto::internal::quota::QuotaChange;
+use tokio::time::Instant;
 
 use super::Connection;
 use crate::commands::Outcome;
 use crate::commands::config::{self, Config, Maxmemory, MaxmemoryChange};
 use crate::reply::Reply;
+use crate::transaction::events::Audience;
 
 impl Connection {
     pub(super) async fn config(&mut self, args: &[Bytes]) -> Outcome {
-        let change = match config::parse(args)? {
+        let (parsed, feed) = (config::parse(args)?, Arc::clone(&self.resources.feed));
+        feed.refresh_setting(Instant::now()).await;
+        let (change, notifications) = match parsed {
             Config::Get { patterns } => {
                 let visible = Maxmemory::of(self.visible_quota().as_ref());
-                return Ok(config::get(patterns, visible));
+                return Ok(config::get(patterns, visible, feed.flags()));
             }
-            Config::Set(change) if change == MaxmemoryChange::default() => return Ok(Reply::OK),
-            Config::Set(change) => change,
+            Config::Set(change, notifications) => (change, notifications),
         };
+        if change != MaxmemoryChange::default() {
+            self.set_maxmemory(change).await?;
+        }
+        match notifications {
+            Some(flags) if self.access.is_admin() => {
+                self.executor()?;
+                let changed = feed.set_flags(flags).await;
+                changed.map_err(|error| self.resources.error_reply(error))?;
+                Ok(Reply::OK)
+            }
+            Some(flags) if flags != feed.flags() => Err(Reply::error(
+                "NOPERM only an admin may change notify-keyspace-events, which holds for all users",
+            )),
+            _ => Ok(Reply::OK),
+        }
+    }
+
+    async fn set_maxmemory(&mut self, change: MaxmemoryChange) -> Outcome {
         match self.listener.database_quotas.get() {
             Some(quotas) if self.access.is_admin() => {
                 // The credentials may have been revoked while earlier commands ran.

@@ -44,11 +44,7 @@ impl Connection {
                 [user, password] => self.authenticate(Some(user), password),
                 _ => Err(syntax_error()),
             },
-            Local::Client => {
-                self.session.publish(self.multi.is_open());
-                let clients = &self.listener.clients;
-                self.session.client(args, clients, self.access.is_monitor())
-            }
+            Local::Client => self.client(args).await,
             Local::Command => introspection::command(args),
             Local::Config => Box::pin(self.config(args)).await,
             Local::Function => introspection::function(args),
@@ -63,6 +59,7 @@ impl Connection {
                 Ok(Box::pin(self.listener.info(&args[1..], viewer)).await)
             }
             Local::Latency => introspection::latency(args),
+            Local::PubSub => Box::pin(self.pubsub(args)).await,
             Local::Role => Ok(sentinel::role()),
             Local::Script => self.script(args).await,
             Local::Select => {
@@ -78,6 +75,22 @@ impl Connection {
                 Ok(Reply::OK)
             }
             Local::Wait => self.wait(args).await,
+        }
+    }
+
+    async fn client(&mut self, args: &[Bytes]) -> Outcome {
+        match (word(&args[1]).as_str(), &args[2..]) {
+            ("tracking", [state, options @ ..]) => {
+                Box::pin(self.set_tracking(state, options)).await
+            }
+            ("trackinginfo", []) => Ok(self.tracking_info()),
+            ("getredir", []) => Ok(Reply::Integer(self.session.redirect_id())),
+            ("unblock", [id] | [id, _]) => self.unblock(id, args.get(3)),
+            _ => {
+                self.session.publish(self.multi.is_open());
+                let clients = &self.listener.clients;
+                self.session.client(args, clients, self.access.is_monitor())
+            }
         }
     }
 

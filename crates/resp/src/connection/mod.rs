@@ -3,14 +3,19 @@
 //! Commands that have arrived together are collected and executed together. A command that changes
 //! or shows the connection's state first waits for those before it.
 
+mod blocking;
 mod config;
+mod grants;
 mod local;
 mod multi;
+mod pushes;
 mod rates;
 mod scripts;
 mod sentinel;
+mod sentinel_events;
 mod session;
 mod subscriptions;
+mod tracking;
 mod wire;
 
 use std::collections::VecDeque;
@@ -22,12 +27,15 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use self::grants::Grants;
 use self::multi::Multi;
 use self::scripts::RecentScript;
 use self::session::Session;
+use self::tracking::is_caching;
 pub use self::wire::Socket;
-use self::wire::Wire;
+use self::wire::{Received, Wire};
 use crate::commands::{self, Call, Control, Handler, Local, Outcome, Spec};
+use crate::feed::Mailbox;
 use crate::info::{Listener, Tally};
 use crate::keyspace::Database;
 use crate::limits::{
@@ -60,6 +68,13 @@ struct Connection {
     /// True if such a wait has timed out since the last read of the socket.
     has_hit_rate: bool,
     recent_script: RecentScript,
+    mailbox: Arc<Mailbox>,
+    /// The number of confirmations in the mailbox.
+    unconfirmed: usize,
+    /// The user's grants at the last check for mail.
+    grants: Grants,
+    /// True if a pending unit may count the receivers of a message.
+    may_publish: bool,
     /// True until a command has been admitted.
     is_new: bool,
     is_closing: bool,
@@ -74,10 +89,15 @@ pub(crate) async fn serve(
     is_draining: watch::Receiver<bool>,
 ) {
     let _open = Open::new(&resources);
+    let mailbox = Mailbox::new(&resources.budget);
     let mut connection = Connection {
         wire: Wire::new(socket, &resources.budget, is_draining),
         parser: Parser::default(),
-        session: Session::new(listener.clients.register(from, listener.node.local)),
+        session: Session::new(
+            listener
+                .clients
+                .register(from, listener.node.local, &mailbox),
+        ),
         access,
         resources: Arc::clone(&resources),
         tally: Tally::new(&listener.totals),
@@ -91,15 +111,31 @@ pub(crate) async fn serve(
         active_at: Instant::now(),
         has_hit_rate: false,
         recent_script: None,
+        mailbox,
+        unconfirmed: 0,
+        grants: Grants::default(),
+        may_publish: false,
         is_new: true,
         is_closing: false,
     };
-    let ended = match connection.run().await {
+    let ran = connection.run().await;
+    if ran.is_err() {
+        connection.invalidate_redirected();
+    }
+    // Closing the socket may take long, and the subscriptions must not count meanwhile.
+    connection.mailbox.close("the connection has ended");
+    drop(connection.session);
+    let ended = match ran {
         Ok(()) => connection.wire.close().await,
         failed => failed,
     };
     match ended {
-        Err(why) if why.kind() == io::ErrorKind::TimedOut => {
+        Err(why)
+            if matches!(
+                why.kind(),
+                io::ErrorKind::TimedOut | io::ErrorKind::ConnectionAborted
+            ) =>
+        {
             tracing::info!(%from, %why, "closed the connection of a Redis client");
         }
         Err(why) => tracing::debug!(%from, %why, "a Redis client's connection broke"),
@@ -126,13 +162,15 @@ impl Drop for Open<'_> {
 impl Connection {
     async fn run(&mut self) -> io::Result<()> {
         while !self.is_closing {
-            let has_input = if self.session.subscriptions.count() == 0 {
-                self.wire.receive().await?
+            let received = if self.expects_pushes() {
+                Box::pin(self.attend(None)).await?
             } else {
-                Box::pin(self.receive_as_subscriber()).await?
+                self.wire.receive(&self.mailbox, usize::MAX).await?
             };
-            if !has_input {
-                break;
+            match received {
+                Received::Input => {}
+                Received::Nothing => continue,
+                Received::End => break,
             }
             self.authorize();
             self.has_hit_rate = false;
@@ -151,6 +189,7 @@ impl Connection {
                         self.accept(args, arrived).await?;
                     }
                     Err(why) => {
+                        Box::pin(self.send_confirmations()).await?;
                         self.is_closing = why.is_fatal();
                         // A pipelined `EXEC` may follow, and must not commit without the check that
                         // its client wanted.
@@ -176,7 +215,7 @@ impl Connection {
             // An idle connection must not keep its user's client open.
             self.executor = Err(Denied(String::new()));
         }
-        Ok(())
+        Box::pin(self.send_confirmations()).await
     }
 
     /// Stops reading until the budget covers the incomplete command and the `MULTI` block, or else
@@ -241,6 +280,9 @@ impl Connection {
                 admitted = Err(self.resources.over_rate());
             }
         }
+        if self.unconfirmed > 0 && !matches!(admitted, Ok(spec) if spec.changes_subscriptions()) {
+            Box::pin(self.send_confirmations()).await?;
+        }
         let spec = match admitted {
             Ok(spec) => spec,
             Err(error) => {
@@ -258,6 +300,12 @@ impl Connection {
             self.push(Unit::Ready(reply));
             return Ok(());
         }
+        if let Some(tracker) = &mut self.session.tracker
+            && spec.name != "client"
+            && !self.multi.is_open()
+        {
+            tracker.on_command();
+        }
         let is_handshake =
             std::mem::take(&mut self.is_new) && matches!(spec.name, "hello" | "auth" | "ping");
         let unit = match spec.handler {
@@ -273,6 +321,10 @@ impl Connection {
                 Box::pin(self.execute_pending()).await?;
                 return Box::pin(self.change_subscriptions(spec, topic, &args[1..])).await;
             }
+            // A caching client sends this before each read, which must not end its pipeline.
+            Handler::Local(Local::Client) if is_caching(&args) => {
+                self.set_caching(&args[2]).map(Unit::Ready)
+            }
             // Such a command may change the user or the protocol, or scan keys, so the commands
             // before it must have taken effect.
             Handler::Range(_) | Handler::Local(_) => {
@@ -285,7 +337,10 @@ impl Connection {
                 return Ok(());
             }
         };
-        let unit = unit.unwrap_or_else(Unit::Ready);
+        let unit = match unit.unwrap_or_else(Unit::Ready) {
+            Unit::Call(call) if call.may_block() => return Box::pin(self.run_blocking(call)).await,
+            unit => unit,
+        };
         if self.multi.is_watching() {
             return Box::pin(self.run_while_watching(unit)).await;
         }
@@ -351,6 +406,7 @@ impl Connection {
 
     fn push(&mut self, unit: Unit) {
         self.tally.on_queued(&unit);
+        self.plan_for(&unit);
         self.pending_bytes += unit.bytes();
         self.pending.push_back(unit);
     }
@@ -363,6 +419,9 @@ impl Connection {
     }
 
     async fn execute_pending(&mut self) -> io::Result<()> {
+        if self.may_publish || self.session.tracker.is_some() {
+            Box::pin(self.prepare_feed()).await;
+        }
         let mut has_waited = false;
         loop {
             while let Some(Unit::Ready(reply)) = self.pending.front() {
@@ -392,6 +451,9 @@ impl Connection {
             self.authorize();
             let Some(next) = self.pending.front_mut() else {
                 self.pending_bytes = 0;
+                if let Some(tracker) = &mut self.session.tracker {
+                    Box::pin(tracker.after_run()).await;
+                }
                 return Ok(());
             };
             match &self.executor {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use catena_client::Seq;
 
 use super::Connection;
+use super::tracking::is_caching;
 use crate::commands::numbers::integer;
 use crate::commands::{self, Control, Handler, Local, Outcome, Spec};
 use crate::keyspace::Database;
@@ -237,6 +238,14 @@ impl Connection {
         let (mut database, mut bytes) = (self.session.database, 0);
         for (spec, args) in commands {
             let unit = match spec.handler {
+                // Tracking more keys than the client caches is harmless, so only a yes has an effect.
+                Handler::Local(Local::Client) if is_caching(&args) => {
+                    let outcome = self.set_caching(&args[2]);
+                    if let Some(tracker) = &mut self.session.tracker {
+                        tracker.on_caching_in_block();
+                    }
+                    Unit::Ready(outcome.unwrap_or_else(|error| error))
+                }
                 Handler::Local(local) => {
                     // `SELECT` itself runs only after the commit, but decides the rows of the
                     // commands after it.
@@ -269,6 +278,8 @@ impl Connection {
     /// Commits a block, and then runs its local commands.
     async fn exec_with_locals(&mut self, unit: Unit, locals: Vec<(usize, Command)>) -> Outcome {
         let executor = self.executor()?.clone();
+        self.plan_for(&unit);
+        self.prepare_feed().await;
         let mut reply = executor
             .run(&mut VecDeque::from([unit]), &mut self.pipeline)
             .await

@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use parking_lot::MutexGuard;
 use tokio::time::Instant;
 
 use super::subscriptions::Subscriptions;
+use super::tracking::Tracker;
 use crate::commands::introspection::REDIS_VERSION;
 use crate::commands::numbers::parse_integer;
-use crate::commands::{Outcome, bad_subcommand, quoted, syntax_error, word};
+use crate::commands::{Outcome, Topic, bad_subcommand, quoted, syntax_error, word};
 use crate::info::{Clients, Description, Registration};
 use crate::keyspace::Database;
 use crate::reply::{Protocol, Reply};
@@ -22,6 +24,7 @@ pub(super) struct Session {
     pub(super) protocol: Protocol,
     pub(super) database: Database,
     pub(super) subscriptions: Subscriptions,
+    pub(super) tracker: Option<Box<Tracker>>,
 }
 
 fn label(text: &[u8], what: &str) -> Result<String, Reply> {
@@ -91,10 +94,21 @@ impl Session {
             protocol: Protocol::default(),
             database: Database::default(),
             subscriptions: Subscriptions::default(),
+            tracker: None,
         }
     }
 
+    pub(super) fn description(&self) -> MutexGuard<'_, Description> {
+        self.registration.description()
+    }
+
+    /// Returns the reply to `CLIENT GETREDIR`, which is -1 without tracking.
+    pub(super) fn redirect_id(&self) -> i64 {
+        self.tracker.as_deref().map_or(-1, Tracker::redirect_id)
+    }
+
     pub(super) fn reset(&mut self) {
+        self.tracker = None;
         (self.protocol, self.database, self.subscriptions) = Default::default();
         let mut description = self.registration.description();
         (description.name, description.user) = Default::default();
@@ -122,8 +136,8 @@ impl Session {
         description.database = self.database.index();
         description.protocol = self.protocol_version();
         description.is_in_multi = is_in_multi;
-        description.channels = self.subscriptions.channels.len();
-        description.patterns = self.subscriptions.patterns.len();
+        description.subscriptions = Topic::ALL.map(|topic| self.subscriptions.count(topic));
+        description.redirect_id = self.redirect_id();
     }
 
     /// Returns true if the client is ioredis, or its fork for Valkey.
@@ -201,7 +215,19 @@ impl Session {
             }
             _ => Err(bad_subcommand(
                 args,
-                &["getname", "id", "info", "list", "setinfo", "setname"],
+                &[
+                    "caching",
+                    "getname",
+                    "getredir",
+                    "id",
+                    "info",
+                    "list",
+                    "setinfo",
+                    "setname",
+                    "tracking",
+                    "trackinginfo",
+                    "unblock",
+                ],
             )),
         }
     }

@@ -1,232 +1,327 @@
-//! Subscriptions to Sentinel's events, which are the only messages that Catena publishes.
+//! A connection's subscriptions, and `PUBSUB`.
 //!
-//! A connection has no queue of events. It keeps the view that its client knows, and sends the
-//! difference to the latest one.
+//! A subscription takes effect at once, because some libraries do not wait for its confirmation.
+//! That follows through the mailbox, once the other nodes can count the subscription.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::Connection;
-use crate::Denied;
-use crate::commands::{Handler, Local, Spec, Topic, glob, wrong_arity};
-use crate::reply::{Protocol, Reply};
-use crate::sentinel::{Event, View};
-use crate::store::is_blocked;
+use super::grants::{Grants, covers_notifications, row_named_by, start_of};
+use super::sentinel_events::SentinelEvents;
+use crate::commands::messaging::{
+    channel_row, concerns_sentinel, is_local, is_notification, too_long,
+};
+use crate::commands::{
+    Handler, Local, Outcome, Spec, Topic, bad_subcommand, glob, quoted, word, wrong_arity,
+};
+use crate::feed::{CONNECTION_BYTES_MAX, Enrollment, Mail, Scope, Subject, WatchHandle};
+use crate::info::DATABASE_ROWS;
+use crate::limits::REPLY_BYTES_MAX;
+use crate::reply::{ErrorKind, Protocol, Reply};
+use crate::sentinel::View;
+use crate::transaction::events::{Audience, CHANNEL_BYTES_MAX};
 
-/// The channels of Sentinel. Libraries also subscribe to those on which Catena publishes nothing.
-const CHANNELS: &str = "+switch-master +sdown -sdown +odown -odown +slave +replica +sentinel \
-    -dup-sentinel +reset-master +new-epoch +try-failover +elected-leader +vote-for-leader \
-    +failover-detected +failover-state-select-slave +failover-state-send-slaveof-noone \
-    +failover-state-wait-promotion +failover-state-reconf-slaves +failover-end \
-    +failover-end-for-timeout +selected-slave +promoted-slave +no-good-slave +slave-reconf-sent \
-    +slave-reconf-inprog +slave-reconf-done +replica-reconf-done +convert-to-slave \
-    +fix-slave-config +role-change -role-change +config-update-from +reboot +tilt -tilt +monitor \
-    -monitor +set";
-/// The signs of channels. Some libraries leave the sign out, or use one that Sentinel does not.
-const SIGNS: [&str; 5] = ["+", "-", "[-+]", "[+-]", ""];
-/// Maximum number of a connection's channels and patterns.
-const SUBSCRIPTIONS_MAX: usize = 256;
-/// Maximum length of a pattern.
-const PATTERN_BYTES_MAX: usize = 64;
-/// Delay between two tests of whether this node can commit.
-const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Maximum length of a pattern. Matching takes up to its product with the length of the channel.
+const PATTERN_BYTES_MAX: usize = 512;
 
-/// The events to which a connection has subscribed.
 #[derive(Debug, Default)]
 pub(super) struct Subscriptions {
-    pub(super) channels: BTreeSet<Bytes>,
-    pub(super) patterns: BTreeSet<Bytes>,
-    /// The view that the client knows, from a query or from events.
-    seen: Option<Arc<View>>,
+    by_topic: [BTreeMap<Bytes, Enrollment>; Topic::ALL.len()],
+    weight: usize,
+    messages: Option<WatchHandle>,
+    keys: Option<WatchHandle>,
+    /// True if a pattern such as `*` needs the watch of all keys once notifications are enabled.
+    may_need_keys: bool,
+    pub(super) sentinel: SentinelEvents,
 }
 
 impl Subscriptions {
-    pub(super) fn count(&self) -> usize {
-        self.channels.len() + self.patterns.len()
+    pub(super) const fn is_empty(&self) -> bool {
+        self.weight == 0
+    }
+
+    pub(super) fn count(&self, topic: Topic) -> usize {
+        self.by_topic[topic as usize].len()
+    }
+
+    pub(super) fn names(&self) -> impl Iterator<Item = (Topic, &Bytes)> {
+        let topics = Topic::ALL.into_iter().zip(&self.by_topic);
+        topics.flat_map(|(topic, names)| names.keys().map(move |name| (topic, name)))
     }
 
     /// Records the view behind a reply, so that a change before the subscription is not lost.
     pub(super) fn on_query(&mut self, view: &Arc<View>) {
         // A subscriber is still owed the events since its older view.
-        if self.count() == 0 {
-            self.seen = Some(Arc::clone(view));
+        if self.is_empty() {
+            self.sentinel.seen = Some(Arc::clone(view));
         }
     }
 
-    fn of(&mut self, topic: Topic) -> &mut BTreeSet<Bytes> {
-        match topic {
-            Topic::Channel => &mut self.channels,
-            Topic::Pattern => &mut self.patterns,
-        }
-    }
-
-    /// Returns the reason to refuse a subscription to `names`.
-    fn check(&mut self, command: &str, topic: Topic, names: &[Bytes]) -> Result<(), Reply> {
-        let too_many = || {
-            Reply::error(format!(
-                "ERR a connection may have at most {SUBSCRIPTIONS_MAX} subscriptions: use \
-                 PSUBSCRIBE *"
-            ))
+    /// Returns the push that confirms a change, after which `pending` more subscriptions will exist.
+    fn confirmation(&self, spec: &Spec, topic: Topic, name: Reply, pending: usize) -> Vec<Reply> {
+        let count = match topic {
+            Topic::ShardChannel => self.count(topic),
+            _ => self.count(Topic::Channel) + self.count(Topic::Pattern),
         };
-        // This bounds the matching below, which compares each name with every channel.
-        if names.len() > SUBSCRIPTIONS_MAX {
-            return Err(too_many());
-        }
-        let is_pattern = topic == Topic::Pattern;
-        if !names.iter().all(|name| is_event(name, is_pattern)) {
-            return Err(Reply::error(format!(
-                "ERR unknown command '{command}': Catena does not support pub/sub, except for \
-                 Sentinel's events; follow keys with `catena watch`, or the watches of the gRPC API"
-            )));
-        }
-        let subscribed = self.of(topic);
-        let added = names.iter().filter(|name| !subscribed.contains(*name));
-        if added.count() + self.count() > SUBSCRIPTIONS_MAX {
-            return Err(too_many());
-        }
-        Ok(())
-    }
-
-    /// Returns the messages that deliver `event`.
-    fn messages(&self, (channel, text): &Event) -> Vec<Vec<Reply>> {
-        let mut messages = Vec::new();
-        if self.channels.contains(channel.as_bytes()) {
-            messages.push(vec![Reply::text("message")]);
-        }
-        for pattern in &self.patterns {
-            if glob::matches(pattern, channel.as_bytes()) {
-                messages.push(vec![Reply::text("pmessage"), Reply::Bulk(pattern.clone())]);
-            }
-        }
-        for message in &mut messages {
-            message.extend([Reply::text(*channel), Reply::text(text.as_str())]);
-        }
-        messages
+        vec![Reply::text(spec.name), name, Reply::count(count + pending)]
     }
 }
 
-/// Returns true if a channel or pattern concerns Sentinel. An application's own subscription is
-/// refused, because it would wait forever.
-fn is_event(name: &[u8], is_pattern: bool) -> bool {
-    let is_pattern = is_pattern && name.len() <= PATTERN_BYTES_MAX;
-    CHANNELS.split(' ').map(str::as_bytes).any(|channel| {
-        let sign = name.strip_suffix(&channel[1..]);
-        SIGNS.iter().any(|known| sign == Some(known.as_bytes()))
-            || is_pattern && glob::matches(name, channel)
-    })
+/// Returns the error for a subscription, or for tracking, whose watch cannot start.
+pub(super) fn watch_unavailable() -> Reply {
+    let why = "UNAVAILABLE the command was not executed, and may be sent again: this node cannot \
+               watch all shards that it needs; see `catena status`";
+    Reply::Error(why.into(), ErrorKind::Unavailable)
+}
+
+/// Returns the error at the limits on subscriptions and tracked prefixes.
+pub(super) fn too_many_interests() -> Reply {
+    Reply::error(
+        "ERR this connection or node has reached its limit of subscriptions and tracked prefixes: \
+         remove some, or use another node",
+    )
+}
+
+fn check_length(topic: Topic, name: &[u8]) -> Result<(), Reply> {
+    match topic {
+        Topic::Pattern if name.len() > PATTERN_BYTES_MAX => {
+            Err(too_long("pattern", name, PATTERN_BYTES_MAX))
+        }
+        _ if name.len() > CHANNEL_BYTES_MAX => Err(too_long("channel", name, CHANNEL_BYTES_MAX)),
+        _ => Ok(()),
+    }
 }
 
 impl Connection {
-    /// Like [`super::Wire::receive`], and meanwhile sends events.
-    pub(super) async fn receive_as_subscriber(&mut self) -> io::Result<bool> {
-        while let Some(seen) = self.session.subscriptions.seen.clone() {
-            let view = tokio::select! {
-                // A client that never stops sending must still get its events.
-                biased;
-                view = self.listener.sentinel.view_after(&seen) => view,
-                received = self.wire.receive() => return received,
-            };
-            let (subscriptions, events) = (&self.session.subscriptions, view.events_since(&seen));
-            let mut messages = Vec::new();
-            for event in &events {
-                messages.extend(subscriptions.messages(event));
-            }
-            // A node that is cut off finds every other node down, and would call clients to itself.
-            // A read would not reveal that until the node's lease has ended.
-            if !messages.is_empty() && !self.can_commit().await {
-                tokio::select! {
-                    () = sleep(COMMIT_RETRY_DELAY) => continue,
-                    received = self.wire.receive() => return received,
-                }
-            }
-            for message in messages {
-                self.wire.send_push(&message, self.session.protocol);
-            }
-            self.session.subscriptions.seen = Some(view);
-            self.wire.make_room().await?;
-        }
-        self.wire.receive().await
-    }
-
-    /// Returns true if this node can commit in the shard of one of the [`Self::test_rows`].
-    async fn can_commit(&mut self) -> bool {
-        self.authorize();
-        let rows = self.test_rows().unwrap_or_default();
-        // An idle connection must not keep its user's client open.
-        self.executor = Err(Denied(String::new()));
-        let mut tests = FuturesUnordered::new();
-        for (executor, row) in rows {
-            tests.push(async move { is_blocked(&executor.store, row).await });
-        }
-        while let Some(is_blocked) = tests.next().await {
-            if !is_blocked {
-                return true;
-            }
-        }
-        false
-    }
-
-    /// Runs `SUBSCRIBE`, `UNSUBSCRIBE` or their forms for patterns, which have a reply for each
-    /// name. No unit may be pending.
+    /// Runs `SUBSCRIBE`, `UNSUBSCRIBE` or one of their forms, which have a reply for each name. No
+    /// unit may be pending.
     pub(super) async fn change_subscriptions(
         &mut self,
         spec: &Spec,
         topic: Topic,
         names: &[Bytes],
     ) -> io::Result<()> {
-        let command = spec.name;
-        let is_adding = matches!(spec.handler, Handler::Local(Local::Subscribe(_)));
-        if is_adding && let Err(refusal) = self.session.subscriptions.check(command, topic, names) {
-            self.send(Err(refusal));
-            return Ok(());
-        }
-        if is_adding && self.session.subscriptions.seen.is_none() {
-            self.listener.sentinel.refresh().await;
-            self.session.subscriptions.seen = Some(self.listener.sentinel.view());
-        }
-        self.tally.on_reply(&Reply::OK, Instant::now());
-        let subscribed = Vec::from_iter(self.session.subscriptions.of(topic).iter().cloned());
-        let names = if names.is_empty() { &subscribed } else { names };
-        // The client waits for a reply even if there was nothing to unsubscribe from.
-        if names.is_empty() {
-            self.confirm(command, Reply::Null);
-        }
-        for name in names {
-            let subscribed = self.session.subscriptions.of(topic);
-            if is_adding {
-                // A copy, because an argument may share the buffer of a large input.
-                subscribed.insert(Bytes::copy_from_slice(name));
-            } else {
-                subscribed.remove(name);
+        self.check_grants()?;
+        let mut outcome = Ok(());
+        match spec.handler {
+            Handler::Local(Local::Subscribe(_)) => {
+                outcome = self.subscribe(spec, topic, names).await
             }
-            self.confirm(command, Reply::Bulk(name.clone()));
-            if self.wire.has_backlog() {
-                self.wire.make_room().await?;
+            _ => self.unsubscribe(spec, topic, names),
+        }
+        let subscriptions = &mut self.session.subscriptions;
+        if subscriptions.is_empty() {
+            (subscriptions.messages, subscriptions.keys) = (None, None);
+            subscriptions.may_need_keys = false;
+        }
+        match outcome {
+            Ok(()) => self.tally.on_reply(&Reply::OK, Instant::now()),
+            Err(refusal) => {
+                self.send_confirmations().await?;
+                self.send(Err(refusal));
             }
         }
         Ok(())
     }
 
-    fn confirm(&mut self, command: &str, name: Reply) {
-        let count = Reply::count(self.session.subscriptions.count());
-        let items = [Reply::text(command), name, count];
-        self.wire.send_push(&items, self.session.protocol);
+    async fn subscribe(&mut self, spec: &Spec, topic: Topic, names: &[Bytes]) -> Result<(), Reply> {
+        let (feed, subject) = (Arc::clone(&self.resources.feed), Subject::Messages(topic));
+        let weight: usize = names.iter().map(|name| subject.weight(name)).sum();
+        if self.session.subscriptions.weight + weight > CONNECTION_BYTES_MAX {
+            return Err(too_many_interests());
+        }
+        let _subscribing = feed.subscribing.read().await;
+        self.prepare_sources(topic, names).await?;
+        if !feed.has_room(subject, weight) {
+            return Err(too_many_interests());
+        }
+        let (subscriptions, mut started) = (&mut self.session.subscriptions, Vec::new());
+        for name in names {
+            let is_new = !subscriptions.by_topic[topic as usize].contains_key(name);
+            let items =
+                subscriptions.confirmation(spec, topic, Reply::Bulk(name.clone()), is_new.into());
+            self.unconfirmed += 1;
+            if !is_new {
+                self.mailbox.post(Mail::Confirmation(items, None));
+                continue;
+            }
+            let enrollment = feed.enroll(subject, name, &self.mailbox, Some(items));
+            let (interest, start) = (Arc::clone(&enrollment.interest), start_of(topic, name));
+            subscriptions.weight += subject.weight(name);
+            subscriptions.by_topic[topic as usize].insert(interest.name.clone(), enrollment);
+            if is_notification(start) {
+                started.push((
+                    interest,
+                    row_named_by(start).unwrap_or(DATABASE_ROWS.start.clone()),
+                ));
+            } else if !is_local(name) {
+                started.push((interest, channel_row(start)));
+            }
+        }
+        feed.mark_starts(started).await;
+        Ok(())
+    }
+
+    /// Checks the names of a subscription, and starts what their messages come from.
+    async fn prepare_sources(&mut self, topic: Topic, names: &[Bytes]) -> Result<(), Reply> {
+        let mut for_sentinel = 0;
+        for name in names {
+            check_length(topic, name)?;
+            if concerns_sentinel(topic, name) {
+                for_sentinel += 1;
+            } else if !is_local(name) && !self.grants.admits(topic, name) {
+                return Err(Reply::error(format!(
+                    "NOPERM this user has no grant to read the channel '{}': see `catena role grant`",
+                    quoted(name)
+                )));
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+        let subscriptions = &mut self.session.subscriptions;
+        if for_sentinel > 0 && subscriptions.sentinel.seen.is_none() {
+            self.listener.sentinel.refresh().await;
+            subscriptions.sentinel.seen = Some(self.listener.sentinel.view());
+        }
+        let feed = &self.resources.feed;
+        let is_for_keys = |name: &Bytes| is_notification(start_of(topic, name));
+        let may_need_keys = names.iter().any(|name| covers_notifications(topic, name));
+        if may_need_keys {
+            feed.refresh_setting(Instant::now()).await;
+        }
+        // Sentinel's clients subscribe to `*`, which must not make the node watch all keys in vain.
+        let needs_keys = may_need_keys
+            && (feed.flags().has_channels() || names.iter().any(|name| name.starts_with(b"_")));
+        let needs_messages = names
+            .iter()
+            .any(|name| !is_for_keys(name) && !is_local(name));
+        for (is_needed, scope, kept) in [
+            (needs_messages, Scope::Messages, &mut subscriptions.messages),
+            (needs_keys, Scope::Keys, &mut subscriptions.keys),
+        ] {
+            if is_needed {
+                let mut watch = feed.watch(scope, Some(&self.mailbox));
+                // Sentinel's clients need their events most while shards are down.
+                if !watch.is_running().await && for_sentinel < names.len() {
+                    return Err(watch_unavailable());
+                }
+                kept.get_or_insert(watch);
+            }
+        }
+        subscriptions.may_need_keys |= may_need_keys;
+        Ok(())
+    }
+
+    /// Starts the watch of all keys for a pattern such as `*`, once notifications are enabled.
+    pub(super) async fn follow_notification_setting(&mut self) {
+        let (subscriptions, feed) = (&mut self.session.subscriptions, &self.resources.feed);
+        if subscriptions.may_need_keys && subscriptions.keys.is_none() {
+            feed.refresh_setting(Instant::now()).await;
+            let is_enabled = feed.flags().has_channels();
+            subscriptions.keys = is_enabled.then(|| feed.watch(Scope::Keys, Some(&self.mailbox)));
+        }
+    }
+
+    fn unsubscribe(&mut self, spec: &Spec, topic: Topic, names: &[Bytes]) {
+        let subscriptions = &mut self.session.subscriptions;
+        let names = match names {
+            [] => subscriptions.by_topic[topic as usize]
+                .keys()
+                .cloned()
+                .collect(),
+            _ => names.to_vec(),
+        };
+        // The client waits for a reply even if there was nothing to unsubscribe from.
+        let nothing = names.is_empty().then_some(None);
+        for name in names.into_iter().map(Some).chain(nothing) {
+            let mut since = None;
+            if let Some(name) = &name
+                && subscriptions.by_topic[topic as usize]
+                    .remove(name)
+                    .is_some()
+            {
+                subscriptions.weight -= Subject::Messages(topic).weight(name);
+                since = (!is_local(name)).then(Instant::now);
+            }
+            let items = subscriptions.confirmation(spec, topic, name.into(), 0);
+            self.unconfirmed += 1;
+            self.mailbox.post(Mail::Confirmation(items, since));
+        }
+    }
+
+    /// Runs `PUBSUB`, for the subscriptions of all nodes that this user could make too.
+    pub(super) async fn pubsub(&mut self, args: &[Bytes]) -> Outcome {
+        let (feed, subcommand) = (Arc::clone(&self.resources.feed), word(&args[1]));
+        feed.refresh_directory(Instant::now()).await;
+        let grants = Grants::of(&*self.access);
+        let (topic, pattern) = match (subcommand.as_str(), &args[2..]) {
+            ("channels", [] | [_]) => (Topic::Channel, args.get(2)),
+            ("shardchannels", [] | [_]) => (Topic::ShardChannel, args.get(2)),
+            ("numpat", []) => (Topic::Pattern, None),
+            (name @ ("numsub" | "shardnumsub"), channels) => {
+                let topic = if name == "numsub" {
+                    Topic::Channel
+                } else {
+                    Topic::ShardChannel
+                };
+                let pair = |channel: &Bytes| {
+                    let count = grants
+                        .admits(topic, channel)
+                        .then(|| feed.directory.lock().count(topic, channel));
+                    [
+                        Reply::Bulk(channel.clone()),
+                        Reply::count(count.unwrap_or(0)),
+                    ]
+                };
+                return Ok(Reply::Array(channels.iter().flat_map(pair).collect()));
+            }
+            _ => {
+                let known = [
+                    "channels",
+                    "numpat",
+                    "numsub",
+                    "shardchannels",
+                    "shardnumsub",
+                ];
+                return Err(bad_subcommand(args, &known));
+            }
+        };
+        pattern.map_or(Ok(()), |pattern| check_length(Topic::Pattern, pattern))?;
+        let (names, mut listed) = (
+            Vec::from_iter(feed.directory.lock().names(topic).cloned()),
+            Vec::new(),
+        );
+        for name in names {
+            if grants.admits(topic, &name)
+                && pattern.is_none_or(|pattern| glob::matches(pattern, &name))
+            {
+                listed.push(name);
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+        let reply = match topic {
+            Topic::Pattern => Reply::count(listed.len()),
+            _ => Reply::bulks(listed),
+        };
+        if reply.weight() > REPLY_BYTES_MAX {
+            return Err(Reply::error(
+                "ERR too many channels match: use a narrower pattern",
+            ));
+        }
+        Ok(reply)
     }
 
     /// Returns the reply to a command that a subscription changes. RESP2 cannot tell a reply from a
     /// message, so its subscribers may send little else.
     pub(super) fn reply_to_subscriber(&self, spec: &Spec, args: &[Bytes]) -> Option<Reply> {
-        if self.session.subscriptions.count() == 0 || self.session.protocol == Protocol::Resp3 {
+        if self.session.subscriptions.is_empty() || self.session.protocol == Protocol::Resp3 {
             return None;
         }
-        if let Handler::Local(Local::Subscribe(_) | Local::Unsubscribe(_)) = spec.handler {
+        if spec.changes_subscriptions() {
             return None;
         }
         Some(match spec.name {

@@ -19,6 +19,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+use crate::feed::Mailbox;
 use crate::limits::{OUTPUT_BYTES_MAX, OUTPUT_PROGRESS_TIMEOUT, PROGRESS_TIMEOUT};
 use crate::memory::{Budget, Charge};
 use crate::reply::{Protocol, Reply, encode_push};
@@ -41,6 +42,16 @@ pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
+/// The end of a wait for input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Received {
+    Input,
+    /// No more input will arrive.
+    End,
+    /// Something else needs the connection's attention.
+    Nothing,
+}
+
 pub(super) struct Wire {
     socket: Box<dyn Socket>,
     pub(super) input: BytesMut,
@@ -51,6 +62,9 @@ pub(super) struct Wire {
     chunk_bytes: usize,
     output: BytesMut,
     is_flushed: bool,
+    has_ended: bool,
+    /// True if the client has ended the input, or the socket has failed.
+    pub(super) is_closed: bool,
     /// The size of the replies that the user's rate limits have not counted yet.
     pub(super) uncharged_bytes: usize,
     /// The time since which the connection has waited with little progress.
@@ -81,6 +95,8 @@ impl Wire {
             chunk_bytes: 0,
             output: BytesMut::new(),
             is_flushed: true,
+            has_ended: false,
+            is_closed: false,
             uncharged_bytes: 0,
             waiting_since: None,
             progress_bytes: 0,
@@ -141,27 +157,54 @@ impl Wire {
         .await
     }
 
-    /// Sends replies until more input has arrived. Returns false if none will.
-    pub(super) async fn receive(&mut self) -> io::Result<bool> {
+    /// Returns true once the input has ended or failed, or the node is stopping.
+    pub(super) const fn has_ended(&self) -> bool {
+        self.has_ended
+    }
+
+    /// Sends replies until more input has arrived, `mailbox` is woken, or a backlog is sent. It
+    /// reads only while less than `input_max` bytes are unparsed.
+    pub(super) async fn receive(
+        &mut self,
+        mailbox: &Mailbox,
+        input_max: usize,
+    ) -> io::Result<Received> {
         // A connection would otherwise keep the buffer of its largest burst for as long as it is
         // open.
         if self.input.is_empty() && self.input.capacity() > 2 * self.read_bytes {
             self.input = BytesMut::new();
         }
         self.input.reserve(self.read_bytes);
-        self.wait(Duration::MAX, |wire, context| {
+        let had_backlog = self.has_backlog();
+        let receiving = self.wait(Duration::MAX, |wire, context| {
             // Waiting for the replies to be sent would deadlock with a client that writes its whole
             // pipeline before it reads.
             let _ = wire.poll_send(context)?;
-            if wire.draining.poll_unpin(context).is_ready() {
-                return Poll::Ready(Ok(false));
+            if wire.has_ended || wire.draining.poll_unpin(context).is_ready() {
+                return Poll::Ready(Ok(Received::End));
             }
-            let read = ready!(pin!(wire.socket.read_buf(&mut wire.input)).poll(context))?;
-            wire.progress_bytes += read;
-            wire.read_bytes = (4 * read).clamp(BUFFER_BYTES_MIN, INPUT_BYTES_MAX);
-            Poll::Ready(Ok(read > 0))
-        })
-        .await
+            if wire.input.len() < input_max
+                && let Poll::Ready(read) =
+                    pin!(wire.socket.read_buf(&mut wire.input)).poll(context)?
+            {
+                wire.progress_bytes += read;
+                wire.is_closed = read == 0;
+                wire.read_bytes = (4 * read).clamp(BUFFER_BYTES_MIN, INPUT_BYTES_MAX);
+                return Poll::Ready(Ok(if read > 0 {
+                    Received::Input
+                } else {
+                    Received::End
+                }));
+            }
+            if mailbox.poll_woken(context) || had_backlog && !wire.has_backlog() {
+                return Poll::Ready(Ok(Received::Nothing));
+            }
+            Poll::Pending
+        });
+        let received = receiving.await;
+        self.is_closed |= received.is_err();
+        self.has_ended = matches!(received, Ok(Received::End) | Err(_));
+        received
     }
 
     /// Sends the remaining replies, and closes the connection.

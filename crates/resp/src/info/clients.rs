@@ -9,6 +9,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
+use crate::commands::Topic;
+use crate::feed::Mailbox;
+use crate::reply::Reply;
+
+/// The state of a connection's blocking command.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Wait {
+    None,
+    Blocked,
+    /// `CLIENT UNBLOCK` has asked for this reply.
+    Unblocked(Reply),
+}
+
 /// The state of one connection. It is displayed as a line of `CLIENT LIST`.
 #[derive(Debug)]
 pub(crate) struct Description {
@@ -26,27 +39,44 @@ pub(crate) struct Description {
     pub(crate) database: u8,
     pub(crate) protocol: i64,
     pub(crate) is_in_multi: bool,
-    pub(crate) channels: usize,
-    pub(crate) patterns: usize,
+    /// The number of subscriptions of each topic.
+    pub(crate) subscriptions: [usize; Topic::ALL.len()],
+    /// The reply to `CLIENT GETREDIR`.
+    pub(crate) redirect_id: i64,
+    pub(crate) wait: Wait,
+    pub(crate) mailbox: Arc<Mailbox>,
 }
 
 impl Description {
-    pub(crate) const fn is_subscribed(&self) -> bool {
-        self.channels + self.patterns > 0
+    pub(crate) fn is_subscribed(&self) -> bool {
+        self.subscriptions.iter().any(|count| *count > 0)
+    }
+
+    fn flags(&self) -> String {
+        let flags = [
+            (self.is_subscribed(), 'P'),
+            (self.is_in_multi, 'x'),
+            (self.wait == Wait::Blocked, 'b'),
+            (self.redirect_id >= 0, 't'),
+        ];
+        let flags = String::from_iter(
+            flags
+                .iter()
+                .filter_map(|(is_set, letter)| is_set.then_some(letter)),
+        );
+        if flags.is_empty() { "N".into() } else { flags }
     }
 }
 
 impl fmt::Display for Description {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (flags, multi) = match (self.is_in_multi, self.is_subscribed()) {
-            (true, _) => ("x", 0),
-            (false, true) => ("P", -1),
-            (false, false) => ("N", -1),
-        };
+        let (flags, multi) = (self.flags(), if self.is_in_multi { 0 } else { -1 });
+        let [channels, patterns, shard_channels] = self.subscriptions;
         writeln!(
             f,
-            "id={} addr={} laddr={} name={} age={} idle={} flags={flags} db={} sub={} psub={} \
-             multi={multi} cmd={} user={} resp={} lib-name={} lib-ver={}",
+            "id={} addr={} laddr={} name={} age={} idle={} flags={flags} db={} sub={channels} \
+             psub={patterns} ssub={shard_channels} multi={multi} cmd={} user={} redir={} resp={} \
+             lib-name={} lib-ver={}",
             self.id,
             self.from,
             self.local,
@@ -54,10 +84,9 @@ impl fmt::Display for Description {
             self.opened.elapsed().as_secs(),
             self.command.1.elapsed().as_secs(),
             self.database,
-            self.channels,
-            self.patterns,
             self.command.0,
             self.user.as_deref().unwrap_or("default"),
+            self.redirect_id,
             self.protocol,
             self.library_name,
             self.library_version,
@@ -73,7 +102,12 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    pub(crate) fn register(self: &Arc<Self>, from: SocketAddr, local: SocketAddr) -> Registration {
+    pub(crate) fn register(
+        self: &Arc<Self>,
+        from: SocketAddr,
+        local: SocketAddr,
+        mailbox: &Arc<Mailbox>,
+    ) -> Registration {
         let id = self.accepted.fetch_add(1, Ordering::Relaxed) + 1;
         let opened = Instant::now();
         let description = Arc::new(Mutex::new(Description {
@@ -89,8 +123,10 @@ impl Clients {
             database: 0,
             protocol: 2,
             is_in_multi: false,
-            channels: 0,
-            patterns: 0,
+            subscriptions: Default::default(),
+            redirect_id: -1,
+            wait: Wait::None,
+            mailbox: Arc::clone(mailbox),
         }));
         self.open.lock().insert(id, Arc::clone(&description));
         Registration {
@@ -102,6 +138,22 @@ impl Clients {
 
     pub(super) fn accepted(&self) -> u64 {
         self.accepted.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn find(&self, id: i64) -> Option<Arc<Mutex<Description>>> {
+        self.open.lock().get(&id.cast_unsigned()).cloned()
+    }
+
+    /// Returns the fields of `INFO` that count connections by their state.
+    pub(super) fn state_fields(&self) -> String {
+        let (mut blocked, mut tracking, mut subscribed) = (0, 0, 0);
+        let open: Vec<_> = self.open.lock().values().cloned().collect();
+        for description in open.iter().map(|description| description.lock()) {
+            blocked += usize::from(description.wait == Wait::Blocked);
+            tracking += usize::from(description.redirect_id >= 0);
+            subscribed += usize::from(description.is_subscribed());
+        }
+        format!("blocked_clients:{blocked} tracking_clients:{tracking} pubsub_clients:{subscribed}")
     }
 
     /// Returns a line for each connection that `is_listed` accepts.

@@ -13,13 +13,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+pub(crate) use catena_composite::internal::DATABASE_ROWS;
 use catena_proto::internal::node_quotas::PrefixStatus;
 use catena_proto::range::KeyRange;
 use tokio::time::Instant;
 
-pub(crate) use self::census::DATABASE_ROWS;
 use self::census::{Census, Count};
-pub(crate) use self::clients::{Clients, Description, Registration};
+pub(crate) use self::clients::{Clients, Description, Registration, Wait};
 use self::replicas::Replicas;
 pub(crate) use self::tally::{Tally, Totals};
 use crate::Store;
@@ -146,13 +146,18 @@ impl Listener {
         let stats = viewer.executor.resources.counters.read(0);
         let server = format!(
             "redis_version:{REDIS_VERSION} catena_version:{} redis_mode:standalone arch_bits:{} \
-             tcp_port:{} uptime_in_seconds:{}",
+             tcp_port:{} uptime_in_seconds:{} uptime_in_days:{}",
             env!("CARGO_PKG_VERSION"),
             usize::BITS,
             self.node.local.port(),
             self.started.elapsed().as_secs(),
+            self.started.elapsed().as_secs() / 86_400,
         );
-        let mut clients = format!("connected_clients:{} blocked_clients:0", stats.connections);
+        let mut clients = format!(
+            "connected_clients:{} {}",
+            stats.connections,
+            self.clients.state_fields()
+        );
         let mut totals = format!(
             "total_commands_processed:{} evicted_keys:{}",
             stats.commands,
@@ -166,10 +171,11 @@ impl Listener {
                     .map(|max| format!(" maxclients:{max}")),
             );
             totals += &format!(
-                " total_connections_received:{} rejected_connections:{} {}",
+                " total_connections_received:{} rejected_connections:{} {} {}",
                 self.clients.accepted(),
                 self.node.rejected.load(Ordering::Relaxed),
                 self.totals.lookup_fields(),
+                viewer.executor.resources.feed.info_fields(),
             );
             commands = self.totals.command_fields();
         }

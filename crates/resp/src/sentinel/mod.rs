@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 pub use self::monitor::Report;
 use self::monitor::{Monitor, Now, PROBE_TIMEOUT};
 pub use self::view::Address;
-pub(crate) use self::view::{Event, SERVICE_NAME, View};
+pub(crate) use self::view::{SERVICE_NAME, View};
 use crate::store::now_us;
 
 /// Time between two checks for probes that are due.

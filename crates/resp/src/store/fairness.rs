@@ -9,6 +9,7 @@ use catena_shares::internal::{REQUEST_COST, Slot};
 use parking_lot::Mutex;
 
 use super::Executor;
+use crate::feed::OwnCommits;
 use crate::limits::RETRY_TIMEOUT;
 use crate::transaction::Unit;
 
@@ -35,6 +36,7 @@ pub(crate) struct Meter {
     cost: AtomicUsize,
     /// The hash of a script whose last run was slow.
     pub(super) slow_script: Mutex<Option<String>>,
+    pub(crate) commits: OwnCommits,
 }
 
 impl Meter {

@@ -1,0 +1,184 @@
+//! The feed: a listener's watches, and the connections that wait for their changes.
+//!
+//! ```text
+//! watches ─▶ dispatch ─▶ waiters ───────────────▶ mailbox of a blocked client
+//!                     ├▶ interests ─────────────▶ mailbox of a subscriber or a tracking client
+//!                     └▶ sequencer ─▶ interests
+//! ```
+//!
+//! The feed reads as the node itself and checks no grants: each connection does that for its own
+//! mail. It never waits for a connection, and runs no task while no connection needs it.
+
+mod chores;
+mod directory;
+mod dispatch;
+mod interests;
+mod mailbox;
+mod sequencer;
+mod setting;
+mod waiters;
+mod watches;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use catena_client::internal::get_each;
+use catena_client::{Error, Seq, ShardId};
+use parking_lot::Mutex;
+use ring::rand::{SecureRandom, SystemRandom};
+use tokio::sync::{RwLock, watch};
+use tokio::time::{Instant, timeout};
+
+pub(crate) use self::chores::Chore;
+use self::chores::Progress;
+use self::directory::Directory;
+use self::interests::Interests;
+pub(crate) use self::interests::{CONNECTION_BYTES_MAX, Enrollment, Interest, Subject};
+pub(crate) use self::mailbox::{Delivery, Mail, Mailbox};
+use self::setting::Setting;
+use self::waiters::Waiters;
+pub(crate) use self::waiters::{Demand, Waiter};
+use self::watches::Watches;
+pub(crate) use self::watches::{Scope, WatchHandle};
+use crate::Store;
+use crate::commands::Topic;
+use crate::limits::{CONCURRENT_READS_MAX, PATIENCE};
+use crate::transaction::events::{
+    Audience, Flags, PREDECESSORS_MAX, Publication, PublicationId, Signer,
+};
+
+/// The number of its own commits that a connection remembers. The watch is rarely further behind.
+const OWN_COMMITS_MAX: usize = 256;
+
+/// A record in the log of a shard.
+pub(crate) type Position = (ShardId, Seq);
+
+/// The latest commits that had only one connection's writes, while it tracks with `NOLOOP`.
+pub(crate) type OwnCommits = Mutex<Option<VecDeque<Position>>>;
+
+#[derive(Debug)]
+pub(crate) struct Feed {
+    /// The store that acts as the node itself.
+    store: Store,
+    watches: Mutex<Watches>,
+    waiters: Mutex<Waiters>,
+    interests: Mutex<Interests>,
+    pub(crate) directory: Mutex<Directory>,
+    setting: Setting,
+    chores: [watch::Sender<Progress>; Chore::COUNT],
+    /// The committed publications of this listener that no committed one names as a predecessor.
+    latest_publications: Mutex<BTreeSet<PublicationId>>,
+    /// Shared by the subscriptions that are starting.
+    pub(crate) subscribing: RwLock<()>,
+    tickets: AtomicU64,
+}
+
+impl Feed {
+    pub(crate) fn new(store: Store) -> Arc<Self> {
+        Arc::new(Self {
+            store,
+            watches: Mutex::default(),
+            waiters: Mutex::default(),
+            interests: Mutex::default(),
+            directory: Mutex::new(Directory::new(random())),
+            setting: Setting::new(),
+            chores: Default::default(),
+            latest_publications: Mutex::default(),
+            subscribing: RwLock::default(),
+            tickets: AtomicU64::new(0),
+        })
+    }
+
+    pub(crate) fn audience(self: &Arc<Self>) -> Arc<dyn Audience> {
+        Arc::<Self>::clone(self)
+    }
+
+    /// Returns a number above all earlier ones.
+    fn ticket(&self) -> u64 {
+        self.tickets.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Records a commit of this listener, before its clients get their replies.
+    pub(crate) fn on_commit(
+        &self,
+        publication: Option<Publication>,
+        own: &OwnCommits,
+        at: Position,
+    ) {
+        if let Some(commits) = &mut *own.lock() {
+            commits.truncate(OWN_COMMITS_MAX);
+            commits.push_front(at);
+        }
+        if let Some(Publication { id, predecessors }) = publication {
+            let mut latest = self.latest_publications.lock();
+            for earlier in &predecessors {
+                latest.remove(earlier);
+            }
+            latest.insert(id);
+            if latest.len() > PREDECESSORS_MAX {
+                latest.pop_first();
+            }
+        }
+    }
+
+    /// Waits until the directory has every subscription that any node has confirmed by `since`.
+    pub(crate) async fn refresh_directory(self: &Arc<Self>, since: Instant) {
+        // Some libraries publish without waiting for the reply to their `SUBSCRIBE`.
+        drop(timeout(PATIENCE, self.subscribing.write()).await);
+        self.finish(Chore::ReadDirectory, since).await;
+    }
+
+    /// Returns for each row a committed position at or after its last change, if a read shows one
+    /// soon.
+    pub(crate) async fn positions(&self, rows: &[Bytes]) -> Vec<Option<Position>> {
+        let mut positions = vec![None; rows.len()];
+        if rows.is_empty() {
+            return positions;
+        }
+        let reading = async {
+            let client = self.store.client().await?;
+            let mut done = 0;
+            // Only the reads of the first row's shard report a position.
+            let shards = rows.chunk_by(|left, right| client.locate(left) == client.locate(right));
+            for part in shards.flat_map(|rows| rows.chunks(CONCURRENT_READS_MAX)) {
+                let keys = Vec::from_iter(part);
+                let reads = get_each::<Error>(client, &keys, |index, read| {
+                    positions[done + index] = read.unchanged_since;
+                    Ok(())
+                });
+                reads.await?;
+                done += part.len();
+            }
+            Ok::<_, Error>(())
+        };
+        drop(Box::pin(timeout(PATIENCE, reading)).await);
+        positions
+    }
+}
+
+impl Audience for Feed {
+    fn flags(&self) -> Flags {
+        self.setting.flags()
+    }
+
+    fn signer(&self) -> Option<Signer> {
+        self.setting.signer.lock().clone()
+    }
+
+    fn receivers(&self, topic: Topic, channel: &[u8]) -> u64 {
+        self.directory.lock().receivers(topic, channel)
+    }
+
+    fn predecessors(&self) -> Vec<PublicationId> {
+        self.latest_publications.lock().iter().copied().collect()
+    }
+}
+
+fn random<const BYTES: usize>() -> [u8; BYTES] {
+    let mut bytes = [0; BYTES];
+    let filled = SystemRandom::new().fill(&mut bytes);
+    filled.expect("the operating system has random numbers");
+    bytes
+}

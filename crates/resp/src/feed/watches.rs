@@ -1,0 +1,231 @@
+//! The feed's watches. Each runs while some connection holds a handle of it, and a little longer.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_client::{Watch, WatchRange};
+use catena_composite::internal::MESSAGE_PREFIX;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::chores::RETRY_DELAY;
+use super::sequencer::Sequencer;
+use super::{Feed, Mailbox};
+use crate::info::DATABASE_ROWS;
+use crate::store::now_us;
+
+/// Time for which a watch outlives its last handle, because workers soon wait again.
+const LINGER: Duration = Duration::from_secs(5);
+/// Time for which new subscribers wait for a watch to start. It outlasts a slow failover.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which a quiet watch checks its handles and its held messages.
+const TICK: Duration = Duration::from_millis(250);
+/// The number of watches from which a row gets none of its own. Each watch costs its shard some
+/// work for every commit, but one of all keys also carries every value.
+const WATCHES_MAX: usize = 8;
+
+/// The rows that a watch follows.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Scope {
+    Messages,
+    /// The keys of all databases.
+    Keys,
+    /// One key for which clients wait.
+    Row(Bytes),
+}
+
+impl Scope {
+    fn range(&self) -> WatchRange {
+        match self {
+            Self::Messages => WatchRange::prefix(MESSAGE_PREFIX),
+            Self::Keys => {
+                WatchRange::between(DATABASE_ROWS.start.clone(), DATABASE_ROWS.end.clone())
+            }
+            Self::Row(row) => WatchRange::key(row.clone()),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Starting,
+    /// The watch reports every later change, or closes its mailboxes.
+    Running,
+    /// The watch could not start, and keeps trying.
+    Failing,
+}
+
+pub(super) type Watches = BTreeMap<Scope, Shared>;
+
+/// The state that a watch shares with its handles, each of which has a receiver of `state`.
+#[derive(Debug)]
+pub(super) struct Shared {
+    state: watch::Sender<State>,
+    /// The connections that must not miss a change.
+    mailboxes: BTreeMap<u64, Arc<Mailbox>>,
+    released: Instant,
+}
+
+/// A claim on a watch.
+#[derive(Debug)]
+pub(crate) struct WatchHandle {
+    pub(super) scope: Scope,
+    feed: Arc<Feed>,
+    ticket: u64,
+    state: watch::Receiver<State>,
+}
+
+impl WatchHandle {
+    /// Waits for the start of the watch. Returns false if it has failed.
+    pub(crate) async fn is_running(&mut self) -> bool {
+        let state = self.state.wait_for(|state| *state != State::Starting).await;
+        state.is_ok_and(|state| *state == State::Running)
+    }
+}
+
+impl Drop for WatchHandle {
+    fn drop(&mut self) {
+        if let Some(shared) = self.feed.watches.lock().get_mut(&self.scope) {
+            shared.mailboxes.remove(&self.ticket);
+            shared.released = Instant::now();
+        }
+    }
+}
+
+impl Feed {
+    /// Returns a handle of a watch that covers `scope`. A missed change closes `mailbox`.
+    pub(crate) fn watch(
+        self: &Arc<Self>,
+        mut scope: Scope,
+        mailbox: Option<&Arc<Mailbox>>,
+    ) -> WatchHandle {
+        let (mut watches, ticket) = (self.watches.lock(), self.ticket());
+        if matches!(scope, Scope::Row(_))
+            && watches.len() >= WATCHES_MAX
+            && !watches.contains_key(&scope)
+        {
+            scope = Scope::Keys;
+        }
+        let shared = watches.entry(scope.clone()).or_insert_with(|| {
+            tokio::spawn(Arc::clone(self).keep_watching(scope.clone()));
+            Shared {
+                state: watch::Sender::new(State::Starting),
+                mailboxes: BTreeMap::new(),
+                released: Instant::now(),
+            }
+        });
+        shared
+            .mailboxes
+            .extend(mailbox.map(|mailbox| (ticket, Arc::clone(mailbox))));
+        WatchHandle {
+            state: shared.state.subscribe(),
+            feed: Arc::clone(self),
+            scope,
+            ticket,
+        }
+    }
+
+    async fn keep_watching(self: Arc<Self>, scope: Scope) {
+        let mut began = Instant::now();
+        loop {
+            let starting = async { self.store.client().await?.watch(scope.range()).await };
+            if let Ok(Ok(watch)) = Box::pin(timeout(START_TIMEOUT, starting)).await {
+                // A subscription must not be confirmed before the sequencer's start.
+                let sequencer = Sequencer::new(now_us());
+                self.set_state(&scope, State::Running);
+                let Err(why) = self.follow(&scope, watch, sequencer).await else {
+                    return;
+                };
+                tracing::warn!(%why, "a watch for Redis clients has lost its position");
+                self.set_state(&scope, State::Starting);
+                began = Instant::now();
+            } else if began.elapsed() < START_TIMEOUT {
+                self.set_state(&scope, State::Starting);
+            } else {
+                self.set_state(&scope, State::Failing);
+            }
+            if self.end_if_unused(&scope) {
+                return;
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Dispatches changes until the watch is unused, or cannot continue without a gap.
+    async fn follow(
+        self: &Arc<Self>,
+        scope: &Scope,
+        mut watch: Watch,
+        mut sequencer: Sequencer,
+    ) -> Result<(), catena_client::Error> {
+        while !self.end_if_unused(scope) {
+            let events = match timeout(TICK, watch.next()).await {
+                Ok(Ok(events)) => events,
+                // The next call resumes from the same position.
+                Ok(Err(why)) if why.is_unavailable() => {
+                    self.waiters.lock().recheck(scope);
+                    Vec::new()
+                }
+                Ok(Err(why)) => return Err(why),
+                Err(_) => Vec::new(),
+            };
+            match scope {
+                Scope::Messages => self.dispatch_messages(&events, &mut sequencer).await,
+                _ => self.dispatch_changes(scope, &events).await,
+            }
+        }
+        Ok(())
+    }
+
+    fn set_state(&self, scope: &Scope, state: State) {
+        if let Some(shared) = self.watches.lock().get(scope)
+            && let (State::Running, _) | (State::Failing, State::Running) =
+                (shared.state.send_replace(state), state)
+        {
+            for mailbox in shared.mailboxes.values() {
+                mailbox.close("the client may have missed messages");
+            }
+        }
+        // Blocked clients look for themselves, and so poll while the watch cannot start.
+        self.waiters.lock().recheck(scope);
+    }
+
+    fn end_if_unused(&self, scope: &Scope) -> bool {
+        let mut watches = self.watches.lock();
+        let is_unused =
+            |shared: &Shared| shared.state.is_closed() && shared.released.elapsed() >= LINGER;
+        watches.get(scope).is_some_and(is_unused) && watches.remove(scope).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Store;
+    use crate::memory::Budget;
+
+    #[tokio::test]
+    async fn a_gap_closes_the_connections_that_depend_on_its_watch() {
+        use State::{Failing, Running, Starting};
+        for (states, is_closed) in [
+            (&[Running][..], false),
+            (&[Failing, Failing], false),
+            (&[Running, Starting], true),
+            (&[Failing, Running], true),
+        ] {
+            let feed = Feed::new(Store::new(Box::new(|| Box::pin(std::future::pending()))));
+            let [own, other] = [(); 2].map(|()| Mailbox::new(&Budget::new(|bytes| bytes)));
+            let _handles = [
+                feed.watch(Scope::Messages, Some(&own)),
+                feed.watch(Scope::Keys, Some(&other)),
+            ];
+            states
+                .iter()
+                .for_each(|state| feed.set_state(&Scope::Messages, *state));
+            assert_eq!(own.take_if(|_| true).is_err(), is_closed, "{states:?}");
+            assert!(other.take_if(|_| true).is_ok());
+        }
+    }
+}

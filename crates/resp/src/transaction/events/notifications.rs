@@ -1,0 +1,134 @@
+//! The setting `notify-keyspace-events`, and the rows of keyspace notifications.
+//!
+//! A key's events lie behind the key, so they need no other shard and no other grant. Whoever may
+//! write the key can thus write that row, and so it is signed with a secret of the listeners.
+
+use std::fmt;
+
+use bytes::{Buf, BufMut, Bytes};
+use catena_composite::internal::{Generation, Seal};
+use catena_proto::limits::KEY_BYTES_MAX;
+use ring::hmac;
+
+use super::{put_field, take_field};
+
+/// The letters of the classes in their order, and then those of the two kinds of channels.
+const LETTERS: &str = "g$lshzxetdnKE";
+/// The classes for which `A` stands.
+const ALL: u16 = (1 << Class::New as u16) - 1;
+const KEYSPACE: u16 = 2 << Class::New as u16;
+const KEYEVENT: u16 = KEYSPACE << 1;
+const SIGNATURE_BYTES: usize = 32;
+
+/// A group of events. Its number is the position of its letter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Class {
+    Generic,
+    String,
+    List,
+    Set,
+    Hash,
+    SortedSet,
+    Expired,
+    Evicted,
+    Stream,
+    New = 10,
+}
+
+/// A value of `notify-keyspace-events`, with a bit for each letter.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Flags(pub(crate) u16);
+
+impl Flags {
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
+        text.iter().try_fold(Self(0), |flags, letter| match letter {
+            b'A' => Some(Self(flags.0 | ALL)),
+            _ => Some(Self(flags.0 | (1 << LETTERS.find(char::from(*letter))?))),
+        })
+    }
+
+    pub(crate) const fn has_keyspace(self) -> bool {
+        self.0 & KEYSPACE != 0
+    }
+
+    pub(crate) const fn has_keyevent(self) -> bool {
+        self.0 & KEYEVENT != 0
+    }
+
+    pub(crate) const fn has_channels(self) -> bool {
+        self.has_keyspace() || self.has_keyevent()
+    }
+
+    pub(crate) const fn enables(self, class: Class) -> bool {
+        self.has_channels() && self.0 & (1 << class as u16) != 0
+    }
+}
+
+impl fmt::Display for Flags {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut bits = self.0;
+        if bits & ALL == ALL {
+            f.write_str("A")?;
+            bits &= !ALL;
+        }
+        let mut set = LETTERS
+            .char_indices()
+            .filter(|(bit, _)| bits & (1 << bit) != 0);
+        set.try_for_each(|(_, letter)| write!(f, "{letter}"))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Notification {
+    /// The position among the events of its commit.
+    pub(crate) ordinal: u32,
+    /// The row of the key.
+    pub(crate) row: Bytes,
+    pub(crate) event: Bytes,
+}
+
+/// The writer and reader of the rows.
+#[derive(Clone, Debug)]
+pub(crate) struct Signer(hmac::Key);
+
+impl Signer {
+    pub(crate) fn new(secret: &[u8]) -> Self {
+        Self(hmac::Key::new(hmac::HMAC_SHA256, secret))
+    }
+
+    /// Returns the row with the ordinals and names of a key's events, unless the key is too long.
+    pub(crate) fn row(
+        &self,
+        seal: Seal,
+        key: &[u8],
+        events: &[(u32, &str)],
+    ) -> Option<(Bytes, Bytes)> {
+        let mut value = Vec::new();
+        for (ordinal, name) in events {
+            value.put_u32(*ordinal);
+            put_field(&mut value, name.as_bytes());
+        }
+        value.extend(hmac::sign(&self.0, &signed(key, &value)).as_ref());
+        let row = [&seal.element_prefix(key, Generation::EVENTS)[..], b"n"].concat();
+        (row.len() <= KEY_BYTES_MAX).then(|| (row.into(), value.into()))
+    }
+
+    /// Returns the events in a row behind `key`, or `None` if no listener has signed them.
+    pub(crate) fn parse(&self, key: &[u8], value: &[u8]) -> Option<Vec<Notification>> {
+        let (mut body, signature) = value.split_last_chunk::<SIGNATURE_BYTES>()?;
+        hmac::verify(&self.0, &signed(key, body), signature).ok()?;
+        let (row, mut events) = (Bytes::copy_from_slice(key), Vec::new());
+        while !body.is_empty() {
+            events.push(Notification {
+                ordinal: body.try_get_u32().ok()?,
+                row: row.clone(),
+                event: take_field(&mut body)?,
+            });
+        }
+        Some(events)
+    }
+}
+
+fn signed(key: &[u8], body: &[u8]) -> Vec<u8> {
+    [&(key.len() as u64).to_be_bytes(), key, body].concat()
+}

@@ -1,0 +1,58 @@
+//! Redis clients: the grants of subscribers, tracking clients and blocked clients.
+
+use catena_testkit::wait_until;
+
+use crate::harness::wire::Value;
+use crate::security::cluster::{NODES, SecureCluster};
+
+#[test]
+#[ignore = "slow"]
+fn a_user_receives_only_what_it_may_read_and_only_until_a_revocation() {
+    let cluster = SecureCluster::start();
+    let root = cluster.admin("user add root --role admin");
+    let token = cluster.add_user("alice", "--read-write resp/0/a --read resp/channels/a");
+    let mut root = cluster.logged_in(NODES[0], &root);
+    let open = |()| cluster.logged_in(NODES[0], &token);
+    let [mut alice, mut named, mut all, mut tracking] = [(); 4].map(open);
+    let enable = "CONFIG SET notify-keyspace-events E$";
+    for line in [
+        "SUBSCRIBE a b",
+        "PSUBSCRIBE b*",
+        "SUBSCRIBE __keyspace@0__:b",
+        "PUBLISH a 1",
+        "BLPOP b 0",
+        enable,
+    ] {
+        alice.run(line).expect_error("NOPERM");
+    }
+    assert_eq!(root.run(enable), Value::ok());
+    wait_until("the node has the setting", || {
+        alice.run(enable) == Value::ok()
+    });
+    let redirect = format!(
+        "CLIENT TRACKING ON REDIRECT {}",
+        root.run("CLIENT ID").integer()
+    );
+    alice.run(&redirect).expect_error("ERR The client ID");
+    named.run("SUBSCRIBE a");
+    all.run("PSUBSCRIBE *");
+    tracking.run("HELLO 3");
+    assert_eq!(tracking.run("CLIENT TRACKING ON BCAST"), Value::ok());
+
+    for command in ["PUBLISH", "SET"] {
+        root.call(&[command, "b", "b"]);
+        root.call(&[command, "a", "a"]);
+        assert_eq!(all.read().items()[3], Value::bulk("a"));
+    }
+    assert_eq!(named.read(), Value::bulks(&["message", "a", "a"]));
+    assert_eq!(tracking.read().items()[1], Value::bulks(&["a"]));
+    root.run("SUBSCRIBE b");
+    assert_eq!(alice.run("PUBSUB CHANNELS"), Value::bulks(&["a"]));
+
+    alice.send(&["BLPOP", "a-list", "0"]);
+    cluster.admin("role revoke alice --read resp/channels/a");
+    assert!(named.is_closed());
+    cluster.admin("role revoke alice --read resp/0/a");
+    assert!(all.is_closed());
+    alice.read().expect_error("NOPERM");
+}
