@@ -45,4 +45,5 @@ pub mod internal {
     };
     pub use crate::runtime::base::memory::scale_to_memory;
     pub use crate::runtime::control::leader_quotas::{QuotaChangeError, QuotaChanger};
+    pub use crate::runtime::node::redis_shards::RedisShards;
 }

@@ -9,6 +9,7 @@ use catena_proto::ids::{ClusterId, NodeId, ShardId};
 use catena_proto::limits::BATCH_OPS_MAX;
 use catena_proto::op::{Expect, Outcome, WriteOp};
 use catena_proto::wire;
+use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 
 use crate::audit::OperationRecord;
@@ -117,7 +118,7 @@ impl Client {
         let reads = keys.iter().cloned();
         let reads = reads.map(|key| self.shared().get(key, consistency));
         // Concurrent reads share frames.
-        let rows = futures::stream::iter(reads).buffered(CONCURRENT_READS_MAX);
+        let rows = stream::iter(reads).buffered(CONCURRENT_READS_MAX);
         let rows = rows.try_collect().await;
         if matches!(consistency, Consistency::AtLeast(seq) if seq != crate::Seq::ZERO) {
             // Checked after the reads, when all routes are known. It takes precedence over their
@@ -261,22 +262,17 @@ impl Client {
             start: range.start.clone(),
             end: range.end.clone(),
         };
-        let mut scan = self.scan(range.keys_only());
-        let page = scan.next_page().await?;
-        let Some(first) = page.iter().flatten().next() else {
-            return Ok(0);
-        };
-        let mut record = OperationRecord::begin_delete(self, keys, first.key.clone()).await;
-        let deleted = self.delete_pages(page, scan, &mut record, progress).await;
-        record.end(deleted.is_ok()).await;
-        deleted
+        let pages = stream::try_unfold(self.scan(range.keys_only()), |mut scan| async move {
+            Ok(scan.next_page().await?.map(|rows| (rows, scan)))
+        });
+        delete_listed(self, keys, pages.boxed(), progress).await
     }
 
-    /// Deletes the keys of `page`, and of the rest of `scan`.
+    /// Deletes the keys of `page`, and of the further `pages`.
     async fn delete_pages(
         &self,
         mut page: Option<Vec<ScanRow>>,
-        mut scan: Scan,
+        mut pages: Pages<'_>,
         record: &mut OperationRecord<'_>,
         mut progress: impl FnMut(u64),
     ) -> Result<u64, Error> {
@@ -302,7 +298,7 @@ impl Client {
                 progress(deleted);
                 record.progress(deleted).await;
             }
-            page = scan.next_page().await?;
+            page = pages.try_next().await?;
         }
         Ok(deleted)
     }
@@ -429,4 +425,28 @@ pub(crate) fn unexpected(outcome: Outcome) -> Error {
             "the node returned the outcome of a different operation: {other:?}"
         ))),
     }
+}
+
+type Pages<'a> = BoxStream<'a, Result<Vec<ScanRow>, Error>>;
+
+/// Deletes the keys of `pages`, which lie in `range`, and records that as a delete of the range.
+///
+/// # Errors
+/// As [`Client::delete_range_with_progress`].
+pub async fn delete_listed(
+    client: &Client,
+    range: KeyRange,
+    mut pages: Pages<'_>,
+    progress: impl FnMut(u64),
+) -> Result<u64, Error> {
+    while let Some(page) = pages.try_next().await? {
+        if let Some(first) = page.first() {
+            let mut record = OperationRecord::begin_delete(client, range, first.key.clone()).await;
+            let deleting = client.delete_pages(Some(page), pages, &mut record, progress);
+            let deleted = deleting.await;
+            record.end(deleted.is_ok()).await;
+            return deleted;
+        }
+    }
+    Ok(0)
 }

@@ -16,6 +16,7 @@ mod security;
 mod service_manager;
 mod signals;
 mod start_failure;
+mod sweeper;
 mod umask;
 mod user_rates;
 

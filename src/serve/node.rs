@@ -77,6 +77,7 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     }
     let resp = resp.map(|bound| bound.start(is_held.clone(), &node));
     let etcd = etcd.map(|bound| bound.start(is_held));
+    let sweeper = super::sweeper::start(&cluster, &node);
     tracing::info!(addr = %node.addr, http = %node.http, "{what} is listening");
     notify(
         Stage::Ready,
@@ -93,6 +94,7 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
         }
         () = stop.next() => {}
     }
+    sweeper.abort();
     tracing::info!("{what} is leaving its chains and shutting down");
     notify(Stage::Stopping, &format!("{what} is leaving its chains"));
     tokio::select! {

@@ -20,6 +20,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         "crates/wal",
         &["catena-platform", "catena-proto"],
     ),
+    ("catena-composite", "crates/composite", &["catena-proto"]),
     ("catena-table", "crates/table", &["catena-proto"]),
     (
         "catena-security",
@@ -65,6 +66,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         "catena-master",
         "master",
         &[
+            "catena-composite",
             "catena-input",
             "catena-proto",
             "catena-wal",
@@ -79,6 +81,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         "chainnode",
         &[
             "catena-shares",
+            "catena-composite",
             "catena-backup",
             "catena-platform",
             "catena-proto",
@@ -128,7 +131,12 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     (
         "catena-resp",
         "crates/resp",
-        &["catena-proto", "catena-shares", "catena-client"],
+        &[
+            "catena-composite",
+            "catena-proto",
+            "catena-shares",
+            "catena-client",
+        ],
     ),
     (
         "catena-bench",
@@ -161,6 +169,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
             "catena-master",
             "catena-chainnode",
             "catena-client",
+            "catena-composite",
             "catena-console",
             "catena-etcd",
             "catena-resp",

@@ -5,6 +5,7 @@
 /// `state_machine.rs`.
 pub(crate) const PURE: &[&str] = &[
     "proto/src/",
+    "crates/composite/src/",
     "crates/wal/src/",
     "chainnode/src/control",
     "chainnode/src/eviction",
@@ -158,6 +159,7 @@ pub(crate) const PURE_CRATES: &[&str] = &[
     "base64",
     "bytes",
     "catena_chainnode",
+    "catena_composite",
     "catena_master",
     "catena_proto",
     "catena_wal",

@@ -8,6 +8,7 @@ use catena_proto::rng::Rng;
 use catena_testkit::{poll_until, wait_until};
 
 use crate::disks::can_mount;
+use crate::harness::collections::Clients;
 use crate::harness::contents::Contents;
 use crate::harness::wire::{Connection, Value};
 use crate::harness::{Cluster, Finished, finish};
@@ -165,6 +166,23 @@ fn deletes_free_disks_that_the_data_has_filled_with_sled() {
     if can_mount() {
         own_data_fills_every_disk("sled");
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_deleted_collection_is_swept_on_a_full_disk() {
+    if catena_testkit::require::skips_long_check() || !can_mount() {
+        return;
+    }
+    let mut cluster = Cluster::start_with_resp(1);
+    let _disks = on_small_disks(&mut cluster, &[1]);
+    let mut clients = Clients::of(&cluster);
+    clients.push("list", "item");
+    fill_to_zero(&cluster.node(1).dir);
+    wait_refused(&cluster, 1);
+    clients.run("DEL list");
+    clients.wait_generations(&[]);
+    cluster.kill_all();
 }
 
 fn redis_reads_and_deletes(redis: &mut Connection) {

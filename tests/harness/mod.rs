@@ -10,6 +10,7 @@
     reason = "runtime: the harness drives processes"
 )]
 
+pub(crate) mod collections;
 mod command;
 pub(crate) mod contents;
 pub(crate) mod daemon;

@@ -8,6 +8,7 @@
 //! - `holes`: drains, lost objects, the backup's age and its requests;
 //! - `bad_day`: a store that fails, and a machine without temporary files;
 //! - `quotas`: restores and imports of prefixes that are over their quotas;
+//! - `collections`: restores, exports and imports of Redis collections;
 //! - `undo`: finding and undoing a mistake in a running cluster.
 
 #![allow(
@@ -19,6 +20,7 @@ mod azure;
 mod backups;
 mod bad_day;
 mod cluster;
+mod collections;
 mod contract;
 mod directory;
 mod drill;

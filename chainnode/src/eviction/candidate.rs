@@ -22,6 +22,8 @@ pub(crate) struct Candidate {
     pub(super) bytes: u64,
     /// The time by which the policy orders it: its expiry, or its last known use.
     pub(crate) rank: Mono,
+    /// The prefix of its element rows, if it is the header of a large collection.
+    pub(crate) elements: Option<Bytes>,
 }
 
 impl Candidate {
@@ -43,6 +45,7 @@ impl Candidate {
             version: row.version,
             bytes: (key.len() + row.value.len()) as u64,
             rank,
+            elements: None,
         })
     }
 
@@ -77,6 +80,11 @@ pub(crate) fn deletion(victims: &[Candidate]) -> Command {
             op: ChangeOp::Delete,
         });
     }
+    local_command(batch)
+}
+
+/// Returns the command for a batch that fails rather than wait or leave its shard.
+pub(super) fn local_command(batch: Batch) -> Command {
     let queueing = Queueing {
         no_wait: true,
         within_one_shard: true,

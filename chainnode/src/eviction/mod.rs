@@ -10,6 +10,7 @@
 //! each deletion requires the version that was sampled.
 
 pub(crate) mod candidate;
+pub(crate) mod collections;
 pub(crate) mod last_uses;
 pub(crate) mod sweep;
 #[cfg(test)]

@@ -45,7 +45,7 @@ pub(crate) mod control;
 mod driver;
 mod eviction;
 mod history;
-mod node;
+pub(crate) mod node;
 mod peer;
 mod quota;
 mod read;

@@ -417,10 +417,10 @@ mod tests {
     #[test]
     fn the_listeners_reach_their_own_rows_alone() {
         let rights = crate::internal::listener_rights();
-        let own = ["etcd/", RESP_INTERNAL_PREFIX].map(|prefix| KeyRange::prefix(prefix.into()));
+        let own = ["etcd/", "resp/"].map(|prefix| KeyRange::prefix(prefix.into()));
         assert_eq!(rights.readable(&KeyRange::all()), own);
         assert!(rights.may_write_within(&KeyRange::prefix("etcd/default/".into())));
-        assert!(!rights.may_write_within(&KeyRange::prefix("resp/0/".into())));
+        assert!(!rights.may_write_within(&KeyRange::prefix("user/".into())));
         assert!(!rights.is_monitor() && !rights.is_admin());
     }
 

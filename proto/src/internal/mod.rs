@@ -21,7 +21,7 @@ pub mod stop;
 pub mod transaction;
 pub mod turn;
 
-use crate::access::{Grant, RESP_INTERNAL_PREFIX, Rights};
+use crate::access::{Grant, Rights};
 use crate::limits::{BATCH_OPS_MAX, LARGE_BATCH_OP_BYTES};
 use crate::range::KeyRange;
 
@@ -32,6 +32,8 @@ pub const ETCD_NAMESPACES: &str = "etcd/*/";
 /// The metadata of a scan whose client tracks the positions that it has seen. The versions of the
 /// rows are not enough for that, because a scan also shows which keys were deleted.
 pub const POSITIONS_METADATA: &str = "catena-positions";
+/// The header with a random number that all connections of one client share, for fair shares.
+pub const CLIENT_HEADER: &str = "catena-client";
 /// The key that exists while a restore loads the cluster. The listeners refuse clients meanwhile.
 pub const RESTORE_KEY: &str = "resp/internal/restore";
 /// A distance between positions that a shard covers only by a raise of its versions. It exceeds any
@@ -46,10 +48,11 @@ pub const SHORT_SCAN_ROWS_MAX: u64 = 1000;
 /// Maximum shards whose first keys one request for routes may ask for.
 pub const SHARD_STARTS_MAX: usize = 64;
 
-/// Returns the rights with which a node's listeners keep their own rows.
+/// Returns the rights with which a node's listeners keep their own rows, follow the changes of Redis
+/// keys, and sweep deleted collections.
 #[must_use]
 pub fn listener_rights() -> Rights {
-    let [redis, etcd] = [RESP_INTERNAL_PREFIX, ETCD_PREFIX].map(|prefix| Grant {
+    let [redis, etcd] = ["resp/", ETCD_PREFIX].map(|prefix| Grant {
         prefix: prefix.into(),
         read: true,
         write: true,

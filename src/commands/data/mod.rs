@@ -5,6 +5,7 @@
 
 mod batch;
 pub(crate) mod claims;
+pub(crate) mod collections;
 mod del;
 mod deletions;
 pub(super) mod dump;

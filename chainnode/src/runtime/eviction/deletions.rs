@@ -3,10 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_proto::op::Outcome;
+use catena_proto::config::KeyRange;
+use catena_proto::op::{Command, Outcome};
 
+use super::sample::take_keys;
 use super::{EvictionContext, Part};
 use crate::eviction::candidate::{Candidate, deletion};
+use crate::eviction::collections::element_deletion;
 use crate::replica::{Input, Refusal, Request, Submission};
 use crate::runtime::base::clock;
 use crate::runtime::read::preread::preread_from_disk;
@@ -44,8 +47,41 @@ async fn submit_deletions(
     part: &Part,
     groups: &[&[Candidate]],
 ) -> Option<Vec<Candidate>> {
+    let commands = groups.iter().copied().map(deletion).collect();
+    let (mut remaining, mut elements) = (Vec::new(), Vec::new());
+    for (group, is_deleted) in groups.iter().zip(submit(ctx, part, commands).await?) {
+        if is_deleted {
+            ctx.quotas.count_evicted(&part.prefix, group.len() as u64);
+            for victim in *group {
+                // A node without a listener for Redis clients has no receiver.
+                drop(ctx.quotas.evictions.send(victim.key.clone()));
+            }
+            let own_rows = |victim: &Candidate| {
+                KeyRange::prefix(victim.elements.clone()?).overlap(&part.range)
+            };
+            elements.extend(group.iter().filter_map(own_rows));
+        } else {
+            remaining.extend_from_slice(group);
+        }
+    }
+    // The sweeper would delete these rows too, but more keys would be evicted for them meanwhile.
+    while !elements.is_empty() {
+        let (keys, rest) = take_keys(ctx, part, elements).await?;
+        if !keys.is_empty() {
+            let commands = keys
+                .chunks(COMMAND_KEYS_MAX)
+                .map(element_deletion)
+                .collect();
+            submit(ctx, part, commands).await?;
+        }
+        elements = rest;
+    }
+    Some(remaining)
+}
+
+/// Returns true for each command that was executed, or `None` if the shard has accepted none.
+async fn submit(ctx: &EvictionContext, part: &Part, commands: Vec<Command>) -> Option<Vec<bool>> {
     let (reads, shard) = (Arc::clone(&ctx.reads), part.shard.id);
-    let commands = Vec::from_iter(groups.iter().copied().map(deletion));
     let preread = move || {
         // The head sends back a command whose rows could not be read.
         let prior = |command: &_| preread_from_disk(&reads, shard, command).ok().flatten();
@@ -81,17 +117,12 @@ async fn submit_deletions(
     ctx.reads
         .inbox
         .send_input(shard, Input::Submissions(submissions));
-    let (mut remaining, mut is_accepted) = (Vec::new(), false);
-    for (mut pending, group) in replies.into_iter().zip(groups) {
+    let (mut are_written, mut is_accepted) = (Vec::new(), false);
+    for mut pending in replies {
         let reply = tokio::time::timeout(clock::until(deadline), &mut pending.reply).await;
         let result = reply.ok()?.ok()?.result;
         is_accepted |= matches!(result, Ok(_) | Err(Refusal::ReadAgain));
-        match result {
-            Ok(Outcome::Written { .. }) => {
-                ctx.quotas.count_evicted(&part.prefix, group.len() as u64)
-            }
-            _ => remaining.extend_from_slice(group),
-        }
+        are_written.push(matches!(result, Ok(Outcome::Written { .. })));
     }
-    is_accepted.then_some(remaining)
+    is_accepted.then_some(are_written)
 }

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use catena_proto::config::KeyRange;
+use catena_composite::internal::Seal;
+use catena_proto::config::{KeyRange, key_after};
 use catena_proto::ids::LogTime;
 
 use super::{EvictionContext, Part};
 use crate::engine::{EngineError, View};
 use crate::eviction::candidate::{Candidate, is_kept_by};
+use crate::eviction::collections::{skip_elements, with_elements};
 use crate::eviction::sweep::{SECTIONS, Sweep};
 use crate::replica::{KeyState, PageLimit, ReadPage, merge_through};
 use crate::runtime::base::clock;
@@ -25,6 +27,12 @@ const SHARING_PARTS_MAX: usize = 32;
 /// The deleted keys after which a page ends. Where keys ascend with time, the oldest lie behind all
 /// that were evicted since the last compaction.
 const PAGE_TOMBSTONES_MAX: usize = 256 << 10;
+
+/// The size of a page of an evicted collection, and of the pages that are deleted at once.
+const ELEMENTS_PAGE: PageLimit = PageLimit {
+    rows: 2048,
+    bytes: 4 << 20,
+};
 
 /// The candidates among some rows, and the sweep after those rows.
 pub(super) struct Sample {
@@ -68,6 +76,7 @@ fn read_sample(
         .ok()??;
     let (snapshot, now, mut candidates) = (snapshots.pop()?, clock::now(), Vec::new());
     let config = reads.topology.config();
+    let seal = Seal::new(config.cluster.to_bytes());
     let mut nested = Vec::from_iter(config.quotas.prefixes.iter());
     nested.retain(|quota| quota.prefix != part.prefix && quota.prefix.starts_with(&part.prefix));
     sweep.sample(size, |range, limit| {
@@ -79,12 +88,14 @@ fn read_sample(
             limit,
         );
         // Until a corrupt row is repaired, the other sections supply the victims.
-        let page = page
+        let mut page = page
             .map_err(|why| reads.on_engine_error(&why))
             .unwrap_or_default();
+        skip_elements(seal, range, &mut page);
         for (key, row) in &page.rows {
             if !is_kept_by(&nested, key, row) {
-                candidates.extend(Candidate::of(key, row, part.policy, now));
+                let candidate = Candidate::of(key, row, part.policy, now);
+                candidates.extend(candidate.map(|header| with_elements(seal, header, row)));
             }
         }
         page
@@ -92,6 +103,36 @@ fn read_sample(
     let replica = part.shard.replica.read();
     candidates.retain(|candidate| !candidate.is_held(&replica));
     Some(Sample { candidates, sweep })
+}
+
+/// Returns some keys of `ranges`, and the ranges that remain, or `None` if they cannot be read now.
+pub(super) async fn take_keys(
+    ctx: &EvictionContext,
+    part: &Part,
+    mut ranges: Vec<KeyRange>,
+) -> Option<(Vec<Bytes>, Vec<KeyRange>)> {
+    let (reads, part) = (Arc::clone(&ctx.reads), part.clone());
+    let job = move || {
+        let (view, mut snapshots) = reads
+            .snapshot(&[(&part.shard, &part.range)], false)
+            .ok()??;
+        let (snapshot, mut keys) = (snapshots.pop()?, Vec::new());
+        while keys.len() < ELEMENTS_PAGE.rows
+            && let Some(mut range) = ranges.pop()
+        {
+            let (overlay, log_time) = (&snapshot.overlay, snapshot.view.log_time);
+            let page = merged_page(&*view, overlay, log_time, &range, ELEMENTS_PAGE).ok()?;
+            keys.extend(page.rows.iter().map(|(key, _)| Bytes::copy_from_slice(key)));
+            if let Some(last) = page.resume {
+                range.start = key_after(&last);
+                ranges.push(range);
+                break;
+            }
+        }
+        Some((keys, ranges))
+    };
+    let pool = &ctx.reads.storage.read_pool;
+    pool.run_background(Lane::Eviction, job).await.ok()?
 }
 
 /// Returns the first page of `range`, with the changes of an overlay that covers it.

@@ -31,6 +31,8 @@ pub(crate) struct Shard {
     pub(crate) watch_line: tokio::sync::Mutex<()>,
     /// Applied writes that the expiry index's garbage collector has not counted yet.
     pub(crate) index_garbage: AtomicU64,
+    /// The number of applied engine batches with rows of Redis databases.
+    pub(crate) redis_changes: AtomicU64,
     /// Unix time in milliseconds at which this process first saw the replica fenced, if it is.
     pub(crate) fenced_since_ms: AtomicU64,
     /// The position up to which every open prepare has outlasted the wait of a stale read.
@@ -61,6 +63,7 @@ impl Shard {
             moved,
             watch_line: tokio::sync::Mutex::default(),
             index_garbage: AtomicU64::new(0),
+            redis_changes: AtomicU64::new(0),
             fenced_since_ms: AtomicU64::new(clock::wall_ms()),
             locks_stuck_to: AtomicU64::new(0),
             has_been_read: AtomicBool::new(false),

@@ -49,7 +49,7 @@ pub(crate) enum Lane {
     Expiry,
     /// Samples and prereads for eviction, for which writers may be waiting.
     Eviction,
-    /// State transfer, scrub and repair.
+    /// State transfer, scrub, repair, and the search for deleted collections.
     Repair,
     /// Size measurements for operators, which take seconds each.
     Admin,

@@ -32,7 +32,7 @@ pub struct ShardPlan {
     /// The latest Unix time that the whole backup mentions.
     pub(super) newest_ms: u64,
     /// The keys to restore. The copy and the log may have more.
-    pub(super) range: KeyRange,
+    pub(crate) range: KeyRange,
     pub(super) owners: Owners,
     pub(super) copy: CopyName,
     /// The parts of the copy that were checked. They have the keys of `range`.
@@ -62,6 +62,15 @@ impl ShardPlan {
         let (copy, owners) = (self.copy, &self.owners);
         let last = owners.of_record((copy.id.recovered, self.position));
         (owners.of_copy(copy), copy, last, self.position)
+    }
+
+    /// Returns true if `other` includes a write from before the two shards were split, and this plan
+    /// ends before it.
+    pub(crate) fn lacks_shared_write(&self, other: &Self) -> bool {
+        // The last shared record is the split, which changes no row.
+        let after_next = (self.copy.id.recovered, Seq::new(self.position.get() + 2));
+        self.position < other.position
+            && self.owners.of_record(after_next) == other.owners.of_record(after_next)
     }
 
     /// Takes over the keys of the plan that follows if both restore one state of one shard, as the

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use catena_backup::internal::may_divide_batches;
 use catena_backup::ship::Shipper;
 use catena_proto::ids::ShardId;
 
@@ -32,6 +33,12 @@ impl Rig {
         for to_ms in times.chain([None]) {
             let (plan, rows) = self.restore(to_ms).await;
             assert_eq!(plan.problems, [], "{to_ms:?}");
+            assert!(
+                plan.shards
+                    .windows(2)
+                    .all(|pair| !may_divide_batches(&pair[0], &pair[1])),
+                "{to_ms:?}"
+            );
             let expected = self.world.lock().rows_at(to_ms.unwrap_or(now));
             assert_eq!(rows, expected, "{to_ms:?}");
         }
@@ -395,4 +402,20 @@ async fn a_shard_without_a_copy_gets_one_before_others_get_their_next() {
     node.maintain_copies().await;
     assert_eq!(rig.objects_in("shard-2/copies/").len(), 1);
     assert_eq!(rig.world.lock().read_last, Some(SHARD));
+}
+
+#[tokio::test]
+async fn halves_that_end_on_both_sides_of_a_write_before_their_split_are_recognized() {
+    let (rig, node, early_ms) = backed_up(1).await;
+    rig.wait(10);
+    rig.write(5);
+    rig.split(SHARD, "k06");
+    rig.write(20);
+    ship(&node).await;
+    let (early, late) = (
+        rig.restore(Some(early_ms)).await.0.shards,
+        rig.restore(None).await.0.shards,
+    );
+    assert!(may_divide_batches(&early[0], &late[1]) && may_divide_batches(&late[0], &early[0]));
+    assert!(!may_divide_batches(&late[0], &late[1]));
 }

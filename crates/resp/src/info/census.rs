@@ -8,9 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use catena_client::{Error, ScanRange};
-use catena_proto::range::{KeyRange, key_after};
+use catena_client::Error;
+use catena_proto::range::KeyRange;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -19,16 +18,11 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::WAIT_TIMEOUT;
 use crate::Store;
 use crate::keyspace::Database;
-
-/// The smallest range that holds the rows of all databases.
-pub(crate) static DATABASE_ROWS: KeyRange = KeyRange {
-    start: Bytes::from_static(b"resp/0/"),
-    end: Some(Bytes::from_static(b"resp/90")),
-};
+use crate::walk::Walk;
 
 /// Maximum number of different sets of grants whose counts are kept: a node's limit on users.
 const VIEWS_MAX: usize = 256;
-/// Rows that one step reads. Each step is a scan of its own, so nothing is read ahead in a pause.
+/// Maximum rows of one scan, so that little is read ahead in a pause.
 const STEP_ROWS: u64 = 4096;
 /// Scans take one part in this many of the time.
 const TIME_ONE_IN: u32 = 20;
@@ -190,8 +184,9 @@ impl Census {
 async fn scan(store: Store, mut ranges: Vec<KeyRange>, progress: Arc<watch::Sender<Progress>>) {
     let (started, mut budget) = (Instant::now(), progress.borrow().budget);
     let (mut count, mut failures, mut has_paused) = (Count::default(), 0, false);
+    let mut walk = None;
     while failures < FAILURES_MAX
-        && let Some(range) = ranges.last_mut()
+        && let Some(range) = ranges.last()
     {
         let now = Instant::now();
         let next_step = budget.next_step(now);
@@ -201,7 +196,7 @@ async fn scan(store: Store, mut ranges: Vec<KeyRange>, progress: Arc<watch::Send
             sleep_until(next_step).await;
         }
         let began = Instant::now();
-        let stepped = Box::pin(step(&store, range, &mut count)).await;
+        let stepped = Box::pin(step(&store, range, &mut walk, &mut count)).await;
         budget.spend(began, Instant::now());
         failures = if stepped.is_ok() { 0 } else { failures + 1 };
         match stepped {
@@ -226,24 +221,29 @@ async fn scan(store: Store, mut ranges: Vec<KeyRange>, progress: Arc<watch::Send
     });
 }
 
-/// Moves the first rows of `range` into `count`. Returns true if no row remains.
-async fn step(store: &Store, range: &mut KeyRange, count: &mut Count) -> Result<bool, Error> {
-    let wanted = ScanRange::between(range.start.clone(), range.end.clone());
+/// Adds the next page of the `walk` through `range` to `count`. Returns true at its end.
+async fn step(
+    store: &Store,
+    range: &KeyRange,
+    walk: &mut Option<Walk>,
+    count: &mut Count,
+) -> Result<bool, Error> {
     let client = store.client().await?;
-    let mut scan = client.scan(wanted.keys_only().limited(STEP_ROWS));
-    let mut found = 0;
-    while let Some(rows) = scan.next_page().await? {
-        rows.iter().for_each(|row| count.add(&row.key, row.ttl));
-        found += rows.len() as u64;
-        if let Some(last) = rows.last() {
-            range.start = key_after(&last.key);
-        }
+    let current = walk.get_or_insert_with(|| Walk::keys(client, range.clone()));
+    match current.next_page(STEP_ROWS).await? {
+        Some(page) => page
+            .keys
+            .iter()
+            .for_each(|row| count.add(&row.key, row.ttl)),
+        None => *walk = None,
     }
-    Ok(found < STEP_ROWS)
+    Ok(walk.is_none())
 }
 
 #[cfg(test)]
 mod tests {
+    use catena_composite::internal::DATABASE_ROWS;
+
     use super::*;
 
     #[test]

@@ -1,19 +1,22 @@
 //! The commands that scan a database: `SCAN`, `KEYS`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
 
 use bytes::Bytes;
-use catena_client::{Error, ScanRange, ScanRow};
+use catena_client::{Error, ScanRow};
+use catena_composite::internal::Seal;
 use catena_proto::range::{KeyRange, key_after};
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 
 use super::Executor;
 use super::failure::Failure;
+use crate::collection::kind_of;
 use crate::commands::numbers::integer;
 use crate::commands::{Outcome, glob, syntax_error, word};
 use crate::keyspace::Database;
 use crate::limits::{REPLY_BYTES_MAX, TTL_ERROR_MS_MAX};
 use crate::reply::Reply;
 use crate::transaction::Pattern;
+use crate::walk::{Walk, delete_keys};
 
 /// The default `COUNT`. It is above Redis's 10, because each cursor costs a commit.
 const COUNT_DEFAULT: usize = 100;
@@ -21,6 +24,9 @@ const COUNT_DEFAULT: usize = 100;
 const COUNT_MAX: usize = 10_000;
 /// Keys that a `SCAN` with a pattern examines at least, unless it has found `COUNT` of them.
 const EXAMINED_MIN: usize = 1000;
+/// Pages without a key after which a `SCAN` replies. Deleted collections cause them until they are
+/// swept.
+const EMPTY_PAGES_MAX: usize = 1000;
 /// Maximum length of a pattern, which bounds the time to match one key.
 const PATTERN_BYTES_MAX: usize = 4096;
 /// Steps of pattern matching after which the task yields.
@@ -33,13 +39,21 @@ struct Listing<'a> {
     /// The user's readable ranges, in ascending order.
     readable: &'a [KeyRange],
     pattern: &'a [u8],
+    /// The type that a key must have, as `TYPE` names it.
+    type_name: Option<String>,
     after: Option<Bytes>,
     found_max: usize,
     examined_max: usize,
 }
 
-fn scan_range(range: KeyRange) -> ScanRange {
-    ScanRange::between(range.start, range.end).keys_only()
+impl Listing<'_> {
+    fn matches(&self, seal: Seal, row: &ScanRow) -> bool {
+        let has_type = |name: &String| {
+            name == kind_of(seal, &row.key, &row.value).map_or("string", |kind| kind.name())
+        };
+        glob::matches(self.pattern, &row.key[self.database.prefix().len()..])
+            && self.type_name.as_ref().is_none_or(has_type)
+    }
 }
 
 fn keys_of(rows: Vec<Bytes>, database: Database) -> Reply {
@@ -62,11 +76,11 @@ impl Executor {
             .ok()
             .and_then(|text| text.parse::<u64>().ok());
         let cursor = cursor.ok_or_else(|| Reply::error("ERR invalid cursor"))?;
-        let (mut pattern, mut count, mut wants_strings) = (&b"*"[..], COUNT_DEFAULT, true);
+        let (mut pattern, mut count, mut type_name) = (&b"*"[..], COUNT_DEFAULT, None);
         for option in args[2..].chunks(2) {
             match (word(&option[0]).as_str(), option.get(1)) {
                 ("match", Some(value)) => pattern = value,
-                ("type", Some(value)) => wants_strings = word(value) == "string",
+                ("type", Some(value)) => type_name = Some(word(value)),
                 ("count", Some(value)) => {
                     count = usize::try_from(integer(value)?)
                         .ok()
@@ -79,18 +93,18 @@ impl Executor {
         let count = count.min(COUNT_MAX);
         let listing = Listing {
             database,
-            // Every key is a string, so no other type can match.
-            readable: if wants_strings { readable } else { &[] },
+            readable,
             pattern,
             after: self.read_cursor(cursor, database).await?,
             found_max: count,
             // Each cursor costs a commit, which a rare pattern would otherwise pay for many empty
             // pages.
-            examined_max: if pattern == b"*" {
+            examined_max: if pattern == b"*" && type_name.is_none() {
                 count
             } else {
                 count.max(EXAMINED_MIN)
             },
+            type_name,
         };
         let (rows, last) = self.list(listing).await?;
         let cursor = match last {
@@ -127,6 +141,7 @@ impl Executor {
             database: *database,
             readable,
             pattern,
+            type_name: None,
             after: None,
             found_max: usize::MAX,
             examined_max: usize::MAX,
@@ -134,15 +149,15 @@ impl Executor {
         self.list(listing).map_ok(|(rows, _)| rows).boxed()
     }
 
-    /// Counts the rows. As in Redis, that includes expired keys which have not been removed yet.
+    /// Counts the keys. As in Redis, that includes expired keys which have not been removed yet.
     pub(crate) async fn count(&self, readable: &[KeyRange]) -> Outcome {
         let counted = async {
             let mut count = 0;
             for range in readable {
-                let mut scan = self.store.client().await?.scan(scan_range(range.clone()));
-                while let Some(rows) = scan.next_page().await? {
-                    count += rows.len();
-                    self.meter.add_rows(rows.len(), 0);
+                let mut walk = Walk::keys(self.store.client().await?, range.clone());
+                while let Some(page) = walk.next_page(u64::MAX).await? {
+                    count += page.keys.len();
+                    self.meter.add_rows(page.keys.len() + page.skipped, 0);
                 }
             }
             Ok(Reply::count(count))
@@ -154,13 +169,10 @@ impl Executor {
         let mut deleted = 0;
         for range in ranges {
             let flushed = async {
-                self.store
-                    .client()
-                    .await?
-                    .delete_range(scan_range(range))
-                    .await
+                let (client, earlier) = (self.store.client().await?, deleted);
+                delete_keys(client, range, &mut |count| deleted = earlier + count).await
             };
-            deleted += flushed.await.map_err(|error| match error {
+            flushed.await.map_err(|error| match error {
                 // A definite failure would tell the client that nothing was deleted.
                 Error::Failed(cause) if deleted > 0 => self.fail_with(Error::Unknown(cause)),
                 error => self.fail_with(error),
@@ -205,25 +217,39 @@ impl Executor {
             .await
             .map_err(|error| self.fail_with(error))?;
         let (mut found, mut last, mut has_more) = (Vec::new(), None, false);
-        let (mut examined, mut bytes, mut steps) = (0, 0, 0);
+        let (mut examined, mut bytes, mut steps, mut empty_pages) = (0, 0, 0, 0);
+        let seal = self.store.seal();
         let mut charge = self.charge();
         'ranges: for range in listing
             .readable
             .iter()
             .filter_map(|range| range.overlap(&wanted))
         {
-            let mut range = scan_range(range);
-            // One more row shows whether the scan is complete.
-            range.limit = (listing.examined_max < usize::MAX)
-                .then(|| (listing.examined_max - examined + 1) as u64);
-            let mut scan = client.scan(range);
-            while let Some(row) = scan.next().await.map_err(|error| self.fail_with(error))? {
+            let mut walk = Walk::new(client, range, listing.type_name.is_some());
+            let mut rows = Vec::<ScanRow>::new().into_iter();
+            loop {
+                let Some(row) = rows.next() else {
+                    // One more row shows whether the scan is complete.
+                    let rows_max = (listing.examined_max - examined).saturating_add(1);
+                    let page = walk.next_page(rows_max as u64).await;
+                    let Some(page) = page.map_err(|error| self.fail_with(error))? else {
+                        break;
+                    };
+                    self.meter.add_rows(page.skipped, 0);
+                    empty_pages += usize::from(page.keys.is_empty());
+                    if empty_pages > listing.examined_max.max(EMPTY_PAGES_MAX) {
+                        (last, has_more) = (Some(page.last), true);
+                        break 'ranges;
+                    }
+                    rows = page.keys.into_iter();
+                    continue;
+                };
                 if examined == listing.examined_max || found.len() == listing.found_max {
                     has_more = true;
                     break 'ranges;
                 }
                 examined += 1;
-                self.meter.add_rows(1, row.key.len());
+                self.meter.add_rows(1, row.key.len() + row.value.len());
                 steps += pattern.len() * row.key.len();
                 // The rows of a page are ready at once, so nothing else would let other connections
                 // run.
@@ -231,7 +257,7 @@ impl Executor {
                     steps = 0;
                     tokio::task::yield_now().await;
                 }
-                if glob::matches(pattern, &row.key[database.prefix().len()..]) {
+                if listing.matches(seal, &row) {
                     bytes += row.key.len() + 2 * size_of::<Reply>();
                     if bytes > REPLY_BYTES_MAX {
                         return Err(Reply::error(

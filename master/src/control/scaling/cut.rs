@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::Bytes;
+use catena_composite::internal::divided_key;
 use catena_proto::range::KeyRange;
 
 use super::spanning;
@@ -26,6 +27,8 @@ const ALTERNATIVES_MAX: usize = 16;
 /// from the previous sample. Every client sees the bounds of shards, so they reveal no more of a
 /// user's key than an accurate split needs.
 const EXTRA_KEY_BYTES: usize = 2;
+/// The largest share of the samples by which a cut moves in order not to divide a Redis collection.
+const COLLECTION_SHARE_MAX: f64 = 0.15;
 /// The number of the newest requests that show which part of a shard no longer grows.
 const NEWEST_REQUESTS: usize = 32;
 
@@ -252,7 +255,7 @@ impl Samples<'_> {
 
     /// Returns the cut between two keys, or those around their group.
     fn cuts_between(&self, lower: &Bytes, upper: &Bytes, side_min: usize) -> Vec<Cut> {
-        let mut keys = self.outside_groups(separator(lower, upper));
+        let mut keys = self.outside_groups(self.before_collection(separator(lower, upper)));
         keys.retain(|key| {
             *key > self.range.start
                 && self.range.contains(key)
@@ -277,6 +280,19 @@ impl Samples<'_> {
             key,
         };
         (cut.smaller >= side_min).then_some(cut)
+    }
+
+    /// Returns `cut`, or a cut before the Redis collection that it would divide, if that is near.
+    fn before_collection(&self, cut: Bytes) -> Bytes {
+        let Some(key) = divided_key(&cut).map(Bytes::copy_from_slice) else {
+            return cut;
+        };
+        let below = |bound: &Bytes| self.sorted.partition_point(|sample| sample < bound);
+        let share = (below(&cut) - below(&key)) as f64 / self.sorted.len() as f64;
+        match self.sorted[..below(&key)].last() {
+            Some(lower) if share <= COLLECTION_SHARE_MAX => separator(lower, &key),
+            _ => cut,
+        }
     }
 
     /// Returns `cut`, or the bounds of the group that it would divide.
@@ -311,6 +327,7 @@ fn separator(lower: &Bytes, upper: &Bytes) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use catena_composite::internal::{Generation, Seal};
     use catena_proto::load::RequestSpan;
 
     use super::*;
@@ -345,6 +362,36 @@ mod tests {
     /// Returns the numbers below 1,000 in a scattered order.
     fn scattered() -> impl Iterator<Item = u32> {
         (0..1_000).map(|no| no * 617 % 1_000)
+    }
+
+    #[test]
+    fn a_cut_divides_only_a_large_collection_that_is_in_no_group() {
+        let prefix = Seal::default().element_prefix(b"resp/0/m", Generation(1));
+        let cut = |elements: Range<u8>, pattern: &'static str| {
+            let sample = |no: u8| {
+                let start: &[u8] = match no {
+                    _ if elements.contains(&no) => &prefix,
+                    ..7 => b"resp/0/a",
+                    _ => b"resp/0/z",
+                };
+                Bytes::from([start, &[b'a' + no]].concat())
+            };
+            let (sorted, groups) = (
+                Vec::from_iter((0..15).map(sample)),
+                KeepTogether::only(pattern.into()),
+            );
+            by_size(
+                &sorted,
+                &RequestSamples::default(),
+                &KeyRange::all(),
+                &groups,
+            )
+            .expect("a cut")
+        };
+        assert_eq!(cut(7..8, "other/"), "resp/0/m");
+        assert_eq!(cut(6..9, "other/"), "resp/0/m");
+        assert!(cut(2..13, "other/").starts_with(&prefix));
+        assert_eq!(cut(2..13, "resp/0/m"), "resp/0/m");
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! `catena export`: writes keys to a file or stdout, from one snapshot or from one for each shard.
 
+mod collections;
 mod coverage;
 mod selection;
 
@@ -85,12 +86,23 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
             }
         }
         copy_shards(&client, &mut selection, &mut writer, &what, &bar, output).await?;
+        while selection.select_deferred() {
+            let copy = copy_consistent(&client, &mut selection, &mut writer, &what, &bar, output);
+            if let Err(NoSnapshot::TooLarge(failure) | NoSnapshot::Failed(failure)) = copy.await {
+                return Err(failure);
+            }
+        }
         Ok(false)
     };
     let copied = copied.await;
     bar.finish_and_clear();
     let consistent = copied?;
     let Exported { rows, bytes } = writer.finish(output)?;
+    if let Some(why) = selection.collections.keep().describe() {
+        let help = "the export has all other keys; run it again, and if that does not help, rows \
+                    of these collections were changed by a native client: delete their keys";
+        return Err(Failure::new(Exit::Failed, "damaged", what, why, help));
+    }
     if file == "-" {
         if !output.is_json() {
             note(&format!("exported {}\n", format_keys(rows)));
@@ -192,8 +204,9 @@ async fn copy_shards(
         for row in rows {
             if coverage.on_row(row.shard, &row.key).map_err(incomplete)? {
                 writer.keep(output)?;
+                selection.collections.keep();
             }
-            if selection.admits(&row) {
+            if !selection.collections.defer(client, &row) && selection.admits(&row) {
                 writer.row(&row.key, &row.value, row.version.get(), row.ttl)?;
             }
         }

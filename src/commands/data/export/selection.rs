@@ -10,6 +10,7 @@ use bytes::Bytes;
 use catena_client::{Client, KeyRange, ScanRange, ScanRow};
 use catena_etcd::internal::DeletedValues;
 
+use super::collections::Collections;
 use crate::cli::exit::Failure;
 use crate::commands::data::deletions::{NoDeletedRows, is_denied};
 
@@ -23,6 +24,9 @@ pub(super) struct Selection {
     /// The state that must last until the snapshot is taken, if the scan lacks the tombstones.
     required: Option<NoDeletedRows>,
     is_confirmed: bool,
+    pub(super) collections: Collections,
+    /// The deferred key to which the scan has been narrowed.
+    only: Option<Bytes>,
 }
 
 impl Selection {
@@ -41,6 +45,8 @@ impl Selection {
             deleted: DeletedValues::default(),
             required: None,
             is_confirmed: false,
+            collections: Collections::new(client),
+            only: None,
         };
         let Some(KeyRange { start, .. }) = history else {
             return Ok(selection);
@@ -80,12 +86,26 @@ impl Selection {
 
     /// Returns true if the next row of the scan is to be written.
     pub(super) fn admits(&mut self, row: &ScanRow) -> bool {
-        self.deleted.admits(&row.key, &row.value) && row.key >= self.start
+        self.deleted.admits(&row.key, &row.value)
+            && row.key >= self.start
+            && self.collections.admits(row, self.only.as_ref())
+    }
+
+    /// Narrows the scan to the next collection that spans shards. Returns false if none is left.
+    pub(super) fn select_deferred(&mut self) -> bool {
+        let Some(KeyRange { start, end }) = self.collections.next_deferred() else {
+            return false;
+        };
+        self.collections.keep();
+        (self.only, self.required) = (Some(start.clone()), None);
+        self.scanned = ScanRange::between(start, end);
+        true
     }
 
     /// Forgets the tombstones of a lost snapshot. A namespace lies in one shard.
     pub(super) fn restart(&mut self) {
         self.deleted = DeletedValues::default();
         self.is_confirmed = false;
+        self.collections.restart();
     }
 }

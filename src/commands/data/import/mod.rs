@@ -16,8 +16,8 @@ use std::io::{self, Read, Seek, Write};
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 
-use bytes::Bytes;
-use catena_client::{Client, Error, Options, ScanRange};
+use catena_client::admin::restore::RestoredRow;
+use catena_client::{Client, Error, Options, ScanRange, Seq};
 use catena_input::{limits, text};
 use futures::future::join_all;
 use indicatif::ProgressBar;
@@ -25,7 +25,8 @@ use serde::Serialize;
 
 use self::csv_records::Escaping;
 use self::rows::{Row, Rows, Summary};
-use super::claims::Skipped;
+use super::claims::{Claim, Skipped};
+use super::collections::{Copied, Copier, Incomplete, Target};
 use crate::cli::Global;
 use crate::cli::arguments;
 use crate::cli::exit::{Exit, Failure};
@@ -192,8 +193,9 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     } else if let Some(warning) = skipped.warning() {
         note(&format!("warning: {what}: {warning}\n"));
     }
+    require_complete(&what, &summary.incomplete)?;
     let result = ResultLine {
-        rows: summary.rows - skipped.count(),
+        rows: summary.keys - skipped.count(),
         from_cluster_id: summary.cluster_id,
         dry_run: args.dry_run,
         skipped,
@@ -236,17 +238,27 @@ async fn write_all(
     if let Some(warning) = skipped.warning() {
         note(&format!("warning: {what}: {warning}\n"));
     }
-    let written = ProgressBar::new(summary.rows - skipped.count());
-    let is_wanted = |row: &Row| match row.claim() {
-        Some(_) if row.is_short_lived() => !skips_short_ttls,
+    let written = ProgressBar::new(summary.keys - skipped.count());
+    let is_wanted = |row: &RestoredRow| match Claim::of(&row.key, &row.value, row.ttl) {
+        Some(claim) if claim.may_be_data(&row.key) => !skips_short_ttls,
         Some(_) => !skips_claims,
         None => true,
     };
-    let result = write_chunks(&client, rows, is_wanted, summary.rows, what, &written).await;
+    let result = write_chunks(&client, rows, is_wanted, summary, what, &written).await;
     let count = written.position();
     written.finish_and_clear();
     client.close().await;
-    result.map_err(|failure| failure.after_changes(count, "written"))
+    let incomplete = result.map_err(|failure| failure.after_changes(count, "written"))?;
+    require_complete(what, &incomplete).map_err(|failure| Failure {
+        status: Exit::Unknown as u8,
+        ..failure
+    })
+}
+
+fn require_complete(what: &str, incomplete: &Incomplete) -> Result<(), Failure> {
+    let help = "an import leaves them out, and writes all other keys; export them again";
+    let failure = |why| Err(Failure::new(Exit::Failed, "damaged", what, why, help));
+    incomplete.describe().map_or(Ok(()), failure)
 }
 
 /// Returns true if the cluster is known to have no keys.
@@ -256,15 +268,22 @@ async fn is_empty(client: &Client) -> bool {
 }
 
 /// Writes the wanted `rows` one chunk at a time, and counts each acknowledged write in `written`.
-/// Fails if the file no longer has the `checked` rows that its validation counted.
+/// Returns the collections that were left out. Fails if the file no longer has the rows that its
+/// validation counted.
 async fn write_chunks(
     client: &Client,
     mut rows: Rows<File>,
-    is_wanted: impl Fn(&Row) -> bool,
-    checked: u64,
+    mut is_wanted: impl FnMut(&RestoredRow) -> bool,
+    summary: &Summary,
     what: &str,
     written: &ProgressBar,
-) -> Result<(), Failure> {
+) -> Result<Incomplete, Failure> {
+    let target = Target {
+        client,
+        overwrites: true,
+    };
+    let mut copier = Copier::new(summary.seal(), Some(target));
+    let (mut copied, checked) = (Copied::default(), summary.rows);
     let unreadable = |why| unreadable(what, &why);
     loop {
         let chunk = next_chunk(&mut rows).map_err(unreadable)?;
@@ -276,12 +295,18 @@ async fn write_chunks(
             let help = "the file changed during the import; import it again when it is complete";
             return Err(Failure::local(what, why, help));
         }
-        if chunk.is_empty() {
-            return Ok(());
+        let is_last = chunk.is_empty();
+        let others = copier.copy(chunk, &mut is_wanted, &mut copied).await;
+        written.inc(std::mem::take(&mut copied.written));
+        let others = others.map_err(|error| Failure::write(what, &error))?;
+        if is_last {
+            return Ok(copied.incomplete);
         }
+        // Concurrent writes have no order, so only a key's last row is kept.
+        let mut last_rows = BTreeMap::new();
+        last_rows.extend(others.into_iter().map(|row| (row.key.clone(), row)));
         // Every write is awaited: one that was dropped in flight would have an unknown outcome.
-        let wanted = chunk.into_values().filter(&is_wanted);
-        let results = join_all(wanted.map(|row| write(client, row))).await;
+        let results = join_all(last_rows.into_values().map(|row| write(client, row))).await;
         written.inc(results.iter().flatten().count() as u64);
         let errors = results.into_iter().filter_map(Result::err);
         if let Some(error) = errors.max_by_key(Error::is_unknown) {
@@ -290,21 +315,24 @@ async fn write_chunks(
     }
 }
 
-/// Reads the next chunk of rows, indexed by key. Concurrent writes have no order, so only a key's
-/// last row is kept.
-fn next_chunk(rows: &mut Rows<impl Read>) -> io::Result<BTreeMap<Bytes, Row>> {
-    let (mut chunk, mut bytes) = (BTreeMap::new(), 0);
+fn next_chunk(rows: &mut Rows<impl Read>) -> io::Result<Vec<RestoredRow>> {
+    let (mut chunk, mut bytes) = (Vec::new(), 0);
     while chunk.len() < CHUNK_ROWS_MAX
         && bytes < CHUNK_BYTES_MAX
-        && let Some(row) = rows.next_row()?
+        && let Some(Row { key, value, ttl }) = rows.next_row()?
     {
-        bytes += row.key.len() + row.value.len();
-        chunk.insert(row.key.clone(), row);
+        bytes += key.len() + value.len();
+        chunk.push(RestoredRow {
+            key,
+            value,
+            version: Seq::ZERO,
+            ttl,
+        });
     }
     Ok(chunk)
 }
 
-async fn write(client: &Client, row: Row) -> Result<(), Error> {
+async fn write(client: &Client, row: RestoredRow) -> Result<(), Error> {
     match row.ttl {
         Some(ttl) => client.put_with_ttl(row.key, row.value, ttl).await,
         None => client.put(row.key, row.value).await,
@@ -315,7 +343,6 @@ async fn write(client: &Client, row: Row) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::data::claims::Claim;
 
     #[test]
     fn a_dry_run_reports_what_it_would_skip() {

@@ -5,6 +5,8 @@ use std::io::{self, Chain, Cursor, Read};
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_client::ClusterId;
+use catena_composite::internal::{Seal, may_be_header};
 use catena_etcd::internal::DeletedValues;
 use catena_input::limits::Limits;
 use catena_input::text::{Decoder, Lines, invalid};
@@ -15,6 +17,7 @@ use super::csv_records::{Escaping, is_line_end};
 use super::csv_rows::CsvRows;
 use super::json_rows::JsonRows;
 use crate::commands::data::claims::{Claim, Skipped};
+use crate::commands::data::collections::{Incomplete, Matcher, Role};
 
 /// The number of bytes at the start of the input that are examined to detect the format and find
 /// the CSV header.
@@ -50,12 +53,12 @@ impl Row {
         Ok(Self { key, value, ttl })
     }
 
-    pub(super) fn claim(&self) -> Option<Claim> {
+    fn claim(&self) -> Option<Claim> {
         Claim::of(&self.key, &self.value, self.ttl)
     }
 
     /// Returns true for a Redis client's key with a short TTL, which may be data as well as a lock.
-    pub(super) fn is_short_lived(&self) -> bool {
+    fn is_short_lived(&self) -> bool {
         self.claim()
             .is_some_and(|claim| claim.may_be_data(&self.key))
     }
@@ -65,6 +68,9 @@ impl Row {
 #[derive(Debug, Default)]
 pub(super) struct Summary {
     pub(super) rows: u64,
+    /// The number of rows that are not parts of a collection, which counts as one key.
+    pub(super) keys: u64,
+    pub(super) incomplete: Incomplete,
     /// The cluster that an export was taken from.
     pub(super) cluster_id: Option<String>,
     /// The rows that a cluster in use does not get.
@@ -76,6 +82,12 @@ pub(super) struct Summary {
 }
 
 impl Summary {
+    /// Returns the seal of the collections in an export.
+    pub(super) fn seal(&self) -> Option<Seal> {
+        let cluster: ClusterId = self.cluster_id.as_ref()?.parse().ok()?;
+        Some(Seal::new(cluster.to_bytes()))
+    }
+
     pub(super) fn warn(&mut self, kind: Warning, text: impl FnOnce() -> String) {
         self.warnings.entry(kind).or_insert_with(text);
     }
@@ -85,6 +97,7 @@ impl Summary {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Warning {
     PartialExport,
+    Collections,
     Title,
     Ignored,
     Padding,
@@ -179,13 +192,29 @@ impl<R: Read> Rows<R> {
 
     /// Validates all remaining rows, and returns the summary of the input.
     pub(super) fn check(mut self) -> io::Result<Summary> {
+        let mut matcher = None;
         while let Some(row) = self.next_row()? {
+            let summary = &mut self.summary;
+            let matcher =
+                matcher.get_or_insert_with(|| Matcher::new([summary.seal().unwrap_or_default()]));
+            match matcher.check(&row.key, &row.value, &mut summary.incomplete) {
+                Role::Element { .. } | Role::Garbage => continue,
+                Role::Plain | Role::Header(_) => summary.keys += 1,
+            }
+            if summary.cluster_id.is_none() && may_be_header(&row.value) {
+                let why = "the input seems to have Redis collections, which become strings in \
+                           another cluster: copy them with `catena export`";
+                summary.warn(Warning::Collections, || why.into());
+            }
             if row.is_short_lived() {
                 self.summary.short_lived.add(Claim::RedisLock, &row.key);
             } else if let Some(claim) = row.claim() {
                 self.summary.claims.add(claim, &row.key);
             }
         }
+        matcher
+            .unwrap_or_default()
+            .close(None, &mut self.summary.incomplete);
         Ok(self.summary)
     }
 }

@@ -18,6 +18,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_composite::internal::DATABASE_ROWS;
 use catena_proto::ids::{LogTime, Seq, ShardId};
 use catena_proto::record::{AppendDelta, Effect, Group, NewValue};
 use catena_proto::time::Mono;
@@ -420,6 +421,7 @@ impl ApplyThread {
             rows.retain(|change| !builder.unknown.contains_key(&change.key));
         }
         self.unflushed_bytes += builder.bytes;
+        let has_redis_rows = rows.iter().any(|row| DATABASE_ROWS.contains(&row.key));
         let batch = Batch {
             rows,
             unknown: builder.unknown.into_iter().collect(),
@@ -433,6 +435,9 @@ impl ApplyThread {
             handle
                 .index_garbage
                 .fetch_add(builder.index_garbage, Ordering::Relaxed);
+            if has_redis_rows {
+                handle.redis_changes.fetch_add(1, Ordering::Release);
+            }
         }
         self.queue_applied(shard, applied);
         self.pending_inputs.bytes += builder.bytes;

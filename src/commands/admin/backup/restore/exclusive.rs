@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use catena_client::{Client, Expect, ScanRange, Swap};
 use catena_proto::internal::RESTORE_KEY;
+use catena_resp::internal::seal_of;
 use tokio::time::sleep;
 
 use super::load::NOT_EMPTY;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::printable;
+use crate::commands::data::collections::is_auxiliary;
 
 /// The time that the listeners get to notice a change of the row through their watches.
 const NOTICED_AFTER: Duration = Duration::from_millis(300);
@@ -84,20 +86,22 @@ pub(super) async fn check_empty(what: &str, client: &Client) -> Result<(), Failu
     ))
 }
 
-/// Compares the number of keys, without the restore's own.
+/// Compares the number of keys, without the restore's own. A collection is one key.
 pub(super) async fn has_more_keys_than(
     what: &str,
     client: &Client,
     keys: u64,
 ) -> Result<bool, Failure> {
-    let mut scan = client.scan(ScanRange::all().keys_only().limited(keys + 2));
-    let mut found = 0;
-    while let Some(page) = scan
-        .next_page()
-        .await
-        .map_err(|error| Failure::read(what, &error))?
+    let mut scan = client.scan(ScanRange::all().keys_only());
+    let (seal, mut found) = (seal_of(client), 0);
+    while found <= keys
+        && let Some(page) = scan
+            .next_page()
+            .await
+            .map_err(|error| Failure::read(what, &error))?
     {
-        found += page.iter().filter(|row| row.key != RESTORE_KEY).count() as u64;
+        let rows = page.iter().filter(|row| !is_auxiliary(seal, &row.key));
+        found += rows.filter(|row| row.key != RESTORE_KEY).count() as u64;
     }
     Ok(found > keys)
 }

@@ -13,11 +13,10 @@ use super::logged::LoggedRestore;
 use super::metadata::read_events;
 use super::put_back::{finish_etcd_deletions, put_back};
 use super::report::Report;
-use super::rows::Count;
+use super::rows::{Batches, Count};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::format_keys;
 use crate::commands::admin::cluster;
-use crate::commands::data::claims::Skipped;
 
 /// The error code for a cluster that has keys which the restore does not.
 pub(super) const NOT_EMPTY: &str = "not_empty";
@@ -67,26 +66,28 @@ pub(super) async fn run(
         Ok((count, if compares_values { kept } else { foreign }))
     };
     // The clients of the old cluster still reach this one, if it is the same.
-    let (has_clients, mut skipped) = (writes_anew || job.is_in_place(), Skipped::default());
-    let mut loads = job
-        .batches()
-        .await?
-        .map_ok(|batch| {
-            if has_clients {
-                job.without_claims(batch, &mut skipped)
-            } else {
-                batch
-            }
-        })
-        .map_ok(load)
-        .try_buffer_unordered(BATCHES_IN_FLIGHT_MAX);
+    let has_clients = writes_anew || job.is_in_place();
     let (mut loaded, mut foreign) = (Count::default(), 0);
-    while let Some((count, differing)) = loads.try_next().await? {
-        loaded.add(count);
-        foreign += differing;
-        record.progress(loaded.keys).await;
+    let load_all = async |batches: Batches<'static>| {
+        let mut loads = batches
+            .map_ok(load)
+            .try_buffer_unordered(BATCHES_IN_FLIGHT_MAX);
+        while let Some((count, differing)) = loads.try_next().await? {
+            loaded.add(count);
+            foreign += differing;
+            record.progress(loaded.keys).await;
+        }
+        Ok(())
+    };
+    let (copied, skipped) = job.copy(has_clients, load_all).await?;
+    loaded.add(Count::of_written(&copied));
+    loaded.keys += copied.kept + copied.unchanged;
+    // The listeners have been closed, so no Redis client has changed such a collection.
+    if has_begun || compares_values {
+        foreign += copied.kept;
     }
-    drop(loads);
+    record.progress(loaded.keys).await;
+    report.require_complete(what, &copied.incomplete, job.args)?;
     if job.from == client.cluster() && keeps_versions {
         // The restored namespaces name this cluster, so their listeners see nothing else that is new.
         let announced = job.floor.announce(client, &job.range).await;

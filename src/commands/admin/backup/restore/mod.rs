@@ -18,13 +18,16 @@ use catena_backup::read::{Backup, Plan};
 use catena_backup::{BackupError, BackupStore};
 use catena_client::admin::restore::{OperationRecord, RestoredRow};
 use catena_client::{Client, KeyRange, Options};
+use catena_composite::internal::Seal;
 use catena_daemon::clock::wall_ms;
 use catena_proto::ids::{ClusterId, Seq};
 use catena_proto::limits::VERSION_FLOOR_MAX;
+use futures::{StreamExt, stream};
+use tokio::sync::mpsc;
 
 use self::metadata::MetadataChanges;
 use self::report::Report;
-use self::rows::{Batches, RowSource, without};
+use self::rows::{Batches, RowSource};
 use super::store::{StoreArgs, describe_windows, incomplete, time, with_progress};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
@@ -33,6 +36,7 @@ use crate::commands::admin::timestamp;
 use crate::commands::admin::version_floor::VersionFloor;
 use crate::commands::data::Encoding;
 use crate::commands::data::claims::{Claim, Skipped};
+use crate::commands::data::collections::{self, Copied};
 use crate::commands::data::dump::Destination;
 
 /// The age below which a time that the backup lacks may only be waiting for its upload.
@@ -163,6 +167,7 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         store: &args.source,
         backup: &backup,
         plan,
+        seal: Seal::new(from.to_bytes()),
     };
     match target {
         Target::DryRun => {
@@ -170,13 +175,16 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
                 floor.check(what, args.above)?;
             }
             let deleted = Box::pin(source.deleted_values(args.to, &range)).await?;
-            let (count, skipped) = source.count(deleted, args.new_versions).await?;
+            let (count, skipped, incomplete) = source.count(deleted, args.new_versions).await?;
+            report.require_complete(what, &incomplete, &args)?;
             report.count(count);
             report.skip(skipped);
         }
         Target::File(file) => {
             let deleted = Box::pin(source.deleted_values(args.to, &range)).await?;
-            report.count(Box::pin(source.export(from, file, deleted, output)).await?);
+            let (count, incomplete) = Box::pin(source.export(from, file, deleted, output)).await?;
+            report.require_complete(what, &incomplete, &args)?;
+            report.count(count);
         }
         Target::Cluster(client) => {
             let job = Job {
@@ -230,21 +238,15 @@ impl Job<'_> {
         )
     }
 
-    /// Streams the rows to restore. Those of etcd keys that were deleted at that time are left out.
-    async fn batches(&self) -> Result<Batches<'_>, Failure> {
-        let deleted = self
-            .source
-            .deleted_values(self.args.to, &self.range)
-            .await?;
-        Ok(without(deleted, self.source.unordered()))
-    }
-
-    /// Removes the locks and leases from `rows`, and adds them to `skipped`.
-    fn without_claims(
+    /// Restores the large collections, while `write` restores the other rows. The rows of etcd keys
+    /// that were deleted at that time are left out. With `skips_claims`, so are locks and leases.
+    async fn copy(
         &self,
-        mut rows: Vec<RestoredRow>,
-        skipped: &mut Skipped,
-    ) -> Vec<RestoredRow> {
+        skips_claims: bool,
+        write: impl AsyncFnOnce(Batches<'static>) -> Result<(), Failure>,
+    ) -> Result<(Copied, Skipped), Failure> {
+        let deleted = self.source.deleted_values(self.args.to, &self.range);
+        let (mut deleted, mut skipped) = (deleted.await?, Skipped::default());
         let ends = self
             .source
             .plan
@@ -252,17 +254,34 @@ impl Job<'_> {
             .iter()
             .map(|shard| shard.complete_ms);
         let at_ms = self.args.to.or(ends.max()).filter(|at_ms| *at_ms > 0);
-        let age = Duration::from_millis(at_ms.map_or(0, |at_ms| wall_ms().saturating_sub(at_ms)));
-        rows.retain(|row| {
-            let ttl = row.ttl.map(|ttl| ttl.saturating_sub(age));
-            let claim = Claim::of(&row.key, &row.value, ttl);
-            let claim =
-                claim.filter(|claim| !(self.args.new_versions && claim.may_be_data(&row.key)));
-            claim
-                .inspect(|claim| skipped.add(*claim, &row.key))
-                .is_none()
-        });
-        rows
+        let mut is_wanted = |row: &RestoredRow| {
+            let claim = skips_claims.then(|| self.claim(row, at_ms)).flatten();
+            deleted.admits(&row.key, &row.value)
+                && claim
+                    .inspect(|claim| skipped.add(*claim, &row.key))
+                    .is_none()
+        };
+        let target = collections::Target {
+            client: self.client,
+            overwrites: self.args.overwrite,
+        };
+        // As part of one stream, the requests for collections would stop whenever `write` is busy.
+        let (sender, mut receiver) = mpsc::channel(1);
+        let send = async move |batch| drop(sender.send(Ok(batch)).await);
+        let batches = stream::poll_fn(move |context| receiver.poll_recv(context));
+        let copy = Box::pin(self.source.copy(Some(target), &mut is_wanted, send));
+        let (copied, ()) = tokio::try_join!(copy, Box::pin(write(batches.boxed())))?;
+        Ok((copied, skipped))
+    }
+
+    /// Returns the kind of a lock or lease in the state of the time `at_ms`.
+    fn claim(&self, row: &RestoredRow, at_ms: Option<u64>) -> Option<Claim> {
+        let age_ms = || at_ms.map_or(0, |at_ms| wall_ms().saturating_sub(at_ms));
+        let ttl = row
+            .ttl
+            .map(|ttl| ttl.saturating_sub(Duration::from_millis(age_ms())));
+        let claim = Claim::of(&row.key, &row.value, ttl);
+        claim.filter(|claim| !(self.args.new_versions && claim.may_be_data(&row.key)))
     }
 
     async fn run(&self, report: &mut Report) -> Result<(), Failure> {

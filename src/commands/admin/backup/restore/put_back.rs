@@ -13,9 +13,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 
 use super::Job;
 use super::report::Report;
-use super::rows::Count;
+use super::rows::{Batches, Count};
 use crate::cli::exit::Failure;
-use crate::commands::data::claims::Skipped;
 
 /// Concurrent writes for one batch. Each row is a write of its own, so a conflict with a client's
 /// write affects no other row.
@@ -59,26 +58,31 @@ pub(super) async fn run(
     let raised = restore::raise_versions_in(job.client, &job.range, floor).await;
     raised.map_err(|error| Failure::write(what, &error))?;
     finish_etcd_deletions(job).await?;
-    let batches = job.batches().await?;
-    *has_changed = true;
     let put_back = async |batch: Vec<RestoredRow>| {
         put_back(job, &batch)
             .await
             .map_err(|error| Failure::write(what, &error))
     };
-    let mut skipped = Skipped::default();
-    let mut batches = batches
-        .map_ok(|batch| job.without_claims(batch, &mut skipped))
-        .map_ok(put_back)
-        .try_buffer_unordered(BATCHES_IN_FLIGHT_MAX);
     let mut total = Tally::default();
-    while let Some(tally) = batches.try_next().await? {
-        total.written.add(tally.written);
-        total.kept += tally.kept;
-        total.unchanged += tally.unchanged;
-        record.progress(total.written.keys).await;
-    }
-    drop(batches);
+    let put_all_back = async |batches: Batches<'static>| {
+        *has_changed = true;
+        let mut batches = batches
+            .map_ok(put_back)
+            .try_buffer_unordered(BATCHES_IN_FLIGHT_MAX);
+        while let Some(tally) = batches.try_next().await? {
+            total.written.add(tally.written);
+            total.kept += tally.kept;
+            total.unchanged += tally.unchanged;
+            record.progress(total.written.keys).await;
+        }
+        Ok(())
+    };
+    let (copied, skipped) = job.copy(true, put_all_back).await?;
+    total.written.add(Count::of_written(&copied));
+    total.kept += copied.kept;
+    total.unchanged += copied.unchanged;
+    record.progress(total.written.keys).await;
+    report.require_complete(what, &copied.incomplete, job.args)?;
     report.put_back(total, floor);
     report.skip(skipped);
     Ok(())

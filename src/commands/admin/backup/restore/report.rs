@@ -9,11 +9,12 @@ use serde::Serialize;
 use super::Args;
 use super::put_back::Tally;
 use super::rows::Count;
-use crate::cli::exit::Failure;
+use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, format_bytes, format_keys, note};
 use crate::commands::admin::backup::store::time;
 use crate::commands::admin::timestamp::rfc3339;
 use crate::commands::data::claims::Skipped;
+use crate::commands::data::collections::Incomplete;
 
 /// The difference between the ends of two shards' backups that is worth a warning. It is far more
 /// than uploads cause.
@@ -101,6 +102,26 @@ impl Report {
     pub(super) fn skip(&mut self, skipped: Skipped) {
         self.warnings.extend(skipped.warning());
         self.skipped = skipped;
+    }
+
+    /// Fails if a collection is incomplete, unless `--partial` accepts that.
+    pub(super) fn require_complete(
+        &mut self,
+        what: &str,
+        incomplete: &Incomplete,
+        args: &Args,
+    ) -> Result<(), Failure> {
+        let Some(why) = incomplete.describe() else {
+            return Ok(());
+        };
+        if !args.partial {
+            let why = format!("{why}; --partial restores all other keys");
+            let help = "choose another time with --to, or pass --partial";
+            return Err(Failure::new(Exit::Failed, "damaged", what, why, help));
+        }
+        self.partial = true;
+        self.warnings.push(format!("{why}, and are not restored"));
+        Ok(())
     }
 
     /// Warns if no key was restored, and names the range delete that may be the reason.

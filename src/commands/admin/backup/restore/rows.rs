@@ -1,11 +1,13 @@
 //! The rows of a checked plan, computed for several shards at once, with progress output.
 
+use std::collections::BTreeMap;
 use std::future::ready;
 
-use catena_backup::internal::SHARDS_AT_ONCE;
-use catena_backup::read::{Backup, Plan, Rows};
+use catena_backup::internal::{SHARDS_AT_ONCE, first_key, may_divide_batches};
+use catena_backup::read::{Backup, Plan, Rows, ShardPlan};
 use catena_client::KeyRange;
 use catena_client::admin::restore::RestoredRow;
+use catena_composite::internal::{Seal, divided_key};
 use catena_etcd::internal::DeletedValues;
 use catena_proto::ids::ClusterId;
 use futures::stream::BoxStream;
@@ -16,6 +18,7 @@ use crate::cli::output::{Output, format_bytes, format_keys, note};
 use crate::commands::admin::backup::store::StoreArgs;
 use crate::commands::admin::progress::Spinner;
 use crate::commands::data::claims::{Claim, Skipped};
+use crate::commands::data::collections::{Copied, Copier, Incomplete, Matcher, Role, Target};
 use crate::commands::data::dump::Destination;
 
 /// A number of keys, and the size of their keys and values.
@@ -35,6 +38,13 @@ impl Count {
         count
     }
 
+    pub(super) const fn of_written(copied: &Copied) -> Self {
+        Self {
+            keys: copied.written,
+            bytes: copied.bytes,
+        }
+    }
+
     pub(super) const fn add(&mut self, other: Self) {
         self.keys += other.keys;
         self.bytes += other.bytes;
@@ -44,14 +54,9 @@ impl Count {
 /// Batches of about 1 MiB. The keys of each ascend.
 pub(super) type Batches<'a> = BoxStream<'a, Result<Vec<RestoredRow>, Failure>>;
 
-/// Leaves out the rows of the etcd keys that were deleted at the restored time.
-pub(super) fn without(mut deleted: DeletedValues, batches: Batches<'_>) -> Batches<'_> {
-    let filter = move |mut batch: Vec<RestoredRow>| {
-        batch.retain(|row| deleted.admits(&row.key, &row.value));
-        batch
-    };
-    batches.map_ok(filter).boxed()
-}
+/// Batches, each with the number of its *run*: adjacent shards that are read in key order. An empty
+/// batch ends a run, or a part of it that no collection may extend beyond.
+type Runs<'a> = BoxStream<'a, Result<(usize, Vec<RestoredRow>), Failure>>;
 
 /// A backup and the plan of its restore.
 #[derive(Clone, Copy)]
@@ -60,27 +65,41 @@ pub(super) struct RowSource<'a> {
     pub(super) store: &'a StoreArgs,
     pub(super) backup: &'a Backup,
     pub(super) plan: &'a Plan,
+    /// The seal of the cluster that wrote the backup.
+    pub(super) seal: Seal,
 }
 
 impl<'a> RowSource<'a> {
-    /// Streams the batches of all shards, in any order.
-    pub(super) fn unordered(self) -> Batches<'a> {
-        let shards = stream::iter(self.started()).map(move |rows| self.batches(rows));
-        self.with_progress(shards.flatten_unordered(SHARDS_AT_ONCE).boxed())
+    /// Streams several runs at once. Shards that may share a collection are in the same run.
+    fn unordered(self) -> Runs<'a> {
+        let runs = self
+            .plan
+            .shards
+            .chunk_by(|_, next| divided_key(first_key(next)).is_some());
+        let runs = runs
+            .enumerate()
+            .map(|(number, shards)| self.run(number, shards, 1));
+        let runs = stream::iter(Vec::from_iter(runs));
+        self.with_progress(runs.flatten_unordered(SHARDS_AT_ONCE).boxed())
     }
 
-    /// Streams the batches in key order, while the next shards sort their logs.
-    fn ordered(self) -> Batches<'a> {
-        let shards = stream::iter(self.started())
-            .map(ready)
-            .buffered(SHARDS_AT_ONCE);
-        self.with_progress(shards.flat_map(move |rows| self.batches(rows)).boxed())
-    }
-
-    /// Returns an iterator that starts the work on each shard that it returns.
-    fn started(self) -> impl Iterator<Item = Rows> + Send + 'a {
-        let shards = self.plan.shards.clone().into_iter();
-        shards.map(move |shard| self.backup.rows(shard))
+    /// Streams the batches of `shards` in key order, while `at_once` of them sort their logs.
+    fn run(self, number: usize, shards: &[ShardPlan], at_once: usize) -> Runs<'a> {
+        let pairs = shards
+            .windows(2)
+            .map(|pair| may_divide_batches(&pair[0], &pair[1]));
+        let shards = Vec::from_iter(shards.iter().cloned().zip(pairs.chain([true])));
+        stream::iter(shards)
+            .map(move |(shard, is_end)| ready((self.backup.rows(shard), is_end)))
+            .buffered(at_once)
+            .flat_map(move |(rows, is_end)| {
+                let batches = self
+                    .batches(rows)
+                    .try_filter(|batch| ready(!batch.is_empty()));
+                batches.chain(stream::iter(is_end.then(|| Ok(Vec::new()))))
+            })
+            .map_ok(move |batch| (number, batch))
+            .boxed()
     }
 
     fn batches(self, rows: Rows) -> Batches<'a> {
@@ -94,9 +113,9 @@ impl<'a> RowSource<'a> {
         stream::try_unfold(rows, next).boxed()
     }
 
-    fn with_progress(self, batches: Batches<'a>) -> Batches<'a> {
+    fn with_progress(self, batches: Runs<'a>) -> Runs<'a> {
         let (spinner, mut read, mut has_warned) = (Spinner::new(), Count::default(), false);
-        let show = move |batch: &Vec<RestoredRow>| {
+        let show = move |(_, batch): &(usize, Vec<RestoredRow>)| {
             read.add(Count::of(batch));
             spinner.update(format!(
                 "{}, {}",
@@ -116,24 +135,43 @@ impl<'a> RowSource<'a> {
         batches.inspect_ok(show).boxed()
     }
 
+    /// Writes the large collections that are wanted to `target`, and passes the other wanted rows
+    /// to `on_batch`.
+    pub(super) async fn copy(
+        self,
+        target: Option<Target<'_>>,
+        is_wanted: &mut dyn FnMut(&RestoredRow) -> bool,
+        mut on_batch: impl AsyncFnMut(Vec<RestoredRow>),
+    ) -> Result<Copied, Failure> {
+        let (mut runs, mut copiers) = (self.unordered(), BTreeMap::new());
+        let mut copied = Copied::default();
+        while let Some((run, batch)) = runs.try_next().await? {
+            let new = || Copier::new(Some(self.seal), target);
+            let copier = copiers.entry(run).or_insert_with(new);
+            let others = copier.copy(batch, is_wanted, &mut copied).await;
+            on_batch(others.map_err(|error| Failure::write(self.what, &error))?).await;
+        }
+        Ok(copied)
+    }
+
     pub(super) async fn count(
         self,
-        deleted: DeletedValues,
+        mut deleted: DeletedValues,
         skips_claims: bool,
-    ) -> Result<(Count, Skipped), Failure> {
-        let (mut batches, mut count) = (without(deleted, self.unordered()), Count::default());
-        let mut skipped = Skipped::default();
-        while let Some(mut batch) = batches.try_next().await? {
-            batch.retain(|row| {
-                let claim = Claim::of(&row.key, &row.value, row.ttl);
-                let claim = claim.filter(|claim| skips_claims && !claim.may_be_data(&row.key));
-                claim
+    ) -> Result<(Count, Skipped, Incomplete), Failure> {
+        let (mut count, mut skipped) = (Count::default(), Skipped::default());
+        let mut is_wanted = |row: &RestoredRow| {
+            let claim = Claim::of(&row.key, &row.value, row.ttl);
+            let claim = claim.filter(|claim| skips_claims && !claim.may_be_data(&row.key));
+            deleted.admits(&row.key, &row.value)
+                && claim
                     .inspect(|claim| skipped.add(*claim, &row.key))
                     .is_none()
-            });
-            count.add(Count::of(&batch));
-        }
-        Ok((count, skipped))
+        };
+        let add = async |batch: Vec<RestoredRow>| count.add(Count::of(&batch));
+        let copied = self.copy(None, &mut is_wanted, add).await?;
+        count.add(Count::of_written(&copied));
+        Ok((count, skipped, copied.incomplete))
     }
 
     /// Returns the filter for the rows of `range` at the time `to`.
@@ -147,7 +185,7 @@ impl<'a> RowSource<'a> {
             let plan = self.backup.plan_range(to, &range).await;
             let plan = &plan.map_err(|why| self.store.failure(self.what, &why))?;
             let mut history = RowSource { plan, ..self }.unordered();
-            while let Some(mut batch) = history.try_next().await? {
+            while let Some((_, mut batch)) = history.try_next().await? {
                 batch.retain(|row| deleted.admits(&row.key, &row.value));
             }
         }
@@ -159,19 +197,29 @@ impl<'a> RowSource<'a> {
         self,
         from: ClusterId,
         file: Destination,
-        deleted: DeletedValues,
+        mut deleted: DeletedValues,
         output: &mut Output,
-    ) -> Result<Count, Failure> {
-        let (mut batches, mut count) = (without(deleted, self.ordered()), Count::default());
+    ) -> Result<(Count, Incomplete), Failure> {
+        let mut batches = self.with_progress(self.run(0, &self.plan.shards, SHARDS_AT_ONCE));
+        let (mut count, mut incomplete) = (Count::default(), Incomplete::default());
+        let mut matcher = Matcher::new([self.seal]);
         let mut file = file.begin(from, !self.plan.problems.is_empty())?;
-        while let Some(batch) = batches.try_next().await? {
-            count.add(Count::of(&batch));
+        while let Some((_, mut batch)) = batches.try_next().await? {
+            if batch.is_empty() {
+                matcher.close(None, &mut incomplete);
+            }
+            batch.retain(|row| deleted.admits(&row.key, &row.value));
             for row in &batch {
+                match matcher.check(&row.key, &row.value, &mut incomplete) {
+                    Role::Garbage => continue,
+                    Role::Element { .. } => count.bytes += row.bytes() as u64,
+                    Role::Plain | Role::Header(_) => count.add(Count::of([row])),
+                }
                 file.row(&row.key, &row.value, row.version.get(), row.ttl)?;
             }
             file.keep(output)?;
         }
         file.finish(output)?;
-        Ok(count)
+        Ok((count, incomplete))
     }
 }

@@ -1,0 +1,80 @@
+//! The facts from which the sweeper of Redis collections learns, without a request, that it has work.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use catena_composite::internal::{DATABASE_ROWS, Generation, Seal};
+use catena_proto::range::KeyRange;
+
+use super::RunningNode;
+use crate::engine::{EngineError, PageLimit, View};
+use crate::runtime::state::topology::{Shard, Topology};
+use crate::runtime::storage::Storage;
+use crate::runtime::storage::read_pool::Lane;
+
+/// The deleted keys after which the search for a row gives up.
+const TOMBSTONES_MAX: usize = 1024;
+
+/// The shards of Redis databases that a node heads.
+pub struct RedisShards {
+    seal: Seal,
+    topology: Arc<Topology>,
+    /// A strong reference would keep the data directory locked.
+    storage: Weak<Storage>,
+}
+
+impl RedisShards {
+    /// Returns the shards of `node`.
+    #[must_use]
+    pub fn of(node: &RunningNode) -> Self {
+        Self {
+            seal: Seal::new(node.ctx.identity.cluster.to_bytes()),
+            topology: Arc::clone(&node.ctx.topology),
+            storage: Arc::downgrade(&node.ctx.storage),
+        }
+    }
+
+    /// Returns each shard's part of the databases, and the number of times that it has changed.
+    #[must_use]
+    pub fn list(&self) -> BTreeMap<KeyRange, u64> {
+        let part = |shard: Arc<Shard>| {
+            let replica = shard.replica.read();
+            let chain = replica.synced_chain().filter(|_| replica.is_head())?;
+            let changes = shard.redis_changes.load(Ordering::Acquire);
+            Some((chain.range.overlap(&DATABASE_ROWS)?, changes))
+        };
+        let shards = Vec::from_iter(self.topology.shards.read().values().cloned());
+        shards.into_iter().filter_map(part).collect()
+    }
+
+    /// Returns false if the engine is known to have no row in `range`.
+    pub async fn may_have_rows(&self, range: KeyRange) -> bool {
+        let limit = PageLimit { rows: 1, bytes: 1 };
+        let page = self.read(move |view| view.key_step(&range, limit, false, TOMBSTONES_MAX));
+        page.await
+            .is_none_or(|page| !page.rows.is_empty() || page.resume.is_some())
+    }
+
+    /// Returns the generation that each key's header names in the engine. A corrupt row names none.
+    pub async fn generations(&self, keys: Vec<Bytes>) -> Option<Vec<Option<Generation>>> {
+        let seal = self.seal;
+        let generations = self.read(move |view| {
+            let named = |key: &Bytes| seal.open(key, &view.get(key).ok()??.value)?.generation;
+            Ok(keys.iter().map(named).collect())
+        });
+        generations.await
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn View) -> Result<T, EngineError> + Send + 'static,
+    ) -> Option<T> {
+        let storage = self.storage.upgrade()?;
+        let for_job = Arc::clone(&storage);
+        let job = move || read(&*for_job.engine.view()?);
+        let result = storage.read_pool.run_background(Lane::Repair, job).await;
+        result.ok()?.ok()
+    }
+}

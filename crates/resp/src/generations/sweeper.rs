@@ -1,0 +1,200 @@
+//! Finds the generations that have lost their headers, in the shards that this node heads.
+//!
+//! A *lap* compares a shard's part of the registry with its headers. This module only schedules
+//! work: `removal` decides what is deleted, so an outdated list of shards does no harm.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_client::{Error, ScanRange};
+use catena_composite::internal::{Generation, OWNER_BYTES_MAX, divided_key, rows_of};
+use catena_proto::range::{KeyRange, key_after};
+use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt, stream};
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::{Instant, sleep};
+
+use super::removal::Registered;
+use super::{registry_entry, seal_of};
+use crate::Store;
+
+/// The interval between checks for shards that have changed. A check sends no request.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// The interval between the laps of an unchanged shard. They find a crashed build whose fence was
+/// in another shard.
+const IDLE_LAP_EVERY: Duration = Duration::from_secs(3600);
+/// Entries that one step of a lap reads.
+const STEP_ENTRIES: u64 = 256;
+/// The pause after checking live generations, as a multiple of the time that it took.
+const PAUSE_FACTOR: f64 = 20.0;
+/// The longest such pause. A step that would need more has waited, and not worked.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Generations that are removed at once, which keeps up with as many clients that create them.
+const REMOVALS_MAX: usize = 64;
+/// Batches in flight for the generations that need several.
+const BULK_BATCHES_MAX: usize = 8;
+
+/// A node's own knowledge of the shards that it heads.
+pub trait HeadedShards: Send + Sync {
+    /// Returns each shard's part of the Redis databases, and a number that changes with its rows.
+    /// The number is zero if they have not changed since the node has had the shard.
+    fn list(&self) -> BTreeMap<KeyRange, u64>;
+
+    /// Returns false if a listed range is known to be empty.
+    fn may_have_rows(&self, range: KeyRange) -> BoxFuture<'_, bool>;
+
+    /// Returns the generation that each key's header names in the node's own copy, or `None` if that
+    /// is unreadable. Unlike a get, this is not a use of the keys, which would protect them from
+    /// eviction.
+    fn generations(&self, keys: Vec<Bytes>) -> BoxFuture<'_, Option<Vec<Option<Generation>>>>;
+}
+
+/// Returns the task that sweeps `shards`. `store` must have rights on all rows under `resp/`.
+#[must_use]
+pub fn sweep(store: Store, shards: Box<dyn HeadedShards>) -> BoxFuture<'static, ()> {
+    let task = async move {
+        let (suspects, mut queue) = mpsc::channel(REMOVALS_MAX);
+        let sweeper = Sweeper {
+            store,
+            shards,
+            suspects,
+            queued: Mutex::default(),
+            bulk_permits: Semaphore::new(BULK_BATCHES_MAX),
+        };
+        let removals = stream::poll_fn(move |context| queue.poll_recv(context))
+            .for_each_concurrent(REMOVALS_MAX, |suspect| sweeper.remove(suspect))
+            .boxed();
+        tokio::join!(sweeper.run_laps(), removals);
+    };
+    task.boxed()
+}
+
+struct Sweeper {
+    store: Store,
+    shards: Box<dyn HeadedShards>,
+    /// The queue of the generations that a lap has found without a header.
+    suspects: mpsc::Sender<Registered>,
+    /// The prefixes of those that are queued or being removed.
+    queued: Mutex<BTreeSet<Bytes>>,
+    bulk_permits: Semaphore,
+}
+
+impl Sweeper {
+    async fn run_laps(&self) {
+        // For each range, its number before a lap that found only live generations, and the time.
+        let mut clean = BTreeMap::<KeyRange, (u64, Instant)>::new();
+        loop {
+            sleep(CHECK_EVERY).await;
+            let mut shards = self.shards.list();
+            clean.retain(|range, (changes, at)| {
+                shards.get(range) == Some(changes) && at.elapsed() < IDLE_LAP_EVERY
+            });
+            shards.retain(|range, _| !clean.contains_key(range));
+            for (range, changes) in shards {
+                match Box::pin(self.lap(&range, changes)).await {
+                    Ok(true) => {
+                        clean.insert(range, (changes, Instant::now()));
+                    }
+                    Ok(false) => {}
+                    Err(error) => tracing::debug!(%error, "cannot look for deleted collections"),
+                }
+            }
+        }
+    }
+
+    /// Queues the generations of the keys in `range` that have no header. Returns true if none has
+    /// been found.
+    async fn lap(&self, range: &KeyRange, changes: u64) -> Result<bool, Error> {
+        // A cluster without Redis keys thus never gets a request from the sweeper.
+        if changes == 0
+            && range.end.as_deref().and_then(divided_key).is_none()
+            && !self.shards.may_have_rows(range.clone()).await
+        {
+            return Ok(true);
+        }
+        let client = self.store.client().await?;
+        let (seal, KeyRange { start, end }) = (seal_of(client), entries_of(range));
+        let mut rest = ScanRange::between(start, end).keys_only();
+        let mut is_clean = true;
+        loop {
+            let (began, mut count, mut own) = (Instant::now(), 0, Vec::<Registered>::new());
+            let mut scan = client.scan(rest.clone().limited(STEP_ENTRIES));
+            while let Some(row) = scan.next().await? {
+                let entry = Registered::parse(seal, &row.key);
+                own.extend(entry.filter(|entry| range.contains(&entry.key)));
+                (rest.start, count) = (key_after(&row.key), count + 1);
+            }
+            let keys = own.iter().map(|entry| entry.key.clone()).collect();
+            let Some(named) = self.shards.generations(keys).await else {
+                return Ok(false);
+            };
+            let mut named = named.into_iter();
+            own.retain(|entry| named.next().flatten() != Some(entry.generation));
+            // Dead generations cost no pause, or clients could create them faster than they go.
+            let live_share = 1.0 - own.len() as f64 / count.max(1) as f64;
+            let pause = began.elapsed().mul_f64(PAUSE_FACTOR * live_share);
+            for suspect in own {
+                is_clean = false;
+                if self.queued.lock().insert(suspect.prefix.clone()) {
+                    let sent = self.suspects.send(suspect).await;
+                    sent.expect("the same task has the receiver");
+                }
+            }
+            sleep(pause.min(PAUSE_MAX)).await;
+            if count < STEP_ENTRIES {
+                return Ok(is_clean);
+            }
+        }
+    }
+
+    /// Removes a generation if it is dead. After a failure, the next lap finds it again.
+    async fn remove(&self, suspect: Registered) {
+        let removal = async {
+            let client = self.store.client().await?;
+            Box::pin(suspect.remove_if_dead(client, &self.bulk_permits)).await
+        };
+        if let Err(error) = removal.await {
+            tracing::debug!(%error, "cannot remove the rows of a deleted collection");
+        }
+        self.queued.lock().remove(&suspect.prefix);
+    }
+}
+
+/// Returns a part of the registry that has the entries of all keys in `range`.
+fn entries_of(range: &KeyRange) -> KeyRange {
+    let entry = |key: &[u8]| registry_entry(&key[..key.len().min(OWNER_BYTES_MAX)]);
+    let end = match range.end.as_deref() {
+        Some(end) => rows_of(&entry(divided_key(end).unwrap_or(end))).end,
+        None => KeyRange::prefix(entry(b"")).end,
+    };
+    let start = entry(&range.start);
+    KeyRange { start, end }
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_composite::internal::Seal;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn key() -> impl Strategy<Value = Bytes> {
+        let parts = vec![&b"\0"[..], b"a", b"\xff", b"\0\xffel", &[b'a'; 2012]];
+        let parts = prop::collection::vec(prop::sample::select(parts), 0..5);
+        parts.prop_map(|parts| [&b"resp/0/"[..], &parts.concat()].concat().into())
+    }
+
+    proptest! {
+        #[test]
+        fn the_shard_of_a_header_reads_its_entry(mut keys in [key(), key(), key()], number: u64) {
+            keys.sort();
+            let [start, key, end] = keys;
+            let range = KeyRange { start, end: Some(end) };
+            let entry = registry_entry(&Seal::default().element_prefix(&key, Generation(number)));
+            let is_own = range.contains(&key) && key.len() <= OWNER_BYTES_MAX;
+            prop_assert!(!is_own || entries_of(&range).contains(&entry));
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! The rows of large collections: listings, the sweeper, quotas and eviction.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_client::{Batch, BatchOutcome};
+use catena_composite::internal::{Extent, Generation, REGISTRY_PREFIX, Seal};
+use catena_resp::internal::{Build, seal_of};
+use catena_testkit::require::skips_long_check;
+use catena_testkit::wait_until;
+
+use super::introspection::info;
+use crate::harness::Cluster;
+use crate::harness::collections::{Clients, ITEMS, push_line};
+use crate::harness::wire::Value;
+
+fn scan(clients: &mut Clients, options: &str) -> Value {
+    let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());
+    loop {
+        let page = clients.run(&format!("SCAN {cursor} {options}"));
+        cursor = page.items()[0].text();
+        keys.extend_from_slice(page.items()[1].items());
+        if cursor == "0" {
+            return Value::Array(keys);
+        }
+    }
+}
+
+fn stage(clients: &Clients, build: &Build) -> bool {
+    let rows = vec![([&build.fence()[..], b"name"].concat().into(), Bytes::new())];
+    clients
+        .runtime
+        .block_on(build.stage(&clients.native, rows))
+        .expect("a reply")
+}
+
+/// Begins a generation with one row, whose fence outlasts the test.
+fn begin(clients: &Clients, row: &[u8]) -> Build {
+    let (native, ttl) = (&clients.native, Duration::from_secs(3600));
+    let build = Build::begin(native, native, row, Generation(7), ttl, false);
+    let build = clients.runtime.block_on(build).expect("a build");
+    assert!(stage(clients, &build));
+    build
+}
+
+/// Writes an element row without a header, and a header, as another cluster has them in database 1.
+fn put_foreign_rows(clients: &Clients) -> [Bytes; 2] {
+    let seal = Seal::new([1; 16]);
+    let prefix = seal.element_prefix(b"resp/1/a", Generation(7));
+    let element = Bytes::from([&prefix[..], b"name"].concat());
+    let header = seal.header(
+        b"resp/1/b",
+        Some(Generation(7)),
+        &Extent::default().to_bytes(),
+    );
+    clients.put([REGISTRY_PREFIX.as_bytes(), &prefix].concat(), "");
+    clients.put(element.clone(), "value");
+    clients.put("resp/1/b", header.clone());
+    [element.slice("resp/1/".len()..), header]
+}
+
+#[test]
+#[ignore = "slow"]
+fn element_rows_are_never_listed_and_are_swept_only_without_header_and_fence() {
+    let cluster = Cluster::start_with_resp_split(1, &["resp/0/m"]);
+    let clients = &mut Clients::of(&cluster);
+    let [foreign_key, foreign_header] = put_foreign_rows(clients);
+    let building = begin(clients, b"resp/0/building");
+    let crashed = begin(clients, b"resp/0/crashed");
+    let lists = ["deleted", "expired", "live", "native", "renewed", "set"];
+    for key in lists {
+        clients.push(key, "old");
+    }
+    clients.run("SADD small member");
+    clients.run("SET string value");
+    assert_eq!(clients.rows("resp/0/live").len(), ITEMS + 1);
+    let all = Value::bulks(&[&lists[..], &["small", "string"]].concat());
+    assert_eq!(clients.run("KEYS *"), all);
+    assert_eq!(scan(clients, "COUNT 1"), all);
+    assert_eq!(scan(clients, "COUNT 2 TYPE list"), Value::bulks(&lists));
+    assert_eq!(scan(clients, "MATCH s* TYPE SET"), Value::bulks(&["small"]));
+    assert_eq!(scan(clients, "TYPE string"), Value::bulks(&["string"]));
+    assert_eq!(clients.run("DBSIZE").integer(), 8);
+    assert_eq!(
+        cluster.json(&["del", "--prefix", "resp/0/", "--dry-run"])["keys"],
+        8
+    );
+    wait_until("INFO has counted", || {
+        clients
+            .run("INFO keyspace")
+            .text()
+            .contains("db0:keys=8,expires=0")
+    });
+
+    for line in ["DEL deleted renewed", "PEXPIRE expired 1", "SET set value"] {
+        clients.run(line);
+    }
+    clients.push("renewed", "new");
+    clients.delete("resp/0/native");
+    let expire = clients
+        .native
+        .set_ttl(crashed.fence().clone(), Some(Duration::from_millis(1)));
+    clients.runtime.block_on(expire).expect("a write");
+    clients.wait_generations(&["building", "live", "renewed"]);
+    clients.assert_list("live", "old");
+    clients.assert_list("renewed", "new");
+    assert!(!stage(clients, &crashed));
+
+    clients.run("FLUSHDB");
+    assert_eq!(clients.run("DBSIZE").integer(), 0);
+    assert_eq!(clients.rows(building.fence().clone()).len(), 2);
+    for (build, may_finish) in [(building, true), (crashed, false)] {
+        let finish = clients.native.batch(build.finish(Batch::new()));
+        let done = clients.runtime.block_on(finish).expect("a reply").done;
+        assert_eq!(matches!(done, BatchOutcome::Written(_)), may_finish);
+    }
+    clients.run("SELECT 1");
+    let strings = Value::Array(vec![Value::bulk(&foreign_key), Value::bulk("b")]);
+    assert_eq!(scan(clients, "TYPE string"), strings);
+    assert_eq!(clients.run("GET b"), Value::bulk(foreign_header));
+    assert_eq!(
+        clients.redis.call(&[&b"GET"[..], &foreign_key]),
+        Value::bulk("value")
+    );
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_flush_beside_writers_leaves_no_header_without_its_elements() {
+    if skips_long_check() {
+        return;
+    }
+    let mut cluster = Cluster::start_with_resp(1);
+    let (mut writer, mut flusher) = (Clients::of(&cluster), Clients::of(&cluster));
+    let writing = std::thread::spawn(move || {
+        for round in 0..60 {
+            let key = format!("list{}", round % 7);
+            writer.push(&key, "item");
+            assert_eq!(
+                writer.run(&format!("LRANGE {key} 0 -1")).items().len() % ITEMS,
+                0
+            );
+        }
+    });
+    while !writing.is_finished() {
+        flusher.run("FLUSHALL");
+    }
+    writing.join().expect("complete lists");
+    // The next process continues the work.
+    flusher.run("FLUSHALL");
+    cluster.kill(1);
+    cluster.restart(1);
+    cluster.wait_listening(1);
+    Clients::of(&cluster).wait_generations(&[]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn one_deleted_collection_among_many_is_found() {
+    if skips_long_check() {
+        return;
+    }
+    let cluster = Cluster::start_with_resp(1);
+    let clients = &mut Clients::of(&cluster);
+    let (seal, body) = (
+        seal_of(&clients.native),
+        Extent { rows: 1, bytes: 1 }.to_bytes(),
+    );
+    for part in 0..20 {
+        let mut batch = Batch::new();
+        for no in 0..250 {
+            let key = Bytes::from(format!("resp/0/{part:03}:{no:03}"));
+            let prefix = seal.element_prefix(&key, Generation(1));
+            batch = batch
+                .put([REGISTRY_PREFIX.as_bytes(), &prefix].concat(), "")
+                .put([&prefix[..], b"a"].concat(), "")
+                .put(key.clone(), seal.header(&key, Some(Generation(1)), &body));
+        }
+        clients
+            .runtime
+            .block_on(clients.native.batch(batch))
+            .expect("a batch");
+    }
+    clients.delete("resp/0/019:249");
+    wait_until("its row is swept", || {
+        clients.rows("resp/0/019:249").is_empty()
+    });
+    assert_eq!(clients.run("DBSIZE").integer(), 4999);
+    assert_eq!(clients.rows("resp/0/").len(), 2 * 4999);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_full_database_is_swept_and_evicts_entire_collections() {
+    if skips_long_check() {
+        return;
+    }
+    let cluster = Cluster::start(&["--nodes", "1", "--masters", "1"]);
+    let clients = &mut Clients::of(&cluster);
+    for no in 0..30 {
+        clients.push(&format!("list{no:02}"), "item");
+    }
+    clients.run("CONFIG SET maxmemory 1mb");
+    wait_until("the database is full", || {
+        clients.redis.run("APPEND probe 1").is_error("OOM")
+    });
+    clients
+        .redis
+        .run(&push_line("refused", "item"))
+        .expect_error("OOM");
+    clients.run("DEL list29 probe");
+    wait_until("its rows are swept", || {
+        clients.rows("resp/0/list29").is_empty()
+    });
+
+    clients.run("CONFIG SET maxmemory-policy allkeys-lru");
+    wait_until("the keys fit", || clients.run("DBSIZE").integer() <= 14);
+    clients.run("CONFIG SET maxmemory 1gb");
+    let mut keys = Vec::new();
+    wait_until(
+        "each evicted key has counted once, and only its rows are gone",
+        || {
+            keys = Vec::from_iter(clients.run("KEYS *").items().iter().map(Value::text));
+            clients.rows("resp/0/").len() == keys.len() * (ITEMS + 1)
+                && info(&mut clients.redis, "evicted_keys") == (29 - keys.len()).to_string()
+        },
+    );
+    assert!(keys.len() >= 8, "only {keys:?} are left");
+}
