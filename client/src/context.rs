@@ -11,6 +11,7 @@ use bytes::Bytes;
 use catena_proto::call::Header;
 use catena_proto::errors::Reason;
 use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::internal::refusal_marks::is_over_rate;
 use futures::future::OptionFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -343,7 +344,10 @@ impl ClientContext {
             Next::Reroute { .. } if !learned => self.refresher.want(target.key),
             Next::Retry { .. } | Next::Reroute { .. } => {}
         }
-        let takes_token = next.takes_token(&failure) && split_pause.is_none();
+        // A rate limit is no sign of overload, and the budget would allow far less than the limit does.
+        let is_limited =
+            matches!(&failure, AttemptError::Refused(refusal) if is_over_rate(refusal));
+        let takes_token = next.takes_token(&failure) && split_pause.is_none() && !is_limited;
         let paused = target.chain.filter(|_| split::is_pause(&failure));
         let resumed = paused
             .filter(|_| retries.releases < RELEASES_MAX && split_pause.is_none())

@@ -697,7 +697,7 @@ impl ChainPhase {
         }
     }
 }
-/// What a prefix does when it reaches its quota.
+/// The behavior of a prefix that has reached its quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum QuotaPolicy {
@@ -1162,6 +1162,9 @@ pub struct Batch {
     /// lock that has lasted a second. Nodes before 0.5 ignore it.
     #[prost(bool, tag = "7")]
     pub no_wait: bool,
+    /// Lets the batch use the bounded reserve of a full quota or disk. Nodes before 0.6 ignore it.
+    #[prost(enumeration = "Reserve", tag = "8")]
+    pub reserve: i32,
 }
 impl ::prost::Name for Batch {
     const NAME: &'static str = "Batch";
@@ -2308,6 +2311,38 @@ impl ::prost::Name for RestoredRow {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.RestoredRow".into()
+    }
+}
+/// The reason for which a batch may write where new data is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Reserve {
+    Unspecified = 0,
+    /// The batch adds data, as a step toward removing some. An example is a worker that locks a job.
+    Growing = 1,
+    /// The batch adds no data overall, although it may in one of its shards.
+    Freeing = 2,
+}
+impl Reserve {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "RESERVE_UNSPECIFIED",
+            Self::Growing => "RESERVE_GROWING",
+            Self::Freeing => "RESERVE_FREEING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RESERVE_UNSPECIFIED" => Some(Self::Unspecified),
+            "RESERVE_GROWING" => Some(Self::Growing),
+            "RESERVE_FREEING" => Some(Self::Freeing),
+            _ => None,
+        }
     }
 }
 /// The kind of an `Outcome`, which determines the meaning of its other fields.
@@ -6328,6 +6363,11 @@ pub mod usage_report {
         /// The relative weight of each byte when evictions are divided; 0 if nothing can be evicted.
         #[prost(double, tag = "9")]
         pub coldness: f64,
+        /// The mean size of the row to which a byte belongs. Small rows count as 0.
+        #[prost(uint64, tag = "10")]
+        pub row_bytes: u64,
+        #[prost(message, optional, tag = "11")]
+        pub large_write: ::core::option::Option<LargeWrite>,
     }
     impl ::prost::Name for Part {
         const NAME: &'static str = "Part";
@@ -6337,6 +6377,28 @@ pub mod usage_report {
         }
         fn type_url() -> ::prost::alloc::string::String {
             "/catena.v1.UsageReport.Part".into()
+        }
+    }
+    /// A write that waits because it exceeds its head's share of the room.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct LargeWrite {
+        #[prost(uint64, tag = "1")]
+        pub bytes: u64,
+        /// The size of the prefix that the write must not exceed.
+        #[prost(uint64, tag = "2")]
+        pub used_bytes_max: u64,
+        /// The number of reports for which it has waited.
+        #[prost(uint32, tag = "3")]
+        pub age: u32,
+    }
+    impl ::prost::Name for LargeWrite {
+        const NAME: &'static str = "LargeWrite";
+        const PACKAGE: &'static str = "catena.v1";
+        fn full_name() -> ::prost::alloc::string::String {
+            "catena.v1.UsageReport.LargeWrite".into()
+        }
+        fn type_url() -> ::prost::alloc::string::String {
+            "/catena.v1.UsageReport.LargeWrite".into()
         }
     }
     #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6418,6 +6480,9 @@ pub mod usage_summary {
         pub ceiling_bytes: u64,
         #[prost(uint64, tag = "2")]
         pub keep_bytes: u64,
+        /// The room above the ceiling for the part's large write.
+        #[prost(uint64, tag = "3")]
+        pub extra_bytes: u64,
     }
     impl ::prost::Name for Grant {
         const NAME: &'static str = "Grant";
@@ -6443,6 +6508,10 @@ pub mod usage_summary {
         /// In the order of the report's parts.
         #[prost(message, repeated, tag = "5")]
         pub grants: ::prost::alloc::vec::Vec<Grant>,
+        #[prost(uint32, tag = "6")]
+        pub heads: u32,
+        #[prost(bool, tag = "7")]
+        pub has_large_writes: bool,
     }
     impl ::prost::Name for Prefix {
         const NAME: &'static str = "Prefix";

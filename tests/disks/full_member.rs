@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use catena_client::internal::{Reserve, use_reserve};
+use catena_client::{Batch, ScanRange};
 use catena_jepsen::live::disks::{SmallDisk, corruption};
 use catena_testkit::wait_until;
 use serde_json::Value;
@@ -104,4 +106,41 @@ fn a_full_head_is_reported_without_masters_and_replaced_with_them() {
         status["alarms"].as_array().is_some_and(Vec::is_empty)
     });
     drop(disk);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_full_disk_admits_evictions_and_the_steps_of_workers() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
+    if !can_mount() {
+        return;
+    }
+    let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "1"]);
+    let _disk = on_a_small_disk(&mut cluster, 1);
+    let (runtime, client) = cluster.patient_client();
+    let run = |batch| runtime.block_on(client.batch(batch));
+    let job = || vec![1; 100_000];
+    for key in (0..30)
+        .map(|no| format!("c/{no}"))
+        .chain(["waiting".into()])
+    {
+        run(Batch::new().put(key, job())).expect("written");
+    }
+    fill(&cluster.node(1).dir, FULL_BYTES);
+    let step = || Batch::new().delete("waiting").put("active", job());
+    wait_until("the disk is full", || {
+        run(Batch::new().put("x", "")).is_err()
+    });
+    run(step()).expect_err("it is not declared");
+    wait_until("the job moves", || {
+        run(use_reserve(step(), Reserve::Freeing)).is_ok()
+    });
+    cluster.set_quota("c/ --bytes 1MiB --evict lru");
+    wait_until("the oldest key is evicted", || {
+        // A get would count as a use.
+        let mut scan = client.scan(ScanRange::prefix("c/0"));
+        matches!(runtime.block_on(scan.next()), Ok(None))
+    });
 }

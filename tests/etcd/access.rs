@@ -17,6 +17,7 @@ use catena_etcd::internal::wire::{
 use catena_security::KeyPairFiles;
 use catena_security::issue::{Authority, Validity};
 use catena_testkit::{eventually, http, wait_until};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use tonic::Code;
 
@@ -25,7 +26,7 @@ use crate::etcd::port::{Port, Unary, address};
 use crate::etcd::requests::{
     compact, delete, get, grant, op, put, put_leased, span, time_to_live, txn, watch,
 };
-use crate::harness::{Cluster, catena};
+use crate::harness::{Cluster, catena, signal};
 use crate::security::client::Credentials;
 
 const DENIED: &str = "etcdserver: permission denied";
@@ -44,12 +45,15 @@ impl Secure {
 
     fn start_with(program: std::process::Command) -> Self {
         let flags = ["--secure", "--masters", "1", "--nodes", "2"];
-        let cluster = Cluster::start_with_program(program, &flags);
+        Self::of(Cluster::start_with_program(program, &flags), 1)
+    }
+
+    fn of(cluster: Cluster, listener: u64) -> Self {
         let certs = cluster.node(1).dir.with_file_name("certs");
         let (cert, key) = (certs.join("ca.pem"), certs.join("ca.key"));
         let trusted = std::fs::read_to_string(&cert).expect("a CA");
         Self {
-            addr: address(&cluster, 1),
+            addr: address(&cluster, listener),
             anonymous: Credentials::trusting(trusted),
             ca: Authority::load(&KeyPairFiles { cert, key }, None).expect("a CA"),
             cluster,
@@ -438,4 +442,51 @@ async fn a_user_above_its_rate_is_refused_and_keeps_its_lease() {
     web.once_refused(get("large"), "too many requests").await;
     assert_eq!(web.renew(1).await.ok(), Some(600));
     other.ok(get("large")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_call_that_has_waited_needs_its_grant_again() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
+    let flags = [
+        "--secure",
+        "--masters",
+        "1",
+        "--nodes",
+        "2",
+        "--replicas",
+        "1",
+    ];
+    let secure = Secure::of(Cluster::start(&flags), 2);
+    let [web, owner] =
+        ["web", "owner"].map(|name| secure.with_token(&secure.add_user(name, "--read-write @")));
+    secure.admin("role grant web --read-write etcd/default/k/other/");
+    owner.once_served(put("secret", "1")).await;
+    web.ok(get("secret")).await;
+    let reading = TxnRequest {
+        success: vec![op(Request::RequestRange(get("secret")))],
+        ..TxnRequest::default()
+    };
+    // Both calls wait for the revision of the only replica.
+    let replica = secure.cluster.pid(1);
+    signal(replica, Signal::STOP);
+    let revoke = async {
+        // The listener itself responds to this, after it has received the two calls.
+        drop(web.call(get("")).await);
+        secure.admin("role revoke web --read-write etcd/default/k/ --no-wait");
+        eventually("the listener knows", async || {
+            let probe =
+                tokio::time::timeout(Duration::from_millis(500), web.call(get("probe"))).await;
+            probe.is_ok_and(|result| result.is_err_and(|(code, _)| code == Code::PermissionDenied))
+        })
+        .await;
+        signal(replica, Signal::CONT);
+    };
+    let (read, transacted, ()) = tokio::join!(web.call(get("secret")), web.call(reading), revoke);
+    assert!(
+        read.is_err() && transacted.is_err(),
+        "{read:?} {transacted:?}"
+    );
 }

@@ -1,10 +1,11 @@
 //! `maxmemory`, which is the quota of a database: `OOM`, the locks that outlast it, and eviction.
 
 use catena_testkit::wait_until;
+use rustix::process::Signal;
 
 use super::introspection::info;
-use crate::harness::Cluster;
 use crate::harness::wire::{Connection, Value};
+use crate::harness::{Cluster, signal};
 
 /// The renewals of lock libraries, which a script runs after it has compared the token.
 const RENEWALS: [&str; 4] = [
@@ -44,7 +45,8 @@ fn assert_only_new_data_is_refused(client: &mut Connection) {
         ("GETEX lock EX 900", Some(Value::bulk("me"))),
         ("INCR counter", None),
         ("EXPIRE cache:0:0 900", one.clone()),
-        ("DEL cache:0:1", one.clone()),
+        // A deletion would make room for the commands that share its commit.
+        ("RENAME cache:0:1 cache:0:x", ok.clone()),
         ("COPY lock copy DB 1", one),
         ("SELECT 1", ok.clone()),
         ("SET new 1", ok.clone()),
@@ -63,6 +65,7 @@ fn assert_only_new_data_is_refused(client: &mut Connection) {
             None => assert!(reply.expect_error("OOM").contains("\"resp/0/\""), "{line}"),
         }
     }
+    assert_eq!(client.run("DEL cache:0:x"), Value::Integer(1));
     for action in RENEWALS.into_iter().chain(["redis.call('del', KEYS[1])"]) {
         assert_eq!(as_holder(client, action), Value::Integer(1), "{action}");
     }
@@ -108,4 +111,27 @@ fn a_full_database_keeps_its_locks_and_evicts_once_it_has_a_policy() {
             .is_error("UNAVAILABLE")
     });
     assert_settings(client, "0", "noeviction");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_old_setting_is_not_confirmed_after_a_change_with_an_unknown_outcome() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
+    let cluster = Cluster::start(&["--nodes", "1", "--masters", "1"]);
+    let client = &mut Connection::open_when_serving(cluster.resp_addr(1));
+    let master = cluster.master(1).pid;
+    // The outcome is definite if the node misses the master first.
+    wait_until("an outcome is unknown", || {
+        signal(master, Signal::CONT);
+        configure(client, "maxmemory 1mb");
+        configure(client, "maxmemory 2mb");
+        signal(master, Signal::STOP);
+        client.run("CONFIG SET maxmemory 3mb").is_error("UNKNOWN")
+    });
+    let reply = client.run("CONFIG SET maxmemory 2mb");
+    signal(master, Signal::CONT);
+    assert_ne!(reply, Value::ok());
+    configure(client, "maxmemory 2mb");
 }

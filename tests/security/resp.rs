@@ -306,7 +306,7 @@ fn a_user_takes_turns_on_a_contended_key_through_every_node() {
 }
 
 #[test]
-fn a_node_that_names_a_node_as_its_caller_reaches_only_the_scripts() {
+fn a_node_that_names_a_node_as_its_caller_reaches_only_the_listeners_prefixes() {
     use catena_proto::access::FORWARDED_FOR_HEADER;
     use catena_proto::wire::PutRequest;
 

@@ -28,7 +28,7 @@ use crate::security::cluster::{MASTER, NODES, SecureCluster, files_below};
 
 type Watch = Streaming<wire::WatchResponse>;
 
-async fn watch(credentials: &Credentials, addr: &str, prefix: char) -> Watch {
+pub(super) async fn watch(credentials: &Credentials, addr: &str, prefix: char) -> Watch {
     let request = wire::WatchRequest {
         start_key: format!("{prefix}/").into(),
         end_key: Some(format!("{prefix}0").into()),
@@ -45,7 +45,7 @@ async fn watch(credentials: &Credentials, addr: &str, prefix: char) -> Watch {
 }
 
 /// Returns the key of the watch's next change, or the reason why it ended.
-async fn next_key(events: &mut Watch) -> Result<String, Option<Reason>> {
+pub(super) async fn next_key(events: &mut Watch) -> Result<String, Option<Reason>> {
     let next = async {
         loop {
             let event = events.message().await;
@@ -347,4 +347,40 @@ async fn with_the_master_dead_restarted_nodes_keep_users_and_revocations() {
             path.display()
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_unary_get_that_waits_returns_nothing_from_after_a_revocation() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
+    let cluster = SecureCluster::start();
+    let alice = cluster.bearer(&cluster.add_user("alice", "--read a/"));
+    let put = |value| {
+        let done = cluster.as_admin(&["put", "a/1", value, "--output", "json"]);
+        done.ended(0).lines()[0]["version"]
+            .as_u64()
+            .expect("a version")
+    };
+    let seen_seq = put("public") + 5;
+    let get = |stale| wire::GetRequest {
+        key: "a/1".into(),
+        stale,
+        ..Default::default()
+    };
+    let mut first = alice.kv(&cluster.addr(NODES[0]));
+    let mut second = first.clone();
+    let revoke = async {
+        // This call follows the other on the same connection.
+        second.get(get(None)).await.expect("allowed");
+        cluster.admin("role revoke alice --read a/");
+        while put("secret") < seen_seq {}
+    };
+    let stale = wire::Stale {
+        seen_seq,
+        ..Default::default()
+    };
+    let (read, ()) = tokio::join!(first.get(get(Some(stale))), revoke);
+    assert!(!read.is_ok_and(|row| row.into_inner().value == "secret"));
 }

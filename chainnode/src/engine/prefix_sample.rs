@@ -14,7 +14,7 @@ use foldhash::fast::FixedState;
 use super::EngineError;
 use super::lsm::{ROWS_PREFIX, SAMPLE_UNIT_BYTES};
 use crate::quota::Limit;
-use crate::quota::sampling::{DURABLE_UNIT_BYTES, HASHED_PREFIX, Reading, Unit, Weights, hash_of};
+use crate::quota::sampling::{DURABLE_UNIT_BYTES, HASHED_PREFIX, Hashing, Reading, Unit, Weights};
 
 const _: () = assert!(DURABLE_UNIT_BYTES == SAMPLE_UNIT_BYTES && HASHED_PREFIX == ROWS_PREFIX);
 
@@ -28,13 +28,14 @@ const STEP_KEYS_MAX: usize = 64;
 /// An engine's estimates of the keys and values under prefixes. Every method may block.
 pub trait PrefixSizes {
     /// Keeps a sample of suitable density for each of `limits`, and no others. Returns true if
-    /// some rows are rough.
-    fn track(&self, limits: &[Limit]) -> bool;
+    /// some rows are rough. `seed` is a new random number, which no client may learn.
+    fn track(&self, limits: &[Limit], seed: u64) -> bool;
 
     /// Returns the size of `range`, which lies within `prefix`, if that is tracked.
     fn reading(&self, prefix: &[u8], range: &KeyRange) -> Option<Reading>;
 
-    /// Reads a bounded number of rough rows. Returns false if none was left. Calls must not overlap.
+    /// Reads a bounded number of rough rows. Returns true if writers may be waiting for the next
+    /// step. Calls must not overlap.
     ///
     /// # Errors
     /// [`EngineError`]. The unreadable range keeps its first estimate, and is not read again.
@@ -45,13 +46,14 @@ pub trait PrefixSizes {
 pub(super) struct PrefixSample {
     pub(super) prefix: Bytes,
     pub(super) unit: Unit,
+    pub(super) hashing: Hashing,
     /// The selected keys, and the bytes that each stands for.
     rows: BTreeMap<Bytes, u64>,
     /// The same by hash. Heads share it, so the first change after a reading copies it.
     weights: Arc<Weights>,
-    bytes: u64,
+    pub(super) bytes: u64,
     /// The size for which the unit was chosen.
-    tuned_bytes: u64,
+    pub(super) tuned_bytes: u64,
     rough: VecDeque<KeyRange>,
     /// The hashes of the keys that have changed during a step; `None` if no valid step runs.
     changed: Option<HashSet<u64, FixedState>>,
@@ -76,10 +78,11 @@ pub(super) struct StepRows {
 
 impl PrefixSample {
     /// Returns an empty sample for about `bytes`.
-    pub(super) fn new(prefix: Bytes, bytes: u64) -> Self {
+    pub(super) fn new(prefix: Bytes, bytes: u64, hashing: Hashing) -> Self {
         Self {
             prefix,
             unit: Unit::for_size(bytes),
+            hashing,
             rows: BTreeMap::new(),
             weights: Arc::default(),
             bytes: 0,
@@ -104,6 +107,13 @@ impl PrefixSample {
         (is_dense || is_sparse).then_some(bytes)
     }
 
+    /// Starts a sample for about `bytes` from the rows of this one.
+    pub(super) fn retuned(&self, bytes: u64) -> Self {
+        let mut sample = Self::new(self.prefix.clone(), bytes, self.hashing);
+        sample.add_rough(&KeyRange::all(), &Vec::from_iter(self.rows.clone()));
+        sample
+    }
+
     pub(super) fn is_rough(&self) -> bool {
         !self.rough.is_empty()
     }
@@ -112,14 +122,15 @@ impl PrefixSample {
     pub(super) fn add_rough(&mut self, range: &KeyRange, rows: &[(Bytes, u64)]) {
         if let Some(range) = range.overlap(&KeyRange::prefix(self.prefix.clone())) {
             for (key, weight) in rows.iter().filter(|(key, _)| range.contains(key)) {
-                self.set(key, hash_of(key), *weight);
+                self.set(key, self.hashing.of(key), *weight);
             }
             self.rough.push_back(range);
         }
     }
 
     /// Follows the change of a row to `row_bytes`, which is 0 for a deletion.
-    pub(super) fn observe(&mut self, key: &[u8], hash: u64, row_bytes: u64) {
+    pub(super) fn observe(&mut self, key: &[u8], row_bytes: u64) {
+        let hash = self.hashing.of(key);
         if let Some(changed) = &mut self.changed {
             changed.insert(hash);
         }
@@ -130,13 +141,20 @@ impl PrefixSample {
         self.changed = None;
         let keys: Vec<Bytes> = self.within(range).map(|(key, _)| key.clone()).collect();
         for key in keys {
-            self.set(&key, hash_of(&key), 0);
+            self.set(&key, self.hashing.of(&key), 0);
         }
     }
 
     pub(super) fn reading(&self, range: &KeyRange) -> Reading {
+        let (bytes, squares) = self
+            .within(range)
+            .fold((0, 0), |(bytes, squares), (_, weight)| {
+                (bytes + weight, squares + self.unit.square(*weight))
+            });
         Reading {
-            bytes: self.within(range).map(|(_, weight)| weight).sum(),
+            bytes,
+            squares,
+            hashing: self.hashing,
             is_rough: self
                 .rough
                 .iter()
@@ -154,24 +172,26 @@ impl PrefixSample {
             .within(&range)
             .take(STEP_KEYS_MAX)
             .map(|(key, _)| key.clone());
+        let has_all_keys =
+            self.hashing == Hashing::Public && self.unit.bytes() >= DURABLE_UNIT_BYTES;
         Some(Step {
             prefix: self.prefix.clone(),
-            keys: (self.unit.bytes() >= DURABLE_UNIT_BYTES).then(|| keys.collect()),
+            keys: has_all_keys.then(|| keys.collect()),
             range: range.clone(),
         })
     }
 
-    pub(super) fn finish_step(&mut self, read: StepRows) {
+    pub(super) fn finish_step(&mut self, read: &StepRows) {
         let Some(changed) = self.changed.take() else {
             return;
         };
-        for (key, row_bytes) in read.sizes {
-            let hash = hash_of(&key);
+        for (key, row_bytes) in &read.sizes {
+            let hash = self.hashing.of(key);
             if !changed.contains(&hash) {
-                self.set(&key, hash, row_bytes);
+                self.set(key, hash, *row_bytes);
             }
         }
-        if let Some((KeyRange { end, .. }, start)) = self.rough.pop_front().zip(read.next) {
+        if let Some((KeyRange { end, .. }, start)) = self.rough.pop_front().zip(read.next.clone()) {
             let rest = KeyRange { start, end };
             if !rest.is_empty() {
                 self.rough.push_front(rest);
@@ -214,15 +234,15 @@ mod tests {
             sizes: vec![("p/a".into(), 5000), ("p/b".into(), 7000)],
             next: Some("p/c".into()),
         };
-        let mut sample = PrefixSample::new("p/".into(), 1 << 20);
+        let mut sample = PrefixSample::new("p/".into(), 1 << 20, Hashing::Public);
         sample.add_rough(&all, &[]);
         sample.begin_step();
-        sample.observe(b"p/a", hash_of(b"p/a"), 0);
-        sample.finish_step(stale());
+        sample.observe(b"p/a", 0);
+        sample.finish_step(&stale());
         assert_eq!(sample.reading(&all).bytes, 7000);
         sample.begin_step();
         sample.remove(&all);
-        sample.finish_step(stale());
+        sample.finish_step(&stale());
         assert_eq!(sample.reading(&all).bytes, 0);
     }
 }

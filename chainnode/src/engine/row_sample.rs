@@ -12,12 +12,13 @@ use catena_proto::range::KeyRange;
 use foldhash::fast::FixedState;
 use parking_lot::Mutex;
 
+use super::checked_sample::CheckedSample;
 use super::lsm::{SAMPLE_UNIT_BYTES, row_bytes};
 use super::prefix_sample::{PrefixSample, Step};
 use super::rows::data_bytes;
 use super::store::{ChangeList, Space, Span, span_of};
 use crate::quota::Limit;
-use crate::quota::sampling::hash_of;
+use crate::quota::sampling::{Hashing, hash_of};
 
 /// The number of levels. The sparsest has one key per GiB.
 const LEVELS: usize = 5;
@@ -35,7 +36,7 @@ struct Levels {
     levels: [BTreeMap<Bytes, u64>; LEVELS],
     /// The hashes of the keys, which spare almost every write a search of the first level.
     hashes: HashSet<u64, FixedState>,
-    prefixes: Vec<PrefixSample>,
+    prefixes: Vec<CheckedSample>,
 }
 
 impl RowSample {
@@ -43,7 +44,8 @@ impl RowSample {
     pub(super) fn extend(&self, span: Span<'_>, rows: Vec<(Bytes, u64)>) {
         let mut sample = self.0.lock();
         for prefix in &mut sample.prefixes {
-            prefix.add_rough(&span.to_range(), &rows);
+            prefix.sample.add_rough(&span.to_range(), &rows);
+            prefix.check.add_rough(&span.to_range(), &[]);
         }
         for (key, weight) in rows {
             let hash = hash_of(&key);
@@ -57,9 +59,11 @@ impl RowSample {
         for change in changes.iter().filter(|change| change.space == Space::Rows) {
             let hash = hash_of(change.key);
             for prefix in &mut sample.prefixes {
-                if change.key.starts_with(&prefix.prefix) {
+                if change.key.starts_with(&prefix.sample.prefix) {
                     let bytes = change.value.map_or(0, |row| data_bytes(change.key, row));
-                    prefix.observe(change.key, hash, bytes);
+                    for sample in prefix.both() {
+                        sample.observe(change.key, bytes);
+                    }
                 }
             }
             sample.remove(change.key, hash);
@@ -75,7 +79,7 @@ impl RowSample {
     /// Removes the keys of a span.
     pub(super) fn remove(&self, span: Span<'_>) {
         let mut sample = self.0.lock();
-        for prefix in &mut sample.prefixes {
+        for prefix in sample.prefixes.iter_mut().flat_map(CheckedSample::both) {
             prefix.remove(&span.to_range());
         }
         for (key, _) in within(&sample.levels[0], span) {
@@ -90,45 +94,53 @@ impl RowSample {
     }
 
     /// See [`super::PrefixSizes::track`].
-    pub(super) fn track(&self, limits: &[Limit]) -> bool {
+    pub(super) fn track(&self, limits: &[Limit], seed: u64) -> bool {
         let mut levels = self.0.lock();
         let mut old = std::mem::take(&mut levels.prefixes);
         for Limit { prefix, bytes, .. } in limits {
-            let kept = old.extract_if(.., |sample| sample.prefix == prefix).next();
-            let mut sample = kept.unwrap_or_else(|| {
+            let kept = old.extract_if(.., |old| old.sample.prefix == prefix).next();
+            let mut checked = kept.map(|kept| kept.corrected(seed)).unwrap_or_else(|| {
                 let rows = levels.rows(span_of(&KeyRange::prefix(prefix.clone())));
                 let held_bytes: u64 = rows.iter().map(|(_, weight)| weight).sum();
-                levels.sample_of(prefix, (held_bytes / 2).max(*bytes))
+                CheckedSample::new(levels.sample_of(prefix, (held_bytes / 2).max(*bytes)), seed)
             });
-            if let Some(bytes) = sample.outgrown(*bytes) {
-                sample = levels.sample_of(prefix, bytes);
+            if let Some(bytes) = checked.sample.outgrown(*bytes) {
+                let sample = match checked.sample.hashing {
+                    Hashing::Public => levels.sample_of(prefix, bytes),
+                    Hashing::Secret(_) => checked.sample.retuned(bytes),
+                };
+                checked = CheckedSample::new(sample, seed);
             }
-            levels.prefixes.push(sample);
+            levels.prefixes.push(checked);
         }
-        levels.prefixes.iter().any(PrefixSample::is_rough)
+        let mut samples = levels.prefixes.iter_mut().flat_map(CheckedSample::both);
+        samples.any(|sample| sample.is_rough())
     }
 
     pub(super) fn with_prefix<T>(
         &self,
         prefix: &[u8],
-        work: impl FnOnce(&mut PrefixSample) -> T,
+        work: impl FnOnce(&mut CheckedSample) -> T,
     ) -> Option<T> {
         let mut levels = self.0.lock();
         levels
             .prefixes
             .iter_mut()
-            .find(|sample| sample.prefix == prefix)
+            .find(|checked| checked.sample.prefix == prefix)
             .map(work)
     }
 
     /// Begins a step for the smallest rough prefix, which is soonest done and least exact.
-    pub(super) fn begin_step(&self) -> Option<Step> {
+    /// Checks come last. Returns the step, and true if it is that of a check.
+    pub(super) fn begin_step(&self) -> Option<(Step, bool)> {
         let mut levels = self.0.lock();
-        let rough = levels
+        let samples = levels
             .prefixes
             .iter_mut()
-            .filter(|sample| sample.is_rough());
-        rough.min_by_key(|sample| sample.unit)?.begin_step()
+            .flat_map(|checked| checked.both().into_iter().zip([false, true]));
+        let rough = samples.filter(|(sample, _)| sample.is_rough());
+        let (sample, is_check) = rough.min_by_key(|(sample, is_check)| (*is_check, sample.unit))?;
+        Some((sample.begin_step()?, is_check))
     }
 }
 
@@ -136,7 +148,7 @@ impl Levels {
     /// Starts the sample of a prefix that holds about `bytes`.
     fn sample_of(&self, prefix: &Bytes, bytes: u64) -> PrefixSample {
         let (mut sample, keys) = (
-            PrefixSample::new(prefix.clone(), bytes),
+            PrefixSample::new(prefix.clone(), bytes, Hashing::Public),
             KeyRange::prefix(prefix.clone()),
         );
         // This is the sparsest level that has every key which the sample can select.

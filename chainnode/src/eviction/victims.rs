@@ -8,6 +8,7 @@ use catena_proto::rng::Rng;
 use catena_proto::time::Mono;
 
 use super::candidate::{Candidate, ranks_by_use};
+use crate::quota::PROBE_BYTES;
 
 /// Candidates for each victim. More would be closer to exact LRU, and cost more reads.
 const CANDIDATES_PER_VICTIM: usize = 4;
@@ -16,8 +17,6 @@ const DOUBLES_EVERY: Duration = Duration::from_millis(100);
 /// The idle times and TTLs that make a difference between shards, in seconds.
 const SECONDS_MIN: f64 = 0.1;
 const SECONDS_MAX: f64 = 1e8;
-/// The coldness of a shard that is blocked from evicting. The other shards then take its share.
-pub(crate) const COLDNESS_MIN: f64 = 1e-20;
 
 /// The keys that a shard evicts next, in order.
 #[derive(Debug)]
@@ -63,7 +62,11 @@ impl Victims {
             taken.push(victim);
         }
         let deferred = self.deferred.take();
-        if let Some(next) = self.queue.front().filter(|_| taken.is_empty() && left > 0) {
+        if let Some(next) = self
+            .queue
+            .front()
+            .filter(|_| taken.is_empty() && left > PROBE_BYTES)
+        {
             let (since, enough) = deferred.unwrap_or_else(|| (now, self.rng.below(next.bytes) + 1));
             let doublings = now.since(since).div_duration_f64(DOUBLES_EVERY) as u32;
             if left >= enough.unbounded_shr(doublings) {

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use catena_proto::ids::{Seq, ShardId};
 
 use super::Limit;
-use super::allowance::{Measure, QuotaInput, Terms};
+use super::account::{Measure, Terms};
+use super::allowance::QuotaInput;
 use super::messages::{Part, PrefixReport, PrefixSummary, Total};
 use super::sampling::Reading;
 
@@ -114,6 +115,7 @@ impl Ledger {
                         other_shards_bytes: total.used_bytes.saturating_sub(survey.part.bytes),
                         margin_from_bytes: limit.bytes.max(entry.lowest_full_bytes.unwrap_or(0)),
                         can_evict: total.can_evict,
+                        heads: total.heads,
                         grant: *grants.get(no)?,
                     })
                 });
@@ -139,7 +141,7 @@ impl Entry {
             .used_bytes
             .min(self.lowest_full_bytes.unwrap_or(u64::MAX));
         self.lowest_full_bytes = (total.used_bytes >= limit_bytes).then_some(lowest);
-        if self.lowest_full_bytes.is_none() {
+        if self.lowest_full_bytes.is_none() && !total.has_large_writes {
             // The keys that fill the prefix again may be evictable.
             self.coldness.retain(|_, coldness| *coldness > 0.0);
         }

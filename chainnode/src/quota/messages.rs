@@ -40,6 +40,19 @@ pub(crate) struct Part {
     pub(crate) is_rough: bool,
     /// The relative weight of each byte when evictions are divided; 0 if nothing can be evicted.
     pub(crate) coldness: f64,
+    /// The mean size of the row to which a byte belongs. Rows that are only sampled count as 0.
+    pub(crate) row_bytes: u64,
+    pub(crate) large_write: Option<LargeWrite>,
+}
+
+/// A write that waits because it needs much of its head's share of the room.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LargeWrite {
+    pub(crate) bytes: u64,
+    /// The size of the prefix that the write must not exceed.
+    pub(crate) used_bytes_max: u64,
+    /// The number of reports for which it has waited.
+    pub(crate) age: u32,
 }
 
 /// The quantity that a user's limit counts.
@@ -91,6 +104,8 @@ pub(crate) struct Total {
     pub(crate) used_bytes: u64,
     /// True if the prefix makes room by evicting.
     pub(crate) can_evict: bool,
+    pub(crate) heads: u32,
+    pub(crate) has_large_writes: bool,
     pub(crate) evicted_keys: u64,
 }
 
@@ -103,10 +118,12 @@ impl Total {
 /// A head's share of a quota.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Grant {
-    /// The size of the part at which new data waits for the next grant.
+    /// The size of the part beyond which new data waits for the next grant.
     pub(crate) ceiling_bytes: u64,
     /// The size of the part above which the head evicts.
     pub(crate) keep_bytes: u64,
+    /// The room above the ceiling for the part's large write.
+    pub(crate) extra_bytes: u64,
 }
 
 /// A node's share of a user's token bucket.

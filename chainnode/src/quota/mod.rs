@@ -10,8 +10,11 @@
 //!
 //! This module must not do I/O or read a clock.
 
+mod account;
 mod allowance;
 mod collector;
+mod division;
+mod large_writes;
 mod ledger;
 pub(crate) mod messages;
 mod rates;
@@ -26,7 +29,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::internal::quota::{Policy, PrefixQuota, Quotas};
 
-pub(crate) use self::allowance::{Allowances, Excess, QuotaInput, Restriction};
+pub(crate) use self::account::{Growth, Restriction};
+pub(crate) use self::allowance::{Allowances, Excess, QuotaInput};
 pub(crate) use self::collector::Collector;
 pub(crate) use self::ledger::{Ledger, Survey};
 pub(crate) use self::rates::Bucket;
@@ -36,6 +40,13 @@ pub(crate) use self::selector::Selector;
 const REPORT_EVERY: Duration = Duration::from_millis(100);
 /// The reports per second that the collector receives from all nodes together.
 const REPORTS_PER_S_MAX: u32 = 500;
+/// The size that an evicting prefix may reach while its writers run ahead of the evictions, in
+/// percent of its limit.
+const EVICTING_PERCENT_MAX: u64 = 112;
+/// The coldness of a shard that is blocked from evicting. The other shards then take its share.
+pub(crate) const COLDNESS_MIN: f64 = 1e-20;
+/// An excess that only makes a head find out whether it can evict.
+pub(crate) const PROBE_BYTES: u64 = 1;
 
 /// A prefix quota that has a limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,6 +82,10 @@ fn fraction(used: u64, used_by_all: u64, parties: usize) -> f64 {
         0 => equal,
         all => equal.midpoint(used as f64 / all as f64),
     }
+}
+
+const fn percent_of(bytes: u64, percent: u64) -> u64 {
+    (bytes / 100).saturating_mul(percent)
 }
 
 /// Adds numbers that peers have sent, and that may therefore overflow.

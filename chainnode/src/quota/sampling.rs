@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use foldhash::fast::FixedState;
 use smallvec::SmallVec;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The unit of the engine's durable sample, which has all keys of any coarser one.
 pub(crate) const DURABLE_UNIT_BYTES: u64 = 256 << 10;
@@ -33,6 +33,16 @@ impl Unit {
         self.0
     }
 
+    /// Returns the size of a row of this weight, or 0 if the row stands for others too.
+    pub(crate) const fn exact_bytes(self, weight: u64) -> u64 {
+        if weight > self.0 { weight } else { 0 }
+    }
+
+    /// Returns a row's term in [`Reading::squares`].
+    pub(crate) const fn square(self, weight: u64) -> u64 {
+        self.exact_bytes(weight).pow(2)
+    }
+
     /// Returns the bytes that a row stands for, or 0 if it is not selected.
     pub(crate) fn weight(self, hash: u64, row_bytes: u64) -> u64 {
         // The low bits select as the durable sample does, and the high bits thin that out.
@@ -42,6 +52,24 @@ impl Unit {
             row_bytes.max(self.0)
         } else {
             0
+        }
+    }
+}
+
+/// The hash function of a sample.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Hashing {
+    /// That of the durable sample, which is the same on all nodes.
+    Public,
+    /// One with a random seed, so that no client can choose keys that avoid the sample.
+    Secret(u64),
+}
+
+impl Hashing {
+    pub(crate) fn of(self, key: &[u8]) -> u64 {
+        match self {
+            Self::Public => hash_of(key),
+            Self::Secret(seed) => xxh3_64_with_seed(key, seed),
         }
     }
 }
@@ -56,9 +84,12 @@ pub(crate) fn hash_of(key: &[u8]) -> u64 {
 #[derive(Clone, Debug)]
 pub struct Reading {
     pub(crate) bytes: u64,
+    /// The sum of the squared sizes of the rows that count exactly.
+    pub(crate) squares: u64,
     /// True if some of the range is known only from the durable sample.
     pub(crate) is_rough: bool,
     pub(crate) unit: Unit,
+    pub(crate) hashing: Hashing,
     pub(crate) weights: Arc<Weights>,
 }
 

@@ -239,6 +239,8 @@ catena_proto::named! {
         HistoryOfAnyOrigin = "history-of-any-origin",
         /// D1: a put that makes its row longer counts as a renewal.
         RenewalGrowsRow = "renewal-grows-row",
+        /// D1: a batch that claims to free space adds rows without the reserve.
+        FreeingCreatesRows = "freeing-creates-rows",
     }
 }
 

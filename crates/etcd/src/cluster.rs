@@ -42,7 +42,7 @@ pub(crate) async fn announce(store: &Store) {
     let renewal = put.clone().expect(row, Expect::Value(contents));
     let _ = store.exists.subscribe().wait_for(|exists| *exists).await;
     loop {
-        let written = write_own_rows(&store.client, store.rows(), put.clone()).await;
+        let written = write_own_rows(&store.client, put.clone()).await;
         let mut result = written.map_err(Error::from);
         if matches!(result, Err(Error::NoSpace)) {
             result = store

@@ -85,7 +85,10 @@ impl DiskProbe {
         let client = self.client.as_ref().ok_or(Error::NoLeader)?;
         // The row of a member is never empty.
         let batch = Batch::new().expect(member.clone(), Expect::Value(Bytes::new()));
-        let batch = batch.put(member, Bytes::new()).within_one_shard();
+        // A full quota would admit a put that replaces the row.
+        let batch = batch
+            .put([&member[..], b"/probe"].concat(), Bytes::new())
+            .within_one_shard();
         let result = client.batch(batch).await;
         match result.as_ref().map_err(catena_client::Error::cause) {
             Err(cause @ Cause::ReadOnly(why)) => {

@@ -288,6 +288,7 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(KeptTtlRemoved, "kept-ttl-removed", "a key expires"),
     schedule!(HistoryOfAnyOrigin, "history-of-any-origin", "H1"),
     schedule!(RenewalGrowsRow, "renewal-grows-row", "D1"),
+    schedule!(FreeingCreatesRows, "freeing-creates-rows", "D1"),
     schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",

@@ -8,7 +8,7 @@ use super::{ParseError, elements, invalid, key, one_of, value};
 use crate::batch::{Batch, Change, ChangeOp, Condition};
 use crate::internal::markers;
 use crate::internal::transaction::{RANGES_MAX, SHARDS_MAX, Transaction};
-use crate::internal::turn::{Queueing, Turn};
+use crate::internal::turn::{Queueing, Reserve, Turn};
 use crate::op::Command;
 use crate::range::KeyRange;
 use crate::wire::batch_condition::Expect as WireExpect;
@@ -54,6 +54,7 @@ impl From<Batch> for wire::Batch {
             across_shards: false,
             turns: Vec::new(),
             no_wait: false,
+            reserve: wire::Reserve::Unspecified.into(),
         }
     }
 }
@@ -94,6 +95,11 @@ impl From<Transaction> for wire::Batch {
         batch.across_shards = !queueing.within_one_shard;
         batch.turns = queueing.turns.into_iter().map(Into::into).collect();
         batch.no_wait = queueing.no_wait;
+        batch.set_reserve(match queueing.reserve {
+            None => wire::Reserve::Unspecified,
+            Some(Reserve::Growing) => wire::Reserve::Growing,
+            Some(Reserve::Freeing) => wire::Reserve::Freeing,
+        });
         batch
     }
 }
@@ -136,7 +142,7 @@ pub(super) fn part(mut from: wire::Batch) -> Result<Transaction, ParseError> {
 
 /// Takes the options for the queues out of a batch, if it has any.
 fn queueing(from: &mut wire::Batch) -> Result<Option<Box<Queueing>>, ParseError> {
-    if from.turns.is_empty() && !from.no_wait {
+    if !has_queueing(from) {
         return Ok(None);
     }
     // Q4: a condition may fail only because its turn was lost.
@@ -149,13 +155,22 @@ fn queueing(from: &mut wire::Batch) -> Result<Option<Box<Queueing>>, ParseError>
         turns: elements("turns", turns, SHARDS_MAX, Turn::try_from)?,
         no_wait: from.no_wait,
         within_one_shard: !from.across_shards,
+        reserve: match from.reserve() {
+            wire::Reserve::Unspecified => None,
+            wire::Reserve::Growing => Some(Reserve::Growing),
+            wire::Reserve::Freeing => Some(Reserve::Freeing),
+        },
         ..Queueing::default()
     })))
 }
 
 /// Returns true if a batch has a field that only a [`Transaction`] holds.
 pub(super) const fn is_transaction(batch: &wire::Batch) -> bool {
-    batch.across_shards || batch.no_wait || !batch.turns.is_empty()
+    batch.across_shards || has_queueing(batch)
+}
+
+const fn has_queueing(batch: &wire::Batch) -> bool {
+    batch.no_wait || !batch.turns.is_empty() || batch.reserve != wire::Reserve::Unspecified as i32
 }
 
 /// Parses a batch as the command that its options select.

@@ -18,6 +18,15 @@ pub const LOG_FULL: &str = "its log has no room left";
 /// The start of the refusal of a prefix that is over its quota, whose reason is that of a full disk.
 /// The prefix follows, up to the next quote.
 pub const OVER_QUOTA: &str = "quota exceeded for prefix \"";
+/// The words that mark the refusal of a user who is over a rate limit, whose reason is that of any
+/// overload.
+pub const OVER_RATE: &str = "has exceeded the quota of";
+
+/// Returns true if a user's rate limit has caused the refusal.
+#[must_use]
+pub fn is_over_rate(refusal: &Refusal) -> bool {
+    refusal.reason == Reason::Overloaded && refusal.message.contains(OVER_RATE)
+}
 
 /// Marks a refusal as one that a merge may have caused.
 #[must_use]

@@ -230,4 +230,16 @@ pub struct Queueing {
     pub within_one_shard: bool,
     /// True if the batch asks for the room that a full disk keeps for [markers](super::markers).
     pub has_markers: bool,
+    /// The reserve that the batch may use if a quota or a disk is full.
+    pub reserve: Option<Reserve>,
+}
+
+/// The reason for which a batch may write where new data is refused. Heads cannot verify it, so
+/// each reserve is bounded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Reserve {
+    /// The batch adds data, as a step toward removing some or to keep a lock.
+    Growing,
+    /// The batch adds no data overall, or only the record of a deletion.
+    Freeing,
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use catena_proto::call::Header;
 use catena_proto::ids::*;
 use catena_proto::internal::transaction::*;
-use catena_proto::internal::turn::{GrantRequest, Queueing, Token, Turn, TurnRequest};
+use catena_proto::internal::turn::{GrantRequest, Queueing, Reserve, Token, Turn, TurnRequest};
 use catena_proto::message::{Body, Message};
 use catena_proto::range::KeyRange;
 use catena_proto::record::{Effect, Effects, NewValue};
@@ -175,6 +175,7 @@ fn turns_round_trip_and_bad_ones_name_their_field() {
                 token,
             }],
             no_wait: true,
+            reserve: Some(Reserve::Freeing),
             ..Queueing::default()
         })),
         ..Transaction::default()

@@ -3,12 +3,15 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use catena_client::internal::{Claim, Contender};
 use catena_client::{Client, Error, ScanRange};
-use catena_testkit::{eventually, wait_until};
+use catena_testkit::{WAIT_TIMEOUT, eventually, wait_until};
 use futures::{StreamExt, TryStreamExt};
+use rustix::process::Signal;
+use tokio::time::Instant;
 
-use crate::harness::Cluster;
 use crate::harness::wire::{Connection, Value};
+use crate::harness::{Cluster, signal};
 
 /// The value size at which 256 keys fill the quota of 1 MiB.
 const VALUE_BYTES: usize = 4080;
@@ -69,6 +72,12 @@ fn a_prefix_refuses_while_nothing_is_evictable_and_never_evicts_a_lock() {
             assert!(client.get(key).await.expect("read").is_some(), "{key}");
         }
     });
+    let metric = |name| cluster.gauge(1, &format!("catena_quota_{name}{{prefix=\"c/\"}}")) as usize;
+    wait_until("the node's metrics show the evictions", || {
+        metric("limit_bytes") == 1 << 20
+            && (1 << 19..=1 << 20).contains(&metric("used_bytes"))
+            && metric("evicted_keys_total") > 0
+    });
 }
 
 #[test]
@@ -114,4 +123,58 @@ fn eviction_goes_on_after_a_split_a_merge_a_failover_and_without_masters() {
     overfill("c/c/");
     cluster.kill_master(1);
     overfill("c/d/");
+}
+
+#[test]
+#[ignore = "slow"]
+fn eviction_passes_over_a_key_that_a_transaction_holds() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
+    let cluster = Cluster::start(&["--nodes", "1", "--masters", "1"]);
+    let (runtime, client) = cluster.patient_client();
+    set_quota(&cluster, "c/", "lru");
+    let claim = Claim {
+        writes: ["c/held".into()].into(),
+        reads: ["c/held".into()].into(),
+        ranges: Vec::new(),
+    };
+    let exists = async |key: &'static str| client.get(key).await.expect("read").is_some();
+    // A pause of this process ends the turn, so an attempt may fail.
+    runtime.block_on(eventually("only the held key survives", async || {
+        for key in ["c/held", "c/free"] {
+            client.put(key, "oldest").await.expect("written");
+        }
+        let now = Instant::now();
+        let mut contender = Contender::new(now);
+        let _turn = contender
+            .take_turn(&client, &claim, Duration::from_secs(20), now + WAIT_TIMEOUT)
+            .await;
+        fill(&client, "c/new/", 0..3 * CAPACITY)
+            .await
+            .expect("written");
+        exists("c/held").await && !exists("c/free").await
+    }));
+}
+
+#[test]
+#[ignore = "slow"]
+fn eviction_goes_on_while_a_member_is_paused() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
+    let cluster = Cluster::start(&["--masters", "1"]);
+    let (runtime, client) = cluster.patient_client();
+    runtime
+        .block_on(fill(&client, "c/old/", 0..2 * CAPACITY))
+        .expect("written");
+    let tail = cluster.pid(cluster.with_role(1, "tail"));
+    signal(tail, Signal::STOP);
+    set_quota(&cluster, "c/", "lru");
+    runtime.block_on(async {
+        fill(&client, "c/new/", 0..CAPACITY).await.expect("written");
+        until_within_quota(&client, "c/").await;
+        signal(tail, Signal::CONT);
+        assert!(count(&client, "c/").await >= CAPACITY / 2);
+    });
 }

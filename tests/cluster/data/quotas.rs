@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use catena_client::internal::{Reserve, use_reserve};
 use catena_client::{Batch, Client, Error};
 use catena_testkit::eventually;
 
@@ -68,6 +69,11 @@ fn a_full_prefix_refuses_puts_and_transactions_until_keys_are_deleted() {
         })
         .await;
         client.put("other", "").await.expect("it has no quota");
+        let step = Batch::new().delete("other").put("q/z", "");
+        client
+            .batch(use_reserve(step, Reserve::Growing))
+            .await
+            .expect("the reserve has room");
         lock.release().await.expect("released");
         delete_and_reopen(&client).await;
     });

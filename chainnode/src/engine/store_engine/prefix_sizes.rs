@@ -17,16 +17,16 @@ const STEP_ROWS_MAX: usize = 4096;
 const STEP_BYTES_MAX: u64 = 4 << 20;
 
 impl<S: Store> PrefixSizes for StoreEngine<S> {
-    fn track(&self, limits: &[Limit]) -> bool {
+    fn track(&self, limits: &[Limit], seed: u64) -> bool {
         self.store
             .row_sample()
-            .is_some_and(|sample| sample.track(limits))
+            .is_some_and(|sample| sample.track(limits, seed))
     }
 
     fn reading(&self, prefix: &[u8], range: &KeyRange) -> Option<Reading> {
         self.store
             .row_sample()?
-            .with_prefix(prefix, |sample| sample.reading(range))
+            .with_prefix(prefix, |checked| checked.sample.reading(range))
     }
 
     fn refine(&self) -> Result<bool, EngineError> {
@@ -38,13 +38,18 @@ impl<S: Store> PrefixSizes for StoreEngine<S> {
             .row_sample()
             .and_then(|sample| Some((sample, sample.begin_step()?)));
         drop(writer);
-        let Some((sample, step)) = begun else {
+        let Some((sample, (step, is_check))) = begun else {
             return Ok(false);
         };
         let mut read = StepRows::default();
         let result = read_step(&self.store.snapshot(), &step, &mut read);
-        sample.with_prefix(&step.prefix, |sample| sample.finish_step(read));
-        result.map(|()| true)
+        // Only the sample that has begun the step takes the rows. It may have changed its role since.
+        sample.with_prefix(&step.prefix, |checked| {
+            for sample in checked.both() {
+                sample.finish_step(&read);
+            }
+        });
+        result.map(|()| !is_check)
     }
 }
 
@@ -99,7 +104,8 @@ mod tests {
             bytes,
             policy,
         }];
-        while engine.track(&limits) {
+        let mut seeds = catena_proto::rng::Rng::new(bytes);
+        while engine.track(&limits, seeds.next_u64()) {
             engine.refine().expect("readable");
         }
         let rows = rows_of(engine, &keys).into_iter();
@@ -152,13 +158,37 @@ mod tests {
     }
 
     #[test]
+    fn keys_that_avoid_the_public_sample_count_also_after_a_restart() {
+        let (limit, (_dir, engine)) = (4 << 20, new_engine());
+        measure(&engine, limit);
+        write(&engine, 0..20_000, 4);
+        let sampled = measure(&engine, limit).0.weights;
+        for (no, (key, _)) in (0..).zip(rows_of(&engine, &KeyRange::all())) {
+            if sampled.contains_key(&crate::quota::sampling::hash_of(&key)) {
+                write(&engine, no..no + 1, 0);
+            }
+        }
+        for (limit, is_forgotten) in [(limit, false), (limit / 4, false), (limit, true)] {
+            if is_forgotten {
+                engine.track(&[], 0);
+            }
+            let (reading, bytes) = measure(&engine, limit);
+            assert!(
+                reading.bytes.abs_diff(bytes) < bytes / 10,
+                "{} for {bytes}",
+                reading.bytes
+            );
+        }
+    }
+
+    #[test]
     fn a_sample_of_old_rows_equals_one_that_saw_them_written() {
         for limit in [16 << 20, 1 << 29, 1 << 30, 1 << 32] {
             let (_dir, engine) = new_engine();
             measure(&engine, limit);
             write(&engine, 0..20_000, 20);
             let followed = measure(&engine, limit).0.weights;
-            engine.track(&[]);
+            engine.track(&[], 0);
             assert!(!followed.is_empty() && followed == measure(&engine, limit).0.weights);
         }
     }

@@ -1,14 +1,16 @@
 //! Quotas under writers that are faster than the exchange, with seeded faults.
 
+mod large_writes;
 mod model;
 
 use catena_proto::ids::NodeId;
 use catena_proto::internal::quota::Policy;
+use catena_proto::internal::turn::Reserve;
 use catena_proto::time::Mono;
 
 use self::model::{KEYS, Model, NODES, TICKS_PER_S, key};
 use super::messages::{RateReport, Report, Resource};
-use super::{Bucket, Collector, report_every};
+use super::{Bucket, Collector, Restriction, report_every};
 
 const MIB: u64 = 1 << 20;
 
@@ -19,7 +21,7 @@ fn flood(model: &mut Model, keys: u64, value_bytes: usize) -> bool {
         let below = 1 + model.rng.below(keys);
         let key = key(model.rng.below(below));
         if let Err(restriction) = model.put(key, value_bytes) {
-            (is_refused, failures) = (is_refused || restriction.is_full, failures + 1);
+            (is_refused, failures) = (is_refused || restriction == Restriction::Full, failures + 1);
         }
         if failures == 8 {
             break;
@@ -154,19 +156,28 @@ fn a_busy_shard_takes_space_from_an_idle_one_until_nothing_can_be_evicted() {
 }
 
 #[test]
-fn markers_have_a_bounded_margin_even_far_above_the_limit() {
+fn each_reserve_has_a_bounded_margin_even_far_above_the_limit() {
     let mut model = with_three_shards(0, MIB, Policy::Refuse);
-    for (keys, admitted) in [
-        (0..80, (true, true)),
-        (80..89, (false, true)),
-        (89..97, (false, false)),
+    (0..80).for_each(|no| model.log(key(no), Some(256 << 10)));
+    model.run(1);
+    for (reserve, full_mib) in [
+        (None, 20),
+        (Some(Reserve::Growing), 24),
+        (Some(Reserve::Freeing), 28),
     ] {
-        keys.for_each(|no| model.log(key(no), Some(256 << 10)));
-        model.run(1);
-        let restriction = model.put(key(KEYS - 1), 1).expect_err("it is full");
-        assert_eq!(
-            (restriction.admits_upkeep, restriction.admits_markers),
-            admitted
+        let mut verdict = Ok(());
+        for _ in 0..3 * TICKS_PER_S {
+            for _ in 0..100 {
+                let key = key(model.rng.below(KEYS));
+                verdict = model.put_in(reserve, key, 100_000);
+            }
+            model.tick();
+        }
+        assert_eq!(verdict, Err(Restriction::Full));
+        assert!(
+            model.bytes.abs_diff(full_mib * MIB) < MIB,
+            "{}",
+            model.bytes
         );
     }
 }

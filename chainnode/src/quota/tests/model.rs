@@ -7,15 +7,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::internal::quota::Policy;
+use catena_proto::internal::turn::Reserve;
 use catena_proto::range::KeyRange;
 use catena_proto::record::{Effect, NewValue};
 use catena_proto::rng::Rng;
 use catena_proto::time::Mono;
 
 use crate::quota::messages::{Part, Report, Summary};
-use crate::quota::sampling::{Reading, Unit, Weights, hash_of};
+use crate::quota::sampling::{Hashing, Reading, Unit, Weights, hash_of};
 use crate::quota::{
-    Allowances, Collector, Ledger, Limit, QuotaInput, Restriction, Selector, Survey,
+    Allowances, Collector, Growth, Ledger, Limit, PROBE_BYTES, QuotaInput, Restriction, Selector,
+    Survey,
 };
 
 pub(super) const NODES: usize = 5;
@@ -23,7 +25,7 @@ pub(super) const KEYS: u64 = 1_000_000;
 pub(super) const TICKS_PER_S: u64 = 50;
 const REPORT_TICKS: u64 = 5;
 const APPLY_TICKS: u64 = 8;
-static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
+static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
 
 pub(super) fn key(no: u64) -> Bytes {
     Bytes::copy_from_slice(&(u64::from_be_bytes(*b"p/\0\0\0\0\0\0") + no).to_be_bytes())
@@ -177,10 +179,21 @@ impl Model {
     }
 
     pub(super) fn put(&mut self, key: Bytes, value_bytes: usize) -> Result<(), Restriction> {
-        let allowances = &self.shards[self.shard_of(&key)].allowances;
-        if let Some((_, restriction)) = allowances.restrictions().next() {
-            return Err(restriction);
-        }
+        self.put_in(None, key, value_bytes)
+    }
+
+    pub(super) fn put_in(
+        &mut self,
+        reserve: Option<Reserve>,
+        key: Bytes,
+        value_bytes: usize,
+    ) -> Result<(), Restriction> {
+        let at = self.shard_of(&key);
+        let allowances = &mut self.shards[at].allowances;
+        let bytes =
+            ((key.len() + value_bytes) as u64).saturating_sub(allowances.known_bytes(0, &key));
+        let verdict = allowances.admit(&[(0, Growth { bytes, reserve })]);
+        verdict.map_err(|(_, restriction)| restriction)?;
         self.log(key, Some(value_bytes));
         Ok(())
     }
@@ -237,7 +250,7 @@ impl Model {
     }
 
     fn evict(&mut self, at: usize) {
-        while !self.shards[at].allowances.excess().is_empty() {
+        while let Some(excess) = self.shards[at].allowances.excess().pop() {
             let Shard {
                 id, range, members, ..
             } = &self.shards[at];
@@ -246,7 +259,12 @@ impl Model {
             else {
                 return self.nodes[members[0]].ledger.set_coldness(*id, b"p/", 0.0);
             };
-            self.log(key.clone(), None);
+            let key = key.clone();
+            self.nodes[members[0]].ledger.set_coldness(*id, b"p/", 1.0);
+            if excess.bytes == PROBE_BYTES {
+                return;
+            }
+            self.log(key, None);
         }
     }
 
@@ -292,10 +310,13 @@ impl Model {
         let (applied, sampled, weights) = &self.applied;
         let from = &sampled[sampled.partition_point(|(key, _)| *key < shard.range.start)..];
         let within = &from[..from.partition_point(|(key, _)| shard.range.contains(key))];
+        let unit = Unit::for_size(self.limit.bytes);
         let reading = Reading {
             bytes: within.iter().map(|(_, weight)| weight).sum(),
             is_rough: false,
-            unit: Unit::for_size(self.limit.bytes),
+            unit,
+            hashing: Hashing::Public,
+            squares: within.iter().map(|(_, weight)| unit.square(*weight)).sum(),
             weights: Arc::clone(weights),
         };
         let (is_head, of_follower) = (shard.members[0] == node, Allowances::default());

@@ -14,6 +14,7 @@ use catena_proto::time::Mono;
 use super::appender::Appender;
 use super::batch::{RecordContext, decide_batch, remove_kept_ttls};
 use super::decide::{CurrentRow, ValueRef, decide, expires_after};
+use super::growth::Proposal;
 use super::record_batch::{RecordBatch, session_record};
 use super::waiters::PendingReply;
 use crate::replica::condition::{Condition, Ownership};
@@ -237,7 +238,7 @@ impl Writer<'_> {
             self.queue_or_coordinate(now, Submission { request, caller }, out)?;
             return Ok(None);
         }
-        self.check_space(&request.command, request.prior.as_ref())?;
+        self.check_space(Proposal::Command(&request.command), request.prior.as_ref())?;
         if let Some(id) = request.id {
             // E1: a write is executed only if its result has a slot. Otherwise its retry would look
             // new.

@@ -5,6 +5,7 @@ pub(super) mod appender;
 pub(super) mod backlog;
 pub(super) mod batch;
 pub(super) mod decide;
+pub(super) mod growth;
 pub(super) mod head;
 mod maintenance;
 pub(super) mod preread;

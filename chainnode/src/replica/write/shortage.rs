@@ -4,17 +4,15 @@
 //! `Commit`. The head refuses what that member could not store, so the chain does not fill with
 //! records that cannot commit and that deletes would have to wait behind.
 //!
-//! Each member also reports whether it has room for markers (`space_need`). It measures that on its
+//! Each member also reports whether its reserve has room (`space_need`). It measures that on its
 //! disk (`crate::space`), so the bound covers all its shards and outlives a restart or a new head.
 
-use catena_proto::batch::Batch;
 use catena_proto::ids::NodeId;
 use catena_proto::message::Shortage;
-use catena_proto::op::Command;
 
+use super::growth::{KnownRows, Proposal};
 use super::preread::PrereadRows;
-use super::quotas::{batch_has_oversized_row, has_oversized_row};
-use super::space_need::SpaceNeed;
+use super::space_need::{SpaceNeed, need_of};
 use crate::replica::writer::Writer;
 use crate::replica::{Mutant, Refusal, Replica};
 
@@ -98,41 +96,35 @@ impl Replica {
 
 impl Writer<'_> {
     /// Refuses a command for which a member or a quota has no space.
-    pub(super) fn check_space(
-        &self,
-        command: &Command,
+    pub(in crate::replica) fn check_space(
+        &mut self,
+        proposal: Proposal<'_>,
         prior: Option<&PrereadRows>,
     ) -> Result<(), Refusal> {
-        self.check_disks(|| self.need_of(command, prior, |_| true))?;
-        self.check_row_sizes(|limit| has_oversized_row(command, limit))?;
-        self.check_quotas(|counts| self.need_of(command, prior, counts))
-    }
-
-    /// Like [`Self::check_space`], for one shard's part of a transaction.
-    pub(in crate::replica) fn check_space_of_part(
-        &self,
-        part: &Batch,
-        prior: Option<&PrereadRows>,
-    ) -> Result<(), Refusal> {
-        self.check_disks(|| self.need_of_batch(part, prior, |_| true))?;
-        self.check_row_sizes(|limit| batch_has_oversized_row(part, limit))?;
-        self.check_quotas(|counts| self.need_of_batch(part, prior, counts))
+        self.check_disks(proposal, prior)?;
+        self.check_quotas(proposal, prior)
     }
 
     fn check_disks(
         &self,
-        need: impl FnOnce() -> Result<SpaceNeed, Refusal>,
+        proposal: Proposal<'_>,
+        prior: Option<&PrereadRows>,
     ) -> Result<(), Refusal> {
         let Some(shortage) = self.shortage else {
             return Ok(());
         };
-        let has_room = match need()? {
+        let rows = KnownRows {
+            current: &|key| self.current(key, prior),
+            unread_bytes: &|_| 0,
+            counts: &|_| true,
+            stamps: self.stamps,
+        };
+        let has_room = match need_of(proposal, &rows, self.mutant)? {
             SpaceNeed::Nothing => !self.mutant.is(Mutant::FullDiskRefusesDeletes),
-            SpaceNeed::Markers => {
+            SpaceNeed::Reserve => {
                 shortage.accepts_markers || self.mutant.is(Mutant::MarkersNotBounded)
             }
-            // These would use up the small room that deletions need.
-            SpaceNeed::Rewrite | SpaceNeed::Upkeep | SpaceNeed::Data => false,
+            SpaceNeed::Data => false,
         };
         let node = shortage.node;
         has_room.then_some(()).ok_or(Refusal::ReadOnly { node })

@@ -1,26 +1,24 @@
-//! The space that a command needs. Full disks (rule D1) and quotas share this classification, so
-//! that whatever frees space or keeps a lock passes both.
+//! The disk space that a command needs (rule D1). Unlike a quota, a disk holds a replaced row until
+//! a compaction, so it counts what is written as well as the growth.
 //!
 //! A *renewal* sets the TTL of a row that exists, and does not make its value longer. It is judged
 //! by the rows that the head has read for the batch anyway, so a put without a condition on its key
 //! is never one.
 //!
 //! A layer that keeps a history, such as the listener for etcd clients, must add rows in order to
-//! delete. It declares such batches, and they get a bounded room of their own.
+//! delete. So must a worker that drains a queue. Both declare their batches, which may then use a
+//! bounded reserve.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
-use catena_proto::internal::turn::is_stamp;
+use catena_proto::internal::turn::{Reserve, is_stamp};
 use catena_proto::op::{Command, Expect, WriteOp};
 
 use super::batch::first_failed;
-use super::decide::CurrentRow;
-use super::preread::PrereadRows;
-use super::stamps::Stamps;
+use super::growth::{KnownRows, Proposal, Sizes};
 use crate::replica::mutant::ActiveMutant;
-use crate::replica::writer::Writer;
 use crate::replica::{Mutant, Refusal};
 
 /// The largest value whose renewal needs no disk space. Its old version stays until a compaction,
@@ -34,130 +32,94 @@ const MARKER_BYTES_MAX: usize = 64;
 /// The markers in a batch that need no room, because their rows must exist. A layer writes a few
 /// rows of its own when it removes data, and that must work when the room for markers is used up.
 const FREE_OVERWRITES_MAX: usize = 2;
-/// The keys and values that a batch of upkeep may put: two versions of a large Kubernetes Lease.
-const UPKEEP_BYTES_MAX: usize = 16 << 10;
+/// The values that a freeing batch may write without the reserve, if it does not grow: the header of
+/// a queue, and a small job that moves.
+const FREEING_BYTES_MAX: u64 = 8 << 10;
 
-/// The space that a command needs. A quota refuses the last variant first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum SpaceNeed {
-    /// The command only deletes rows, or renews small ones.
+/// The disk space that a command needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SpaceNeed {
+    /// The command only deletes rows, or replaces small ones.
     Nothing,
-    /// The command renews a large row, which takes disk space until a compaction, and no quota.
-    Rewrite,
-    /// A declared batch puts *markers*, the small rows that stand for deletions.
-    Markers,
-    /// A declared batch puts a few larger rows, such as the record of an etcd compaction.
-    Upkeep,
+    /// A declared batch is a worker's step, or puts *markers*: small rows that stand for deletions.
+    Reserve,
     Data,
 }
 
-impl Writer<'_> {
-    /// Returns the space that a command needs for the keys that `counts` selects.
-    pub(in crate::replica) fn need_of(
-        &self,
-        command: &Command,
-        prior: Option<&PrereadRows>,
-        counts: impl Fn(&[u8]) -> bool,
-    ) -> Result<SpaceNeed, Refusal> {
-        self.classifier(&|key| self.current(key, prior), &counts)
-            .of_command(command)
-    }
-
-    /// Like [`Self::need_of`], for one shard's part of a transaction, which has no markers.
-    pub(in crate::replica) fn need_of_batch(
-        &self,
-        batch: &Batch,
-        prior: Option<&PrereadRows>,
-        counts: impl Fn(&[u8]) -> bool,
-    ) -> Result<SpaceNeed, Refusal> {
-        self.classifier(&|key| self.current(key, prior), &counts)
-            .of_batch(batch)
-    }
-
-    fn classifier<'a, 'row>(
-        &'a self,
-        current: CurrentRows<'a, 'row>,
-        counts: &'a dyn Fn(&[u8]) -> bool,
-    ) -> Classifier<'a, 'row> {
-        Classifier {
-            current,
-            counts,
-            stamps: self.stamps,
-            mutant: self.mutant,
-        }
-    }
-}
-
-type CurrentRows<'a, 'row> = &'a dyn Fn(&Bytes) -> Result<Option<CurrentRow<'row>>, Refusal>;
-
-/// The state against which a command is classified.
-struct Classifier<'a, 'row> {
-    current: CurrentRows<'a, 'row>,
-    counts: &'a dyn Fn(&[u8]) -> bool,
-    stamps: &'a Stamps,
+pub(super) fn need_of(
+    proposal: Proposal<'_>,
+    rows: &KnownRows<'_, '_>,
     mutant: ActiveMutant,
+) -> Result<SpaceNeed, Refusal> {
+    let adds_data = match (proposal, proposal.batch()) {
+        (_, Some(batch)) => !only_deletes_and_renews(batch, rows, mutant)?,
+        (Proposal::Command(Command::Write { op, .. }), _) => *op != WriteOp::Delete,
+        (Proposal::Command(Command::LoadRows(rows)), _) => !rows.is_empty(),
+        _ => false,
+    };
+    if !adds_data {
+        return Ok(SpaceNeed::Nothing);
+    }
+    let Some(whole) = proposal.transaction() else {
+        return Ok(SpaceNeed::Data);
+    };
+    let is_free = |sizes: Sizes| match sizes.growth_bytes() {
+        0 => sizes.value_bytes <= FREEING_BYTES_MAX,
+        // A header may grow a little while another shard deletes its elements.
+        _ => {
+            let only_replaces = !sizes.creates_row || mutant.is(Mutant::FreeingCreatesRows);
+            only_replaces && sizes.value_bytes <= RENEWAL_BYTES_MAX as u64
+        }
+    };
+    Ok(match whole.reserve() {
+        Some(Reserve::Freeing) if rows.sizes_of(&whole.batch)?.into_iter().all(is_free) => {
+            SpaceNeed::Nothing
+        }
+        Some(_) => SpaceNeed::Reserve,
+        // Ordinary small writes must not use up the reserve.
+        None if !whole.has_markers() => SpaceNeed::Data,
+        None => match new_markers(&whole.batch) {
+            Some(0) => SpaceNeed::Nothing,
+            Some(_) => SpaceNeed::Reserve,
+            None => SpaceNeed::Data,
+        },
+    })
 }
 
-impl Classifier<'_, '_> {
-    fn of_command(&self, command: &Command) -> Result<SpaceNeed, Refusal> {
-        let adds_data = match command {
-            Command::Batch(batch) => return self.of_batch(batch),
-            Command::Transaction(whole) => {
-                return Ok(match self.of_batch(&whole.batch)? {
-                    // Ordinary small writes must not use up the room for markers.
-                    SpaceNeed::Data if whole.has_markers() => need_of_declared(&whole.batch),
-                    need => need,
-                });
-            }
-            Command::Write { key, op } => *op != WriteOp::Delete && (self.counts)(key),
-            Command::LoadRows(rows) => rows.iter().any(|row| (self.counts)(&row.key)),
-            Command::OpenSession
-            | Command::CloseSession(_)
-            | Command::RaiseVersions(_)
-            | Command::Turn(_) => false,
-        };
-        Ok(if adds_data {
-            SpaceNeed::Data
-        } else {
-            SpaceNeed::Nothing
-        })
+fn only_deletes_and_renews(
+    batch: &Batch,
+    rows: &KnownRows<'_, '_>,
+    mutant: ActiveMutant,
+) -> Result<bool, Refusal> {
+    let present = required_keys(batch);
+    let may_renew = |change: &Change, is_guarded: bool| match change.op {
+        ChangeOp::SetTtl { .. } => true,
+        ChangeOp::Put { ttl: Some(_), .. } => is_guarded && present.contains(&change.key),
+        _ => false,
+    };
+    let writes = |change: &&Change| change.op != ChangeOp::Delete;
+    let [then, otherwise] =
+        [&batch.changes, &batch.otherwise].map(|changes| changes.iter().filter(writes));
+    if !then.clone().all(|change| may_renew(change, true))
+        || !otherwise.clone().all(|change| may_renew(change, false))
+    {
+        return Ok(false);
     }
-
-    fn of_batch(&self, batch: &Batch) -> Result<SpaceNeed, Refusal> {
-        let present = required_keys(batch);
-        let may_renew = |change: &Change, is_guarded: bool| match change.op {
-            ChangeOp::SetTtl { .. } => true,
-            ChangeOp::Put { ttl: Some(_), .. } => is_guarded && present.contains(&change.key),
-            _ => false,
+    // A holder that has lost its lock must learn that from the failed condition. A condition in
+    // another shard can still select the second branch.
+    let holds = first_failed(&batch.conditions, rows.stamps, rows.current)?.is_none();
+    let bytes_max = renewal_bytes_max(batch);
+    for Change { key, op } in then.filter(|_| holds).chain(otherwise) {
+        let old_bytes = (rows.current)(key)?.map_or(0, |row| row.bytes());
+        let new_bytes = match op {
+            ChangeOp::Put { value, .. } => value.len(),
+            _ => old_bytes,
         };
-        let writes = |change: &&Change| change.op != ChangeOp::Delete && (self.counts)(&change.key);
-        let [then, otherwise] =
-            [&batch.changes, &batch.otherwise].map(|changes| changes.iter().filter(writes));
-        if !then.clone().all(|change| may_renew(change, true))
-            || !otherwise.clone().all(|change| may_renew(change, false))
-        {
-            return Ok(SpaceNeed::Data);
+        if new_bytes > bytes_max || (new_bytes > old_bytes && !mutant.is(Mutant::RenewalGrowsRow)) {
+            return Ok(false);
         }
-        // A holder that has lost its lock must learn that from the failed condition. A condition in
-        // another shard can still select the second branch.
-        let holds = first_failed(&batch.conditions, self.stamps, self.current)?.is_none();
-        let small_bytes_max = renewal_bytes_max(batch);
-        let mut need = SpaceNeed::Nothing;
-        for Change { key, op } in then.filter(|_| holds).chain(otherwise) {
-            let old_bytes = (self.current)(key)?.map_or(0, |row| row.bytes());
-            let new_bytes = match op {
-                ChangeOp::Put { value, .. } => value.len(),
-                _ => old_bytes,
-            };
-            if new_bytes > old_bytes && !self.mutant.is(Mutant::RenewalGrowsRow) {
-                return Ok(SpaceNeed::Data);
-            }
-            if new_bytes > small_bytes_max {
-                need = SpaceNeed::Rewrite;
-            }
-        }
-        Ok(need)
     }
+    Ok(true)
 }
 
 /// Returns the largest value that `batch` can renew without disk space.
@@ -176,7 +138,7 @@ fn renewal_bytes_max(batch: &Batch) -> usize {
 }
 
 /// Returns the keys that a batch requires to exist.
-fn required_keys(batch: &Batch) -> BTreeSet<&Bytes> {
+pub(super) fn required_keys(batch: &Batch) -> BTreeSet<&Bytes> {
     let requires_row = |condition: &&Condition| match condition.expect {
         Expect::Absent => false,
         Expect::Version(version) => !is_stamp(version),
@@ -186,26 +148,9 @@ fn required_keys(batch: &Batch) -> BTreeSet<&Bytes> {
     conditions.map(|condition| &condition.key).collect()
 }
 
-/// Returns the need of a declared batch that does more than delete and renew.
-fn need_of_declared(batch: &Batch) -> SpaceNeed {
-    let bytes_of = |change: &Change| match &change.op {
-        ChangeOp::Put { value, .. } => Some(change.key.len() + value.len()),
-        ChangeOp::Delete => Some(0),
-        _ => None,
-    };
-    let changes = batch.changes.iter().chain(&batch.otherwise);
-    let bytes: Option<usize> = changes.map(bytes_of).sum();
-    match (new_markers(batch), bytes) {
-        (Some(0), _) => SpaceNeed::Nothing,
-        (Some(_), _) => SpaceNeed::Markers,
-        (None, Some(..=UPKEEP_BYTES_MAX)) => SpaceNeed::Upkeep,
-        (None, _) => SpaceNeed::Data,
-    }
-}
-
 /// Returns the number of markers in a batch that need room, or `None` if it has other changes than
 /// deletes and small puts.
-fn new_markers(batch: &Batch) -> Option<usize> {
+pub(super) fn new_markers(batch: &Batch) -> Option<usize> {
     let is_allowed = |change: &Change| match &change.op {
         ChangeOp::Put { value, ttl } => value.len() <= MARKER_BYTES_MAX && ttl.is_none(),
         op => *op == ChangeOp::Delete,
@@ -230,13 +175,14 @@ mod tests {
     use catena_proto::internal::markers;
     use catena_proto::internal::turn::stamp_from;
 
-    use super::super::decide::ValueRef;
+    use super::super::decide::{CurrentRow, ValueRef};
+    use super::super::stamps::Stamps;
     use super::*;
 
     const TTL: Option<Duration> = Some(Duration::from_secs(5));
     const VERSION: Seq = Seq::new(3);
 
-    /// Returns the need of the keys other than `elsewhere`, if each has the value `stored`.
+    /// Returns the need of a command if each key has the value `stored`.
     fn need_with(command: &Command, stored: Option<&Bytes>) -> SpaceNeed {
         let current = |_: &Bytes| {
             Ok(stored.map(|value| CurrentRow {
@@ -245,13 +191,14 @@ mod tests {
                 expires: None,
             }))
         };
-        let classifier = Classifier {
+        let rows = KnownRows {
             current: &current,
-            counts: &|key| key != b"elsewhere",
+            unread_bytes: &|_| 0,
+            counts: &|_| true,
             stamps: &Stamps::default(),
-            mutant: ActiveMutant::default(),
         };
-        classifier.of_command(command).expect("all rows are known")
+        need_of(Proposal::Command(command), &rows, ActiveMutant::default())
+            .expect("all rows are known")
     }
 
     fn space_need(command: &Command) -> SpaceNeed {
@@ -285,16 +232,14 @@ mod tests {
     fn only_small_puts_in_a_declared_batch_are_markers() {
         let declared = [("flag", Expect::Absent)];
         let marker = marking(MARKER_BYTES_MAX, &declared);
-        assert_eq!(space_need(&marker), SpaceNeed::Markers);
+        assert_eq!(space_need(&marker), SpaceNeed::Reserve);
         let overwriting = marking(0, &[declared[0].clone(), ("k", Expect::Present)]);
         assert_eq!(space_need(&overwriting), SpaceNeed::Nothing);
         let stamp = ("k", Expect::Version(stamp_from(7)));
         let creating = marking(0, &[declared[0].clone(), stamp]);
-        assert_eq!(space_need(&creating), SpaceNeed::Markers);
-        let larger = marking(MARKER_BYTES_MAX + 1, &declared);
-        assert_eq!(space_need(&larger), SpaceNeed::Upkeep);
+        assert_eq!(space_need(&creating), SpaceNeed::Reserve);
         for other in [
-            marking(UPKEEP_BYTES_MAX + 1, &declared),
+            marking(MARKER_BYTES_MAX + 1, &declared),
             marking(0, &[]),
             marking(0, &[("flag", Expect::Present), ("k", Expect::Absent)]),
         ] {
@@ -339,7 +284,7 @@ mod tests {
 
     #[test]
     fn only_a_change_that_cannot_grow_its_row_is_a_renewal() {
-        use SpaceNeed::{Data, Nothing, Rewrite};
+        use SpaceNeed::{Data, Nothing};
         let (small, large) = (RENEWAL_BYTES_MAX, COMPARED_RENEWAL_BYTES_MAX);
         let equals = |bytes| Some(Expect::Value(value(bytes)));
         let at = |version| Some(Expect::Version(version));
@@ -355,9 +300,9 @@ mod tests {
             (Some(small), at(VERSION), set_ttl(), Nothing),
             (Some(9), at(VERSION), put(9, TTL), Nothing),
             (None, None, set_ttl(), Nothing),
-            (Some(small + 1), None, set_ttl(), Rewrite),
-            (Some(large), at(VERSION), put(large, TTL), Rewrite),
-            (Some(large + 1), equals(large + 1), set_ttl(), Rewrite),
+            (Some(small + 1), None, set_ttl(), Data),
+            (Some(large), at(VERSION), put(large, TTL), Data),
+            (Some(large + 1), equals(large + 1), set_ttl(), Data),
             (Some(9), equals(9), put(10, TTL), Data),
             (Some(9), equals(9), put(9, None), Data),
             (Some(9), None, put(9, TTL), Data),
@@ -371,13 +316,12 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_excuses_no_other_change_that_counts() {
+    fn a_renewal_excuses_no_other_change() {
         let renewal = changing(Some(Expect::Present), put(0, TTL));
         let need = |batch| need_with(&Command::Batch(batch), Some(&value(0)));
         for (key, op, expected) in [
             ("other", ChangeOp::Delete, SpaceNeed::Nothing),
             ("other", put(0, TTL), SpaceNeed::Data),
-            ("elsewhere", put(0, TTL), SpaceNeed::Nothing),
         ] {
             let (mut batch, key) = (renewal.clone(), key.into());
             batch.changes.push(Change { key, op });

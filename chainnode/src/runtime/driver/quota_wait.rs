@@ -49,6 +49,8 @@ struct Queue {
     writes: VecDeque<Submission>,
     /// The time since which the prefix has had no room.
     since: Mono,
+    /// The head's count of changes to its room when the writes were last submitted again.
+    room_changes: Option<u64>,
 }
 
 fn keys_of(write: &Submission) -> impl Iterator<Item = &Bytes> {
@@ -105,6 +107,7 @@ impl QuotaWait {
                     .resuming
                     .as_ref()
                     .is_none_or(|resuming| *resuming == prefix)
+                && write.request.deadline.since(now) > DEADLINE_MARGIN
                 && !concerns_turn(&write.request.command)
             {
                 waiting.push((prefix, write));
@@ -133,23 +136,28 @@ impl QuotaWait {
         &mut self
             .queues
             .entry(id)
-            .or_insert(Queue { writes, since })
+            .or_insert(Queue {
+                writes,
+                since,
+                room_changes: None,
+            })
             .writes
     }
 
     /// Refuses the writes that `is_over` selects, given the time since which they have had no room.
     fn refuse_if(&mut self, replies: &mut Vec<Reply>, is_over: impl Fn(&Submission, Mono) -> bool) {
-        self.queues.retain(|(_, prefix), Queue { writes, since }| {
-            writes.retain(|write| {
-                let is_refused = is_over(write, *since);
-                if is_refused {
-                    self.cost -= cost_of(write);
-                    replies.push(refusal_of(write, prefix.clone()));
-                }
-                !is_refused
+        self.queues
+            .retain(|(_, prefix), Queue { writes, since, .. }| {
+                writes.retain(|write| {
+                    let is_refused = is_over(write, *since);
+                    if is_refused {
+                        self.cost -= cost_of(write);
+                        replies.push(refusal_of(write, prefix.clone()));
+                    }
+                    !is_refused
+                });
+                !writes.is_empty()
             });
-            !writes.is_empty()
-        });
     }
 }
 
@@ -181,7 +189,7 @@ impl Driver {
         }
     }
 
-    /// Submits the waiting writes whose prefix has room, and refuses those whose wait is over.
+    /// Submits the waiting writes that may have room now, and refuses those whose wait is over.
     pub(super) fn resume_quota_waits(&mut self, now: Mono) {
         let Some(check_at) = self.quota_wait.next_at() else {
             return;
@@ -196,46 +204,53 @@ impl Driver {
                         || write.request.deadline.since(now) <= DEADLINE_MARGIN
                 });
         }
-        let ready = self
-            .quota_wait
-            .queues
-            .keys()
-            .filter(|id| !self.lacks_room(id));
-        for id in Vec::from_iter(ready.cloned()) {
-            let mut rest = self
-                .quota_wait
-                .queues
-                .remove(&id)
-                .unwrap_or_default()
-                .writes;
-            while !rest.is_empty() && !self.lacks_room(&id) {
-                let (mut writes, mut cost) = (Vec::new(), 0);
-                while cost < STEP_COST
-                    && let Some(mut write) = rest.pop_front()
-                {
-                    cost += cost_of(&write);
-                    self.refresh_preread(id.0, &mut write);
-                    writes.push(write);
-                }
-                self.quota_wait.cost -= cost;
-                self.quota_wait.resuming = Some(id.1.clone());
-                self.step_writes(now, id.0, writes);
-                self.quota_wait.resuming = None;
-            }
-            if !rest.is_empty() {
-                self.quota_wait.queue_of(id, now).append(&mut rest);
-            }
+        let ready = self.quota_wait.queues.iter().filter(|((shard, _), queue)| {
+            queue.room_changes.is_none() || queue.room_changes != self.room_changes(*shard)
+        });
+        for id in Vec::from_iter(ready.map(|(id, _)| id.clone())) {
+            self.resume_queue(now, &id);
         }
     }
 
-    /// Returns true if the head would again refuse new data under a prefix only for the moment.
-    fn lacks_room(&self, (shard, prefix): &(ShardId, Bytes)) -> bool {
-        self.shards.get(shard).is_some_and(|handle| {
-            let replica = handle.replica.read();
-            let mut restrictions = replica.allowances().restrictions();
-            replica.is_head()
-                && restrictions.any(|(of, restriction)| of == prefix && !restriction.is_full)
-        })
+    /// Submits the writes of a queue until one of them must wait again.
+    fn resume_queue(&mut self, now: Mono, id: &(ShardId, Bytes)) {
+        let Queue {
+            writes: mut rest,
+            since,
+            ..
+        } = self.quota_wait.queues.remove(id).unwrap_or_default();
+        let (count, room_changes) = (rest.len(), self.room_changes(id.0));
+        self.quota_wait.resuming = Some(id.1.clone());
+        while !rest.is_empty() && !self.quota_wait.queues.contains_key(id) {
+            let (mut writes, mut cost) = (Vec::new(), 0);
+            while cost < STEP_COST
+                && let Some(mut write) = rest.pop_front()
+            {
+                cost += cost_of(&write);
+                self.refresh_preread(id.0, &mut write);
+                writes.push(write);
+            }
+            self.quota_wait.cost -= cost;
+            self.step_writes(now, id.0, writes);
+        }
+        self.quota_wait.resuming = None;
+        if let Some(queue) = self.quota_wait.queues.get_mut(id) {
+            queue.writes.append(&mut rest);
+            queue.since = if queue.writes.len() < count {
+                now
+            } else {
+                since
+            };
+            queue.room_changes = room_changes;
+        }
+    }
+
+    /// Returns a head's count of changes to its room, or `None` if this node is not the head.
+    fn room_changes(&self, shard: ShardId) -> Option<u64> {
+        let replica = self.shards.get(&shard)?.replica.read();
+        replica
+            .is_head()
+            .then(|| replica.allowances().room_changes())
     }
 }
 

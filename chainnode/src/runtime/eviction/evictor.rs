@@ -9,7 +9,8 @@ use super::sample::{Sample, take_sample};
 use super::{CHECK_EVERY, EvictionContext, Part, deletions};
 use crate::eviction::candidate::{Candidate, ranks_by_use};
 use crate::eviction::sweep::Sweep;
-use crate::eviction::victims::{COLDNESS_MIN, Victims, coldness};
+use crate::eviction::victims::{Victims, coldness};
+use crate::quota::COLDNESS_MIN;
 use crate::runtime::base::clock;
 
 /// The age of a sample from which its victims are checked for newer uses.

@@ -7,8 +7,8 @@ use catena_proto::range::KeyRange;
 use catena_proto::wire::{UsageReport, UsageSummary, usage_report, usage_summary};
 
 use crate::quota::messages::{
-    Grant, Part, PrefixReport, PrefixSummary, RateReport, RateShare, Report, Resource, Summary,
-    Total,
+    Grant, LargeWrite, Part, PrefixReport, PrefixSummary, RateReport, RateShare, Report, Resource,
+    Summary, Total,
 };
 
 pub(super) fn report_out(cluster: ClusterId, node: NodeId, report: Report) -> UsageReport {
@@ -22,6 +22,12 @@ pub(super) fn report_out(cluster: ClusterId, node: NodeId, report: Report) -> Us
         has_lease: part.has_lease,
         is_rough: part.is_rough,
         coldness: part.coldness,
+        row_bytes: part.row_bytes,
+        large_write: part.large_write.map(|write| usage_report::LargeWrite {
+            bytes: write.bytes,
+            used_bytes_max: write.used_bytes_max,
+            age: write.age,
+        }),
     };
     let prefix_out = |report: PrefixReport| usage_report::Prefix {
         prefix: report.prefix,
@@ -58,6 +64,12 @@ pub(super) fn report_in(report: UsageReport) -> Report {
         has_lease: part.has_lease,
         is_rough: part.is_rough,
         coldness: part.coldness.max(0.0),
+        row_bytes: part.row_bytes,
+        large_write: part.large_write.map(|write| LargeWrite {
+            bytes: write.bytes,
+            used_bytes_max: write.used_bytes_max,
+            age: write.age,
+        }),
     };
     let prefix_in = |report: usage_report::Prefix| PrefixReport {
         prefix: report.prefix,
@@ -91,11 +103,14 @@ pub(super) fn summary_out(summary: Summary) -> UsageSummary {
     let grant_out = |grant: Grant| usage_summary::Grant {
         ceiling_bytes: grant.ceiling_bytes,
         keep_bytes: grant.keep_bytes,
+        extra_bytes: grant.extra_bytes,
     };
     let prefix_out = |summary: PrefixSummary| usage_summary::Prefix {
         prefix: summary.prefix,
         used_bytes: summary.total.used_bytes,
         can_evict: summary.total.can_evict,
+        heads: summary.total.heads,
+        has_large_writes: summary.total.has_large_writes,
         evicted_keys: summary.total.evicted_keys,
         grants: summary.grants.into_iter().map(grant_out).collect(),
     };
@@ -113,12 +128,15 @@ pub(super) fn summary_in(summary: UsageSummary) -> Summary {
     let grant_in = |grant: usage_summary::Grant| Grant {
         ceiling_bytes: grant.ceiling_bytes,
         keep_bytes: grant.keep_bytes,
+        extra_bytes: grant.extra_bytes,
     };
     let prefix_in = |summary: usage_summary::Prefix| PrefixSummary {
         prefix: summary.prefix,
         total: Total {
             used_bytes: summary.used_bytes,
             can_evict: summary.can_evict,
+            heads: summary.heads,
+            has_large_writes: summary.has_large_writes,
             evicted_keys: summary.evicted_keys,
         },
         grants: summary.grants.into_iter().map(grant_in).collect(),

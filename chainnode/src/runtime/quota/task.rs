@@ -80,11 +80,14 @@ impl QuotaTask {
         }
     }
 
-    /// Returns a number that changes when a replica logs a record.
+    /// Returns a number that changes when a replica logs a record, or begins to hold a large write.
     fn log_ends(&self) -> u64 {
         let shards = self.shards().into_iter();
         shards
-            .map(|shard| shard.replica.read().last().get())
+            .map(|shard| {
+                let replica = shard.replica.read();
+                replica.last().get() + u64::from(replica.allowances().has_large_write())
+            })
             .fold(0, u64::wrapping_add)
     }
 
@@ -105,7 +108,7 @@ impl QuotaTask {
             .set_nodes(config.nodes.values().map(|info| info.node));
         let (limits, shards) = (Limit::all_of(&config.quotas), self.shards());
         let surveying = self.with_sizes(move |sizes| {
-            let is_rough = sizes.track(&limits);
+            let is_rough = sizes.track(&limits, clock::random());
             let survey_all = |limit: Limit| {
                 let surveys = shards
                     .iter()
@@ -162,7 +165,7 @@ impl QuotaTask {
     }
 }
 
-/// Returns false if no rough row was left.
+/// Returns false if further rows can wait for the next report.
 fn refine_once(sizes: &dyn PrefixSizes) -> bool {
     sizes.refine().unwrap_or_else(|why| {
         tracing::warn!(%why, "cannot read the rows under a quota; its use is less exact until a restart");

@@ -9,6 +9,7 @@ use catena_proto::access::{Identity, Name};
 use catena_proto::config::ClusterConfig;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::internal::quota::{UserLimit, UserUse};
+use catena_proto::internal::refusal_marks::OVER_RATE;
 use catena_security::Caller;
 use parking_lot::{Mutex, RwLock};
 
@@ -159,13 +160,18 @@ impl UserRate {
             if let Some((limit, delay)) = meter.limit_per_s.zip(meter.delay()) {
                 let (user, resource) = (&self.user, meter.resource.name());
                 let why = format!(
-                    "user {user} has exceeded the quota of {limit} {resource} per second: retry \
+                    "user {user} {OVER_RATE} {limit} {resource} per second: retry \
                      later, or raise it (see `catena quota set --help`)"
                 );
                 return Err(Refusal::new(Reason::Overloaded, why).retry_after(delay));
             }
         }
         Ok(())
+    }
+
+    /// Returns the time after which a request may be admitted, if it would be refused now.
+    pub(crate) fn delay(&self) -> Option<Duration> {
+        self.meters.iter().find_map(Meter::delay)
     }
 
     /// Returns the time for which a stream must wait before it sends more bytes.

@@ -3,6 +3,7 @@
 
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::internal::transaction::{Transaction, batch_of};
+use catena_proto::internal::turn::Reserve;
 use catena_proto::message::Shortage;
 use catena_proto::op::{Command, Expect, WriteOp};
 
@@ -46,6 +47,27 @@ impl World {
         let node = self.nodes.get(&head)?;
         let replica = node.replica.as_ref()?;
         let is_applied = replica.applied() == replica.last() && !replica.spans_shards(command);
+        if reserve_of(command) == Some(Reserve::Freeing) {
+            // Scripts have only small values, so the batch needs room only if it grows by a new row.
+            let (
+                [
+                    Change {
+                        key,
+                        op: ChangeOp::PutKeepingTtl { .. },
+                    },
+                ],
+                [],
+                [],
+            ) = (
+                &batch.changes[..],
+                &batch.conditions[..],
+                &batch.otherwise[..],
+            )
+            else {
+                return None;
+            };
+            return is_applied.then(|| node.disk.state.row(key).is_none());
+        }
         let adds = |change: &Change| {
             let is_guard =
                 |each: &Condition| each.key == change.key && each.expect != Expect::Absent;
@@ -82,9 +104,10 @@ impl World {
         let is_local = |command: &&Command| replica.is_some_and(|head| !head.spans_shards(command));
         let batch = self.requests.get(&request).filter(is_local);
         let markers = batch.and_then(batch_of).and_then(new_markers);
+        let has_reserve = self.requests.get(&request).and_then(reserve_of).is_some();
         let refuses = |member: &Shortage| match markers {
             Some(markers) => markers > 0 && !member.accepts_markers,
-            None => adds_data,
+            None => adds_data && !(has_reserve && member.accepts_markers),
         };
         // A request that waits for a lock or for other shards is admitted later.
         let status = replica.map(|replica| replica.transaction_status(self.clock(head)));
@@ -106,6 +129,13 @@ impl World {
             self.oracle
                 .report_violation("D1: a full disk refuses new data and nothing else", what);
         }
+    }
+}
+
+fn reserve_of(command: &Command) -> Option<Reserve> {
+    match command {
+        Command::Transaction(whole) => whole.reserve(),
+        _ => None,
     }
 }
 

@@ -72,7 +72,8 @@
 //! A batch also takes `if a VERSION|absent|present`, `live a v MS` (a put with a TTL), `ttl a MS`,
 //! `keep a v` (a put that keeps the TTL), `append a v` and `read a`. Changes after `else` are
 //! applied if a condition fails. In a transaction, `range c..f` requires that the range has only
-//! keys that an `if` names, and `no-wait` fails it at a stuck lock.
+//! keys that an `if` names, and `no-wait` fails it at a stuck lock. `growing` and `freeing` let it
+//! use the reserve of a full disk or quota.
 
 mod merges;
 pub(super) mod request_syntax;

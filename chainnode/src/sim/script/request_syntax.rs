@@ -8,7 +8,7 @@ use catena_proto::config::KeyRange;
 use catena_proto::ids::{RequestNo, Seq, SessionId, SlotNo};
 use catena_proto::internal::markers;
 use catena_proto::internal::transaction::Transaction;
-use catena_proto::internal::turn::{HOLD_MIN, Queueing, TurnRequest};
+use catena_proto::internal::turn::{HOLD_MIN, Queueing, Reserve, TurnRequest};
 use catena_proto::op::{Command, Expect, RequestId, WriteOp};
 use catena_proto::restore::RestoredRow;
 
@@ -178,6 +178,15 @@ fn parse_transaction(words: &[&str]) -> Option<Transaction> {
                     no_wait: true,
                     ..Queueing::default()
                 }));
+                continue;
+            }
+            [kind @ ("growing" | "freeing")] => {
+                let reserve = if *kind == "growing" {
+                    Reserve::Growing
+                } else {
+                    Reserve::Freeing
+                };
+                queueing.get_or_insert_default().reserve = Some(reserve);
                 continue;
             }
             ["else"] => {

@@ -117,3 +117,54 @@ impl Rates {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use catena_proto::access::Identity;
+    use catena_proto::errors::Refusal;
+    use catena_proto::range::KeyRange;
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::access::Need;
+
+    /// A user who is above a limit until this time.
+    struct LimitedUntil(Instant);
+
+    impl Caller for LimitedUntil {
+        fn check(&self, _: Need<'_>) -> Result<(), Refusal> {
+            Ok(())
+        }
+
+        fn reads_all(&self, _: &KeyRange) -> bool {
+            true
+        }
+
+        fn grants_version(&self) -> u64 {
+            0
+        }
+
+        fn user(&self) -> Option<&Identity> {
+            None
+        }
+
+        fn charge_rates(&self, _: u64, _: u64) {}
+
+        fn rate_delay(&self) -> Option<Duration> {
+            (Instant::now() < self.0).then_some(WAIT_TIMEOUT)
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stream_pauses_for_the_limit_unless_it_keeps_a_lease() {
+        for (method, pauses) in [(Method::Watch, true), (Method::LeaseKeepAlive, false)] {
+            let until = Instant::now() + 10 * WAIT_TIMEOUT;
+            let rates = Rates::new(Some(Arc::new(LimitedUntil(until))), method);
+            let mut requests = rates.requests(futures::stream::iter([Ok(())]).boxed());
+            assert!(matches!(requests.next().await, Some(Ok(()))));
+            assert_eq!(Instant::now() >= until, pauses);
+        }
+    }
+}

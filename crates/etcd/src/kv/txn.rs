@@ -54,6 +54,10 @@ pub(crate) async fn txn(
         let deciding = timeout(WRITE_TIMEOUT, decide(call, request, &reach, charge));
         let (path, revision, is_written) = deciding.await.map_err(|_| Error::TimedOut)??;
         drop(slot);
+        // The revision that it reads may be newer than a revocation.
+        if !is_written && call.grants_version() != grants {
+            authorize(call, request)?;
+        }
         // The reads of a write follow its commit, and need no condition (K6).
         match respond(store, path, revision, is_written, charge).await {
             Ok(response) => {

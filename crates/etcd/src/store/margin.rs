@@ -1,12 +1,9 @@
 //! The writes that may use the margin of a full quota, because a namespace depends on them.
 //!
-//! Each is first sent as usual, and declared only after a refusal. The head limits the size of a
-//! declared batch, and the margin.
+//! Each is first sent as usual, and declared only after a refusal. The head bounds the margin.
 
-use catena_client::internal::declare_markers;
+use catena_client::internal::{Reserve, use_reserve};
 use catena_client::{Batch, BatchResponse, Client, Error};
-
-use crate::rows::Rows;
 
 /// The part of a key by which a Kubernetes Lease is known, under any `--etcd-prefix`.
 const KUBERNETES_LEASES: &[u8] = b"/leases/";
@@ -21,17 +18,11 @@ pub(super) fn is_upkeep_key(key: &[u8]) -> bool {
 }
 
 /// Executes a batch of the listener's own rows, if necessary in the margin of a quota.
-pub(crate) async fn write_own_rows(
-    client: &Client,
-    rows: &Rows,
-    batch: Batch,
-) -> Result<BatchResponse, Error> {
+pub(crate) async fn write_own_rows(client: &Client, batch: Batch) -> Result<BatchResponse, Error> {
     let batch = batch.within_one_shard();
     match client.batch(batch.clone()).await {
         Err(error) if error.exceeded_quota().is_some() => {
-            client
-                .batch(declare_markers(batch, rows.gate.clone()))
-                .await
+            client.batch(use_reserve(batch, Reserve::Freeing)).await
         }
         result => result,
     }

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use catena_client::internal::declare_markers;
+use catena_client::internal::{Reserve, use_reserve};
 use catena_client::{Batch, BatchOutcome, Client, Expect, Swap};
 use catena_proto::config::key_after;
 use catena_proto::ids::Epoch;
@@ -92,7 +92,7 @@ pub(crate) async fn reset(
         let batch = batch.expect(rows.deferred.clone(), Expect::Absent);
         batch.put(rows.revision.clone(), Bytes::new())
     };
-    if let BatchOutcome::Written(written) = write_own_rows(client, rows, batch).await?.done {
+    if let BatchOutcome::Written(written) = write_own_rows(client, batch).await?.done {
         let revision = written.version.get();
         tracing::info!(
             revision,
@@ -111,7 +111,7 @@ pub async fn mark_raised(client: &Client, range: &KeyRange) -> Result<(), catena
         let state = client.get(rows.state.clone()).await?;
         if state.is_some_and(|row| State::decode(&row.value).is_some()) {
             let batch = Batch::new().put(rows.anchor.clone(), RAISED);
-            write_own_rows(client, &rows, batch).await?;
+            write_own_rows(client, batch).await?;
         }
     }
     Ok(())
@@ -206,7 +206,7 @@ impl Store {
             };
             let mut batch = known.require(rows).put(rows.state.clone(), state.encode());
             if disk == Disk::Margin {
-                batch = declare_markers(batch, rows.gate.clone());
+                batch = use_reserve(batch, Reserve::Freeing);
             }
             match self.execute(batch).await {
                 // Another listener may have compacted further, and a compaction must never move

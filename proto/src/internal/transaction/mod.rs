@@ -13,7 +13,7 @@ use crate::batch::{Batch, BatchError};
 use crate::call::Header;
 use crate::ids::{Epoch, Origin, Seq, ShardId};
 use crate::internal::batch_overhead_bytes;
-use crate::internal::turn::{Queueing, Turn};
+use crate::internal::turn::{Queueing, Reserve, Turn};
 use crate::limits;
 use crate::op::{Command, RequestId};
 use crate::range::KeyRange;
@@ -108,6 +108,12 @@ impl Transaction {
         self.queueing
             .as_ref()
             .is_some_and(|queueing| queueing.has_markers)
+    }
+
+    /// Returns the reserve that the batch may use if a quota or a disk is full.
+    #[must_use]
+    pub fn reserve(&self) -> Option<Reserve> {
+        self.queueing.as_ref()?.reserve
     }
 
     /// Returns the size of the turns, in bytes. They do not count toward the limits of a batch.

@@ -138,7 +138,7 @@ fn divide(transaction: &Transaction, shards: &Shards) -> Vec<Part> {
         let span = span_of(&part.transaction)?;
         let start = starts[of(&span.start)].clone();
         let end = shards[&start].1.clone();
-        part.transaction.queueing = turns_within(transaction, &KeyRange { start, end });
+        part.transaction.queueing = options_within(transaction, &KeyRange { start, end });
         let batch = &part.transaction.batch;
         part.only_reads = batch.changes.is_empty() && batch.otherwise.is_empty();
         Some(Part { span, ..part })
@@ -146,8 +146,8 @@ fn divide(transaction: &Transaction, shards: &Shards) -> Vec<Part> {
     parts.into_iter().filter_map(with_span).collect()
 }
 
-/// Returns the queueing options of a part: those of the transaction's turns that lie in `shard`.
-fn turns_within(transaction: &Transaction, shard: &KeyRange) -> Option<Box<Queueing>> {
+/// Returns the options of a part: the transaction's reserve, and its turns that lie in `shard`.
+fn options_within(transaction: &Transaction, shard: &KeyRange) -> Option<Box<Queueing>> {
     let is_within = |turn: &&Turn| turn.span.overlap(shard).is_some();
     let queueing = Queueing {
         turns: transaction
@@ -156,9 +156,10 @@ fn turns_within(transaction: &Transaction, shard: &KeyRange) -> Option<Box<Queue
             .filter(is_within)
             .cloned()
             .collect(),
+        reserve: transaction.reserve(),
         ..Queueing::default()
     };
-    (!queueing.turns.is_empty()).then(|| Box::new(queueing))
+    (queueing != Queueing::default()).then(|| Box::new(queueing))
 }
 
 impl Part {

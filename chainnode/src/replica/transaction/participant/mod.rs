@@ -22,6 +22,7 @@ use super::io::{Rows, Sender};
 use super::queue::{Blocker, RANGE_LOCKS_MAX, Work};
 use super::tenure_log::TenureLog;
 use crate::replica::write::batch::RecordContext;
+use crate::replica::write::growth::Proposal;
 use crate::replica::writer::Writer;
 use crate::replica::{Mutant, Outputs, Refusal};
 
@@ -60,7 +61,7 @@ impl Writer<'_> {
 
     /// T3: evaluates a part whose locks are free, as the next record of `batch`.
     pub(super) fn choose_vote(
-        &self,
+        &mut self,
         prepare: &PreparePart,
         locks: &LockSet,
         rows: Option<&Rows>,
@@ -75,7 +76,7 @@ impl Writer<'_> {
             return Err(Refusal::OutOfRange { shard });
         }
         let preread = rows.and_then(|rows| rows.preread.as_ref());
-        self.check_space_of_part(&prepare.part.batch, preread)?;
+        self.check_space(Proposal::Part(&prepare.part), preread)?;
         let ranges = self.transactions.table.locks.range_count() + locks.ranges.len();
         // Backpressure: votes pile up while the chain does not commit, and each range lock is
         // compared with every request.

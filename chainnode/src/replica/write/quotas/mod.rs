@@ -5,12 +5,13 @@
 mod tests;
 
 use catena_proto::access::RESP_INTERNAL_PREFIX;
-use catena_proto::batch::{Batch, ChangeOp};
-use catena_proto::internal::transaction::batch_of;
-use catena_proto::op::{Command, WriteOp};
+use catena_proto::internal::transaction::Transaction;
+use catena_proto::internal::turn::Reserve;
 
-use super::space_need::SpaceNeed;
-use crate::quota::{Allowances, Excess, Limit, Restriction};
+use super::growth::{KnownRows, Proposal};
+use super::preread::PrereadRows;
+use super::space_need::new_markers;
+use crate::quota::{Allowances, Excess, Growth, Restriction};
 use crate::replica::writer::Writer;
 use crate::replica::{Refusal, Replica};
 
@@ -30,76 +31,69 @@ impl Replica {
 }
 
 impl Writer<'_> {
-    /// Refuses a command with a row that exceeds an entire quota. A cache would evict all its keys
-    /// for that row, and then the row itself.
-    #[inline]
-    pub(super) fn check_row_sizes(
-        &self,
-        has_oversized: impl Fn(&Limit) -> bool,
-    ) -> Result<(), Refusal> {
-        let exceeded = self.allowances.limits().find(|limit| has_oversized(limit));
-        exceeded.map_or(Ok(()), |limit| {
-            Err(Refusal::OverQuota {
-                prefix: limit.prefix.clone(),
-            })
-        })
-    }
-
-    /// Refuses a write for which a prefix has no room. `need` classifies its changes of some keys.
+    /// Refuses a write for whose growth a prefix has no room.
     #[inline]
     pub(super) fn check_quotas(
-        &self,
-        need: impl Fn(&dyn Fn(&[u8]) -> bool) -> Result<SpaceNeed, Refusal>,
+        &mut self,
+        proposal: Proposal<'_>,
+        prior: Option<&PrereadRows>,
     ) -> Result<(), Refusal> {
-        let mut verdict = Ok(());
-        for (prefix, restriction) in self.allowances.restrictions() {
+        let mut growths = Vec::new();
+        for (no, limit) in self.allowances.limits().enumerate() {
             // A key of another shard must get the refusal that corrects the client's route.
             let counts = |key: &[u8]| {
-                key.starts_with(prefix)
+                key.starts_with(&limit.prefix)
                     && !key.starts_with(RESP_INTERNAL_PREFIX.as_ref())
                     && self.accepts_key(key)
             };
-            if !admits(restriction, need(&counts)?) {
-                let prefix = prefix.clone();
-                if restriction.is_full {
-                    return Err(Refusal::OverQuota { prefix });
+            let (mut written_bytes, mut has_oversized_row) = (0, false);
+            proposal.each_row(|key, bytes| {
+                if counts(key) {
+                    written_bytes += bytes;
+                    has_oversized_row |= bytes > limit.bytes;
                 }
-                verdict = Err(Refusal::AwaitsQuota { prefix });
+            });
+            if !has_oversized_row
+                && (written_bytes == 0 || self.allowances.has_ample_room(no, written_bytes))
+            {
+                continue;
             }
+            let rows = KnownRows {
+                current: &|key| self.current(key, prior),
+                // A plain put that keeps the size of its row is thus new data at any size.
+                unread_bytes: &|key| self.allowances.known_bytes(no, key).saturating_sub(1),
+                counts: &counts,
+                stamps: self.stamps,
+            };
+            let growth = with_reserve(rows.growth_bytes(proposal)?, proposal.transaction());
+            // A cache would evict all its keys for that row, and then the row itself.
+            if has_oversized_row && growth.bytes > 0 && growth.reserve.is_none() {
+                return Err(Refusal::OverQuota {
+                    prefix: limit.prefix.clone(),
+                });
+            }
+            growths.push((no, growth));
         }
-        verdict
-    }
-}
-
-const fn admits(restriction: Restriction, need: SpaceNeed) -> bool {
-    match need {
-        SpaceNeed::Nothing | SpaceNeed::Rewrite => true,
-        SpaceNeed::Markers => restriction.admits_markers,
-        SpaceNeed::Upkeep => restriction.admits_upkeep,
-        SpaceNeed::Data => false,
-    }
-}
-
-pub(super) fn has_oversized_row(command: &Command, limit: &Limit) -> bool {
-    match command {
-        Command::Write {
-            key,
-            op: WriteOp::Put { value } | WriteOp::Cas { value, .. },
-        } => is_oversized(key, value, limit),
-        _ => batch_of(command).is_some_and(|batch| batch_has_oversized_row(batch, limit)),
-    }
-}
-
-pub(super) fn batch_has_oversized_row(batch: &Batch, limit: &Limit) -> bool {
-    let mut changes = batch.changes.iter().chain(&batch.otherwise);
-    changes.any(|change| match &change.op {
-        ChangeOp::Put { value, .. } | ChangeOp::PutKeepingTtl { value } => {
-            is_oversized(&change.key, value, limit)
+        if growths.is_empty() {
+            return Ok(());
         }
-        _ => false,
-    })
+        let verdict = self.allowances.admit(&growths);
+        verdict.map_err(|(prefix, restriction)| match restriction {
+            Restriction::Waiting => Refusal::AwaitsQuota { prefix },
+            Restriction::Full => Refusal::OverQuota { prefix },
+        })
+    }
 }
 
-fn is_oversized(key: &[u8], value: &[u8], limit: &Limit) -> bool {
-    (key.len() + value.len()) as u64 > limit.bytes && key.starts_with(&limit.prefix)
+/// Adds the reserve that a batch has requested, or that its markers imply.
+fn with_reserve(bytes: u64, transaction: Option<&Transaction>) -> Growth {
+    let requested = transaction.and_then(Transaction::reserve);
+    let declared = transaction.filter(|whole| whole.has_markers() && requested.is_none());
+    let (bytes, reserve) = match declared.map(|whole| new_markers(&whole.batch)) {
+        None => (bytes, requested),
+        Some(Some(0)) => (0, None),
+        Some(Some(_)) => (bytes, Some(Reserve::Freeing)),
+        Some(None) => (bytes, Some(Reserve::Growing)),
+    };
+    Growth { bytes, reserve }
 }

@@ -8,7 +8,7 @@ use catena_proto::op::{Command, Outcome, RequestId, WriteOp};
 use catena_proto::range::KeyRange;
 
 use crate::quota::messages::Report;
-use crate::quota::sampling::{Reading, Unit};
+use crate::quota::sampling::{Hashing, Reading, Unit};
 use crate::quota::{Allowances, Collector, Ledger, Limit, QuotaInput, Survey};
 use crate::replica::{Input, Refusal};
 use crate::sim::{World, execute};
@@ -23,6 +23,8 @@ fn submit(world: &mut World, id: Option<RequestId>, command: Command) -> Result<
 fn grant(world: &mut World, limit: Limit) {
     let reading = Reading {
         bytes: 0,
+        squares: 0,
+        hashing: Hashing::Public,
         is_rough: false,
         unit: Unit::for_size(limit.bytes),
         weights: Arc::default(),
@@ -102,5 +104,94 @@ fn a_full_prefix_admits_retries_and_deletes() {
     assert_eq!(submit(world, id, put("p/a")), Ok(first));
     for command in [put("q/a"), write("p/a", WriteOp::Delete), put("p/b")] {
         submit(world, None, command).expect("it is admitted");
+    }
+}
+
+/// Returns a chain whose prefix `p/` is exactly full.
+fn with_full_prefix() -> World {
+    let mut world = World::default();
+    for line in ["nodes 1", "chain 1", "run 3000"] {
+        execute(&mut world, line).expect("a valid command");
+    }
+    let limit = Limit {
+        prefix: "p/".into(),
+        bytes: 100,
+        policy: Policy::Refuse,
+    };
+    world.step(1, Input::Quota(QuotaInput::Limits(vec![limit.clone()])));
+    grant(&mut world, limit);
+    assert!(is_admitted(
+        &mut world,
+        &format!("batch put p/a 1234567 + put p/z {:087}", 0)
+    ));
+    world
+}
+
+fn is_admitted(world: &mut World, request: &str) -> bool {
+    for line in [&format!("at 1 {request}"), "run 100"] {
+        execute(world, line).expect("a valid command");
+    }
+    match world.replies.pop().expect("a reply").1 {
+        Ok(_) => true,
+        Err(Refusal::OverQuota { .. } | Refusal::ReadOnly { .. }) => false,
+        Err(other) => panic!("{request}: {other}"),
+    }
+}
+
+#[test]
+fn a_full_prefix_admits_whatever_does_not_grow_it_and_declared_batches() {
+    for (request, expected) in [
+        ("batch del p/a + put p/b 1234567", true),
+        ("batch del p/a + put p/b 12345678", false),
+        ("batch del p/missing + put p/b 1", false),
+        ("batch keep p/a 7654321", true),
+        ("batch if p/a present + live p/a 7654321 5000", true),
+        ("batch ttl p/a 5000 + put q/a 1", true),
+        ("batch append p/a 1", false),
+        ("put p/a 1", true),
+        ("put p/a 7654321", false),
+        ("batch if p/gone present + del p/gone + put p/b 1", true),
+        (
+            "batch if p/gone present + del p/gone + else + put p/b 1",
+            false,
+        ),
+        // The etcd listener probes for space like this.
+        ("batch if p/gone present + put p/b 1", false),
+        (
+            "transaction growing + live p/b 1 5000 + keep p/a 12345678",
+            true,
+        ),
+        // A range makes the coordinator divide the batch into parts.
+        ("transaction range x..y + put p/b 1", false),
+        ("transaction range x..y + freeing + put p/b 1", true),
+    ] {
+        assert_eq!(
+            is_admitted(&mut with_full_prefix(), request),
+            expected,
+            "{request}"
+        );
+    }
+}
+
+#[test]
+fn a_pop_passes_a_full_quota_on_a_disk_whose_reserve_is_spent() {
+    let new_row = format!("freeing + del p/a + put q/a {:0600}", 0);
+    for (request, with_reserve, without) in [
+        ("keep p/a 12345678 + del p/z", false, false),
+        ("freeing + keep p/a 12345678 + del p/z", true, true),
+        ("freeing + del p/z + put p/moved 1", true, true),
+        ("freeing + range x..y + keep p/a 12345678", true, true),
+        ("growing + live p/lock 1 5000", true, false),
+        (&new_row, true, false),
+    ] {
+        for (disk, expected) in [("full 1", with_reserve), ("full 1 spent", without)] {
+            let world = &mut with_full_prefix();
+            execute(world, disk).expect("a valid command");
+            assert_eq!(
+                is_admitted(world, &format!("transaction {request}")),
+                expected,
+                "{disk}: {request:.50}"
+            );
+        }
     }
 }

@@ -14,7 +14,9 @@ mod held;
 mod misses;
 mod pending;
 mod queue_delay;
+mod rate_wait;
 mod reads;
+mod response_queue;
 mod scans;
 mod service;
 mod share;
@@ -22,17 +24,16 @@ mod sizes;
 mod tally;
 mod value_arena;
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use catena_proto::access::SessionOwner;
-use catena_proto::call::CallResponse;
+use catena_proto::call::{Call, CallResponse};
 use catena_proto::codec::Frame;
 use catena_proto::conversion::ParseError;
-use catena_proto::conversion::frames::{Calls, Route, put_response};
+use catena_proto::conversion::frames::{Calls, FrameItem, Route, put_response};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::ShardId;
 use catena_proto::internal::transaction::batch_of;
@@ -54,8 +55,10 @@ use self::held::HeldWrites;
 use self::misses::Misses;
 use self::pending::{PendingWrite, PendingWrites};
 use self::queue_delay::QueueDelay;
+use self::rate_wait::RateWait;
+use self::response_queue::ResponseQueue;
 use self::scans::Scans;
-use self::sizes::{refuse_oversized, response_bytes, value_bytes};
+use self::sizes::{SizePredictor, is_oversized, response_bytes, use_unary, value_bytes};
 use self::tally::{Tally, Ticket};
 use super::ServerContext;
 use super::admit::{Admitted, AdmittedBody, Sender};
@@ -79,27 +82,6 @@ const FRAMES_AT_ONCE: usize = 4;
 /// The most bytes that a response adds to a frame besides its value.
 const RESPONSE_OVERHEAD_BYTES: usize = 64;
 const RETRY_AFTER: Duration = Duration::from_millis(50);
-
-/// Responses that wait to be sent.
-#[derive(Default)]
-struct ResponseQueue {
-    queue: VecDeque<(Ticket, CallResponse)>,
-    /// Total size of the values in the queued responses, in bytes.
-    bytes: usize,
-}
-
-impl ResponseQueue {
-    fn push(&mut self, call: Ticket, response: CallResponse) {
-        self.bytes += value_bytes(&response);
-        self.queue.push_back((call, response));
-    }
-
-    fn pop_back(&mut self) -> Option<(Ticket, CallResponse)> {
-        let (call, response) = self.queue.pop_back()?;
-        self.bytes -= value_bytes(&response);
-        Some((call, response))
-    }
-}
 
 /// A write that has arrived, or that the head has returned for another read of its rows.
 struct Write {
@@ -126,6 +108,7 @@ struct Connection {
     is_receiving: bool,
     frame_delay: FrameDelay,
     queue_delay: QueueDelay,
+    rate_wait: RateWait,
     pending: PendingWrites,
     /// Reads that wait for room in the response queue. No frame is read meanwhile.
     reads: Vec<WaitingGet>,
@@ -134,6 +117,7 @@ struct Connection {
     /// Reads that wait for a commit. They block no other request.
     commit_waits: FuturesUnordered<BoxFuture<'static, (WaitingGet, Result<(), Refusal>)>>,
     misses: Misses,
+    predictor: SizePredictor,
     scans: Scans,
     held: HeldWrites,
     replies: Vec<Reply>,
@@ -180,6 +164,9 @@ impl PipeHandler for Connection {
         self.poll_commit_waits(context);
         self.resume_reads();
         let has_unread = self.read_frames(requests, context);
+        if !self.rate_wait.is_empty() {
+            self.poll_rate_wait(context);
+        }
         if !was_writing && !self.pending.is_empty() {
             self.take_replies(context);
         }
@@ -193,7 +180,8 @@ impl PipeHandler for Connection {
         }
         let is_reading =
             !(self.reads.is_empty() && self.commit_waits.is_empty() && self.misses.is_empty());
-        if !self.is_receiving && self.pending.is_empty() && !is_reading && self.scans.is_empty() {
+        let has_more = self.is_receiving || !self.rate_wait.is_empty();
+        if !has_more && self.pending.is_empty() && !is_reading && self.scans.is_empty() {
             return Poll::Ready(self.ended.take().map(Err));
         }
         let has_room_again = was_full && !self.misses.is_full();
@@ -218,6 +206,10 @@ impl PipeHandler for Connection {
 /// True if a frame contained writes, which are now in the driver's inbox.
 struct Wrote(bool);
 
+fn invalid(why: &ParseError) -> Refusal {
+    Refusal::new(Reason::Invalid, why.to_string())
+}
+
 impl Connection {
     fn new(ctx: Arc<ServerContext>, caller: Caller, is_forwarded: bool) -> Self {
         let (number, queue) = ctx.replies.connect();
@@ -234,6 +226,7 @@ impl Connection {
             is_receiving: true,
             frame_delay: FrameDelay::default(),
             queue_delay: QueueDelay::default(),
+            rate_wait: RateWait::default(),
             reads: Vec::new(),
             direct_gets: Vec::new(),
             pending: PendingWrites::default(),
@@ -243,6 +236,7 @@ impl Connection {
             charge: Charge::default(),
             release: None,
             misses: Misses::default(),
+            predictor: SizePredictor::default(),
             scans: Scans::default(),
             held: HeldWrites::default(),
             ended: None,
@@ -280,9 +274,8 @@ impl Connection {
     }
 
     fn on_frame(&mut self, now: Mono, frame: &Bytes) -> Result<Wrote, Refusal> {
-        let invalid = |why: ParseError| Refusal::new(Reason::Invalid, why.to_string());
         let frame_bytes = frame.len();
-        let (frame, calls) = Calls::of(frame).map_err(invalid)?;
+        let (frame, calls) = Calls::of(frame).map_err(|why| invalid(&why))?;
         check_cluster_id(self.ctx.identity.cluster, &frame.cluster_id)?;
         if !std::mem::replace(&mut self.opened, true) {
             self.aliases = Aliases::of(frame.speaks.as_ref()).filter(|_| !self.is_forwarded);
@@ -290,11 +283,24 @@ impl Connection {
         }
         let sent = frame.sent_ms.map(Duration::from_millis);
         let delay = sent.map_or(Duration::ZERO, |sent| self.queue_delay.observe(now, sent));
+        self.weigh(calls.len(), frame_bytes);
+        if !self.rate_wait.is_empty() || self.ctx.rate_of(&self.sender).is_some() {
+            return self.queue_for_rate(now, delay, calls, frame_bytes);
+        }
+        self.serve_calls(now, delay, calls)
+    }
+
+    /// Admits and starts requests that have lost `delay` of their timeouts.
+    fn serve_calls(
+        &mut self,
+        now: Mono,
+        delay: Duration,
+        calls: impl ExactSizeIterator<Item = FrameItem<Call>>,
+    ) -> Result<Wrote, Refusal> {
         let mut gets: Vec<Get> = Vec::new();
         let mut writes: Vec<(ShardId, Submission)> = Vec::new();
         let mut preread_bytes = 0;
         let count = calls.len();
-        self.weigh(count, frame_bytes);
         let mut read = Ok(());
         let sender = self.sender.clone();
         let rights = self.ctx.rights_of(&sender);
@@ -302,12 +308,12 @@ impl Connection {
             let (ticket, call) = match call {
                 Ok((id, Ok(it))) => (self.tally.begin(id, Op::of(&it.body), it.shard, now), it),
                 Err(why) => {
-                    read = Err(invalid(why));
+                    read = Err(invalid(&why));
                     break;
                 }
                 Ok((id, Err(why))) => {
                     let ticket = self.tally.begin(id, Op::Pipe, ShardId::ZERO, now);
-                    self.refuse(ticket, invalid(why));
+                    self.refuse(ticket, invalid(&why));
                     continue;
                 }
             };
@@ -545,9 +551,12 @@ impl Connection {
         let mut frame = Frame::with_capacity(room.min(limits::PIPE_FRAME_BYTES_MAX));
         let (mut bytes, now) = (0, clock::now());
         let rate = self.ctx.rate_of(&self.sender);
-        while let Some((call, response)) = self.responses.queue.pop_front() {
+        while let Some((call, mut response)) = self.responses.queue.pop_front() {
             self.responses.bytes -= value_bytes(&response);
-            let mut response = refuse_oversized(response);
+            if is_oversized(response_bytes(&response)) {
+                self.predictor.on_oversized_read();
+                response = use_unary();
+            }
             if let Some(aliases) = &mut self.aliases {
                 aliases.rename(&self.ctx.topology, call.shard, &mut response);
             }
