@@ -29,8 +29,8 @@ const IDLE_LAP_EVERY: Duration = Duration::from_secs(3600);
 const STEP_ENTRIES: u64 = 256;
 /// The pause after checking live generations, as a multiple of the time that it took.
 const PAUSE_FACTOR: f64 = 20.0;
-/// The longest such pause. A step that would need more has waited, and not worked.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The longest such pause. A step that would need more has mostly waited on a busy node.
+const PAUSE_MAX: Duration = Duration::from_millis(40);
 /// Generations that are removed at once, which keeps up with as many clients that create them.
 const REMOVALS_MAX: usize = 64;
 /// Batches in flight for the generations that need several.
