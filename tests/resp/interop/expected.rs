@@ -14,9 +14,22 @@ const GUIDE: &str = "docs/guide/redis.md";
 const GENERATED: &str = "<!-- The rest is generated from tests/resp/interop/expected. -->\n";
 
 /// The units of Redis's suite.
-pub(super) const REDIS_UNITS: [&str; 8] = [
+pub(super) const REDIS_UNITS: [&str; 21] = [
     "unit/type/string",
     "unit/type/incr",
+    "unit/type/list",
+    "unit/type/list-2",
+    "unit/type/list-3",
+    "unit/type/hash",
+    "unit/type/set",
+    "unit/type/zset",
+    "unit/type/stream",
+    "unit/type/stream-cgroups",
+    "unit/sort",
+    "unit/bitops",
+    "unit/bitfield",
+    "unit/pubsub",
+    "unit/tracking",
     "unit/expire",
     "unit/keyspace",
     "unit/scan",

@@ -1,9 +1,10 @@
 //! The test suites of Redis and redis-py, compared with the lists in `expected/`.
 //!
-//! `CATENA_TEST_UNIT` selects one unit, `CATENA_TEST_SLOW=1` adds [`SLOW_CASES`], and `UPDATE=1`
-//! runs those too and rewrites the lists.
+//! They are long checks. `CATENA_TEST_UNIT` selects one unit, and `UPDATE=1` rewrites the lists.
 
 use std::process::Command;
+
+use catena_testkit::require::skips_long_check;
 
 use super::expected::{self, Case, REDIS_PY_UNITS, REDIS_UNITS};
 use super::{path, port, run};
@@ -12,25 +13,15 @@ use crate::harness::{Cluster, tools};
 /// Some cases expect a reply within a fraction of a second, which a busy machine can miss. A case
 /// fails the test if it has an unexpected result in this many runs of its unit.
 const ATTEMPTS_MAX: usize = 4;
-
-/// Cases that take longer than all the others together, in a build without optimizations.
-const SLOW_CASES: &[&str] = &[
-    "Very big payload random access",
-    "SET 10000 numeric keys and access all them in reverse order",
-    "DBSIZE should be 10000 now",
-    "SETNX against expired volatile key",
-    "EVAL - cmsgpack pack/unpack smoke test",
-];
-
-/// Returns the cases that this run leaves out.
-fn omitted() -> &'static [&'static str] {
-    let runs_all = catena_testkit::require::is_long_run() || expected::is_updating();
-    if runs_all { &[] } else { SLOW_CASES }
-}
+/// Maximum number of units that run side by side, each with a cluster.
+const CONCURRENT_UNITS_MAX: usize = 4;
 
 #[test]
 #[ignore = "slow"]
 fn the_suite_of_redis_has_the_expected_results() {
+    if skips_long_check() {
+        return;
+    }
     let Some(suite) = tools::redis_suite() else {
         return;
     };
@@ -38,7 +29,7 @@ fn the_suite_of_redis_has_the_expected_results() {
         let mut tclsh = Command::new("tclsh");
         tclsh.current_dir(&suite);
         tclsh.arg(path("scripts/redis_suite.tcl"));
-        tclsh.args([port, unit]).args(omitted());
+        tclsh.args([port, unit]);
         let skipped = expected::read(unit).into_iter();
         tclsh.args(
             skipped
@@ -52,6 +43,9 @@ fn the_suite_of_redis_has_the_expected_results() {
 #[test]
 #[ignore = "slow"]
 fn the_suite_of_redis_py_has_the_expected_results() {
+    if skips_long_check() {
+        return;
+    }
     let Some(suite) = tools::redis_py_suite() else {
         return;
     };
@@ -94,14 +88,16 @@ fn check_units(units: &[&str], command: impl Fn(&str, &str) -> Command + Sync) {
         let known = [&REDIS_UNITS[..], &REDIS_PY_UNITS].concat();
         assert!(known.contains(&only), "the units are {known:?}");
     }
-    std::thread::scope(|scope| {
-        for &unit in units {
-            if only.as_deref().is_none_or(|only| only == unit) {
-                let command = &command;
-                scope.spawn(move || check_unit(unit, |port| command(unit, port)));
+    for units in units.chunks(CONCURRENT_UNITS_MAX) {
+        std::thread::scope(|scope| {
+            for &unit in units {
+                if only.as_deref().is_none_or(|only| only == unit) {
+                    let command = &command;
+                    scope.spawn(move || check_unit(unit, |port| command(unit, port)));
+                }
             }
-        }
-    });
+        });
+    }
 }
 
 fn check_unit(unit: &str, command: impl Fn(&str) -> Command) {
@@ -110,7 +106,6 @@ fn check_unit(unit: &str, command: impl Fn(&str) -> Command) {
     }
     let expected = expected::read(unit);
     let mut differences = expected::differences(&expected, &run_unit(&command));
-    differences.retain(|name, _| !omitted().contains(&name.as_str()));
     for _ in 1..ATTEMPTS_MAX {
         if differences.is_empty() {
             break;
@@ -122,7 +117,8 @@ fn check_unit(unit: &str, command: impl Fn(&str) -> Command) {
     assert!(
         differences.is_empty(),
         "{unit} has unexpected results: {differences:#?}\nrepeat with: CATENA_TEST_UNIT={unit} \
-         cargo test --workspace --test main -- --ignored interop::suites\nadd UPDATE=1 to accept them"
+         CATENA_TEST_SLOW=1 cargo test --workspace --test main -- --ignored interop::suites\n\
+         add UPDATE=1 to accept them"
     );
 }
 

@@ -1,31 +1,55 @@
 //! Sends the same random commands to Redis and to Catena, and compares the replies.
 //!
-//! `CATENA_TEST_SEED` is the first seed and `CATENA_TEST_SEEDS` the number of seeds. Each seed uses
-//! two connections, which go to different nodes.
+//! `CATENA_TEST_SEED` is the first seed and `CATENA_TEST_SEEDS` the number of seeds of each family.
+//! `CATENA_TEST_FAMILY` selects one family. Each run uses two connections. With an even seed they
+//! go to different nodes, and with an odd one the keyspace notifications are compared too.
 
-mod commands;
+mod command;
 mod compare;
+mod grammar;
+mod observer;
 mod steps;
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
+use catena_testkit::require::is_long_run;
 use catena_testkit::{WAIT_TIMEOUT, wait_until};
 
-use self::commands::{Command, Commands, KEYS};
-use self::compare::{Rule, agree};
+use self::command::{Command, abridged};
+use self::compare::{Rule, difference};
+use self::grammar::Grammar;
+use self::observer::Observer;
 use self::steps::Step;
 use crate::harness::daemon::Daemon;
 use crate::harness::wire::{self, Connection, Value};
 use crate::harness::{Cluster, tools};
 
-const SEEDS_DEFAULT: u64 = 10;
-const STEPS_PER_SEED: usize = 250;
-/// The number of commands that a failure prints before the one that differs.
-const CONTEXT_LINES: usize = 40;
+const FAMILIES: [&str; 9] = [
+    "strings",
+    "sets",
+    "sorted-sets",
+    "sort",
+    "lists",
+    "streams",
+    "bits",
+    "hashes",
+    "messages",
+];
+/// The number of seeds of each family in a long run. Other runs have one.
+const LONG_RUN_SEEDS: u64 = 40;
+const STEPS_PER_SEED: usize = 120;
+/// The number of commands that a failure prints before the first that differs.
+const CONTEXT_LINES: usize = 25;
+/// The number of differences that end a seed. The later ones may follow from the first.
+const DIFFERENCES_MAX: usize = 6;
+/// The number of clusters on which a seed is tried. On a busy machine a command can time out, and
+/// may then take effect at any time.
+const ATTEMPTS_MAX: usize = 3;
 /// The time by which TTLs may differ, beyond the duration of the steps that set and read them.
 const TTL_TOLERANCE: Duration = Duration::from_millis(100);
 
@@ -40,90 +64,153 @@ fn random_commands_get_the_same_replies_as_from_redis() {
     let socket = dir.path().join("redis.sock");
     redis.current_dir(&dir).arg("--unixsocket").arg(&socket);
     redis.args(["--port", "0", "--save", "", "--logfile", "/dev/stderr"]);
+    // Timeouts are checked `hz` times a second, and `SORT ALPHA` follows the locale.
+    redis.args(["--hz", "500"]).env("LC_ALL", "C");
     let _redis = Daemon::start(&mut redis, dir.path().join("redis.log"));
-    let cluster = Cluster::start_with_resp(3);
     wait_until("Redis listens", || UnixStream::connect(&socket).is_ok());
 
     let number = |name| Some(std::env::var(name).ok()?.parse::<u64>().expect(name));
-    let first = number("CATENA_TEST_SEED").unwrap_or(0);
-    let mut compared = 0;
-    for seed in first..first + number("CATENA_TEST_SEEDS").unwrap_or(SEEDS_DEFAULT) {
-        let mut servers = Servers::connect(&socket, &cluster, seed);
-        if let Err(difference) = servers.run(seed) {
-            let log = &servers.log[servers.log.len().saturating_sub(CONTEXT_LINES)..];
-            panic!(
-                "seed {seed}:\n{}\n{difference}\nrepeat with: CATENA_TEST_SEED={seed} \
-                 CATENA_TEST_SEEDS=1 cargo test --workspace --test main -- --ignored interop::differential",
-                log.join("\n")
-            );
+    let first = number("CATENA_TEST_SEED");
+    let seeds =
+        number("CATENA_TEST_SEEDS").unwrap_or(if is_long_run() { LONG_RUN_SEEDS } else { 1 });
+    let only = std::env::var("CATENA_TEST_FAMILY").ok();
+    let families = only.as_deref().map_or(FAMILIES.into(), |only| vec![only]);
+    let (mut setup, mut compared, mut failed) = (None, 0, 0);
+    for (position, family) in families.into_iter().enumerate() {
+        // A short run thus ends with two odd seeds.
+        let first = first.unwrap_or(u64::from(position + 2 >= FAMILIES.len()));
+        for seed in first..first + seeds {
+            let outcome = (0..ATTEMPTS_MAX).find_map(|_| {
+                let mut current = setup.take().or_else(|| Setup::start(&socket))?;
+                let outcome = current.run(&socket, family, seed)?;
+                setup = Some(current);
+                Some(outcome)
+            });
+            let (commands, differences) =
+                outcome.unwrap_or_else(|| (0, vec!["every attempt has timed out".into()]));
+            compared += commands;
+            if !differences.is_empty() {
+                failed += 1;
+                println!(
+                    "{}\nrepeat with: CATENA_TEST_FAMILY={family} CATENA_TEST_SEED={seed} \
+                     CATENA_TEST_SEEDS=1 cargo test --workspace --test main -- --ignored \
+                     interop::differential\n",
+                    differences.join("\n")
+                );
+            }
         }
-        compared += servers.log.len();
     }
     println!("compared the replies to {compared} commands");
+    assert_eq!(failed, 0, "the seeds above have differences");
 }
 
-/// Two connections to each server.
-struct Servers {
-    redis: [Connection<UnixStream>; 2],
-    catena: [Connection; 2],
-    /// The rules of the commands in each connection's open transaction.
-    queued: [Vec<Rule>; 2],
-    slowest_step: Duration,
-    /// The commands so far, with Redis's replies.
-    log: Vec<String>,
+fn connect_to_redis(path: &Path) -> [Connection<UnixStream>; 2] {
+    [(); 2].map(|()| {
+        let socket = UnixStream::connect(path).expect("Redis accepts");
+        let timeout = socket.set_read_timeout(Some(WAIT_TIMEOUT));
+        timeout.expect("the socket is open");
+        Connection::over(socket)
+    })
 }
 
-impl Servers {
-    fn connect(redis: &Path, cluster: &Cluster, seed: u64) -> Self {
-        let addr = |i: u64| cluster.resp_addr(1 + (seed + i) % 3);
-        let unix = |()| {
-            let socket = UnixStream::connect(redis).expect("Redis accepts");
-            let timeout = socket.set_read_timeout(Some(WAIT_TIMEOUT));
-            timeout.expect("the socket is open");
-            Connection::over(socket)
-        };
-        Self {
-            redis: [(); 2].map(unix),
-            catena: [0, 1].map(|i| Connection::open(addr(i))),
+/// A cluster, and the observers of both servers.
+struct Setup {
+    cluster: Cluster,
+    redis: Observer<UnixStream>,
+    catena: Observer<TcpStream>,
+}
+
+impl Setup {
+    fn start(socket: &Path) -> Option<Self> {
+        let cluster = Cluster::start_with_resp(3);
+        let connections = [cluster.resp_addr(1); 2].map(Connection::open_when_serving);
+        Some(Self {
+            cluster,
+            redis: Observer::new(connect_to_redis(socket))?,
+            catena: Observer::new(connections)?,
+        })
+    }
+
+    /// Returns a seed's number of commands and its differences, or `None` if Catena has timed out.
+    fn run(&mut self, socket: &Path, family: &str, seed: u64) -> Option<(usize, Vec<String>)> {
+        let notifies = seed % 2 == 1;
+        let is_observed = notifies || family == "messages";
+        self.redis.restart(notifies)?;
+        self.catena.restart(notifies)?;
+        // Only the observer's own node knows of its subscription and settings at once.
+        let nodes = [seed, seed + 1].map(|turn| if is_observed { 1 } else { 1 + turn % 3 });
+        let mut servers = Servers {
+            redis: connect_to_redis(socket),
+            catena: nodes.map(|node| Connection::open(self.cluster.resp_addr(node))),
+            observers: is_observed.then_some(self),
             queued: Default::default(),
             slowest_step: Duration::ZERO,
             log: Vec::new(),
+            differences: Vec::new(),
+        };
+        if servers.run(family, seed).is_none() && servers.differences.is_empty() {
+            return None;
         }
+        Some((servers.log.len(), servers.differences))
     }
+}
 
-    fn run(&mut self, seed: u64) -> Result<(), String> {
+/// Two connections to each server. The methods return `None` if Catena has timed out.
+struct Servers<'a> {
+    redis: [Connection<UnixStream>; 2],
+    catena: [Connection; 2],
+    observers: Option<&'a mut Setup>,
+    /// The commands in each connection's open transaction.
+    queued: [Vec<Command>; 2],
+    slowest_step: Duration,
+    /// The commands so far, with Redis's replies.
+    log: Vec<(usize, Command, Value)>,
+    differences: Vec<String>,
+}
+
+impl Servers<'_> {
+    fn run(&mut self, family: &str, seed: u64) -> Option<()> {
         let now = SystemTime::UNIX_EPOCH
             .elapsed()
             .expect("a clock after 1970");
         self.pipeline(vec![Command::new("FLUSHALL")])?;
-        for step in steps::generate(Commands::new(seed, now.as_secs()), STEPS_PER_SEED) {
+        for step in steps::generate(Grammar::new(family, seed, now.as_secs()), STEPS_PER_SEED) {
             self.step(&step)?;
+            if self.differences.len() >= DIFFERENCES_MAX {
+                return Some(());
+            }
         }
-        ["0", "1", "15"]
-            .into_iter()
-            .try_for_each(|database| self.compare_database(database))
+        for database in ["0", "1", "15"] {
+            self.compare_database(database)?;
+        }
+        Some(())
     }
 
-    /// Compares the values and TTLs of all keys, and a scan in small pages.
-    fn compare_database(&mut self, database: &str) -> Result<(), String> {
-        let mut commands = vec![Command::new("SELECT").with([database])];
-        for key in KEYS {
-            commands.push(Command::new("GET").with([key]));
-            commands.push(
-                Command::new("PTTL")
-                    .with([key])
-                    .compared(Rule::Milliseconds),
+    /// Compares a scan in small pages, and the contents and TTLs of all keys.
+    fn compare_database(&mut self, database: &str) -> Option<()> {
+        self.pipeline(vec![Command::new("SELECT").with([database])])?;
+        let (redis, catena) = (scan(&mut self.redis[0])?, scan(&mut self.catena[0])?);
+        if redis != catena {
+            self.report(
+                "SCAN",
+                &format!("  Redis:  {redis:?}\n  Catena: {catena:?}"),
             );
         }
-        self.pipeline(commands)?;
-        let (redis, catena) = (scan(&mut self.redis[0]), scan(&mut self.catena[0]));
-        if redis != catena || catena.is_none() {
-            return Err(format!("SCAN\n  Redis:  {redis:?}\n  Catena: {catena:?}"));
+        let mut commands = Vec::new();
+        for key in redis {
+            if let Value::Bulk(key) = key {
+                commands.push(read_all(&mut self.redis[0], &key));
+                commands.push(
+                    Command::new("PTTL")
+                        .with([key])
+                        .compared(Rule::Milliseconds),
+                );
+            }
         }
-        Ok(())
+        self.pipeline(commands)
     }
 
-    fn pipeline(&mut self, commands: Vec<Command>) -> Result<(), String> {
+    fn pipeline(&mut self, commands: Vec<Command>) -> Option<()> {
         self.step(&Step {
             connection: 0,
             commands,
@@ -131,42 +218,99 @@ impl Servers {
         })
     }
 
-    fn step(&mut self, step: &Step) -> Result<(), String> {
+    fn step(&mut self, step: &Step) -> Option<()> {
         let started = Instant::now();
         let redis = exchange(&mut self.redis[step.connection], step);
         let catena = exchange(&mut self.catena[step.connection], step);
         self.slowest_step = self.slowest_step.max(started.elapsed());
-        let tolerance = TTL_TOLERANCE + 2 * self.slowest_step;
-        let queued = &mut self.queued[step.connection];
 
-        for (index, command) in step.commands.iter().enumerate() {
-            let (redis, catena) = (&redis[index], &catena[index]);
+        for ((command, redis), catena) in step.commands.iter().zip(redis).zip(catena) {
+            if ["UNAVAILABLE", "UNKNOWN", "(no reply"]
+                .iter()
+                .any(|start| catena.is_error(start))
+            {
+                println!("{}: {catena:?}", abridged(&command.inline()));
+                return None;
+            }
             let is = |name: &str| command.args[0].eq_ignore_ascii_case(name.as_bytes());
-            let agrees = match (redis, catena) {
-                (Value::Array(redis), Value::Array(catena)) if is("EXEC") => {
-                    let mut replies = queued.iter().zip(redis).zip(catena);
-                    [redis.len(), catena.len()] == [queued.len(); 2]
-                        && replies.all(|((rule, a), b)| agree(*rule, a, b, tolerance))
-                }
-                _ => agree(command.rule, redis, catena, tolerance),
-            };
-            if *redis == Value::simple("QUEUED") {
-                queued.push(command.rule);
-            } else if is("MULTI") && *redis == Value::ok() {
+            let queued = &mut self.queued[step.connection];
+            if redis == Value::simple("QUEUED") {
+                queued.push(command.clone());
+            } else if is("MULTI") && redis == Value::ok() {
                 queued.clear();
             }
-            // `|` marks a command that was sent together with the one before it.
-            let prompt = if index == 0 { '>' } else { '|' };
-            let sent = format!("{}{prompt} {}", step.connection, command.inline());
-            if !agrees {
-                let form = if step.inline { " (inline)" } else { "" };
-                return Err(format!(
-                    "{sent}{form}\n  Redis:  {redis:?}\n  Catena: {catena:?}"
+            match (&redis, &catena) {
+                (Value::Array(redis), Value::Array(catena))
+                    if is("EXEC") && [redis.len(), catena.len()] == [queued.len(); 2] =>
+                {
+                    for (index, command) in std::mem::take(queued).iter().enumerate() {
+                        self.compare(command, &redis[index], &catena[index]);
+                    }
+                }
+                _ => self.compare(command, &redis, &catena),
+            }
+            self.log.push((step.connection, command.clone(), redis));
+        }
+        if let Some(observers) = &mut self.observers {
+            let redis = observers.redis.messages(0)?;
+            let catena = observers.catena.messages(redis.items().len())?;
+            if let Some(found) = difference(Rule::Exact, &redis, &catena, Duration::ZERO) {
+                let sent = Vec::from_iter(step.commands.iter().map(Command::inline));
+                self.report(&format!("the messages of {}", sent.join("; ")), &found);
+            }
+        }
+        Some(())
+    }
+
+    fn compare(&mut self, command: &Command, redis: &Value, catena: &Value) {
+        let tolerance = TTL_TOLERANCE + 2 * self.slowest_step;
+        if let Some(found) = difference(command.rule, redis, catena, tolerance) {
+            self.report(&command.inline(), &found);
+        }
+    }
+
+    fn report(&mut self, subject: &str, difference: &str) {
+        let mut lines = Vec::new();
+        if self.differences.is_empty() {
+            for (connection, command, reply) in
+                &self.log[self.log.len().saturating_sub(CONTEXT_LINES)..]
+            {
+                let [sent, reply] = [command.inline(), format!("{reply:?}")];
+                lines.push(format!(
+                    "{connection}> {}  => {}",
+                    abridged(&sent),
+                    abridged(&reply)
                 ));
             }
-            self.log.push(format!("{sent}  => {redis:?}"));
         }
-        Ok(())
+        lines.push(format!("DIFFERENT: {}\n{difference}", abridged(subject)));
+        self.differences.push(lines.join("\n"));
+    }
+}
+
+/// Returns the command that reads all of a key, for the type that it has in `redis`.
+fn read_all(redis: &mut Connection<impl Read + Write>, key: &[u8]) -> Command {
+    let (name, options, rule) = match redis.call(&[b"TYPE", key]).text().as_str() {
+        "hash" => ("HGETALL", "", Rule::Pairs),
+        "set" => ("SMEMBERS", "", Rule::Unordered),
+        "list" => ("LRANGE", "0 -1", Rule::Exact),
+        "zset" => ("ZRANGE", "0 -1 WITHSCORES", Rule::Exact),
+        "stream" => ("XINFO STREAM", "FULL COUNT 0", Rule::Streams),
+        _ => ("GET", "", Rule::Exact),
+    };
+    Command::new(name)
+        .with([key])
+        .with(options.split_whitespace())
+        .compared(rule)
+}
+
+/// Asserts that a key has the same contents in both servers.
+#[track_caller]
+pub(super) fn assert_same_contents(redis: &mut Connection, catena: &mut Connection, key: &str) {
+    let command = read_all(redis, key.as_bytes());
+    let [redis, catena] = [redis, catena].map(|server| server.call(&command.args));
+    if let Some(found) = difference(command.rule, &redis, &catena, Duration::ZERO) {
+        panic!("{}\n{found}", command.inline());
     }
 }
 
@@ -180,7 +324,7 @@ fn exchange(connection: &mut Connection<impl Read + Write>, step: &Step) -> Vec<
         }
     };
     connection.send_raw(&Vec::from_iter(step.commands.iter().flat_map(encode)));
-    // A missing reply becomes a difference, so that the failure names its seed.
+    // A missing reply becomes an error, so that the failure names its seed.
     let missing = |error| Value::Error(format!("(no reply: {error})"));
     let read = |_| connection.try_read().unwrap_or_else(missing);
     step.commands.iter().map(read).collect()
@@ -190,7 +334,7 @@ fn exchange(connection: &mut Connection<impl Read + Write>, step: &Step) -> Vec<
 fn scan(connection: &mut Connection<impl Read + Write>) -> Option<BTreeSet<Value>> {
     let (mut keys, mut cursor) = (BTreeSet::new(), "0".to_owned());
     // Redis visits each bucket of its table, which has a few times more buckets than keys.
-    for _ in 0..8 * KEYS.len() {
+    for _ in 0..500 {
         let Value::Array(reply) = connection.call(&["SCAN", &cursor, "COUNT", "2"]) else {
             return None;
         };

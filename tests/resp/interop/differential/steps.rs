@@ -1,15 +1,24 @@
 //! Random sequences of commands for two connections: pipelines, transactions and scripts.
 
-use super::commands::{Command, Commands, KEYS};
+use super::command::Command;
 use super::compare::Rule;
+use super::grammar::Grammar;
+
+/// Size of the arguments up to which a command fits into an inline request, even if escaped.
+const INLINE_BYTES_MAX: usize = 12_000;
 
 /// Scripts that run the command in `ARGV` and return its reply.
 const CALLING_SCRIPTS: &[&str] = &[
     "return redis.call(unpack(ARGV))",
     "return redis.pcall(unpack(ARGV))",
-    "redis.setresp(3) return redis.pcall(unpack(ARGV))",
     "redis.call('append', KEYS[1], '1') return redis.call(unpack(ARGV))",
 ];
+/// The same in RESP3. A map then passes through a Lua table, and loses its order.
+const RESP3_SCRIPT: &str = "redis.setresp(3) return redis.pcall(unpack(ARGV))";
+/// A script that runs several commands, each after its number of words, and returns all replies.
+const SEQUENCE_SCRIPT: &str = "local replies, at = {}, 1 while ARGV[at] do \
+    replies[#replies + 1] = redis.pcall(unpack(ARGV, at + 1, at + ARGV[at])) \
+    at = at + ARGV[at] + 1 end return replies";
 
 /// Scripts with one key and one argument.
 const SCRIPTS: &[&str] = &[
@@ -25,6 +34,9 @@ const SCRIPTS: &[&str] = &[
     "return {{map = {a = 1}}, {set = {a = true}}, {double = 1.5}}",
 ];
 
+/// Commands whose effect on `WATCH` is a documented difference.
+const WATCHED_DIFFERENTLY: &str = "LTRIM XACK XAUTOCLAIM XCLAIM XGROUP XREADGROUP XSETID";
+
 /// Commands that one connection sends together, before it reads their replies.
 #[derive(Debug)]
 pub(super) struct Step {
@@ -35,12 +47,13 @@ pub(super) struct Step {
 }
 
 /// Returns at least `count` steps. Afterwards no connection is in a transaction.
-pub(super) fn generate(source: Commands, count: usize) -> Vec<Step> {
+pub(super) fn generate(source: Grammar, count: usize) -> Vec<Step> {
     let mut script = Generator {
         source,
         steps: Vec::new(),
     };
     script.send(1, vec![Command::new("HELLO 3").compared(Rule::Hello)]);
+    script.send_action(0, "fill ; other-type");
     while script.steps.len() < count {
         script.scenario();
     }
@@ -48,7 +61,7 @@ pub(super) fn generate(source: Commands, count: usize) -> Vec<Step> {
 }
 
 struct Generator {
-    source: Commands,
+    source: Grammar,
     steps: Vec<Step>,
 }
 
@@ -58,12 +71,8 @@ impl Generator {
         match self.source.rng.below(20) {
             0..3 => self.transaction(connection),
             3..6 => self.watched_transaction(connection),
-            6 => {
-                let rare = "HELLO 2|HELLO 3|HELLO 4|HELLO X|RESET|EXEC|DISCARD|UNWATCH|WATCH|\
-                    EVALSHA ABC 0|EVAL X 1|EVAL X -1|EVAL X X|SCAN X|SCRIPT EXISTS ABC";
-                let command = self.command(rare);
-                self.send(connection, vec![command.compared(Rule::Hello)]);
-            }
+            6 => self.send_action(connection, "rare"),
+            7..10 => self.send_action(connection, "fill"),
             _ => {
                 let commands = self.commands(12);
                 self.send(connection, commands);
@@ -75,33 +84,31 @@ impl Generator {
         let mut commands = vec![Command::new("MULTI")];
         commands.extend(self.queued(5));
         if self.source.rng.one_in(6) {
-            commands.push(self.command("MULTI|WATCH key|UNWATCH"));
+            commands.extend(self.source.action("misplaced"));
         }
         self.send(connection, commands);
         let meanwhile = self.commands(2);
         self.send(1 - connection, meanwhile);
-        let end = self.command("EXEC|EXEC|EXEC|EXEC|DISCARD");
-        self.send(connection, vec![end]);
+        self.send_action(connection, "transaction-end");
     }
 
     fn watched_transaction(&mut self, connection: usize) {
-        let (watch, meanwhile) = if self.source.rng.one_in(2) {
-            let key = self.source.expand("key");
-            let set = Command::new("SET").with(&key).with(["1"]);
-            (vec![set, Command::new("WATCH").with(key)], self.commands(6))
-        } else {
-            (vec![self.command("WATCH key key key*")], self.commands(6))
-        };
-        self.send(connection, watch);
+        self.send_action(connection, "watch");
+        let meanwhile = self.commands(6);
+        let mut words = meanwhile.iter().flat_map(|command| &command.args);
+        let may_differ = words.any(|word| {
+            let word = String::from_utf8_lossy(word).to_ascii_uppercase();
+            WATCHED_DIFFERENTLY.split(' ').any(|name| name == word)
+        });
         let writer = self.source.rng.index(2);
         self.send(writer, meanwhile);
         let mut commands = Vec::new();
-        if self.source.rng.one_in(8) {
+        if self.source.rng.one_in(8) || may_differ {
             commands.push(Command::new("UNWATCH"));
         }
         commands.push(Command::new("MULTI"));
         commands.extend(self.queued(3));
-        commands.push(self.command("EXEC|EXEC|EXEC|EXEC|DISCARD"));
+        commands.extend(self.source.action("transaction-end"));
         self.send(connection, commands);
     }
 
@@ -109,53 +116,62 @@ impl Generator {
     fn commands(&mut self, bound: u64) -> Vec<Command> {
         let mut commands = Vec::new();
         for _ in 0..self.source.rng.below(bound) {
-            match self.source.rng.below(200) {
-                0 => commands.push(self.command("FLUSHDB|FLUSHALL|FLUSHDB SYNC|FLUSHALL X")),
-                // Redis counts an expired key until a command reads it.
-                1..4 => {
-                    commands.extend([Command::new("EXISTS").with(KEYS), Command::new("DBSIZE")])
-                }
-                4..24 => commands.push(self.script()),
-                _ => commands.push(self.source.any()),
-            }
+            commands.extend(match self.source.rng.below(200) {
+                0 => self.source.action("flush"),
+                1..4 => self.source.action("key-count"),
+                4..30 => self.script(),
+                30..45 => self.source.faulty_action("direct"),
+                _ => self.source.faulty_action("command"),
+            });
         }
         commands
     }
 
-    /// Returns fewer than `bound` commands for a transaction. Catena allows none there that covers a
+    /// Returns fewer than `bound` actions for a transaction. Catena allows none there that covers a
     /// whole database.
     fn queued(&mut self, bound: u64) -> Vec<Command> {
         let count = self.source.rng.below(bound);
-        let command = |_| match self.source.rng.below(20) {
-            0 => self.command("SELECT database|SELECT database|NOSUCHCOMMAND"),
+        let action = |_| match self.source.rng.below(20) {
+            0 => self.source.action("odd-queued"),
             1..3 => self.script(),
-            _ => self.source.on_keys(),
+            3 => self.source.action("fill"),
+            _ => self.source.faulty_action("command"),
         };
-        (0..count).map(command).collect()
+        (0..count).flat_map(action).collect()
     }
 
-    fn script(&mut self) -> Command {
-        let eval = Command::new(self.source.word("EVAL|EVAL|EVAL|EVAL_RO"));
-        let key = self.source.expand("1 key");
-        if self.source.rng.one_in(3) {
-            let script = self.source.rng.pick(SCRIPTS);
-            return eval
-                .with(script)
-                .with(key)
-                .with(self.source.expand("value"));
-        }
-        let called = self.source.on_keys();
-        let eval = eval.with(self.source.rng.pick(CALLING_SCRIPTS));
-        eval.with(key).with(called.args).compared(called.rule)
+    fn script(&mut self) -> Vec<Command> {
+        let (script, called) = match self.source.rng.below(6) {
+            0 => (
+                self.source.rng.pick(SCRIPTS),
+                self.source.action("value").remove(0),
+            ),
+            1 | 2 => (Some(SEQUENCE_SCRIPT), self.sequence()),
+            _ => match <[Command; 1]>::try_from(self.source.faulty_action("command")) {
+                Ok([called]) if called.rule != Rule::Streams && self.source.rng.one_in(4) => {
+                    (Some(RESP3_SCRIPT), called)
+                }
+                Ok([called]) => (self.source.rng.pick(CALLING_SCRIPTS), called),
+                Err(several) => return several,
+            },
+        };
+        let mut eval = self.source.action("eval 1 key").remove(0);
+        eval.args.insert(1, script.expect("a script").into());
+        vec![eval.with(called.args).compared(called.rule)]
     }
 
-    /// Returns a command for one of these lines of syntax, which are separated by `|`.
-    fn command(&mut self, list: &str) -> Command {
-        let syntax = self.source.word(list);
-        Command {
-            args: self.source.expand(syntax),
-            rule: Rule::Exact,
-        }
+    /// Returns the arguments of [`SEQUENCE_SCRIPT`].
+    fn sequence(&mut self) -> Command {
+        let actions = (0..6).map(|_| self.source.faulty_action("command"));
+        let exact = actions.filter(|action| action.iter().all(|called| called.rule == Rule::Exact));
+        exact.flatten().fold(Command::default(), |all, called| {
+            all.with([called.args.len().to_string()]).with(called.args)
+        })
+    }
+
+    fn send_action(&mut self, connection: usize, syntax: &str) {
+        let commands = self.source.action(syntax);
+        self.send(connection, commands);
     }
 
     /// Sends the commands as one pipeline, or one at a time.
@@ -166,10 +182,11 @@ impl Generator {
             usize::MAX
         };
         for commands in commands.chunks(depth) {
+            let is_short = |command: &Command| command.args.concat().len() <= INLINE_BYTES_MAX;
             self.steps.push(Step {
                 connection,
                 commands: commands.to_vec(),
-                inline: self.source.rng.one_in(6),
+                inline: self.source.rng.one_in(6) && commands.iter().all(is_short),
             });
         }
     }
