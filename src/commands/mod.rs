@@ -82,7 +82,7 @@ enum Command {
     Serve(serve::Command),
     #[command(flatten)]
     Data(data::Command),
-    /// Copy the strings of a running Redis, with their TTLs
+    /// Copy the keys of a running Redis, with their TTLs
     ImportRedis(import_redis::Args),
     /// Run a command under a distributed lock, or hold the lock until interrupted
     Lock(lock::Args),

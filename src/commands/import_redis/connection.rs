@@ -21,8 +21,8 @@ use tokio_rustls::TlsConnector;
 use super::address::Address;
 
 /// Maximum size of the replies to one pipeline. Values are measured before they are requested, so
-/// only huge keys, or a value that grows in between, come near it.
-const REPLIES_BYTES_MAX: usize = 64 << 20;
+/// only huge keys or elements, or a value that grows in between, come near it.
+pub(super) const REPLIES_BYTES_MAX: usize = 64 << 20;
 
 pub(super) struct Connection {
     redis: MultiplexedConnection,
@@ -99,6 +99,11 @@ impl Connection {
         self.received.store(0, Ordering::Relaxed);
         let replies = self.redis.send_packed_commands(commands, 0, commands.len());
         within(self.timeout, async { replies.await.map_err(io_error) }).await
+    }
+
+    /// Returns true if the replies to the last pipeline were too large, which ends the connection.
+    pub(super) fn has_overflowed(&self) -> bool {
+        self.received.load(Ordering::Relaxed) > REPLIES_BYTES_MAX
     }
 }
 

@@ -2,21 +2,27 @@
 
 use std::time::{Duration, Instant};
 
-use catena_client::{Client, Error};
+use catena_client::Error;
 use catena_proto::limits::KEY_BYTES_MAX;
+use catena_resp::internal::{ImportError, Importer, Part};
 use futures::future::join_all;
 
+use super::collections::{self, Size};
+use super::connection::malformed;
+use super::pages::Kind;
 use super::report::Report;
-use super::source::{Entry, Skip, Source, SourceError};
+use super::source::{Entry, Found, Skip, Source, SourceError};
 use crate::cli::exit::Failure;
 
-/// The number and the size of the rows that are collected and then written together.
-const CHUNK_ROWS_MAX: usize = 1000;
+/// The number and the size of the keys that are collected and then written together.
+const CHUNK_KEYS_MAX: usize = 1000;
 const CHUNK_BYTES_MAX: usize = 8 << 20;
 /// The bytes around a value in the replies to `GET` and `PTTL`.
 const REPLY_OVERHEAD_BYTES: usize = 32;
 /// The interval at which the server's free memory is read again.
 const INFO_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of times that a collection is read before it is skipped as changing.
+const ATTEMPTS_MAX: usize = 3;
 
 #[derive(Debug)]
 pub(super) enum CopyError {
@@ -31,20 +37,49 @@ impl From<SourceError> for CopyError {
     }
 }
 
+/// The reason why the copy of one key has ended early.
+pub(super) enum Stop {
+    Skip(Skip),
+    Fail(CopyError),
+}
+
+impl From<Skip> for Stop {
+    fn from(why: Skip) -> Self {
+        Self::Skip(why)
+    }
+}
+
+impl From<SourceError> for Stop {
+    fn from(why: SourceError) -> Self {
+        Self::Fail(why.into())
+    }
+}
+
+impl From<ImportError> for Stop {
+    fn from(why: ImportError) -> Self {
+        match why {
+            ImportError::Write(error) => Self::Fail(CopyError::Write(error)),
+            ImportError::KeyTooLong => Skip::KeyTooLong.into(),
+            ImportError::TooLarge => Skip::ValueTooLarge.into(),
+            ImportError::Invalid => SourceError::from(malformed()).into(),
+        }
+    }
+}
+
 pub(super) struct Copier<'a, 'out> {
     pub(super) source: &'a mut Source,
     /// `None` in a dry run.
-    pub(super) client: Option<&'a Client>,
+    pub(super) importer: Option<&'a Importer>,
     pub(super) report: &'a mut Report<'out>,
     /// The prefix of the rows to write; `None` if Catena has no such database.
     pub(super) prefix: Option<&'static [u8]>,
     pub(super) unwritten: Chunk,
 }
 
-/// Rows that have been read from Redis, and the size of their values.
+/// Keys that have been read from Redis, and the size of their contents.
 #[derive(Default)]
 pub(super) struct Chunk {
-    rows: Vec<(Vec<u8>, Entry)>,
+    keys: Vec<(Vec<u8>, Entry)>,
     bytes: usize,
 }
 
@@ -56,9 +91,12 @@ impl Copier<'_, '_> {
             let (next, keys) = self.source.scan(&cursor, pattern).await?;
             scanned += keys.len() as u64;
             self.copy_page(keys).await?;
+            if next == b"0" {
+                self.write().await?;
+            }
             self.report.end_page(database).map_err(CopyError::Output)?;
             if next == b"0" {
-                return self.write().await.map(|()| scanned);
+                return Ok(scanned);
             }
             cursor = next;
             if measured_at.elapsed() >= INFO_INTERVAL {
@@ -80,67 +118,151 @@ impl Copier<'_, '_> {
         for key in keys.extract_if(.., |key| prefix.len() + key.len() > KEY_BYTES_MAX) {
             self.report.skip(key, Skip::KeyTooLong);
         }
-        let lengths = self.source.lengths(&keys).await?;
-        let (mut window, mut bytes) = (Vec::new(), 0);
-        for (key, length) in keys.into_iter().zip(lengths) {
-            let length = match length {
-                Ok(length) => length + REPLY_OVERHEAD_BYTES,
-                Err(why) => {
-                    self.report.skip(key, why);
-                    continue;
-                }
-            };
-            if bytes + length > self.source.window_bytes {
-                self.read(prefix, std::mem::take(&mut window)).await?;
-                bytes = 0;
-            }
-            window.push(key);
-            bytes += length;
-        }
-        self.read(prefix, window).await
-    }
-
-    /// Reads `keys` in one pipeline, and writes the rows once they fill a chunk.
-    async fn read(&mut self, prefix: &[u8], keys: Vec<Vec<u8>>) -> Result<(), CopyError> {
-        if self.client.is_none() {
-            self.report.copied += keys.len() as u64;
-            return Ok(());
-        }
-        let entries = self.source.entries(&keys).await?;
-        for (key, entry) in keys.into_iter().zip(entries) {
-            match entry {
-                Ok(entry) => {
-                    self.unwritten.bytes += entry.value.len();
-                    self.unwritten.rows.push(([prefix, &key].concat(), entry));
-                }
+        let (mut strings, mut collections) = (Vec::new(), Vec::new());
+        let types = self.source.types(&keys).await?;
+        for (key, found) in keys.into_iter().zip(types) {
+            match found {
+                Ok(Found::String { bytes }) => strings.push((key, bytes)),
+                Ok(Found::Collection(kind)) => collections.push((key, kind)),
                 Err(why) => self.report.skip(key, why),
             }
         }
-        if self.unwritten.rows.len() >= CHUNK_ROWS_MAX || self.unwritten.bytes >= CHUNK_BYTES_MAX {
+        self.copy_strings(strings).await?;
+        Box::pin(self.copy_collections(prefix, collections)).await
+    }
+
+    async fn copy_strings(&mut self, keys: Vec<(Vec<u8>, usize)>) -> Result<(), CopyError> {
+        if self.importer.is_none() {
+            self.report.copied += keys.len() as u64;
+            return Ok(());
+        }
+        for window in windows(keys, self.source.window_bytes) {
+            let entries = self.source.strings(&window).await?;
+            for (key, entry) in window.into_iter().zip(entries) {
+                match entry {
+                    Ok(entry) => self.collect(key, entry).await?,
+                    Err(why) => self.report.skip(key, why),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn copy_collections(
+        &mut self,
+        prefix: &[u8],
+        keys: Vec<(Vec<u8>, Kind)>,
+    ) -> Result<(), CopyError> {
+        let (mut small, mut large) = (Vec::new(), Vec::new());
+        let sizes = collections::sizes(self.source, &keys).await?;
+        for ((key, kind), size) in keys.into_iter().zip(sizes) {
+            match (size, self.importer) {
+                (Err(why), _) => self.report.skip(key, why),
+                (Ok(_), None) => self.report.copied += 1,
+                (Ok(_), Some(importer))
+                    if !importer.has_collections().await.map_err(CopyError::Write)? =>
+                {
+                    self.report.skip(key, Skip::Unwritable(kind))
+                }
+                (Ok(size), _) if size.fits_one_page(self.source.window_bytes) => {
+                    small.push(((key, size), size.bytes))
+                }
+                (Ok(size), _) => large.push((key, size)),
+            }
+        }
+        for window in windows(small, self.source.window_bytes) {
+            let entries = collections::read_small(self.source, &window).await?;
+            for ((key, size), entry) in window.into_iter().zip(entries) {
+                match entry {
+                    Some(entry) => self.collect(key, entry).await?,
+                    None => large.push((key, size)),
+                }
+            }
+        }
+        for (key, size) in large {
+            for attempt in 1..=ATTEMPTS_MAX {
+                match self.copy_in_pages(prefix, &key, size).await {
+                    Ok(()) => {}
+                    Err(Stop::Skip(Skip::Changing)) if attempt < ATTEMPTS_MAX => continue,
+                    Err(Stop::Skip(why)) => self.report.skip(key, why),
+                    Err(Stop::Fail(error)) => return Err(error),
+                }
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn copy_in_pages(&mut self, prefix: &[u8], key: &[u8], size: Size) -> Result<(), Stop> {
+        let Some(importer) = self.importer else {
+            return Ok(());
+        };
+        let mut import = importer.begin([prefix, key].concat().into());
+        match collections::read_pages(self.source, key, size, &mut import).await {
+            // Small streams share their commits with other keys.
+            Ok(entry) if import.is_empty() => {
+                self.collect(key.into(), entry).await.map_err(Stop::Fail)
+            }
+            Ok(rest) => {
+                import.finish(rest.parts, rest.deadline).await?;
+                self.report.copied += 1;
+                Ok(())
+            }
+            Err(stop) => {
+                import.abandon().await;
+                Err(stop)
+            }
+        }
+    }
+
+    /// Adds a key to the chunk, and writes that once it is full.
+    async fn collect(&mut self, key: Vec<u8>, entry: Entry) -> Result<(), CopyError> {
+        self.unwritten.bytes += entry.parts.iter().map(Part::bytes).sum::<usize>();
+        self.unwritten.keys.push((key, entry));
+        if self.unwritten.keys.len() >= CHUNK_KEYS_MAX || self.unwritten.bytes >= CHUNK_BYTES_MAX {
             self.write().await?;
         }
         Ok(())
     }
 
     async fn write(&mut self) -> Result<(), CopyError> {
-        let Some(client) = self.client else {
+        let (Some(importer), Some(prefix)) = (self.importer, self.prefix) else {
             return Ok(());
         };
-        let rows = std::mem::take(&mut self.unwritten).rows;
-        let put = |(row, entry): (Vec<u8>, Entry)| async move {
-            let Some(deadline) = entry.deadline else {
-                return client.put(row, entry.value).await;
-            };
-            // A key that has just expired still replaces the value of an earlier copy.
-            let ttl = deadline.saturating_duration_since(Instant::now());
-            let ttl = ttl.max(Duration::from_millis(1));
-            client.put_with_ttl(row, entry.value, ttl).await
+        let write = |(key, entry): (Vec<u8>, Entry)| async move {
+            let import = importer.begin([prefix, &key].concat().into());
+            (key, import.finish(entry.parts, entry.deadline).await)
         };
+        let (keys, mut errors) = (std::mem::take(&mut self.unwritten).keys, Vec::new());
         // Every write is awaited: one that was dropped in flight would have an unknown outcome.
-        let results = join_all(rows.into_iter().map(put)).await;
-        self.report.copied += results.iter().flatten().count() as u64;
-        let errors = results.into_iter().filter_map(Result::err);
-        let worst = errors.max_by_key(Error::is_unknown);
-        worst.map_or(Ok(()), |error| Err(CopyError::Write(error)))
+        for (key, result) in join_all(keys.into_iter().map(write)).await {
+            match result.map_err(Stop::from) {
+                Ok(()) => self.report.copied += 1,
+                Err(Stop::Skip(why)) => self.report.skip(key, why),
+                Err(Stop::Fail(error)) => errors.push(error),
+            }
+        }
+        let is_unknown =
+            |error: &CopyError| matches!(error, CopyError::Write(error) if error.is_unknown());
+        errors
+            .into_iter()
+            .max_by_key(is_unknown)
+            .map_or(Ok(()), Err)
     }
+}
+
+/// Splits keys, each with the size of its value, into pipelines whose replies fit `bytes_max`.
+fn windows<Key>(keys: Vec<(Key, usize)>, bytes_max: usize) -> Vec<Vec<Key>> {
+    let (mut windows, mut window, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for (key, length) in keys {
+        let length = length + REPLY_OVERHEAD_BYTES;
+        if bytes + length > bytes_max {
+            windows.push(std::mem::take(&mut window));
+            bytes = 0;
+        }
+        window.push(key);
+        bytes += length;
+    }
+    windows.push(window);
+    windows
 }

@@ -39,6 +39,17 @@ impl Info {
         (is_listed && !self.is_catena()).then_some(sizes)
     }
 
+    /// Returns true if fields of hashes have TTLs, as they can in Redis 7.4 and Valkey 9.
+    pub(super) fn has_field_ttls(&self) -> bool {
+        let mut counts = self
+            .0
+            .split([',', '\r'])
+            .filter_map(|part| part.split_once('='));
+        counts.any(|(name, count)| {
+            matches!(name, "subexpiry" | "keys_with_volatile_items") && count != "0"
+        })
+    }
+
     pub(super) fn is_catena(&self) -> bool {
         self.field("catena_version").is_some()
     }
@@ -62,6 +73,12 @@ impl Info {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ttls_of_fields_are_noticed() {
+        let has = |count| Info(format!("db0:keys=2,expires=1,{count}\r\n")).has_field_ttls();
+        assert!(has("subexpiry=1") && has("keys_with_volatile_items=2") && !has("subexpiry=0"));
+    }
 
     #[test]
     fn valkey_and_redis_name_their_mode_differently() {

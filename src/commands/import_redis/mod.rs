@@ -1,11 +1,13 @@
-//! `catena import-redis`: copies the strings of a running Redis into the rows that Redis clients
+//! `catena import-redis`: copies the keys of a running Redis into the rows that Redis clients
 //! see. It writes through the SDK, so the cluster needs no listener for them yet.
 
 mod address;
+mod collections;
 mod connection;
 mod copy;
 mod info;
 mod layout;
+mod pages;
 mod report;
 mod servers;
 mod source;
@@ -15,11 +17,12 @@ use std::io::ErrorKind;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
-use catena_client::{Client, Options};
+use catena_client::Options;
 use catena_input::{limits, text};
-use catena_resp::internal::database_prefix;
+use catena_resp::internal::{Importer, database_prefix};
 
 use self::address::Address;
+use self::connection::REPLIES_BYTES_MAX;
 use self::copy::{Chunk, Copier, CopyError};
 use self::report::Report;
 use self::servers::{Located, Server, Servers};
@@ -34,9 +37,13 @@ const NAME: &str = "import-redis";
 /// Arguments of `catena import-redis`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
+Strings, hashes, lists, sets, sorted sets and streams are copied with their TTLs, and streams with
+their groups, consumers and pending entries. A key appears only once it is complete.
+
 Each skipped key is printed with its reason: its type, key_too_long, value_too_large, denied,
-database_above_15, or gone if it disappeared during the copy. Only denied keys fail the command. A
-server that is loading, or a replica whose link to its master is down, is refused.
+database_above_15, changing if a collection changed each time that it was read, or gone if it
+disappeared during the copy. Only denied keys fail the command. A server that is loading, or a
+replica whose link to its master is down, is refused.
 
 Any node of a Redis or Valkey cluster stands for all its masters, except with --single-server. The
 command fails if a server evicts keys or restarts, or if slots are moving. It warns if it cannot
@@ -68,7 +75,7 @@ pub(crate) struct Args {
     redis_password_file: Option<PathBuf>,
     #[command(flatten)]
     tls: TlsArgs,
-    /// Count the keys and name those that would be skipped, without writing
+    /// Count the keys and name those that would be skipped, without reading values or writing
     #[arg(long)]
     dry_run: bool,
 }
@@ -107,11 +114,12 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     if !args.dry_run {
         client = Some(global.connect(options).await?);
     }
+    let importer = client.clone().map(Importer::new);
     let is_filtered = args.pattern != "*";
     let mut report = Report::new(output, servers.keys().filter(|_| !is_filtered));
     let copying = async {
         for server in &mut servers.all {
-            let copied = copy(server, client.as_ref(), &args, &mut report).await;
+            let copied = copy(server, importer.as_ref(), &args, &mut report).await;
             copied.map_err(|error| match error {
                 CopyError::Source(why) => source_failure(&server.source.address, why),
                 CopyError::Write(error) => Failure::write(&what, &error),
@@ -130,7 +138,8 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         client.close().await;
     }
     let failure = match copied {
-        Ok(warnings) if report.denied == 0 => {
+        Ok(mut warnings) if report.denied == 0 => {
+            warnings.extend(report.warnings.iter().map(ToString::to_string));
             for warning in &warnings {
                 note(&format!("warning: the copy may be incomplete: {warning}\n"));
             }
@@ -193,10 +202,10 @@ fn parse_address(args: &Args) -> Result<Address, Failure> {
     Ok(address)
 }
 
-/// Copies the databases of one server. `client` is `None` in a dry run.
+/// Copies the databases of one server. `importer` is `None` in a dry run.
 async fn copy(
     server: &mut Server,
-    client: Option<&Client>,
+    importer: Option<&Importer>,
     args: &Args,
     report: &mut Report<'_>,
 ) -> Result<(), CopyError> {
@@ -204,7 +213,7 @@ async fn copy(
         server.source.select(database).await?;
         let mut copier = Copier {
             source: &mut server.source,
-            client,
+            importer,
             report,
             prefix: database_prefix(args.to_db.unwrap_or(database)),
             unwritten: Chunk::default(),
@@ -267,6 +276,10 @@ fn source_failure(address: &Address, error: SourceError) -> Failure {
             let why = "this is a sentinel, which holds no keys";
             let help = "copy from the master that SENTINEL GET-MASTER-ADDR-BY-NAME names";
             Failure::new(Exit::Failed, "source_refused", what, why, help)
+        }
+        SourceError::Oversized => {
+            let why = format!("a response exceeds {} MiB", REPLIES_BYTES_MAX >> 20);
+            source_failure(address, std::io::Error::other(why).into())
         }
         SourceError::Refused(command, reply) => refusal(what, command, &reply),
         SourceError::Connection(why) => {

@@ -1,6 +1,6 @@
 //! The progress of a copy, the keys that it skips, and its result.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
@@ -39,6 +39,8 @@ pub(super) struct Report<'a> {
     pub(super) copied: u64,
     /// The skipped keys that the Redis user may not read.
     pub(super) denied: u64,
+    /// The causes of skipped keys that another run could copy.
+    pub(super) warnings: BTreeSet<&'static str>,
     skipped: u64,
     skipped_by_reason: BTreeMap<String, u64>,
     /// The skipped keys of the current page, which are not printed yet.
@@ -54,6 +56,7 @@ impl<'a> Report<'a> {
             noted_at: Instant::now(),
             copied: 0,
             denied: 0,
+            warnings: BTreeSet::new(),
             skipped: 0,
             skipped_by_reason: BTreeMap::new(),
             unprinted: Vec::new(),
@@ -62,6 +65,7 @@ impl<'a> Report<'a> {
 
     pub(super) fn skip(&mut self, key: Vec<u8>, why: Skip) {
         self.denied += u64::from(why == Skip::Denied);
+        self.warnings.extend(why.warning());
         self.unprinted.push((key, why));
     }
 

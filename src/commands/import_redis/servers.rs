@@ -149,6 +149,9 @@ impl Server {
                 let added = format_keys(keys - self.scanned);
                 Some(format!("{address} got {added} during the copy"))
             }
+            _ if after.has_field_ttls() => Some(format!(
+                "{address} has TTLs on fields of hashes, and the copied fields do not expire"
+            )),
             _ => None,
         })
     }

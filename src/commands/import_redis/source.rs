@@ -7,12 +7,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use catena_proto::limits::{TTL_MAX, VALUE_BYTES_MAX};
+use catena_resp::internal::{Part, PartKind};
 use redis::{Pipeline, Value};
 use rustls::ClientConfig;
 
 use super::address::Address;
 use super::connection::{Connection, malformed};
 use super::info::{Info, WINDOW_BYTES_MIN};
+use super::pages::Kind;
 
 /// The largest `COUNT` of a `SCAN`: few enough keys that no other client of Redis notices the delay.
 const PAGE_KEYS_MAX: usize = 1000;
@@ -22,6 +24,8 @@ const PAGE_BYTES_PER_KEY: usize = 256;
 #[derive(Debug)]
 pub(super) enum SourceError {
     Connection(io::Error),
+    /// The replies to a pipeline are too large to hold.
+    Oversized,
     /// The name of a command, and the error that Redis replied.
     Refused(&'static str, String),
     /// The server is a replica without a link to its master.
@@ -51,8 +55,14 @@ impl From<io::Error> for SourceError {
 /// The reason why a key is not copied.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Skip {
-    /// The key has this type.
-    NotAString(String),
+    /// The key has this type, which Catena lacks.
+    OtherType(String),
+    /// The Redis user may not run the commands that read this type.
+    Unreadable(Kind),
+    /// The cluster is not known to have a protocol level with collections.
+    Unwritable(Kind),
+    /// The collection changed each time that it was read.
+    Changing,
     KeyTooLong,
     ValueTooLarge,
     /// The Redis user may not read the key.
@@ -66,7 +76,9 @@ pub(super) enum Skip {
 impl fmt::Display for Skip {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::NotAString(kind) => kind,
+            Self::OtherType(kind) => kind,
+            Self::Unreadable(kind) | Self::Unwritable(kind) => kind.name(),
+            Self::Changing => "changing",
             Self::KeyTooLong => "key_too_long",
             Self::ValueTooLarge => "value_too_large",
             Self::Denied => "denied",
@@ -76,10 +88,30 @@ impl fmt::Display for Skip {
     }
 }
 
-/// A string, and the time at which it expires.
+impl Skip {
+    /// Returns a warning if another run could copy the key.
+    pub(super) const fn warning(&self) -> Option<&'static str> {
+        Some(match self {
+            Self::Unreadable(_) => "the Redis user may not read collections: allow it +@read",
+            Self::Unwritable(_) => {
+                "collections need protocol level 6: finish the upgrade, and copy as a Catena user who may run `catena status`"
+            }
+            Self::Changing => "some collections kept changing: stop their writers, and copy again",
+            _ => return None,
+        })
+    }
+}
+
+/// The first facts about a key.
+pub(super) enum Found {
+    String { bytes: usize },
+    Collection(Kind),
+}
+
+/// The contents of a key, and the time at which it expires.
 #[derive(Debug)]
 pub(super) struct Entry {
-    pub(super) value: Vec<u8>,
+    pub(super) parts: Vec<Part>,
     pub(super) deadline: Option<Instant>,
 }
 
@@ -106,6 +138,8 @@ pub(super) struct Source {
     pub(super) address: Address,
     dialer: Dialer,
     connection: Connection,
+    /// The number of connections so far.
+    pub(super) connections: u64,
     database: u32,
     /// The ID of the server's process, if `INFO` has reported one.
     run_id: Option<String>,
@@ -126,7 +160,7 @@ fn unexpected(command: &'static str, reply: &Value) -> SourceError {
 }
 
 /// Returns the reason to skip a key that `reply` gives, or else its error.
-fn skip_of(command: &'static str, reply: &Value) -> Result<Skip, SourceError> {
+pub(super) fn skip_of(command: &'static str, reply: &Value) -> Result<Skip, SourceError> {
     if matches!(reply, Value::Nil | Value::Int(-2)) {
         return Ok(Skip::Gone);
     }
@@ -140,6 +174,12 @@ fn skip_of(command: &'static str, reply: &Value) -> Result<Skip, SourceError> {
         }
         error => Err(error),
     }
+}
+
+/// Returns the deadline for a reply to `PTTL` that has just arrived, so that no key expires early.
+pub(super) fn deadline(ttl_ms: i64) -> Option<Instant> {
+    let ttl = Duration::from_millis(ttl_ms.try_into().ok()?);
+    Some(Instant::now() + ttl.min(TTL_MAX))
 }
 
 fn string(command: &'static str, reply: Value) -> Result<Vec<u8>, SourceError> {
@@ -181,6 +221,7 @@ impl Source {
             connection: dialer.log_in(&address).await?,
             address,
             dialer: dialer.clone(),
+            connections: 1,
             database: 0,
             run_id: None,
             may_have_restarted: false,
@@ -190,12 +231,20 @@ impl Source {
 
     /// Runs `commands`, with one more attempt on a new connection. Servers and proxies drop one that
     /// is idle, as it is while another server is copied, or while Catena or stdout is slow.
-    async fn exchange(&mut self, commands: &Pipeline) -> Result<Vec<Value>, SourceError> {
-        if let Ok(replies) = self.connection.exchange(commands).await {
-            return Ok(replies);
+    pub(super) async fn exchange(
+        &mut self,
+        commands: &Pipeline,
+    ) -> Result<Vec<Value>, SourceError> {
+        let mut replies = self.connection.exchange(commands).await;
+        if replies.is_err() && !self.connection.has_overflowed() {
+            Box::pin(self.reconnect()).await?;
+            replies = self.connection.exchange(commands).await;
         }
-        Box::pin(self.reconnect()).await?;
-        Ok(self.connection.exchange(commands).await?)
+        if replies.is_err() && self.connection.has_overflowed() {
+            Box::pin(self.reconnect()).await?;
+            return Err(SourceError::Oversized);
+        }
+        Ok(replies?)
     }
 
     async fn reconnect(&mut self) -> Result<(), SourceError> {
@@ -214,6 +263,7 @@ impl Source {
             query_once(&mut connection, "SELECT", &[number.as_bytes()]).await?;
         }
         self.connection = connection;
+        self.connections += 1;
         Ok(())
     }
 
@@ -286,30 +336,32 @@ impl Source {
         }))
     }
 
-    /// Returns the length of each key's value, or the reason to skip the key.
-    pub(super) async fn lengths(
+    /// Returns the type of each key, or the reason to skip the key.
+    pub(super) async fn types(
         &mut self,
         keys: &[Vec<u8>],
-    ) -> Result<Vec<Result<usize, Skip>>, SourceError> {
-        let length = |replies| {
+    ) -> Result<Vec<Result<Found, Skip>>, SourceError> {
+        let found = |replies| {
             Ok(match replies {
                 (Value::SimpleString(kind), _) if kind == "none" => Err(Skip::Gone),
-                (Value::SimpleString(kind), _) if kind != "string" => Err(Skip::NotAString(kind)),
+                (Value::SimpleString(kind), _) if kind != "string" => Kind::parse(&kind)
+                    .map(Found::Collection)
+                    .ok_or(Skip::OtherType(kind)),
                 (Value::SimpleString(_), Value::Int(length)) => usize::try_from(length)
                     .ok()
                     .filter(|length| *length <= VALUE_BYTES_MAX)
+                    .map(|bytes| Found::String { bytes })
                     .ok_or(Skip::ValueTooLarge),
                 (Value::SimpleString(_), other) => Err(skip_of("STRLEN", &other)?),
                 (other, _) => Err(skip_of("TYPE", &other)?),
             })
         };
         let replies = self.query_each(["TYPE", "STRLEN"], keys).await?;
-        replies.map(length).collect()
+        replies.map(found).collect()
     }
 
-    /// Returns the entry of each key, or the reason to skip it. A TTL counts from the arrival of the
-    /// replies, so no key expires early.
-    pub(super) async fn entries(
+    /// Returns the entry of each string, or the reason to skip it.
+    pub(super) async fn strings(
         &mut self,
         keys: &[Vec<u8>],
     ) -> Result<Vec<Result<Entry, Skip>>, SourceError> {
@@ -319,9 +371,11 @@ impl Source {
                     Err(Skip::ValueTooLarge)
                 }
                 (Value::BulkString(value), Value::Int(ttl_ms @ -1..)) => {
-                    let ttl = u64::try_from(ttl_ms).ok().map(Duration::from_millis);
-                    let deadline = ttl.map(|ttl| Instant::now() + ttl.min(TTL_MAX));
-                    Ok(Entry { value, deadline })
+                    let (kind, words) = (PartKind::String, vec![value.into()]);
+                    Ok(Entry {
+                        parts: vec![Part { kind, words }],
+                        deadline: deadline(ttl_ms),
+                    })
                 }
                 (Value::BulkString(_), other) => Err(skip_of("PTTL", &other)?),
                 (other, _) => Err(skip_of("GET", &other)?),

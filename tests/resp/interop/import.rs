@@ -18,7 +18,7 @@ use crate::harness::{Cluster, finish, tools, write};
 
 #[test]
 #[ignore = "slow"]
-fn strings_are_copied_with_their_ttls_and_all_other_keys_are_named() {
+fn keys_are_copied_with_their_ttls_and_the_skipped_ones_are_named() {
     let Some(mut server) = tools::redis("redis-server") else {
         return;
     };
@@ -74,10 +74,10 @@ fn strings_are_copied_with_their_ttls_and_all_other_keys_are_named() {
     assert!(refused.contains("WRONGPASS") && !refused.contains("hunter2"));
     let untrusted = import(&format!("rediss://{tls_addr}")).ended(5).stderr;
     assert!(untrusted.contains("--redis-ca-file"), "{untrusted}");
-    let planned = import(&format!("redis://:s3cret@{addr} --dry-run --match [ps]*"));
+    let planned = import(&format!("redis://:s3cret@{addr} --dry-run --match [hps]*"));
     assert_eq!(
         planned.ended(0).text(),
-        "skipped (hash): db0 profile\nwould copy 1 key; skipped 1: 1 hash\n"
+        "skipped (value_too_large): db0 huge\nwould copy 2 keys; skipped 1: 1 value_too_large\n"
     );
     assert_eq!(catena.run("DBSIZE"), Value::Integer(0));
 
@@ -88,7 +88,7 @@ fn strings_are_copied_with_their_ttls_and_all_other_keys_are_named() {
     let mut lines = copied.ended(0).lines();
     let result = lines.pop().expect("a result");
     assert!(
-        result["copied"] == 2507 && result["skipped"] == 4 && result["complete"] == true,
+        result["copied"] == 2508 && result["skipped"] == 3 && result["complete"] == true,
         "{result}"
     );
     lines.sort_by_key(|line| line["reason"].to_string());
@@ -96,12 +96,11 @@ fn strings_are_copied_with_their_ttls_and_all_other_keys_are_named() {
         lines,
         [
             json!({"database": 16, "key": "beyond", "reason": "database_above_15"}),
-            json!({"database": 0, "key": "profile", "reason": "hash"}),
             json!({"database": 0, "key": long_key, "reason": "key_too_long"}),
             json!({"database": 0, "key": "huge", "reason": "value_too_large"}),
         ]
     );
-    assert_eq!(catena.run("DBSIZE"), Value::Integer(2504));
+    assert_eq!(catena.run("DBSIZE"), Value::Integer(2505));
     let values = Value::bulks(&["1", "2500", "alice"]);
     assert_eq!(catena.run("MGET n1 n2500 session"), values);
     assert!(catena.run("GET l3") == Value::bulk(&largest));
@@ -139,7 +138,7 @@ fn strings_are_copied_with_their_ttls_and_all_other_keys_are_named() {
 type Redis = (Daemon, SocketAddr, Connection);
 
 /// Starts a Redis with further lines of `config`.
-fn start_redis(dir: &Path, config: &str) -> Option<Redis> {
+pub(super) fn start_redis(dir: &Path, config: &str) -> Option<Redis> {
     let (mut server, addr) = (tools::redis("redis-server")?, ports::free());
     let port = addr.port();
     let config = format!("bind 127.0.0.1\nport {port}\nsave ''\nlogfile /dev/stderr\n{config}\n");
@@ -283,10 +282,11 @@ fn a_copy_continues_on_a_new_connection_but_not_on_another_server() {
         return;
     };
     a.run("SELECT 3");
-    let fill = "for i=1,2000 do redis.call('set',i,1) redis.call('sadd',('k'):rep(900)..i,1) end";
+    let fill = "for i=1,2000 do redis.call('set',i,1) end \
+        for i=1,400 do redis.call('set',('k'):rep(4500)..i,1) end";
     a.call(&["EVAL", fill, "0"]);
     let cluster = Cluster::start_with_resp(1);
-    // The names of the skipped sets fill the pipe, so the copy waits in the middle of its scan.
+    // The names of the skipped keys fill the pipe, so the copy waits in the middle of its scan.
     let import_across = |fault: &mut dyn FnMut()| {
         let mut command = cluster.command(&["import-redis", &format!("redis://app:pw@{addr}")]);
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
