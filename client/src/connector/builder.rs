@@ -105,7 +105,7 @@ impl ConnectorBuilder {
         let secure = secure.map_err(|why| Error::Failed(Cause::Invalid(why.to_string())))?;
         Ok(Connector {
             secure: Some(Arc::new(secure)),
-            transport: None,
+            ..Connector::default()
         })
     }
 

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catena_proto::access::AUTHORIZATION_HEADER;
+use catena_proto::internal::CLIENT_HEADER;
 use rustls::pki_types::ServerName;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
 
@@ -46,6 +47,8 @@ pub struct Connector {
     secure: Option<Arc<Secure>>,
     /// Replaces the SDK's own way to connect and authenticate; only inside a node.
     transport: Option<Arc<dyn Transport>>,
+    /// The value of [`CLIENT_HEADER`].
+    client: Option<HeaderValue>,
 }
 
 /// The settings of a connector with TLS. A token exists only here, so it cannot be sent without.
@@ -91,8 +94,17 @@ impl Connector {
         };
         Self {
             secure: Some(Arc::new(secure)),
-            transport: self.transport.clone(),
+            ..self.clone()
         }
+    }
+
+    /// Marks all connections as those of one client, so that no node holds one of them back for the
+    /// sake of another. A client inside a node stands for many, and gets no mark.
+    #[allow(clippy::disallowed_methods, reason = "runtime: a random number")]
+    pub(crate) fn for_one_client(self) -> Self {
+        let number = getrandom::u64().ok().filter(|_| self.transport.is_none());
+        let client = number.map(HeaderValue::from);
+        Self { client, ..self }
     }
 
     /// Extends a timeout that covers a new connection by the time for its handshake, if it has one.
@@ -104,8 +116,11 @@ impl Connector {
         }
     }
 
-    /// Adds the current credentials to the headers of a call.
+    /// Adds the client's number and its current credentials to the headers of a call.
     async fn authenticate(&self, headers: &mut HeaderMap) {
+        if let Some(client) = &self.client {
+            headers.insert(CLIENT_HEADER, client.clone());
+        }
         if let Some(transport) = &self.transport {
             transport.authenticate(headers);
         }

@@ -107,8 +107,8 @@ impl Connector {
     #[must_use]
     pub fn with_transport(transport: Arc<dyn Transport>) -> Self {
         Self {
-            secure: None,
             transport: Some(transport),
+            ..Self::default()
         }
     }
 

@@ -45,7 +45,7 @@ pub(crate) async fn connect(
     options: Options,
 ) -> Result<ClientInner, Error> {
     let options = options.bounded();
-    let connector = connector.for_endpoints(&endpoints);
+    let connector = connector.for_endpoints(&endpoints).for_one_client();
     let mut sources: Vec<(String, Channel)> = Vec::new();
     for addr in endpoints {
         let channel = connector.channel(&addr)?;

@@ -45,5 +45,6 @@ pub use self::trust::{Holder, Peer, Presented};
 #[doc(hidden)]
 pub mod internal {
     pub use crate::caller::check_writes_within;
+    pub use crate::caller::client_number;
     pub use crate::process::present_own_certificate;
 }

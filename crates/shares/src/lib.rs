@@ -21,9 +21,9 @@ mod traffic;
 pub mod internal {
     pub use crate::budget::{Crowded, FairBudget, Share};
     pub use crate::ledger::Ledger;
-    pub use crate::party::Party;
+    pub use crate::party::{Party, Source};
     pub use crate::queue::FairQueue;
-    pub use crate::recent::{Demand, REQUEST_COST};
+    pub use crate::recent::{Demand, LightClient, REQUEST_COST};
     pub use crate::throttle::{Slot, Throttle};
     pub use crate::traffic::Traffic;
 }

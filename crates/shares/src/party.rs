@@ -17,6 +17,22 @@ pub struct Party {
     pub connection: u64,
 }
 
+/// A party, and the client to which its connection belongs.
+#[derive(Clone, Copy, Debug)]
+pub struct Source {
+    /// The party that bears the cost.
+    pub party: Party,
+    /// A random number that the connections of one client share. None of them makes another heavy.
+    pub client: Option<u64>,
+}
+
+impl From<Party> for Source {
+    fn from(party: Party) -> Self {
+        let client = None;
+        Self { party, client }
+    }
+}
+
 impl Party {
     /// The node's own work, which counts as a user.
     pub const NODE: Self = Self {

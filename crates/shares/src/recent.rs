@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::party::{Map, Party};
+use crate::party::{Map, Party, Source};
 
 /// The cost of a request besides its bytes. Handling it takes about as long as copying this many.
 pub const REQUEST_COST: usize = 1024;
@@ -30,40 +30,78 @@ pub enum Demand {
     Heavy,
 }
 
-/// The cost in each period, the current one first.
+/// A light and steady client, as one node reports it to another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LightClient {
+    /// Its recent cost.
+    pub cost: usize,
+    /// See [`Source::client`].
+    pub client: Option<u64>,
+}
+
+/// The owner of a cost. Nobody is compared with itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Owner {
+    /// A user or a connection of this node.
+    Local(u64),
+    Client(u64),
+    /// A connection of another node.
+    Remote,
+}
+
 #[derive(Debug, Default)]
-struct History([usize; PERIODS + 1]);
+struct History {
+    /// The cost in each period, the current one first.
+    costs: [usize; PERIODS + 1],
+    client: Option<u64>,
+}
 
 impl History {
     fn add(&mut self, cost: usize) {
-        self.0[0] = self.0[0].saturating_add(cost);
+        self.costs[0] = self.costs[0].saturating_add(cost);
     }
 
     fn total(&self) -> usize {
-        self.0.into_iter().fold(0, usize::saturating_add)
+        self.costs.into_iter().fold(0, usize::saturating_add)
+    }
+
+    fn owner(&self, key: u64) -> Owner {
+        self.client.map_or(Owner::Local(key), Owner::Client)
     }
 
     /// Moves on by `periods`, and enters a steady history in `lightest`. Returns false if it is empty.
     fn advance(&mut self, periods: usize, key: u64, lightest: &mut Lightest) -> bool {
-        self.0.rotate_right(periods);
-        self.0[..periods].fill(0);
+        self.costs.rotate_right(periods);
+        self.costs[..periods].fill(0);
         let total = self.total();
-        let is_steady = self.0.iter().filter(|cost| **cost > 0).count() >= STEADY_PERIODS_MIN;
-        if is_steady && lightest.0.is_none_or(|(least, _)| total < least) {
-            lightest.0 = Some((total, key));
+        if self.costs.iter().filter(|cost| **cost > 0).count() >= STEADY_PERIODS_MIN {
+            lightest.enter(total, self.owner(key));
         }
         total > 0
     }
 }
 
-/// The cost and the key of the lightest steady user or connection, at the start of the period.
-#[derive(Debug, Default)]
-struct Lightest(Option<(usize, u64)>);
+/// The two lowest costs with different owners, in order. The second is for the owner of the first.
+#[derive(Clone, Copy, Debug, Default)]
+struct Lightest([Option<(usize, Owner)>; 2]);
 
 impl Lightest {
-    fn is_outweighed_by(&self, key: u64, cost: usize) -> bool {
-        self.0
-            .is_some_and(|(least, other)| other != key && outweighs(cost, least))
+    fn enter(&mut self, cost: usize, owner: Owner) {
+        let cost_of = |entry: Option<(usize, Owner)>| entry.map_or(usize::MAX, |(cost, _)| cost);
+        let slot = usize::from(self.0[0].is_some_and(|(_, first)| first != owner));
+        if cost < cost_of(self.0[slot]) {
+            self.0[slot] = Some((cost, owner));
+            self.0.sort_by_key(|entry| cost_of(*entry));
+        }
+    }
+
+    fn entries(self) -> impl Iterator<Item = (usize, Owner)> {
+        self.0.into_iter().flatten()
+    }
+
+    fn is_outweighed_by(&self, owner: Owner, cost: usize) -> bool {
+        self.entries()
+            .any(|(least, other)| other != owner && outweighs(cost, least))
     }
 }
 
@@ -84,8 +122,8 @@ pub(crate) struct Recent {
     period: u128,
     users: Map<u64, User>,
     lightest: Lightest,
-    /// The cost of a light party at another node, and the last period in which it counts.
-    remote: Option<(usize, u128)>,
+    /// The light clients that other nodes have reported in each period, the current one first.
+    remote: [Lightest; PERIODS + 1],
     /// The first period in which the last heavy request no longer counts.
     contended_until: u128,
 }
@@ -99,7 +137,8 @@ impl Recent {
         }
         let periods = (period - self.period).min(PERIODS as u128 + 1) as usize;
         self.period = period;
-        self.remote.take_if(|(_, until)| *until < period);
+        self.remote.rotate_right(periods);
+        self.remote[..periods].fill(Lightest::default());
         self.lightest = Lightest::default();
         self.users.retain(|key, user| {
             user.lightest = Lightest::default();
@@ -109,12 +148,14 @@ impl Recent {
         });
     }
 
-    pub(crate) fn record(&mut self, party: Party, cost: usize) -> Demand {
+    pub(crate) fn record(&mut self, source: impl Into<Source>, cost: usize) -> Demand {
+        let Source { party, client } = source.into();
         if party != Party::NODE {
             let user = self.users.entry(party.user).or_default();
             user.history.add(cost);
-            let connection = user.connections.entry(party.connection);
-            connection.or_default().add(cost);
+            let connection = user.connections.entry(party.connection).or_default();
+            connection.client = connection.client.or(client);
+            connection.add(cost);
         }
         let demand = self.demand(party);
         if demand == Demand::Heavy {
@@ -131,12 +172,15 @@ impl Recent {
         let (cost, user_cost) = (history.map_or(0, History::total), user.history.total());
         // A heavy user's connection that has little part in its cost, such as a lock holder's, is
         // not held back with the others.
-        let has_heavy_user = self.lightest.is_outweighed_by(party.user, user_cost)
+        let has_heavy_user = self
+            .lightest
+            .is_outweighed_by(Owner::Local(party.user), user_cost)
             && (cost > LIGHT_COST_MAX || cost * user.connections.len() >= user_cost / HEAVY_FACTOR);
-        if has_heavy_user
-            || user.lightest.is_outweighed_by(party.connection, cost)
-            || self.remote.is_some_and(|(least, _)| outweighs(cost, least))
-        {
+        let outweighs_another = |history: &History| {
+            let mut rivals = self.remote.iter().chain([&user.lightest]);
+            rivals.any(|lightest| lightest.is_outweighed_by(history.owner(party.connection), cost))
+        };
+        if has_heavy_user || (cost > LIGHT_COST_MAX && history.is_some_and(outweighs_another)) {
             Demand::Heavy
         } else if cost > LIGHT_COST_MAX {
             Demand::Ordinary
@@ -149,14 +193,23 @@ impl Recent {
         self.period < self.contended_until
     }
 
-    pub(crate) fn light_cost(&self) -> Option<usize> {
-        let lightest = self.users.values().filter_map(|user| user.lightest.0);
-        let (cost, _) = lightest.min()?;
-        (cost <= LIGHT_COST_MAX).then_some(cost)
+    pub(crate) fn light_clients(&self) -> Vec<LightClient> {
+        let mut lightest = Lightest::default();
+        for (cost, owner) in self.users.values().flat_map(|user| user.lightest.entries()) {
+            lightest.enter(cost, owner);
+        }
+        let light = |(cost, owner)| {
+            let client = match owner {
+                Owner::Client(number) => Some(number),
+                Owner::Local(_) | Owner::Remote => None,
+            };
+            (cost <= LIGHT_COST_MAX).then_some(LightClient { cost, client })
+        };
+        lightest.entries().filter_map(light).collect()
     }
 
-    pub(crate) const fn record_remote(&mut self, cost: usize) {
-        self.remote = Some((cost, self.period + PERIODS as u128));
+    pub(crate) fn record_remote(&mut self, LightClient { cost, client }: LightClient) {
+        self.remote[0].enter(cost, client.map_or(Owner::Remote, Owner::Client));
     }
 }
 
@@ -166,6 +219,10 @@ mod tests {
     use super::*;
 
     const MIB: usize = 1 << 20;
+
+    fn light(cost: usize, client: Option<u64>) -> LightClient {
+        LightClient { cost, client }
+    }
 
     /// Runs for two seconds, with one connection for each user and cost per period.
     fn run(recent: &mut Recent, loads: &[(u64, usize)]) -> Vec<Demand> {
@@ -208,12 +265,36 @@ mod tests {
     #[test]
     fn a_light_party_of_another_node_counts_briefly_and_is_not_passed_on() {
         let recent = &mut Recent::default();
-        recent.record_remote(100);
+        recent.record_remote(light(100, None));
         assert_eq!(recent.record(Party::anonymous(0), MIB), Heavy);
-        assert_eq!(recent.light_cost(), None);
+        assert_eq!(recent.light_clients(), []);
         assert_eq!(run(recent, &[(0, MIB)]), [Ordinary]);
-        assert_eq!(recent.light_cost(), None);
+        assert_eq!(recent.light_clients(), []);
         run(recent, &[(0, 100)]);
-        assert_eq!(recent.light_cost(), Some(400));
+        assert_eq!(recent.light_clients(), [light(400, None)]);
+    }
+
+    #[test]
+    fn a_client_is_heavy_only_beside_another_client() {
+        let recent = &mut Recent::default();
+        let mut demand_of_first = |loads: &[(u64, usize)], remote| {
+            for _ in 0..8 {
+                recent.advance(Duration::from_millis(250) * (recent.period as u32 + 1));
+                recent.record_remote(light(100, Some(remote)));
+                for (connection, &(client, cost)) in (0..).zip(loads) {
+                    let (party, client) = (Party::anonymous(connection), Some(client));
+                    recent.record(Source { party, client }, cost);
+                }
+            }
+            recent.demand(Party::anonymous(0))
+        };
+        let loads = [(7, MIB), (7, 100), (7, 200), (8, 300)];
+        assert_eq!(demand_of_first(&loads[..3], 7), Ordinary);
+        assert_eq!(demand_of_first(&loads[..3], 8), Heavy);
+        assert_eq!(demand_of_first(&loads, 7), Heavy);
+        assert_eq!(
+            recent.light_clients(),
+            [light(400, Some(7)), light(1200, Some(8))]
+        );
     }
 }

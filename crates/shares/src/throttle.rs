@@ -72,6 +72,12 @@ impl Throttle {
         }
     }
 
+    /// Uses the costs of a server that also records work outside the windows.
+    #[must_use]
+    pub fn sharing(self, traffic: Traffic) -> Self {
+        Self { traffic, ..self }
+    }
+
     /// Counts work of this `cost`, and waits for a slot if `party` is heavy. Returns `None` after
     /// `wait_max`, or if too many wait.
     pub async fn enter_within(

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::party::Party;
-use crate::recent::{Demand, Recent};
+use crate::party::{Party, Source};
+use crate::recent::{Demand, LightClient, Recent};
 
 /// The cost that each party has caused in about the last second. Clones share the same counts.
 #[derive(Clone, Debug)]
@@ -27,14 +27,14 @@ impl Default for Traffic {
 }
 
 impl Traffic {
-    /// Adds to the cost of `party`, and returns its demand.
-    pub fn weigh(&self, party: Party, cost: usize) -> Demand {
-        self.current().record(party, cost)
+    /// Adds to the cost of a party, and returns its demand.
+    pub fn weigh(&self, source: impl Into<Source>, cost: usize) -> Demand {
+        self.current().record(source, cost)
     }
 
-    /// Adds to the cost of `party`, and returns true if it is heavy.
-    pub fn record(&self, party: Party, cost: usize) -> bool {
-        self.weigh(party, cost) == Demand::Heavy
+    /// Adds to the cost of a party, and returns true if it is heavy.
+    pub fn record(&self, source: impl Into<Source>, cost: usize) -> bool {
+        self.weigh(source, cost) == Demand::Heavy
     }
 
     /// Returns true if `party` has used several times as much as a steady other one.
@@ -49,15 +49,15 @@ impl Traffic {
         self.current().is_contended()
     }
 
-    /// Returns the recent cost of the lightest steady party, if that is light.
+    /// Returns the two lightest steady clients, if they are light.
     #[must_use]
-    pub fn light_cost(&self) -> Option<usize> {
-        self.current().light_cost()
+    pub fn light_clients(&self) -> Vec<LightClient> {
+        self.current().light_clients()
     }
 
-    /// Compares parties with the [`Self::light_cost`] of another node too, for the next second.
-    pub fn record_remote(&self, light_cost: usize) {
-        self.current().record_remote(light_cost);
+    /// Compares parties with a light client of another node too, for the next second.
+    pub fn record_remote(&self, light: LightClient) {
+        self.current().record_remote(light);
     }
 
     fn current(&self) -> MutexGuard<'_, Recent> {

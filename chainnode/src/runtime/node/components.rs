@@ -9,7 +9,7 @@ use catena_backup::BackupStore;
 use catena_backup::ship::{Options, Shipper};
 use catena_proto::time::Mono;
 use catena_security::Security;
-use catena_shares::internal::{FairBudget, Traffic};
+use catena_shares::internal::{FairBudget, Throttle, Traffic};
 use parking_lot::Mutex;
 
 use super::shutdown::ShutdownContext;
@@ -37,7 +37,7 @@ use crate::runtime::server::ServerContext;
 use crate::runtime::server::budget::ResponseBudget;
 use crate::runtime::server::bulk::BulkQueue;
 use crate::runtime::server::scan_permits::ScanPermits;
-use crate::runtime::server::unary::large_keys::LargeKeys;
+use crate::runtime::server::unary::large_keys::{HEAVY_GETS_KIB, LargeKeys};
 use crate::runtime::server::watch::Watches;
 use crate::runtime::state::audit::AuditTrail;
 use crate::runtime::state::lifecycle::{AliveGuard, Lifecycle};
@@ -296,6 +296,7 @@ impl Components {
             scan_permits: ScanPermits::default(),
             bulk: BulkQueue::default(),
             large_keys: LargeKeys::default(),
+            large_gets: Throttle::new(HEAVY_GETS_KIB).sharing(self.traffic.clone()),
             responses: ResponseBudget::for_caches(self.storage.cache_bytes),
             audit: Arc::clone(&self.audit),
         })

@@ -26,8 +26,9 @@ use catena_proto::errors::Refusal;
 use catena_proto::limits::DELETE_RANGE_KEYS_MAX;
 use catena_proto::op::{Command, RequestId};
 use catena_proto::watch::WatchCall;
+use catena_security::internal::client_number;
 use catena_security::{AuthMode, Caller, Permissions, Security};
-use catena_shares::internal::Party;
+use catena_shares::internal::{Party, Source};
 use tonic::metadata::MetadataMap;
 
 use super::{ServerContext, rate_cost};
@@ -202,6 +203,12 @@ impl Sender {
     /// Returns the party whose share of queues and budgets the sender uses.
     pub(crate) const fn party(&self) -> Party {
         self.party
+    }
+
+    /// Returns the party and its client, for recording a cost.
+    pub(super) fn source(&self) -> Source {
+        let (party, client) = (self.party, client_number(&self.caller));
+        Source { party, client }
     }
 
     /// Returns the user, or `None` if the sender is anonymous.

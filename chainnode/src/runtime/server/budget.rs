@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::limits::PIPE_RESPONSES_BYTES_MAX;
-use catena_shares::internal::{FairBudget, Party, Share};
+use catena_shares::internal::{FairBudget, Party, Share, Slot};
 use http_body::Frame;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -49,7 +49,7 @@ pub(crate) struct ResponseBudget {
 
 /// A part of the budget, which is returned on drop.
 #[derive(Debug, Default)]
-pub(super) struct Charge(Option<(Arc<ResponseBudget>, Share)>);
+pub(super) struct Charge(Option<(Arc<ResponseBudget>, Share)>, Option<Slot>);
 
 impl Drop for Charge {
     fn drop(&mut self) {
@@ -79,6 +79,12 @@ impl Charge {
         if let Some((_, share)) = &mut self.0 {
             share.resize(bytes);
         }
+        self
+    }
+
+    /// Makes `slot` last as long as the charge.
+    pub(super) fn holding(mut self, slot: Option<Slot>) -> Self {
+        self.1 = slot;
         self
     }
 
@@ -148,20 +154,20 @@ impl ResponseBudget {
     /// Charges a response that cannot be refused or read again.
     pub(super) fn charge(self: &Arc<Self>, party: Party, bytes: usize) -> Charge {
         if bytes <= EXEMPT_BYTES {
-            return Charge(None);
+            return Charge::default();
         }
         self.charge_of(self.bytes.charge(party, bytes))
     }
 
     fn charge_of(self: &Arc<Self>, share: Share) -> Charge {
         self.charges.fetch_add(1, Ordering::Relaxed);
-        Charge(Some((Arc::clone(self), share)))
+        Charge(Some((Arc::clone(self), share)), None)
     }
 
     /// Charges a response, unless the budget has no room for its client.
     fn try_charge(self: &Arc<Self>, party: Party, bytes: usize) -> Option<Charge> {
         if bytes <= EXEMPT_BYTES {
-            return Some(Charge(None));
+            return Some(Charge::default());
         }
         Some(self.charge_of(self.bytes.try_take(party, bytes)?))
     }

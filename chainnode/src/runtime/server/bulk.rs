@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 /// The size up to which a response never waits, in bytes. Sending it costs mostly a system call.
 pub(super) const SMALL_BYTES_MAX: usize = 4 << 10;
 /// The fixed cost of a step, as the number of bytes that take as long to send.
-const STEP_BYTES: usize = 16 << 10;
+const STEP_BYTES: usize = 32 << 10;
 /// The cost that a round releases for each worker, in bytes: about that of a few small requests.
 const ROUND_BYTES: usize = 128 << 10;
 /// The most steps that wait. Further ones are not delayed.

@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 use catena_proto::level::ProtocolRange;
 use catena_security::Security;
-use catena_shares::internal::{FairBudget, Traffic};
+use catena_shares::internal::{FairBudget, Throttle, Traffic};
 
 use self::budget::ResponseBudget;
 use self::bulk::BulkQueue;
@@ -70,6 +70,8 @@ pub(crate) struct ServerContext {
     pub(crate) responses: Arc<ResponseBudget>,
     pub(crate) bulk: BulkQueue,
     pub(crate) large_keys: LargeKeys,
+    /// Limits the large gets of heavy parties from their reads until their responses are sent.
+    pub(crate) large_gets: Throttle,
     pub(crate) quotas: Arc<QuotaState>,
     pub(crate) audit: Arc<AuditTrail>,
 }

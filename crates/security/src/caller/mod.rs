@@ -11,6 +11,7 @@ use catena_proto::access::{
     SessionOwner, Token,
 };
 use catena_proto::errors::{Reason, Refusal};
+use catena_proto::internal::CLIENT_HEADER;
 use catena_proto::internal::turn::GrantRequest;
 use catena_proto::range::KeyRange;
 use tonic::codegen::http::HeaderMap;
@@ -34,6 +35,8 @@ struct Call {
     identity: Option<Identity>,
     /// The range that the call's scan or watch reads, for [`Caller::recheck`].
     streamed: OnceLock<KeyRange>,
+    /// The number in [`CLIENT_HEADER`], which proves nothing.
+    client: OnceLock<u64>,
 }
 
 /// A snapshot of a caller's rights, for checking many actions with one lookup.
@@ -61,6 +64,10 @@ impl Security {
             self.metrics().plaintext_requests.inc();
         }
         caller.check_route(principal)?;
+        let client = headers.get(CLIENT_HEADER);
+        if let Some(number) = client.and_then(|text| text.to_str().ok()?.parse().ok()) {
+            caller.0.client.get_or_init(|| number);
+        }
         Ok(caller)
     }
 
@@ -81,6 +88,7 @@ impl Security {
             proof,
             identity,
             streamed: OnceLock::new(),
+            client: OnceLock::new(),
         }));
         (caller, principal)
     }
@@ -93,6 +101,12 @@ impl Security {
             _ => self.auth() != AuthMode::Enforce,
         }
     }
+}
+
+/// Returns the number that the caller's client sends on all its connections, if it sends one.
+#[must_use]
+pub fn client_number(caller: &Caller) -> Option<u64> {
+    caller.0.client.get().copied()
 }
 
 /// Selects the proof of a request. A token takes precedence over a certificate.
@@ -140,6 +154,7 @@ impl Default for Caller {
             proof: Proof::Missing,
             identity: None,
             streamed: OnceLock::new(),
+            client: OnceLock::new(),
         }))
     }
 }

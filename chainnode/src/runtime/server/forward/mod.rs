@@ -197,7 +197,8 @@ impl Forwarder {
             return Err(Refusal::new(Reason::NotReady, why).to_status());
         }
         let bytes = encoded_bytes_max(&write.command);
-        self.traffic.record(by.sender.party(), bytes + REQUEST_COST);
+        self.traffic
+            .record(by.sender.source(), bytes + REQUEST_COST);
         let reads = batch_of(&write.command).is_some_and(|batch| !batch.reads.is_empty());
         // A pipe returns no rows of a batch, and has no metadata for each call.
         let piped = if bytes <= PIPED_BYTES_MAX && !reads && !by.is_no_wait {

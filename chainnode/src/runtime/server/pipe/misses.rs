@@ -17,7 +17,7 @@ use futures::{FutureExt, StreamExt};
 
 use super::reads::{CommitWait, READS_AT_ONCE, Reader};
 use super::value_arena::ValueArena;
-use super::{Connection, Get, ResponseQueue, WaitingGet, refuse_oversized};
+use super::{Connection, Get, ResponseQueue, WaitingGet, is_oversized, response_bytes, use_unary};
 use crate::replica::PrereadRows;
 use crate::runtime::base::clock;
 use crate::runtime::read::ReadPath;
@@ -53,6 +53,7 @@ enum Finished {
 }
 
 struct GetResults {
+    has_oversized: bool,
     /// Number of gets that have a response or wait for a commit.
     count: usize,
     responses: ResponseQueue,
@@ -147,6 +148,9 @@ impl Connection {
                 return;
             }
         };
+        if results.has_oversized {
+            self.predictor.on_oversized_read();
+        }
         for (call, response) in results.responses.queue {
             self.responses.push(call, response);
         }
@@ -188,10 +192,13 @@ async fn get_job(path: Arc<ReadPath>, party: Party, gets: Arc<[Get]>) -> Finishe
         let count = reader.read(&batch);
         let waits = reader.waits;
         // The last value may exceed the job's limit by megabytes, which no frame would carry.
-        if let Some((call, response)) = responses.pop_back() {
-            responses.push(call, refuse_oversized(response));
+        let last = responses.queue.back();
+        let has_oversized = last.is_some_and(|(_, last)| is_oversized(response_bytes(last)));
+        if has_oversized && let Some((call, _)) = responses.pop_back() {
+            responses.push(call, use_unary());
         }
         Ok(GetResults {
+            has_oversized,
             count,
             responses,
             waits,

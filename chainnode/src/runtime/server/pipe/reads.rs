@@ -15,7 +15,7 @@ use catena_proto::op::Row;
 use futures::{FutureExt, StreamExt};
 
 use super::value_arena::ValueArena;
-use super::{Connection, Frame, Get, ResponseQueue, WaitingGet, value_bytes};
+use super::{Connection, Frame, Get, ResponseQueue, WaitingGet, use_unary, value_bytes};
 use crate::replica::{KeyState, ReadView, Replica};
 use crate::runtime::base::clock;
 use crate::runtime::base::limits::PIPE_IN_FLIGHT_MAX;
@@ -117,6 +117,15 @@ impl Connection {
     /// Serves the reads of a frame, with one lock and lease check per shard before and after. Reads
     /// are postponed once the response queue is full.
     pub(super) fn get_all(&mut self, mut gets: Vec<Get>) {
+        if self.predictor.is_active() {
+            let is_large = |get: &mut Get| {
+                self.predictor
+                    .expects_oversized(&self.ctx.large_keys, &get.key)
+            };
+            for get in gets.extract_if(.., is_large) {
+                self.responses.push(get.call, use_unary());
+            }
+        }
         gets.sort_by_key(|get| (get.stale.is_some(), get.shard));
         let (done, waits, misses) = self.read_from_memory(&gets);
         self.reads.extend(gets.drain(done..).map(Get::wait));

@@ -15,7 +15,7 @@ impl Connection {
     /// Records the cost of `count` requests that have `bytes` in all.
     pub(super) fn weigh(&mut self, count: usize, bytes: usize) {
         let cost = bytes + count * REQUEST_COST;
-        self.demand = self.ctx.traffic.weigh(self.sender.party(), cost);
+        self.demand = self.ctx.traffic.weigh(self.sender.source(), cost);
         self.must_yield = self.demand == Demand::Heavy;
     }
 

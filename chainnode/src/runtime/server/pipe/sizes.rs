@@ -7,12 +7,41 @@ use catena_proto::internal::turn::Granted;
 use catena_proto::limits;
 
 use super::{RESPONSE_OVERHEAD_BYTES, scans};
+use crate::runtime::server::unary::large_keys::LargeKeys;
 
-/// Replaces a response that is too large for a frame with a `UseUnary` refusal.
-pub(super) fn refuse_oversized(response: CallResponse) -> CallResponse {
-    if response_bytes(&response) <= limits::PIPE_FRAME_BYTES_MAX / 2 {
-        return response;
+/// The gets whose size a pipe predicts after it has read an oversized value. A limit keeps the
+/// lookup off the path of small gets, and ends the detours that an outdated prediction causes.
+const PREDICTED_GETS_MAX: u8 = 64;
+
+/// Recognizes gets that need a unary call, which saves reading their values twice.
+#[derive(Default)]
+pub(super) struct SizePredictor {
+    gets_left: u8,
+}
+
+impl SizePredictor {
+    pub(super) const fn on_oversized_read(&mut self) {
+        self.gets_left = PREDICTED_GETS_MAX;
     }
+
+    pub(super) const fn is_active(&self) -> bool {
+        self.gets_left > 0
+    }
+
+    pub(super) fn expects_oversized(&mut self, known: &LargeKeys, key: &[u8]) -> bool {
+        let Some(left) = self.gets_left.checked_sub(1) else {
+            return false;
+        };
+        self.gets_left = left;
+        known.entry(key).expected_bytes().is_some_and(is_oversized)
+    }
+}
+
+pub(super) const fn is_oversized(bytes: usize) -> bool {
+    bytes > limits::PIPE_FRAME_BYTES_MAX / 2
+}
+
+pub(super) fn use_unary() -> CallResponse {
     let why = "the value is too large for a pipe frame: use the unary call";
     CallResponse::Refused(Refusal::new(Reason::UseUnary, why))
 }
@@ -54,4 +83,21 @@ fn turn_bytes(Granted { turn, rows }: &Granted) -> usize {
         rows.map(|row| RESPONSE_OVERHEAD_BYTES + row.as_ref().map_or(0, |row| row.value.len()));
     let span_bytes = turn.span.start.len() + turn.span.end.as_ref().map_or(0, Bytes::len);
     RESPONSE_OVERHEAD_BYTES + span_bytes + row_bytes.sum::<usize>()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_are_predicted_only_shortly_after_an_oversized_read() {
+        let (known, mut predictor) = (LargeKeys::default(), SizePredictor::default());
+        known.entry(b"large").remember(1 << 20);
+        known.entry(b"medium").remember(64 << 10);
+        assert!(!predictor.expects_oversized(&known, b"large"));
+        predictor.on_oversized_read();
+        assert!(!predictor.expects_oversized(&known, b"medium"));
+        let predicted = (0..1000).filter(|_| predictor.expects_oversized(&known, b"large"));
+        assert_eq!(predicted.count(), usize::from(PREDICTED_GETS_MAX - 1));
+    }
 }

@@ -125,7 +125,7 @@ impl KvService {
                 caller: by.owner,
             };
             let (party, cost) = (by.sender.party(), write.bytes() + REQUEST_COST);
-            let demand = (attempt == 0).then(|| self.ctx.traffic.weigh(party, cost));
+            let demand = (attempt == 0).then(|| self.ctx.traffic.weigh(by.sender.source(), cost));
             if self
                 .ctx
                 .submit(party, demand, vec![(shard, write)])
@@ -249,9 +249,13 @@ impl KvService {
         let first_key = calls.first().map_or(&[][..], |call| &call.key[..]);
         let known = self.ctx.large_keys.entry(first_key);
         let expected = known.expected_bytes();
-        if let Some(release) = expected.and_then(|bytes| self.ctx.bulk.enqueue(party, bytes)) {
-            // Nothing has been read yet, so the call can wait for as long as its client does.
-            let _ = release.await;
+        let mut slot = None;
+        // Nothing has been read yet, so the call can wait for as long as its client does.
+        if let Some(bytes) = expected {
+            slot = Some(Box::pin(self.ctx.large_gets.enter(party, bytes)).await);
+            if let Some(release) = self.ctx.bulk.enqueue(party, bytes) {
+                let _ = release.await;
+            }
         }
         let size = |message: &T| {
             let bytes = message.encoded_len();
@@ -265,11 +269,12 @@ impl KvService {
             let recheck = by.sender.recheck_if_enforced(&self.ctx.security);
             calls.iter().try_for_each(|call| recheck.confirm(call))?;
         }
-        let bytes = message.encoded_len();
-        self.ctx.traffic.record(party, REQUEST_COST + bytes);
-        let unexpected_bytes = bytes.saturating_sub(expected.unwrap_or(0));
+        let unexpected_bytes = message.encoded_len().saturating_sub(expected.unwrap_or(0));
+        self.ctx
+            .traffic
+            .record(by.sender.source(), REQUEST_COST + unexpected_bytes);
         self.ctx.bulk.before_response(party, unexpected_bytes).await;
-        Ok(charged(Response::new(message), charge))
+        Ok(charged(Response::new(message), charge.holding(slot)))
     }
 
     async fn get_rows(

@@ -1,11 +1,13 @@
 //! The keys whose last get had a large response. Reading such a value is bulk work too, so the next
-//! get waits before its read. A wrong entry affects only when a get runs.
+//! get waits before its read. A wrong entry affects only when and how a get is served.
 
 use std::hash::{DefaultHasher, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::runtime::server::bulk::SMALL_BYTES_MAX;
 
+/// The medium values that heavy parties may have in flight for each worker: as much as a large one.
+pub(crate) const HEAVY_GETS_KIB: usize = 1024;
 /// More entries than the large values that a node usually has in memory.
 const ENTRIES: usize = 16 << 10;
 
@@ -13,7 +15,7 @@ const ENTRIES: usize = 16 << 10;
 pub(crate) struct LargeKeys(Box<[AtomicU64]>);
 
 /// The entry for one key, which may hold another key.
-pub(super) struct Entry<'a> {
+pub(crate) struct Entry<'a> {
     cell: &'a AtomicU64,
     tag: u64,
 }
@@ -25,7 +27,7 @@ impl Default for LargeKeys {
 }
 
 impl LargeKeys {
-    pub(super) fn entry(&self, key: &[u8]) -> Entry<'_> {
+    pub(crate) fn entry(&self, key: &[u8]) -> Entry<'_> {
         let mut hasher = DefaultHasher::new();
         hasher.write(key);
         let hash = hasher.finish();
@@ -38,12 +40,12 @@ impl LargeKeys {
 
 impl Entry<'_> {
     /// Returns the size of the key's last response, if that was large.
-    pub(super) fn expected_bytes(&self) -> Option<usize> {
+    pub(crate) fn expected_bytes(&self) -> Option<usize> {
         let entry = self.cell.load(Ordering::Relaxed);
         (entry >> 32 == self.tag).then_some(entry as u32 as usize)
     }
 
-    pub(super) fn remember(&self, bytes: usize) {
+    pub(crate) fn remember(&self, bytes: usize) {
         if bytes > SMALL_BYTES_MAX {
             self.cell
                 .store((self.tag << 32) | bytes as u64, Ordering::Relaxed);

@@ -72,7 +72,7 @@ pub(in crate::runtime::server) async fn send_page(
         .iter()
         .map(|row| row.key.len() + row.value.len())
         .sum();
-    pages.ctx.traffic.record(pages.party, REQUEST_COST + bytes);
+    pages.ctx.traffic.record(pages.party, bytes);
     pages.ctx.bulk.before_response(pages.party, bytes).await;
     match pages.to.send_timeout(page, limits::WATCH_STALL_MAX).await {
         Ok(()) => Ok(true),
@@ -232,6 +232,7 @@ impl KvService {
     ) -> Result<Pages, Status> {
         let rows = call.limit;
         let scan = |pages| self.clone().scan_all(call, by.clone(), pages);
+        self.ctx.traffic.record(by.sender.source(), REQUEST_COST);
         self.spawn_scan(by.sender.party(), rows, scan).await
     }
 
