@@ -229,7 +229,7 @@ impl Servers<'_> {
                 .iter()
                 .any(|start| catena.is_error(start))
             {
-                println!("{}: {catena:?}", abridged(&command.inline()));
+                eprintln!("{}: {catena:?}", abridged(&command.inline()));
                 return None;
             }
             let is = |name: &str| command.args[0].eq_ignore_ascii_case(name.as_bytes());

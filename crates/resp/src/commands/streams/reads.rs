@@ -20,7 +20,7 @@ use crate::reply::{Blocked, Reply};
 use crate::transaction::Buffer;
 
 /// Replaces the command's name when it runs again after waiting. No client can send this name.
-const RETRY: &str = "blocked read";
+const RETRY: &str = "xread-retry";
 /// The default `COUNT` of a read that has waited, as in Redis.
 const RETRY_COUNT: u64 = 1000;
 /// The meaning of `>`: entries that the group has not received.
