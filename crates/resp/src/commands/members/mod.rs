@@ -130,7 +130,7 @@ pub(super) fn remove(
     Ok(Reply::count(removed))
 }
 
-/// Returns true if `removed` members should go by building the collection anew from the others.
+/// Returns true if `removed` members should be dropped by rebuilding the collection from the others.
 /// That needs space, so it must be far cheaper.
 pub(super) fn should_rebuild(collection: &Collection<'_, '_>, removed: u64) -> bool {
     match collection.len(MEMBERS).saturating_sub(removed) {

@@ -1,6 +1,6 @@
 //! The setting `notify-keyspace-events`, and the rows of keyspace notifications.
 //!
-//! A key's events lie behind the key, so they need no other shard and no other grant. Whoever may
+//! A key's event rows follow the key, so they need no other shard and no other grant. Whoever may
 //! write the key can thus write that row, and so it is signed with a secret of the listeners.
 
 use std::fmt;
