@@ -43,8 +43,8 @@ use crate::{Cause, Client, Error};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
     pub(crate) inner: batch::Batch,
-    /// The time for which it is retried, if that is longer than the client's timeout.
-    timeout: Duration,
+    /// The time for which it is retried, instead of the client's timeout.
+    timeout: Option<Duration>,
     /// True if further changes go to the `otherwise` branch.
     otherwise: bool,
     /// The ranges of [`Batch::if_no_other_keys`].
@@ -260,10 +260,11 @@ pub const fn use_reserve(mut batch: Batch, reserve: Reserve) -> Batch {
     batch
 }
 
-/// Makes the client retry a batch for at least `timeout`.
+/// Makes the client retry a batch for `timeout`, instead of its own timeout.
 #[must_use]
-pub fn retry_for(batch: Batch, timeout: Duration) -> Batch {
-    Batch { timeout, ..batch }
+pub const fn retry_for(mut batch: Batch, timeout: Duration) -> Batch {
+    batch.timeout = Some(timeout);
+    batch
 }
 
 impl Client {

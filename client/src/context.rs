@@ -183,7 +183,8 @@ impl ClientContext {
         }
     }
 
-    fn begin_within(&self, kind: Kind, began: Instant, timeout: Duration) -> Operation {
+    /// Starts an operation that ends `timeout` after it `began`.
+    pub(crate) fn begin_within(&self, kind: Kind, began: Instant, timeout: Duration) -> Operation {
         Operation {
             kind,
             began,

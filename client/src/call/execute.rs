@@ -157,14 +157,14 @@ impl ClientContext {
         key: Bytes,
         op: WriteOp,
     ) -> impl Future<Output = Result<WriteResponse, Error>> {
-        self.command(Command::Write { key, op }, Duration::ZERO)
+        self.command(Command::Write { key, op }, None)
     }
 
-    /// Executes a command at the head of its shard, within `timeout` or the client's, if that is longer.
+    /// Executes a command at the head of its shard, within `timeout` or else the client's.
     pub(crate) async fn command(
         &self,
         command: Command,
-        timeout: Duration,
+        timeout: Option<Duration>,
     ) -> Result<WriteResponse, Error> {
         let command = &command;
         let (key, weight) = check_command(command)?;
@@ -173,7 +173,8 @@ impl ClientContext {
         } else {
             Kind::Once
         };
-        let mut op = self.begin_long(kind, timeout);
+        let timeout = timeout.unwrap_or(self.topology.env().options.timeout);
+        let mut op = self.begin_within(kind, Instant::now(), timeout);
         let mut request_id: Option<RequestIdGuard> = None;
         // The rows that a batch reads may not fit in a pipe frame.
         let reads = batch_of(command).is_some_and(|batch| !batch.reads.is_empty());

@@ -34,6 +34,15 @@ impl TimeLimit<'_> {
         now >= self.deadline() && longer().is_none_or(|timeout| now + GRACE >= self.since + timeout)
     }
 
+    /// Returns the timeout for a batch that begins now. It ends before [`Self::run`] would end it,
+    /// so that the head refuses the batch in time, and does not commit it after the error reply.
+    pub(super) fn batch_timeout(self) -> Duration {
+        let age = self.since.elapsed();
+        let limit = request_limit(age, MergeTimeout::of(self.client).since(self.since));
+        let left = limit.saturating_sub(age);
+        (left - (left / 4).min(SDK_LIMITS_UNTIL)).min(RETRY_TIMEOUT)
+    }
+
     /// Runs one of the many reads of a large collection. After the deadline, each still has the
     /// SDK's own timeout, because the earlier ones have made progress.
     pub(super) async fn run_part<T>(

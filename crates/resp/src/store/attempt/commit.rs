@@ -56,9 +56,10 @@ impl Transaction<'_> {
         if let Some(reserve) = self.reserve() {
             batch = use_reserve(batch, reserve);
         }
-        if self.pops().flatten().next().is_some() {
-            batch = retry_for(batch, POP_TIMEOUT);
-        }
+        let batch = match self.pops().flatten().next() {
+            Some(_) => retry_for(batch, POP_TIMEOUT),
+            None => retry_for(batch, self.limit.batch_timeout()),
+        };
         // The batch would otherwise wait behind its own turn.
         let mut batch = self.contention.end_turn_with(batch);
         if self.gives_way() {
