@@ -9,8 +9,7 @@ use catena_proto::ids::{ClusterId, NodeId, ShardId};
 use catena_proto::limits::BATCH_OPS_MAX;
 use catena_proto::op::{Expect, Outcome, WriteOp};
 use catena_proto::wire;
-use futures::stream::{self, BoxStream};
-use futures::{StreamExt, TryStreamExt};
+use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::audit::OperationRecord;
 use crate::batch::Batch;
@@ -21,6 +20,7 @@ use crate::limits::CONCURRENT_READS_MAX;
 use crate::plan::retry::Kind;
 use crate::routing::discovery::{self, ClientInner};
 use crate::scan::Scan;
+use crate::walk::Walk;
 use crate::watch::{Watch, WatchRange};
 use crate::{Cause, Connector, Error, Options};
 
@@ -235,7 +235,8 @@ impl Client {
     ///
     /// This is not atomic: it scans the range and deletes in batches, so keys that are written
     /// concurrently may survive. The cluster records the time, the caller and the count, which
-    /// `catena events` shows.
+    /// `catena events` shows. A Redis collection counts as one key, whose other rows the cluster
+    /// removes afterwards.
     ///
     /// # Errors
     /// See [`Error`]. Once a key has been deleted, every error is [`Error::Unknown`], because
@@ -262,17 +263,24 @@ impl Client {
             start: range.start.clone(),
             end: range.end.clone(),
         };
-        let pages = stream::try_unfold(self.scan(range.keys_only()), |mut scan| async move {
-            Ok(scan.next_page().await?.map(|rows| (rows, scan)))
-        });
-        delete_listed(self, keys, pages.boxed(), progress).await
+        let mut walk = Walk::of_scan(self, range.keys_only());
+        while let Some(page) = walk.next_keys().await? {
+            if let Some(first) = page.first() {
+                let mut record = OperationRecord::begin_delete(self, keys, first.key.clone()).await;
+                let deleting = self.delete_pages(Some(page), walk, &mut record, progress);
+                let deleted = deleting.await;
+                record.end(deleted.is_ok()).await;
+                return deleted;
+            }
+        }
+        Ok(0)
     }
 
-    /// Deletes the keys of `page`, and of the further `pages`.
+    /// Deletes the keys of `page`, and the rest of `walk`.
     async fn delete_pages(
         &self,
         mut page: Option<Vec<ScanRow>>,
-        mut pages: Pages<'_>,
+        mut walk: Walk,
         record: &mut OperationRecord<'_>,
         mut progress: impl FnMut(u64),
     ) -> Result<u64, Error> {
@@ -298,7 +306,7 @@ impl Client {
                 progress(deleted);
                 record.progress(deleted).await;
             }
-            page = pages.try_next().await?;
+            page = walk.next_keys().await?;
         }
         Ok(deleted)
     }
@@ -425,28 +433,4 @@ pub(crate) fn unexpected(outcome: Outcome) -> Error {
             "the node returned the outcome of a different operation: {other:?}"
         ))),
     }
-}
-
-type Pages<'a> = BoxStream<'a, Result<Vec<ScanRow>, Error>>;
-
-/// Deletes the keys of `pages`, which lie in `range`, and records that as a delete of the range.
-///
-/// # Errors
-/// As [`Client::delete_range_with_progress`].
-pub async fn delete_listed(
-    client: &Client,
-    range: KeyRange,
-    mut pages: Pages<'_>,
-    progress: impl FnMut(u64),
-) -> Result<u64, Error> {
-    while let Some(page) = pages.try_next().await? {
-        if let Some(first) = page.first() {
-            let mut record = OperationRecord::begin_delete(client, range, first.key.clone()).await;
-            let deleting = client.delete_pages(Some(page), pages, &mut record, progress);
-            let deleted = deleting.await;
-            record.end(deleted.is_ok()).await;
-            return deleted;
-        }
-    }
-    Ok(0)
 }

@@ -88,6 +88,7 @@ mod scan;
 mod session;
 mod transaction;
 mod turn;
+mod walk;
 mod watch;
 
 pub use admin::{
@@ -124,7 +125,6 @@ pub mod internal {
     pub use crate::batch::{declare_markers, retry_for, use_reserve};
     pub use crate::call::get_each::{KeyRead, get_each};
     pub use crate::call::stamp::stamp;
-    pub use crate::client::delete_listed;
     pub use crate::connector::LocalPipe;
     pub use crate::error::detail::CauseDetail;
     pub use crate::lock::follower::Follower;
@@ -132,4 +132,5 @@ pub mod internal {
     pub use crate::routing::merge_timeout::MergeTimeout;
     pub use crate::routing::range_changes;
     pub use crate::turn::{Claim, Contender, Turn, no_wait};
+    pub use crate::walk::{Walk, WalkPage};
 }

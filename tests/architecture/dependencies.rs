@@ -96,7 +96,12 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     (
         "catena-client",
         "client",
-        &["catena-input", "catena-proto", "catena-wal"],
+        &[
+            "catena-composite",
+            "catena-input",
+            "catena-proto",
+            "catena-wal",
+        ],
     ),
     (
         "catena-jepsen",

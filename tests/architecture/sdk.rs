@@ -7,7 +7,12 @@ use std::process::Command;
 use crate::{assert_none, repository};
 
 /// The SDK and the workspace packages that it needs. Only these are published.
-pub(crate) const PACKAGES: &[&str] = &["catena-client", "catena-input", "catena-proto"];
+pub(crate) const PACKAGES: &[&str] = &[
+    "catena-client",
+    "catena-composite",
+    "catena-input",
+    "catena-proto",
+];
 /// Crates that only the servers, the command line or the harness need.
 const NOT_IN_THE_SDK: &str = "axum clap fjall fuser governor lsm-tree object_store openraft \
     prometheus-client rcgen reqwest rustix sled stateright tonic-health tonic-reflection \

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::{Batch, BatchOutcome};
+use catena_client::{Batch, BatchOutcome, ScanRange};
 use catena_composite::internal::{Extent, Generation, REGISTRY_PREFIX, Seal};
+use catena_proto::wire::DeleteRangeRequest;
 use catena_resp::internal::{Build, seal_of};
 use catena_testkit::require::skips_long_check;
 use catena_testkit::wait_until;
@@ -122,6 +123,63 @@ fn element_rows_are_never_listed_and_are_swept_only_without_header_and_fence() {
         clients.redis.call(&[&b"GET"[..], &foreign_key]),
         Value::bulk("value")
     );
+}
+
+#[test]
+#[ignore = "slow"]
+fn no_range_delete_takes_the_rows_of_a_header_that_it_has_passed() {
+    let cluster = Cluster::start_with_resp(1);
+    let clients = &mut Clients::of(&cluster);
+    // One call of `DeleteRange` ends within this list.
+    let items = Vec::from_iter((0..10_100).map(|no| no.to_string()));
+    clients.run(&format!("RPUSH list {}", items.join(" ")));
+    clients.push("queue", "item");
+    let (native, start) = (clients.native.clone(), Bytes::from("resp/0/list\0"));
+    let rest = ScanRange::between(start.clone(), None);
+    let delete = |range| {
+        clients
+            .runtime
+            .block_on(native.delete_range(range))
+            .expect("a reply")
+    };
+    // A limit counts keys, so these two get past the rows of a collection.
+    clients.put("resp/0/m", "");
+    assert_eq!(delete(rest.clone().limited(1)), 1);
+    assert_eq!(
+        delete(
+            ScanRange {
+                reverse: true,
+                ..rest
+            }
+            .limited(1)
+        ),
+        1
+    );
+    assert!(clients.run("EXISTS m queue").integer() == 0);
+
+    clients.put("resp/0/m", "");
+    let deleted = clients.runtime.block_on(async {
+        let (mut kv, mut next, mut deleted) = (cluster.kv(1).await, Some(start), 0);
+        while let Some(start_key) = next {
+            let request = DeleteRangeRequest {
+                start_key,
+                ..Default::default()
+            };
+            let response = kv
+                .delete_range(request)
+                .await
+                .expect("a reply")
+                .into_inner();
+            (next, deleted) = (response.next_key, deleted + response.deleted);
+        }
+        deleted
+    });
+    assert_eq!(deleted, 1);
+    assert_eq!(clients.run("LRANGE list 0 -1").items().len(), items.len());
+    clients.wait_generations(&["list"]);
+    assert_eq!(cluster.json(&["del", "--all", "--dry-run"])["keys"], 1);
+    assert_eq!(cluster.json(&["del", "--prefix", "resp"])["deleted"], 1);
+    clients.wait_generations(&[]);
 }
 
 #[test]

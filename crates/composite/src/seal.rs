@@ -7,6 +7,8 @@ use bytes::Bytes;
 use catena_proto::range::KeyRange;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
 
+use crate::ranges::{DATABASE_ROWS, REGISTRY_PREFIX};
+
 /// The start of every header. It is not text, and its last byte is the version of the format.
 const MAGIC: &[u8] = b"\xffcoll\xc0\0\x01";
 const HASH_BYTES: usize = size_of::<u128>();
@@ -159,6 +161,14 @@ impl Seal {
                 prefix: &row[..length + ELEMENT_OVERHEAD_BYTES],
             })
         })
+    }
+
+    /// Returns true for an element row of a Redis key, or its entry in the registry. A range delete
+    /// leaves such a row to the sweeper: its header may have been written behind the scan.
+    #[must_use]
+    pub fn is_swept(self, row: &[u8]) -> bool {
+        let row = row.strip_prefix(REGISTRY_PREFIX.as_bytes()).unwrap_or(row);
+        DATABASE_ROWS.contains(row) && self.element(row).is_some()
     }
 
     fn hash(self, key: &[u8], content: &[u8]) -> [u8; HASH_BYTES] {

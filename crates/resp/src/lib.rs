@@ -35,7 +35,6 @@ mod server;
 mod stats;
 mod store;
 mod transaction;
-mod walk;
 
 pub use self::access::{Access, Denied, OpenAccess};
 pub use self::connection::Socket;
@@ -56,5 +55,4 @@ pub mod internal {
     pub use crate::server::{
         on_evicted, on_probe, server_of, set_database_quotas, set_level_source, watch_peers,
     };
-    pub use crate::walk::{Walk, delete_keys};
 }

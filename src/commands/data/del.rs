@@ -2,10 +2,9 @@
 
 use std::io::IsTerminal;
 
+use catena_client::internal::Walk;
 use catena_client::{Client, KeyRange, ScanRange};
-use catena_composite::internal::DATABASE_ROWS;
 use catena_proto::internal::audit::describe_range;
-use catena_resp::internal::{Walk, delete_keys};
 use indicatif::ProgressBar;
 use serde::Serialize;
 
@@ -123,14 +122,11 @@ async fn delete_range(args: &Args, global: &Global, output: &mut Output) -> Resu
         ask(&client, &range).await?;
     }
     let (spinner, mut count) = (ProgressBar::new_spinner(), 0);
-    let mut progress = |deleted| {
+    let progress = |deleted| {
         count = deleted;
         spinner.set_message(format!("{} deleted", format_keys(deleted)));
     };
-    let deleted = match redis_keys(&range) {
-        Some(keys) => delete_keys(&client, keys, &mut progress).await,
-        None => client.delete_range_with_progress(range, progress).await,
-    };
+    let deleted = client.delete_range_with_progress(range, progress).await;
     spinner.finish_and_clear();
     let deleted =
         deleted.map_err(|error| Failure::write("del", &error).after_changes(count, "deleted"))?;
@@ -140,25 +136,12 @@ async fn delete_range(args: &Args, global: &Global, output: &mut Output) -> Resu
     output.line(format!("deleted: {}", format_keys(deleted)).as_bytes())
 }
 
-/// Returns the range if it lies within the Redis databases, where a collection is one key.
-fn redis_keys(range: &ScanRange) -> Option<KeyRange> {
-    let (start, end) = (range.start.clone(), range.end.clone());
-    let keys = KeyRange { start, end };
-    keys.overlap(&DATABASE_ROWS).filter(|part| *part == keys)
-}
-
 async fn count_keys(client: &Client, range: ScanRange) -> Result<u64, Failure> {
-    let mut walk = redis_keys(&range).map(|keys| Walk::keys(client, keys));
-    let (mut keys, keys_max) = (0, range.limit.unwrap_or(u64::MAX));
-    let (mut scan, spinner) = (client.scan(range.keys_only()), ProgressBar::new_spinner());
-    while keys < keys_max {
-        let page = match &mut walk {
-            Some(walk) => walk.next_keys().await,
-            None => scan.next_page().await,
-        };
-        let Some(page) = page.map_err(|error| Failure::read("del", &error))? else {
-            break;
-        };
+    let (mut walk, mut keys) = (Walk::of_scan(client, range.keys_only()), 0);
+    let (spinner, failed) = (ProgressBar::new_spinner(), |error| {
+        Failure::read("del", &error)
+    });
+    while let Some(page) = walk.next_keys().await.map_err(failed)? {
         keys += page.len() as u64;
         spinner.set_message(format!("{} counted", format_keys(keys)));
     }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catena_client::Error;
+use catena_client::internal::Walk;
 use catena_proto::range::KeyRange;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -18,7 +19,6 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::WAIT_TIMEOUT;
 use crate::Store;
 use crate::keyspace::Database;
-use crate::walk::Walk;
 
 /// Maximum number of different sets of grants whose counts are kept: a node's limit on users.
 const VIEWS_MAX: usize = 256;

@@ -1,7 +1,8 @@
 //! The commands that scan a database: `SCAN`, `KEYS`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
 
 use bytes::Bytes;
-use catena_client::{Error, ScanRow};
+use catena_client::internal::Walk;
+use catena_client::{Error, ScanRange, ScanRow};
 use catena_composite::internal::Seal;
 use catena_proto::range::{KeyRange, key_after};
 use futures::future::BoxFuture;
@@ -16,7 +17,6 @@ use crate::keyspace::Database;
 use crate::limits::{REPLY_BYTES_MAX, TTL_ERROR_MS_MAX};
 use crate::reply::Reply;
 use crate::transaction::Pattern;
-use crate::walk::{Walk, delete_keys};
 
 /// The default `COUNT`. It is above Redis's 10, because each cursor costs a commit.
 const COUNT_DEFAULT: usize = 100;
@@ -170,7 +170,9 @@ impl Executor {
         for range in ranges {
             let flushed = async {
                 let (client, earlier) = (self.store.client().await?, deleted);
-                delete_keys(client, range, &mut |count| deleted = earlier + count).await
+                let range = ScanRange::between(range.start, range.end);
+                let progress = |count| deleted = earlier + count;
+                Box::pin(client.delete_range_with_progress(range, progress)).await
             };
             flushed.await.map_err(|error| match error {
                 // A definite failure would tell the client that nothing was deleted.

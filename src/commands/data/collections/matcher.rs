@@ -2,9 +2,7 @@
 
 use bytes::Bytes;
 use catena_client::KeyRange;
-use catena_composite::internal::{
-    DATABASE_ROWS, Header, MESSAGE_PREFIX, OWNER_BYTES_MAX, REGISTRY_PREFIX, Seal,
-};
+use catena_composite::internal::{DATABASE_ROWS, Header, MESSAGE_PREFIX, OWNER_BYTES_MAX, Seal};
 use catena_proto::range::key_after;
 
 use crate::cli::output::printable;
@@ -14,9 +12,7 @@ const EXAMPLES_MAX: usize = 5;
 
 /// Returns true for an element row, an entry of the registry or a message, which are not keys.
 pub(crate) fn is_auxiliary(seal: Seal, key: &[u8]) -> bool {
-    let row = key.strip_prefix(REGISTRY_PREFIX.as_bytes()).unwrap_or(key);
-    (DATABASE_ROWS.contains(row) || row.starts_with(MESSAGE_PREFIX.as_bytes()))
-        && seal.element(row).is_some()
+    seal.is_swept(key) || key.starts_with(MESSAGE_PREFIX.as_bytes()) && seal.element(key).is_some()
 }
 
 /// The meaning of a row.
@@ -90,7 +86,6 @@ impl Matcher {
         &mut self,
         key: &Bytes,
         value: &Bytes,
-
         incomplete: &mut Incomplete,
     ) -> Role {
         self.close(Some(key), incomplete);
@@ -154,7 +149,7 @@ impl Matcher {
 
 #[cfg(test)]
 mod tests {
-    use catena_composite::internal::{Extent, Generation};
+    use catena_composite::internal::{Extent, Generation, REGISTRY_PREFIX};
 
     use super::*;
 

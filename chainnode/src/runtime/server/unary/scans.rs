@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_composite::internal::Seal;
 use catena_proto::call::{DeleteRangeCall, Freshness, Header, ScanCall, ScanPage, ScanRow};
 use catena_proto::config::{ChainConfig, KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
@@ -488,10 +489,13 @@ impl KvService {
             ..call.header
         };
         let mut found = self.begin_scan(call.scan(header), by).await?;
-        let mut deleted = 0;
-        let mut last = None;
+        let seal = Seal::new(self.ctx.identity.cluster.to_bytes());
+        let (mut scanned, mut deleted, mut last) = (0, 0, None);
         while let Some(page) = found.next().await {
-            let page = page.map_err(|why| after_deleting(deleted, why))?;
+            let mut page = page.map_err(|why| after_deleting(deleted, why))?;
+            scanned += page.rows.len() as u64;
+            last = page.rows.last().map(|row| row.key.clone()).or(last);
+            page.rows.retain(|row| !seal.is_swept(&row.key));
             // A page lies in one shard, unless that has been split since it was read.
             let mut batches: Vec<_> = page.rows.chunks(limits::BATCH_OPS_MAX).rev().collect();
             while let Some(rows) = batches.pop() {
@@ -512,11 +516,13 @@ impl KvService {
                 }
                 written.map_err(|why| after_deleting(deleted, why))?;
                 deleted += rows.len() as u64;
-                last = rows.last().map(|row| row.key.clone());
             }
         }
-        let more = deleted >= limits::DELETE_RANGE_KEYS_MAX;
-        let next_key = last.filter(|_| more).map(|key| key_after(&key));
+        let more = scanned >= limits::DELETE_RANGE_KEYS_MAX;
+        let next_key = last.filter(|_| more).map(|key| {
+            let element = seal.element(&key).filter(|_| seal.is_swept(&key));
+            element.map_or_else(|| key_after(&key), |row| row.generation_end())
+        });
         let stage = next_key.clone().map_or(Stage::Ended, Stage::ContinuesAt);
         self.record_range_delete(&operation, deleted, stage);
         Ok(wire::DeleteRangeResponse { deleted, next_key })
