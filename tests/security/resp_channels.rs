@@ -1,9 +1,12 @@
 //! Redis clients: the grants of subscribers, tracking clients and blocked clients.
 
+use bytes::Bytes;
+use catena_composite::internal::{Generation, Seal};
+use catena_proto::wire;
 use catena_testkit::wait_until;
 
 use crate::harness::wire::Value;
-use crate::security::cluster::{NODES, SecureCluster};
+use crate::security::cluster::{CLUSTER, NODES, SecureCluster};
 
 #[test]
 #[ignore = "slow"]
@@ -46,6 +49,39 @@ fn a_user_receives_only_what_it_may_read_and_only_until_a_revocation() {
     }
     assert_eq!(named.read(), Value::bulks(&["message", "a", "a"]));
     assert_eq!(tracking.read().items()[1], Value::bulks(&["a"]));
+
+    // These are the bytes of the last notification, which any reader of the key can watch.
+    let events = Seal::new(CLUSTER.to_bytes()).element_prefix(b"resp/0/a", Generation::EVENTS);
+    let row = format!("{events:x}6e");
+    let value = format!("{:x}", Bytes::from("\0\0\0\0\0\0\0\x03set"));
+    for command in ["put", "append"] {
+        let refused = cluster.with_token(&token, &[command, "--hex", &row, &value]);
+        assert!(
+            refused.stderr.contains("notifications"),
+            "{command}: {}",
+            refused.stderr
+        );
+    }
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    for node in NODES {
+        let renewal = wire::BatchChange {
+            key: [&events[..], b"n"].concat().into(),
+            op: Some(wire::batch_change::Op::SetTtlMs(1000)),
+        };
+        let batch = Some(wire::Batch {
+            changes: vec![renewal],
+            ..Default::default()
+        });
+        let request = wire::BatchRequest {
+            batch,
+            ..Default::default()
+        };
+        let (alice, addr) = (cluster.bearer(&token), cluster.addr(node));
+        let send = async { alice.kv(&addr).batch(request).await };
+        let refusal = runtime.block_on(send).expect_err("a notification");
+        assert!(refusal.message().contains("notifications"), "{refusal}");
+    }
+
     root.run("SUBSCRIBE b");
     assert_eq!(alice.run("PUBSUB CHANNELS"), Value::bulks(&["a"]));
 

@@ -15,6 +15,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use catena_composite::internal::{DATABASE_ROWS, Generation, Seal};
 use catena_proto::access::{Action, Identity, SessionOwner};
 use catena_proto::batch::{Batch, Change, ChangeOp};
 use catena_proto::call::{
@@ -22,9 +23,9 @@ use catena_proto::call::{
     ScanCall, StaleBound,
 };
 use catena_proto::config::KeyRange;
-use catena_proto::errors::Refusal;
+use catena_proto::errors::{Reason, Refusal};
 use catena_proto::limits::DELETE_RANGE_KEYS_MAX;
-use catena_proto::op::{Command, RequestId};
+use catena_proto::op::{Command, RequestId, WriteOp};
 use catena_proto::watch::WatchCall;
 use catena_security::internal::client_number;
 use catena_security::{AuthMode, Caller, Permissions, Security};
@@ -179,9 +180,47 @@ impl ServerContext {
         request: T,
         check_grants: impl Fn(Action<'_>) -> Verdict,
     ) -> Result<Admitted<T>, Refusal> {
-        let verdict = request.each_action(check_grants);
+        let verdict = request.each_action(|action| match action {
+            Action::Command(command) => {
+                check_grants(action).and_then(|()| self.check_notifications(sender, command))
+            }
+            _ => check_grants(action),
+        });
         verdict.inspect_err(|refusal| sender.log_refusal(refusal))?;
         Ok(Admitted(request))
+    }
+
+    /// Refuses a client's own write of a row that Redis subscribers take for keyspace
+    /// notifications. The key's grant covers that row, because a listener writes it as the user.
+    fn check_notifications(&self, sender: &Sender, command: &Command) -> Verdict {
+        let is_notification = |key: &Bytes| {
+            DATABASE_ROWS.contains(key)
+                && Seal::new(self.identity.cluster.to_bytes())
+                    .element(key)
+                    .is_some_and(|row| row.generation == Generation::EVENTS)
+        };
+        let has_one = |batch: &Batch| {
+            let mut changes = batch.changes.iter().chain(&batch.otherwise);
+            changes.any(|change| change.op != ChangeOp::Delete && is_notification(&change.key))
+        };
+        // A node forwards only what it has admitted, or what its listener has written.
+        let is_forged = !sender.caller.is_forwarded()
+            && match command {
+                Command::Write { key, op } => *op != WriteOp::Delete && is_notification(key),
+                Command::Batch(batch) => has_one(batch),
+                Command::Transaction(transaction) => has_one(&transaction.batch),
+                Command::Turn(_)
+                | Command::RaiseVersions(_)
+                | Command::LoadRows(_)
+                | Command::OpenSession
+                | Command::CloseSession(_) => false,
+            };
+        // In the other modes, a listener's anonymous clients look like native ones.
+        if is_forged && self.security.auth() == AuthMode::Enforce {
+            let why = "only a node may write the row of a Redis key's notifications: leave it out";
+            return Err(Refusal::new(Reason::PermissionDenied, why));
+        }
+        Ok(())
     }
 }
 

@@ -85,10 +85,8 @@ impl Feed {
                 (Some(element), KeyChange::Put(value))
                     if element.generation == Generation::EVENTS =>
                 {
-                    let signed = self
-                        .signer()
-                        .and_then(|signer| signer.parse(element.key, value));
-                    notifications.extend(signed.unwrap_or_default());
+                    notifications
+                        .extend(Notification::parse(element.key, value).unwrap_or_default());
                 }
                 (Some(_), _) => {}
             }

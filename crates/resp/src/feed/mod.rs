@@ -45,9 +45,7 @@ pub(crate) use self::watches::{Scope, WatchHandle};
 use crate::Store;
 use crate::commands::Topic;
 use crate::limits::{CONCURRENT_READS_MAX, PATIENCE};
-use crate::transaction::events::{
-    Audience, Flags, PREDECESSORS_MAX, Publication, PublicationId, Signer,
-};
+use crate::transaction::events::{Audience, Flags, PREDECESSORS_MAX, Publication, PublicationId};
 
 /// The number of its own commits that a connection remembers. The watch is rarely further behind.
 const OWN_COMMITS_MAX: usize = 256;
@@ -161,10 +159,6 @@ impl Feed {
 impl Audience for Feed {
     fn flags(&self) -> Flags {
         self.setting.flags()
-    }
-
-    fn signer(&self) -> Option<Signer> {
-        self.setting.signer.lock().clone()
     }
 
     fn receivers(&self, topic: Topic, channel: &[u8]) -> u64 {

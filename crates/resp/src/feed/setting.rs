@@ -12,21 +12,20 @@ use catena_client::{Batch, Error};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::{Chore, Feed, random};
+use super::{Chore, Feed};
 use crate::keyspace::database_of;
-use crate::transaction::events::{Audience, Class, Flags, ROW_TTL, Signer};
+use crate::transaction::events::{Audience, Class, Flags, Notification, ROW_TTL};
 
-/// The row with the secret that signs notifications, followed by the setting's letters.
+/// The row with the setting's letters.
 const ROW: &str = "resp/internal/notify-keyspace-events";
 /// Time for which a listener uses the setting without reading it again.
 const VALIDITY: Duration = Duration::from_secs(1);
 
-type Secret = [u8; 32];
-
 #[derive(Debug)]
 pub(super) struct Setting {
     flags: AtomicU16,
-    pub(super) signer: Mutex<Option<Signer>>,
+    /// Held while a read replaces the value.
+    adopting: Mutex<()>,
     created: Instant,
     /// The end of the value's validity, in milliseconds since `created`.
     valid_until_ms: AtomicU64,
@@ -36,7 +35,7 @@ impl Setting {
     pub(super) fn new() -> Self {
         Self {
             flags: AtomicU16::new(0),
-            signer: Mutex::default(),
+            adopting: Mutex::default(),
             created: Instant::now(),
             valid_until_ms: AtomicU64::new(0),
         }
@@ -44,6 +43,16 @@ impl Setting {
 
     pub(super) fn flags(&self) -> Flags {
         Flags(self.flags.load(Ordering::Relaxed))
+    }
+
+    /// Replaces the value, unless a read that began later has done so.
+    pub(super) fn adopt(&self, flags: Flags, valid_until: Instant) {
+        let _adopting = self.adopting.lock();
+        if valid_until >= self.valid_until() {
+            self.flags.store(flags.0, Ordering::Relaxed);
+            let until_ms = (valid_until - self.created).as_millis() as u64;
+            self.valid_until_ms.store(until_ms, Ordering::Release);
+        }
     }
 
     fn valid_until(&self) -> Instant {
@@ -62,33 +71,26 @@ impl Feed {
         }
     }
 
-    /// Reads the setting and adopts it. Returns it with its secret, if it has ever been set.
-    pub(super) async fn read_setting(&self) -> Result<Option<(Secret, Flags)>, Error> {
+    /// Reads the setting, adopts it and returns it.
+    pub(super) async fn read_setting(&self) -> Result<Flags, Error> {
         let valid_until = Instant::now() + VALIDITY;
         let row = self.store.client().await?.get(ROW).await?;
-        let stored = row.and_then(|row| {
-            let (secret, letters): (&Secret, _) = row.value.split_first_chunk()?;
-            Some((*secret, Flags::parse(letters)?))
-        });
-        let (setting, mut signer) = (&self.setting, self.setting.signer.lock());
-        // A concurrent read may have begun later.
-        if valid_until >= setting.valid_until() {
-            *signer = stored.map(|(secret, _)| Signer::new(&secret));
-            let flags = stored.map_or(0, |(_, flags)| flags.0);
-            setting.flags.store(flags, Ordering::Relaxed);
-            let until_ms = (valid_until - setting.created).as_millis() as u64;
-            setting.valid_until_ms.store(until_ms, Ordering::Release);
-        }
-        Ok(stored)
+        let flags = row
+            .and_then(|row| Flags::parse(&row.value))
+            .unwrap_or_default();
+        self.setting.adopt(flags, valid_until);
+        Ok(flags)
     }
 
     /// Changes the setting, and waits until every listener uses the new value.
     pub(crate) async fn set_flags(&self, flags: Flags) -> Result<(), Error> {
-        let stored = self.read_setting().await?;
-        let (secret, old) = stored.unwrap_or_else(|| (random(), Flags::default()));
+        let old = self.read_setting().await?;
         if flags != old {
-            let value = [&secret, flags.to_string().as_bytes()].concat();
-            self.store.client().await?.put(ROW, value).await?;
+            self.store
+                .client()
+                .await?
+                .put(ROW, flags.to_string())
+                .await?;
         }
         // Another client may have just made the same change.
         if flags != old || flags.has_channels() {
@@ -105,12 +107,9 @@ impl Feed {
             return Ok(());
         }
         self.refresh_setting(Instant::now()).await;
-        let Some(signer) = self
-            .signer()
-            .filter(|_| self.flags().enables(Class::Evicted))
-        else {
+        if !self.flags().enables(Class::Evicted) {
             return Ok(());
-        };
+        }
         let (client, seal) = (self.store.client().await?, self.store.seal());
         rows.retain(|row| seal.element(row).is_none());
         rows.sort();
@@ -118,7 +117,7 @@ impl Feed {
         for rows in rows.chunk_by(|left, right| client.locate(left) == client.locate(right)) {
             let events = rows
                 .iter()
-                .filter_map(|row| signer.row(seal, row, &[(0, "evicted")]));
+                .filter_map(|row| Notification::row(seal, row, &[(0, "evicted")]));
             let put = |batch: Batch, (key, value)| batch.put_with_ttl(key, value, ROW_TTL);
             let batch = events.fold(Batch::new(), put);
             client.batch(use_reserve(batch, Reserve::Growing)).await?;

@@ -20,7 +20,7 @@ pub(crate) use self::messages::{
     CHANNEL_BYTES_MAX, Message, MessageRow, PAYLOAD_BYTES_MAX, PREDECESSORS_MAX, Publication,
     PublicationId,
 };
-pub(crate) use self::notifications::{Class, Flags, Notification, Signer};
+pub(crate) use self::notifications::{Class, Flags, Notification};
 use super::buffer::Write;
 use super::{Buffer, Commit};
 use crate::commands::Topic;
@@ -34,8 +34,6 @@ const EVENT_WORK_BYTES: usize = 64;
 pub(crate) trait Audience: Debug + Send + Sync {
     /// Returns the value of `notify-keyspace-events`.
     fn flags(&self) -> Flags;
-    /// Returns the signer of notifications, if they have ever been enabled.
-    fn signer(&self) -> Option<Signer>;
     /// Returns the number of subscriptions in the cluster that match a channel.
     fn receivers(&self, topic: Topic, channel: &[u8]) -> u64;
     /// Returns the publications that a new one must be delivered after.
@@ -110,13 +108,11 @@ impl Buffer<'_> {
                 }
             }
         }
-        let (seal, mut rows) = (self.seal(), Vec::new());
-        if let Some(signer) = audience.signer() {
-            rows.extend(
-                keys.iter()
-                    .filter_map(|(key, events)| signer.row(seal, key, events)),
-            );
-        }
+        let seal = self.seal();
+        let rows = keys
+            .iter()
+            .filter_map(|(key, events)| Notification::row(seal, key, events));
+        let mut rows = Vec::from_iter(rows);
         if !channels.is_empty() {
             let publication =
                 Publication::new(self.now_us(), self.random(), audience.predecessors());

@@ -1,14 +1,13 @@
 //! The setting `notify-keyspace-events`, and the rows of keyspace notifications.
 //!
-//! A key's event rows follow the key, so they need no other shard and no other grant. Whoever may
-//! write the key can thus write that row, and so it is signed with a secret of the listeners.
+//! A key's event rows follow the key, so they need no other shard and no other grant. The nodes
+//! admit such a row only from a listener.
 
 use std::fmt;
 
 use bytes::{Buf, BufMut, Bytes};
 use catena_composite::internal::{Generation, Seal};
 use catena_proto::limits::KEY_BYTES_MAX;
-use ring::hmac;
 
 use super::{put_field, take_field};
 
@@ -18,7 +17,6 @@ const LETTERS: &str = "g$lshzxetdnKE";
 const ALL: u16 = (1 << Class::New as u16) - 1;
 const KEYSPACE: u16 = 2 << Class::New as u16;
 const KEYEVENT: u16 = KEYSPACE << 1;
-const SIGNATURE_BYTES: usize = 32;
 
 /// A group of events. Its number is the position of its letter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,48 +85,28 @@ pub(crate) struct Notification {
     pub(crate) event: Bytes,
 }
 
-/// The writer and reader of the rows.
-#[derive(Clone, Debug)]
-pub(crate) struct Signer(hmac::Key);
-
-impl Signer {
-    pub(crate) fn new(secret: &[u8]) -> Self {
-        Self(hmac::Key::new(hmac::HMAC_SHA256, secret))
-    }
-
+impl Notification {
     /// Returns the row with the ordinals and names of a key's events, unless the key is too long.
-    pub(crate) fn row(
-        &self,
-        seal: Seal,
-        key: &[u8],
-        events: &[(u32, &str)],
-    ) -> Option<(Bytes, Bytes)> {
+    pub(crate) fn row(seal: Seal, key: &[u8], events: &[(u32, &str)]) -> Option<(Bytes, Bytes)> {
         let mut value = Vec::new();
         for (ordinal, name) in events {
             value.put_u32(*ordinal);
             put_field(&mut value, name.as_bytes());
         }
-        value.extend(hmac::sign(&self.0, &signed(key, &value)).as_ref());
         let row = [&seal.element_prefix(key, Generation::EVENTS)[..], b"n"].concat();
         (row.len() <= KEY_BYTES_MAX).then(|| (row.into(), value.into()))
     }
 
-    /// Returns the events in a row behind `key`, or `None` if no listener has signed them.
-    pub(crate) fn parse(&self, key: &[u8], value: &[u8]) -> Option<Vec<Notification>> {
-        let (mut body, signature) = value.split_last_chunk::<SIGNATURE_BYTES>()?;
-        hmac::verify(&self.0, &signed(key, body), signature).ok()?;
+    /// Returns the events in a row behind `key`, or `None` if it is malformed.
+    pub(crate) fn parse(key: &[u8], mut value: &[u8]) -> Option<Vec<Self>> {
         let (row, mut events) = (Bytes::copy_from_slice(key), Vec::new());
-        while !body.is_empty() {
-            events.push(Notification {
-                ordinal: body.try_get_u32().ok()?,
+        while !value.is_empty() {
+            events.push(Self {
+                ordinal: value.try_get_u32().ok()?,
                 row: row.clone(),
-                event: take_field(&mut body)?,
+                event: take_field(&mut value)?,
             });
         }
         Some(events)
     }
-}
-
-fn signed(key: &[u8], body: &[u8]) -> Vec<u8> {
-    [&(key.len() as u64).to_be_bytes(), key, body].concat()
 }

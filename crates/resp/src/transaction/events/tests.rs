@@ -56,16 +56,13 @@ fn other_rows_under_the_prefix_are_not_messages() {
 }
 
 #[test]
-fn a_notification_is_valid_only_with_the_secret_and_for_its_key() {
-    let signer = Signer::new(b"secret");
-    let (row, value) = signer
-        .row(Seal::default(), b"resp/0/k", &[(4, "del")])
-        .expect("a short key");
+fn a_notification_is_read_back_from_its_row() {
+    let (row, value) =
+        Notification::row(Seal::default(), b"resp/0/k", &[(4, "del")]).expect("a short key");
     assert!(is_notification_row(Seal::default(), &row));
-    let events = signer.parse(b"resp/0/k", &value).expect("signed");
+    let events = Notification::parse(b"resp/0/k", &value).expect("complete");
     assert_eq!((events[0].ordinal, &events[0].event[..]), (4, &b"del"[..]));
-    assert_eq!(signer.parse(b"resp/0/j", &value), None);
-    assert_eq!(Signer::new(b"guess").parse(b"resp/0/k", &value), None);
+    assert_eq!(Notification::parse(b"resp/0/k", &value[1..]), None);
 }
 
 #[test]
