@@ -53,14 +53,16 @@ impl Layout {
 }
 
 /// The reason why the result of a run cannot be stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
     /// A key is that of an element row.
     ReservedKey,
     LongKey,
     LargeElement,
     LargeCopy,
-    /// The cluster has members that would take a header for a string.
+    /// The header in this row counts elements whose rows are missing.
+    Incomplete(Bytes),
+    /// The cluster has members that would take a header or a message for a string.
     OldLevel,
 }
 

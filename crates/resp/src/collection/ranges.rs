@@ -29,8 +29,8 @@ impl Collection<'_, '_> {
         self.unpack(section);
         let bounds = self.bounds(section);
         let span = span.within(&bounds);
-        // The limit of a list is exact, so its size is known for any span.
-        if span == bounds || self.draft.kind == Kind::List {
+        let is_exact = self.is_limit_exact(&span, &bounds);
+        if is_exact {
             let summary = &self.draft.part(section).current;
             let is_all = limit == summary.len && !summary.is_estimate;
             let bytes =
@@ -51,6 +51,9 @@ impl Collection<'_, '_> {
         };
         let mut elements = self.take(section, span, direction, skip + limit, Content::Elements);
         elements.drain(..elements.len().min(skip as usize));
+        if is_exact {
+            self.expect_found(elements.len(), limit);
+        }
         elements
     }
 
@@ -63,11 +66,13 @@ impl Collection<'_, '_> {
         limit: u64,
     ) -> Vec<Bytes> {
         self.unpack(section);
-        let (span, limit) = (
-            span.within(&self.bounds(section)),
-            limit.min(self.len(section)),
-        );
+        let bounds = self.bounds(section);
+        let (span, limit) = (span.within(&bounds), limit.min(self.len(section)));
+        let is_exact = self.is_limit_exact(&span, &bounds);
         let elements = self.take(section, span, direction, limit, Content::Names);
+        if is_exact {
+            self.expect_found(elements.len(), limit);
+        }
         elements.into_iter().map(|element| element.name).collect()
     }
 
@@ -92,6 +97,25 @@ impl Collection<'_, '_> {
         let stored = known.or_else(|| Some(self.walk(section, &Query::Count(rows))?.count));
         let growth = self.sum_edits(section, span, Edit::growth);
         stored.map_or(0, |count| count.saturating_add_signed(growth))
+    }
+
+    /// Fails the run if a read has `found` fewer elements than the header implies. Otherwise a
+    /// client would take a part of a corrupt collection for all of it.
+    pub(crate) fn expect_found(&mut self, found: usize, expected: u64) {
+        if let Some(base) = self
+            .draft
+            .base
+            .as_ref()
+            .filter(|_| (found as u64) < expected)
+        {
+            self.buffer.incomplete = Some(base.key.clone());
+        }
+    }
+
+    /// Returns true if `span` has as many elements as a read asks for, up to the section's length.
+    fn is_limit_exact(&self, span: &Span, bounds: &Span) -> bool {
+        // A list asks only for elements that it has.
+        span == bounds || self.draft.kind == Kind::List
     }
 
     fn bounds(&mut self, section: Section) -> Span {

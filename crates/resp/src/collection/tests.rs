@@ -274,6 +274,45 @@ fn a_string_with_the_bytes_of_a_header_stays_a_string() {
 }
 
 #[test]
+fn a_collection_that_lacks_rows_gives_an_error_and_can_be_deleted() {
+    for (create, lines) in [
+        (
+            "RPUSH k a b c",
+            "LRANGE k 0 -1,LPOP k 3,LPOS k x,LREM k 0 x,SORT k ALPHA",
+        ),
+        (
+            "HSET k a 1 b 2 c 3",
+            "HGETALL k,HKEYS k,HSCAN k 0,HRANDFIELD k 3",
+        ),
+        (
+            "SADD k a b c",
+            "SMEMBERS k,SPOP k 3,SUNIONSTORE to k,SSCAN k 0",
+        ),
+        (
+            "ZADD k 1 a 2 b 3 c",
+            "ZRANGE k 0 -1,ZRANGEBYSCORE k -inf +inf,ZPOPMIN k 3",
+        ),
+        (
+            "XADD k 1 a b,XADD k 2 a b",
+            "XRANGE k - +,XREAD STREAMS k 0",
+        ),
+    ] {
+        for keeps_some in [false, true] {
+            let [_, mut driver] = Driver::layouts();
+            create.split(',').for_each(|line| drop(driver.call(line)));
+            driver.rows.pop_last();
+            driver.rows.retain(|key, _| keeps_some || key == KEYS[0]);
+            let error = r#"-ERR Refused(Incomplete(b"resp/0/k"))"#;
+            lines.split(',').for_each(|line| driver.check(line, error));
+            let words = lines.split(',').next().unwrap().replace(' ', "','");
+            let script = format!("redis.pcall('{words}') return redis.call('set', 'done', 1)");
+            assert_eq!(show(&driver.eval(&script, &[], &[])), error);
+            driver.check("DEL k to done", "1");
+        }
+    }
+}
+
+#[test]
 fn key_commands_take_a_collection_as_one_value() {
     for mut driver in Driver::layouts() {
         let wrong = show(&wrong_type());

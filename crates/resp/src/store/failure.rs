@@ -6,6 +6,8 @@ use catena_proto::limits::{BATCH_BYTES_MAX, VALUE_BYTES_MAX};
 
 use super::scripts::QUOTA_BYTES;
 use crate::collection::{LARGE_KEY_BYTES_MAX, Refusal};
+use crate::commands::quoted;
+use crate::keyspace::key_of;
 use crate::limits::{COPY_BYTES_MAX, COPY_ROWS_MAX, REPLY_BYTES_MAX, RETRY_TIMEOUT, UNIT_OPS_MAX};
 use crate::lua::Aborted;
 use crate::reply::{ErrorKind, Reply};
@@ -129,7 +131,7 @@ impl Failure {
                 BATCH_BYTES_MAX >> 20,
                 REPLY_BYTES_MAX >> 20
             ),
-            Self::Refused(why) => format!("ERR {}. Nothing was changed", explain(*why)),
+            Self::Refused(why) => format!("ERR {}. Nothing was changed", explain(why)),
             Self::SlowCollection => {
                 unavailable("reading or copying the collection took too long; use a smaller range")
             }
@@ -203,7 +205,7 @@ impl Failure {
 }
 
 /// Returns the cause of a refusal, and its fix.
-fn explain(refusal: Refusal) -> String {
+fn explain(refusal: &Refusal) -> String {
     match refusal {
         Refusal::ReservedKey => "the key names an element of a collection: use another key".into(),
         Refusal::LongKey => format!(
@@ -219,8 +221,13 @@ fn explain(refusal: Refusal) -> String {
              {} MiB. Move, add or remove at most 10000 elements with one command",
             COPY_BYTES_MAX >> 20
         ),
-        Refusal::OldLevel => "hashes, lists, sets, sorted sets and streams need protocol level 6: \
-            finish the cluster's upgrade"
+        Refusal::Incomplete(row) => format!(
+            "the collection '{}' is corrupt, because some of its rows are missing: delete the key, \
+             or restore it from a backup",
+            quoted(&key_of(row))
+        ),
+        Refusal::OldLevel => "collections, pub/sub and keyspace notifications need protocol level \
+            6: finish the cluster's upgrade"
             .into(),
     }
 }

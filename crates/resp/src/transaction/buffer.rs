@@ -100,6 +100,8 @@ pub(crate) struct Buffer<'a> {
     /// The source of missing rows, if the run has scripts.
     pub(super) source: Option<&'a mut dyn RowSource>,
     pub(super) events: Events,
+    /// A collection that had fewer elements than its header counts, unless the run has guessed.
+    pub(crate) incomplete: Option<Bytes>,
     /// The source of each command's seed, and the running command's random numbers.
     seeds: Rng,
     random: Rng,
@@ -125,6 +127,7 @@ impl<'a> Buffer<'a> {
             context,
             source: None,
             events: Events::default(),
+            incomplete: None,
             steps: 0,
             work_bytes: 0,
             writes: 0,

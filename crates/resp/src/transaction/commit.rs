@@ -98,6 +98,9 @@ impl Buffer<'_> {
         if self.needs.guesses() > 0 || self.needs.listing.is_some() {
             return Err(Void::Needs(self.needs.into()));
         }
+        if let Some(key) = self.incomplete {
+            return Err(Void::Refused(Refusal::Incomplete(key)));
+        }
         let (mut commit, seal) = (Commit::default(), self.seal());
         self.add_events(&mut commit);
         let other_ops = commit.ops() + 2 * self.entries.len();

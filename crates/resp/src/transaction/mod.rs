@@ -153,7 +153,8 @@ pub(crate) fn read(
     buffer.context.is_on_async_worker = true;
     let reply = run_unit(unit, &mut buffer, &mut None).ok()?;
     let has_expired = unit.first_row().is_some_and(|row| rows.has_expired(row));
-    let is_valid = buffer.needs.is_empty() && !has_expired && reply.weight() <= REPLY_BYTES_MAX;
+    let is_complete = buffer.needs.is_empty() && buffer.incomplete.is_none();
+    let is_valid = is_complete && !has_expired && reply.weight() <= REPLY_BYTES_MAX;
     is_valid.then_some(reply)
 }
 

@@ -236,6 +236,7 @@ impl<'b, 'a> List<'b, 'a> {
         let after = match before.last() {
             None => return false,
             Some(_) if side == Forward => before.pop(),
+            Some(_) if before.len() as u64 == self.len() => None,
             Some(pivot) => {
                 let rest = Span {
                     start: successor(&pivot.name),

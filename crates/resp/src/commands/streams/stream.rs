@@ -145,6 +145,10 @@ impl<'b, 'a> Stream<'b, 'a> {
         let elements = self
             .collection
             .range(ENTRIES, &span(&[], &ids), direction, 0, limit);
+        if ids == (self.meta.first..=self.meta.last) {
+            let expected = limit.min(self.len());
+            self.collection.expect_found(elements.len(), expected);
+        }
         elements
             .into_iter()
             .map(|element| Entry {
