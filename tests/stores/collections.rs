@@ -201,6 +201,8 @@ fn every_kind_of_restore_brings_back_a_collection_that_spans_shards() {
     clients.delete(clients.rows("resp/0/timed")[1].key.clone());
     wait_restorable(&store, instant());
     backup(None, &store, "restore", &["--dry-run"]).ended(1);
+    let stderr = backup(None, &store, "verify", &[]).ended(1).stderr;
+    assert!(stderr.contains("resp/0/timed are incomplete"), "{stderr}");
     let mut restored = Clients::of(&target);
     restored.run("FLUSHALL");
     backup(Some(&target), &store, "restore", &[]).ended(6);

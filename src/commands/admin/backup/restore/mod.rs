@@ -27,6 +27,7 @@ use tokio::sync::mpsc;
 
 use self::metadata::MetadataChanges;
 use self::report::Report;
+pub(super) use self::rows::incomplete_collections;
 use self::rows::{Batches, RowSource};
 use super::store::{StoreArgs, describe_windows, incomplete, time, with_progress};
 use crate::cli::exit::{Exit, Failure};

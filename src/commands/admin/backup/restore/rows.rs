@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::future::ready;
 
+use catena_backup::BackupError;
 use catena_backup::internal::{SHARDS_AT_ONCE, first_key, may_divide_batches};
 use catena_backup::read::{Backup, Plan, Rows, ShardPlan};
 use catena_client::KeyRange;
 use catena_client::admin::restore::RestoredRow;
-use catena_composite::internal::{Seal, divided_key};
+use catena_composite::internal::{DATABASE_ROWS, Seal, divided_key};
 use catena_etcd::internal::DeletedValues;
 use catena_proto::ids::ClusterId;
 use futures::stream::BoxStream;
@@ -222,4 +223,29 @@ impl<'a> RowSource<'a> {
         file.finish(output)?;
         Ok((count, incomplete))
     }
+}
+
+/// Returns the Redis collections that a restore of the latest state would find incomplete.
+pub(in crate::commands::admin::backup) async fn incomplete_collections(
+    what: &str,
+    store: &StoreArgs,
+    backup: &Backup,
+    cluster: ClusterId,
+) -> Result<Incomplete, Failure> {
+    let plan = match backup.plan_range(None, &DATABASE_ROWS).await {
+        Ok(plan) if plan.problems.is_empty() => plan,
+        Err(why @ BackupError::Unavailable(_)) => return Err(store.failure(what, &why)),
+        // Such a backup has no latest state, which its list of restorable times shows.
+        _ => return Ok(Incomplete::default()),
+    };
+    let (plan, seal) = (&plan, Seal::new(cluster.to_bytes()));
+    let source = RowSource {
+        what,
+        store,
+        backup,
+        plan,
+        seal,
+    };
+    let copied = source.copy(None, &mut |_| false, async |_| ()).await?;
+    Ok(copied.incomplete)
 }
