@@ -13,12 +13,12 @@ use tokio::time::{Instant, timeout};
 
 use crate::connection::{self, Socket};
 use crate::database_quotas::DatabaseQuotas;
-use crate::feed::Chore;
+use crate::feed::{Chore, LevelSource};
 use crate::info::Listener;
 use crate::limits::PATIENCE;
 use crate::node::Node;
 use crate::sentinel::{Address, Peers, Report};
-use crate::store::{LevelSource, Resources};
+use crate::store::Resources;
 use crate::{Access, Stats, Store};
 
 /// The listener of one node. Clones share it.
@@ -56,7 +56,11 @@ pub fn set_database_quotas(server: &Server, quotas: Box<dyn DatabaseQuotas>) {
 
 /// Gives `server` the cluster's protocol level. Without it, the server assumes the newest.
 pub fn set_level_source(server: &Server, level: Box<dyn Fn() -> Level + Send + Sync>) {
-    server.resources.level.get_or_init(|| LevelSource(level));
+    server
+        .resources
+        .feed
+        .level
+        .get_or_init(|| LevelSource(level));
 }
 
 /// Handles a probe in which the node `from` names `master`. Returns a report if `server` serves.

@@ -20,12 +20,14 @@ mod waiters;
 mod watches;
 
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use catena_client::internal::get_each;
 use catena_client::{Error, Seq, ShardId};
+use catena_proto::level::Level;
 use parking_lot::Mutex;
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::sync::{RwLock, watch};
@@ -56,10 +58,20 @@ pub(crate) type Position = (ShardId, Seq);
 /// The latest commits that had only one connection's writes, while it tracks with `NOLOOP`.
 pub(crate) type OwnCommits = Mutex<Option<VecDeque<Position>>>;
 
+/// Returns the cluster's protocol level, as the listener's node knows it.
+pub(crate) struct LevelSource(pub(crate) Box<dyn Fn() -> Level + Send + Sync>);
+
+impl fmt::Debug for LevelSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LevelSource").finish_non_exhaustive()
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Feed {
     /// The store that acts as the node itself.
     store: Store,
+    pub(crate) level: OnceLock<LevelSource>,
     watches: Mutex<Watches>,
     waiters: Mutex<Waiters>,
     interests: Mutex<Interests>,
@@ -77,6 +89,7 @@ impl Feed {
     pub(crate) fn new(store: Store) -> Arc<Self> {
         Arc::new(Self {
             store,
+            level: OnceLock::new(),
             watches: Mutex::default(),
             waiters: Mutex::default(),
             interests: Mutex::default(),
@@ -91,6 +104,12 @@ impl Feed {
 
     pub(crate) fn audience(self: &Arc<Self>) -> Arc<dyn Audience> {
         Arc::<Self>::clone(self)
+    }
+
+    /// Returns true if all members of the cluster know the rows of collections and events.
+    pub(crate) fn has_level(&self) -> bool {
+        let level = self.level.get();
+        level.is_none_or(|source| source.0() >= Level::RELEASE_0_6)
     }
 
     /// Returns a number above all earlier ones.

@@ -26,7 +26,7 @@ mod workers;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -34,7 +34,6 @@ use catena_client::internal::{MergeTimeout, stamp};
 use catena_client::{Cause, Client, Error, Location, Options, Seq, ShardId};
 use catena_composite::internal::Seal;
 use catena_proto::ids::Epoch;
-use catena_proto::level::Level;
 use catena_shares::internal::{Party, REQUEST_COST, Throttle};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
@@ -56,7 +55,7 @@ pub(crate) use self::outage::is_blocked;
 use self::scripts::Scripts;
 pub(crate) use self::scripts::StoreScriptError;
 use self::workers::{Allowance, Workers};
-use crate::collection::Cache;
+use crate::collection::{Cache, Refusal};
 use crate::commands::{Call, Outcome, VERSION};
 use crate::feed::Feed;
 use crate::keyspace::Database;
@@ -189,15 +188,6 @@ impl Store {
     }
 }
 
-/// Returns the cluster's protocol level, as the listener's node knows it.
-pub(crate) struct LevelSource(pub(crate) Box<dyn Fn() -> Level + Send + Sync>);
-
-impl fmt::Debug for LevelSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LevelSource").finish_non_exhaustive()
-    }
-}
-
 /// The things that the connections of all users share.
 #[derive(Debug)]
 pub(crate) struct Resources {
@@ -209,7 +199,6 @@ pub(crate) struct Resources {
     workers: Workers,
     throttle: Throttle,
     views: Arc<Cache>,
-    pub(crate) level: OnceLock<LevelSource>,
 }
 
 impl Resources {
@@ -221,16 +210,14 @@ impl Resources {
             internal,
             workers: Workers::default(),
             views: Arc::default(),
-            level: OnceLock::new(),
             throttle: Throttle::new(HEAVY_COMMANDS_MAX),
         }
     }
 
-    /// Returns true if all members of the cluster know headers and element rows.
-    pub(crate) fn has_collections(&self) -> bool {
-        self.level
-            .get()
-            .is_none_or(|source| source.0() >= Level::RELEASE_0_6)
+    /// Fails below the protocol level of collections and pub/sub.
+    pub(crate) fn check_level(&self) -> Result<(), Reply> {
+        let refusal = || Failure::Refused(Refusal::OldLevel).reply(&self.counters);
+        self.feed.has_level().then_some(()).ok_or_else(refusal)
     }
 
     pub(crate) fn error_reply(&self, error: Error) -> Reply {

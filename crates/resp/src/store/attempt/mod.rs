@@ -351,7 +351,8 @@ impl<'a> Transaction<'a> {
         if run.commit.changes.is_empty() && run.commit.is_snapshot {
             return Ok(Attempt::Done(run.replies));
         }
-        if run.commit.has_headers && !self.executor.resources.has_collections() {
+        let needs_level = run.commit.has_headers || run.commit.publication.is_some();
+        if needs_level && !self.executor.resources.feed.has_level() {
             return Err(Failure::Refused(Refusal::OldLevel));
         }
         let (store, seal) = (&self.executor.store, self.executor.store.seal());
