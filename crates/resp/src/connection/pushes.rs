@@ -52,7 +52,6 @@ impl Connection {
             Arc::clone(&self.resources.feed),
             Instant::now() + CHECK_INTERVAL,
         );
-        self.follow_notification_setting().await;
         let unlisted_since = self.send_mail(false)?;
         let listed = async {
             feed.finish(Chore::WriteDirectory, unlisted_since?).await;
@@ -60,10 +59,21 @@ impl Connection {
         };
         let subscriptions = &self.session.subscriptions;
         let new_view = subscriptions.sentinel.next_view(&self.listener.sentinel);
+        // The client must get Sentinel's events first, which a new connection would not send.
+        let may_end = !subscriptions.sentinel.is_behind(&self.listener.sentinel)
+            && !self.mailbox.needs_attention();
         tokio::select! {
             // A client that never stops sending must still get Sentinel's events.
             biased;
             Some(view) = new_view, if !subscriptions.is_empty() => self.send_sentinel_events(view).await,
+            // Redis clients expect to have missed messages only if their connection ends.
+            Some(()) = subscriptions.late_start(), if may_end => {
+                self.wire.end_input();
+                return Ok(Received::End);
+            }
+            Some(watch) = subscriptions.watch_keys_once_needed(&feed, &self.mailbox) => {
+                self.session.subscriptions.keys = Some(watch);
+            }
             received = self.wire.receive(&self.mailbox, usize::MAX) => return received,
             Some(()) = listed => {}
             () = sleep_until(until.map_or(check_at, |until| until.min(check_at))) => {}

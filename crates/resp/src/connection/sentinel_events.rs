@@ -29,6 +29,13 @@ pub(super) struct SentinelEvents {
 }
 
 impl SentinelEvents {
+    /// Returns true if the client is owed events.
+    pub(super) fn is_behind(&self, sentinel: &Sentinel) -> bool {
+        self.seen
+            .as_ref()
+            .is_some_and(|seen| *seen != sentinel.view())
+    }
+
     /// Waits for a view that the client does not know. Returns `None` if it knows none.
     pub(super) async fn next_view(&self, sentinel: &Sentinel) -> Option<Arc<View>> {
         if let Some(at) = self.retry_at.filter(|at| *at > Instant::now()) {

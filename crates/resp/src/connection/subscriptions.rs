@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::Connection;
 use super::grants::{Grants, covers_notifications, row_named_by, start_of};
@@ -19,7 +20,9 @@ use crate::commands::messaging::{
 use crate::commands::{
     Handler, Local, Outcome, Spec, Topic, bad_subcommand, glob, quoted, word, wrong_arity,
 };
-use crate::feed::{CONNECTION_BYTES_MAX, Enrollment, Mail, Scope, Subject, WatchHandle};
+use crate::feed::{
+    CONNECTION_BYTES_MAX, Chore, Enrollment, Feed, Mail, Mailbox, Scope, Subject, WatchHandle,
+};
 use crate::info::DATABASE_ROWS;
 use crate::limits::REPLY_BYTES_MAX;
 use crate::reply::{ErrorKind, Protocol, Reply};
@@ -28,13 +31,16 @@ use crate::transaction::events::{Audience, CHANNEL_BYTES_MAX};
 
 /// Maximum length of a pattern. Matching takes up to its product with the length of the channel.
 const PATTERN_BYTES_MAX: usize = 512;
+/// Time for which a subscription that Sentinel's clients use, such as `*`, waits for shards. They
+/// need their events most while shards are down. A watch that starts later costs a reconnection.
+const SENTINEL_WAIT_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Subscriptions {
     by_topic: [BTreeMap<Bytes, Enrollment>; Topic::ALL.len()],
     weight: usize,
     messages: Option<WatchHandle>,
-    keys: Option<WatchHandle>,
+    pub(super) keys: Option<WatchHandle>,
     /// True if a pattern such as `*` needs the watch of all keys once notifications are enabled.
     may_need_keys: bool,
     pub(super) sentinel: SentinelEvents,
@@ -60,6 +66,30 @@ impl Subscriptions {
         if self.is_empty() {
             self.sentinel.seen = Some(Arc::clone(view));
         }
+    }
+
+    /// Waits until a watch has started that the subscriptions were confirmed without.
+    pub(super) async fn late_start(&self) -> Option<()> {
+        tokio::select! {
+            Some(()) = WatchHandle::late_start(self.messages.as_ref()) => Some(()),
+            Some(()) = WatchHandle::late_start(self.keys.as_ref()) => Some(()),
+            else => None,
+        }
+    }
+
+    /// Waits until a pattern such as `*` needs the watch of all keys, and starts that.
+    pub(super) async fn watch_keys_once_needed(
+        &self,
+        feed: &Arc<Feed>,
+        mailbox: &Arc<Mailbox>,
+    ) -> Option<WatchHandle> {
+        if !self.may_need_keys || self.keys.is_some() {
+            return None;
+        }
+        feed.notifications_enabled().await;
+        let mut watch = feed.watch(Scope::Keys, Some(mailbox));
+        watch.start_by(Instant::now() + SENTINEL_WAIT_MAX).await;
+        Some(watch)
     }
 
     /// Returns the push that confirms a change, after which `pending` more subscriptions will exist.
@@ -135,8 +165,8 @@ impl Connection {
         if self.session.subscriptions.weight + weight > CONNECTION_BYTES_MAX {
             return Err(too_many_interests());
         }
-        let _subscribing = feed.subscribing.read().await;
-        self.prepare_sources(topic, names).await?;
+        let subscribing = feed.subscribing.read().await;
+        let deadline = self.prepare_sources(topic, names).await?;
         if !feed.has_room(subject, weight) {
             return Err(too_many_interests());
         }
@@ -146,11 +176,15 @@ impl Connection {
             let items =
                 subscriptions.confirmation(spec, topic, Reply::Bulk(name.clone()), is_new.into());
             self.unconfirmed += 1;
-            if !is_new {
+            let mut items = Some(items);
+            // These confirmations do not wait in the mailbox for the directory.
+            if let Some(items) = items.take_if(|_| !is_new || deadline.is_some()) {
                 self.mailbox.post(Mail::Confirmation(items, None));
+            }
+            if !is_new {
                 continue;
             }
-            let enrollment = feed.enroll(subject, name, &self.mailbox, Some(items));
+            let enrollment = feed.enroll(subject, name, &self.mailbox, items);
             let (interest, start) = (Arc::clone(&enrollment.interest), start_of(topic, name));
             subscriptions.weight += subject.weight(name);
             subscriptions.by_topic[topic as usize].insert(interest.name.clone(), enrollment);
@@ -163,12 +197,23 @@ impl Connection {
                 started.push((interest, channel_row(start)));
             }
         }
+        let (listed_since, deadline) = (Instant::now(), deadline.filter(|_| !started.is_empty()));
         feed.mark_starts(started).await;
+        drop(subscribing);
+        if let Some(deadline) = deadline {
+            let listed = feed.finish(Chore::WriteDirectory, listed_since);
+            let _ = timeout_at(deadline, listed).await;
+        }
         Ok(())
     }
 
-    /// Checks the names of a subscription, and starts what their messages come from.
-    async fn prepare_sources(&mut self, topic: Topic, names: &[Bytes]) -> Result<(), Reply> {
+    /// Checks the names of a subscription, and starts what their messages come from. Returns the
+    /// deadline of the confirmation, if all names are for Sentinel.
+    async fn prepare_sources(
+        &mut self,
+        topic: Topic,
+        names: &[Bytes],
+    ) -> Result<Option<Instant>, Reply> {
         let mut for_sentinel = 0;
         for name in names {
             check_length(topic, name)?;
@@ -186,6 +231,7 @@ impl Connection {
             }
             tokio::task::coop::consume_budget().await;
         }
+        let deadline = (for_sentinel == names.len()).then(|| Instant::now() + SENTINEL_WAIT_MAX);
         let subscriptions = &mut self.session.subscriptions;
         if for_sentinel > 0 && subscriptions.sentinel.seen.is_none() {
             self.listener.sentinel.refresh().await;
@@ -209,25 +255,16 @@ impl Connection {
         ] {
             if is_needed {
                 let mut watch = feed.watch(scope, Some(&self.mailbox));
-                // Sentinel's clients need their events most while shards are down.
-                if !watch.is_running().await && for_sentinel < names.len() {
-                    return Err(watch_unavailable());
+                match deadline {
+                    Some(deadline) => watch.start_by(deadline).await,
+                    None if watch.is_running().await => {}
+                    None => return Err(watch_unavailable()),
                 }
                 kept.get_or_insert(watch);
             }
         }
         subscriptions.may_need_keys |= may_need_keys;
-        Ok(())
-    }
-
-    /// Starts the watch of all keys for a pattern such as `*`, once notifications are enabled.
-    pub(super) async fn follow_notification_setting(&mut self) {
-        let (subscriptions, feed) = (&mut self.session.subscriptions, &self.resources.feed);
-        if subscriptions.may_need_keys && subscriptions.keys.is_none() {
-            feed.refresh_setting(Instant::now()).await;
-            let is_enabled = feed.flags().has_channels();
-            subscriptions.keys = is_enabled.then(|| feed.watch(Scope::Keys, Some(&self.mailbox)));
-        }
+        Ok(deadline)
     }
 
     fn unsubscribe(&mut self, spec: &Spec, topic: Topic, names: &[Bytes]) {

@@ -162,6 +162,11 @@ impl Wire {
         self.has_ended
     }
 
+    /// Ends the input as the client could, so that the connection closes after its replies.
+    pub(super) const fn end_input(&mut self) {
+        self.has_ended = true;
+    }
+
     /// Sends replies until more input has arrived, `mailbox` is woken, or a backlog is sent. It
     /// reads only while less than `input_max` bytes are unparsed.
     pub(super) async fn receive(

@@ -16,6 +16,8 @@ mod interests;
 mod mailbox;
 mod sequencer;
 mod setting;
+#[cfg(test)]
+mod tests;
 mod waiters;
 mod watches;
 

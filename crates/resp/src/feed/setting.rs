@@ -20,6 +20,9 @@ use crate::transaction::events::{Audience, Class, Flags, Notification, ROW_TTL};
 const ROW: &str = "resp/internal/notify-keyspace-events";
 /// Time for which a listener uses the setting without reading it again.
 const VALIDITY: Duration = Duration::from_secs(1);
+/// Interval at which the setting is read for subscribers that wait for it. A change is then noticed
+/// within half of [`VALIDITY`], which leaves the other half for starting a watch.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 pub(super) struct Setting {
@@ -68,6 +71,19 @@ impl Feed {
             Box::pin(self.finish(Chore::ReadSetting, now)).await;
         } else if now + VALIDITY / 4 >= valid_until {
             self.request(Chore::ReadSetting, valid_until - VALIDITY / 4);
+        }
+    }
+
+    /// Waits until notifications are enabled. It returns while `CONFIG SET` still waits.
+    pub(crate) async fn notifications_enabled(self: &Arc<Self>) {
+        loop {
+            let now = Instant::now();
+            let since = now.checked_sub(POLL_INTERVAL).unwrap_or(now);
+            self.finish(Chore::ReadSetting, since).await;
+            if self.flags().has_channels() {
+                return;
+            }
+            sleep(POLL_INTERVAL).await;
         }
     }
 

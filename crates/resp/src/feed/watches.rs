@@ -8,7 +8,7 @@ use bytes::Bytes;
 use catena_client::{Watch, WatchRange};
 use catena_composite::internal::MESSAGE_PREFIX;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::chores::RETRY_DELAY;
 use super::sequencer::Sequencer;
@@ -49,7 +49,7 @@ impl Scope {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+pub(super) enum State {
     Starting,
     /// The watch reports every later change, or closes its mailboxes.
     Running,
@@ -75,6 +75,8 @@ pub(crate) struct WatchHandle {
     feed: Arc<Feed>,
     ticket: u64,
     state: watch::Receiver<State>,
+    /// True if the holder has stopped waiting for the start of the watch.
+    is_late: bool,
 }
 
 impl WatchHandle {
@@ -82,6 +84,19 @@ impl WatchHandle {
     pub(crate) async fn is_running(&mut self) -> bool {
         let state = self.state.wait_for(|state| *state != State::Starting).await;
         state.is_ok_and(|state| *state == State::Running)
+    }
+
+    /// Waits for the start of the watch, but not beyond `deadline`. If it starts later, the holder
+    /// may have missed changes, and must notice that with [`Self::late_start`].
+    pub(crate) async fn start_by(&mut self, deadline: Instant) {
+        self.is_late = timeout_at(deadline, self.is_running()).await != Ok(true);
+    }
+
+    /// Waits until a watch runs that has missed its deadline. Returns `None` for any other.
+    pub(crate) async fn late_start(handle: Option<&Self>) -> Option<()> {
+        let mut state = handle.filter(|handle| handle.is_late)?.state.clone();
+        let running = state.wait_for(|state| *state == State::Running).await;
+        running.ok().map(drop)
     }
 }
 
@@ -124,6 +139,7 @@ impl Feed {
             feed: Arc::clone(self),
             scope,
             ticket,
+            is_late: false,
         }
     }
 
@@ -179,10 +195,9 @@ impl Feed {
         Ok(())
     }
 
-    fn set_state(&self, scope: &Scope, state: State) {
+    pub(super) fn set_state(&self, scope: &Scope, state: State) {
         if let Some(shared) = self.watches.lock().get(scope)
-            && let (State::Running, _) | (State::Failing, State::Running) =
-                (shared.state.send_replace(state), state)
+            && shared.state.send_replace(state) == State::Running
         {
             for mailbox in shared.mailboxes.values() {
                 mailbox.close("the client may have missed messages");
@@ -213,7 +228,7 @@ mod tests {
             (&[Running][..], false),
             (&[Failing, Failing], false),
             (&[Running, Starting], true),
-            (&[Failing, Running], true),
+            (&[Failing, Running], false),
         ] {
             let feed = Feed::new(Store::new(Box::new(|| Box::pin(std::future::pending()))));
             let [own, other] = [(); 2].map(|()| Mailbox::new(&Budget::new(|bytes| bytes)));

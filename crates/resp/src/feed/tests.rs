@@ -1,0 +1,70 @@
+//! Subscribers of a listener whose shards never respond. The clock is paused.
+
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+use tokio::time::sleep;
+
+use super::watches::State;
+use super::*;
+use crate::info::Listener;
+use crate::node::Node;
+use crate::store::Resources;
+use crate::{OpenAccess, connection};
+
+/// Returns a client that has sent `PSUBSCRIBE *` and read the confirmation.
+async fn subscribe_to_all() -> (Arc<Feed>, DuplexStream, watch::Sender<bool>) {
+    let store = Store::new(Box::new(|| Box::pin(std::future::pending())));
+    let resources = Arc::new(Resources::new(store.clone(), |bytes| bytes));
+    let (feed, address) = (Arc::clone(&resources.feed), ([127, 0, 0, 1], 1).into());
+    let listener = Arc::new(Listener::new(store.clone(), Node::at(address)));
+    let ((mut client, socket), (draining, is_draining)) = (duplex(1024), watch::channel(false));
+    let (socket, access) = (Box::new(socket), Box::new(OpenAccess(store)));
+    tokio::spawn(connection::serve(
+        socket,
+        address,
+        access,
+        resources,
+        listener,
+        is_draining,
+    ));
+    client.write_all(b"PSUBSCRIBE *\r\n").await.expect("open");
+    let confirmation = b"*3\r\n$10\r\npsubscribe\r\n$1\r\n*\r\n:1\r\n";
+    let mut reply = confirmation.map(|_| 0);
+    client.read_exact(&mut reply).await.expect("a reply");
+    assert_eq!(&reply, confirmation);
+    (feed, client, draining)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sentinel_client_subscribes_during_an_outage_and_is_disconnected_after_it() {
+    let began = Instant::now();
+    let (feed, mut client, _draining) = subscribe_to_all().await;
+    assert!(
+        began.elapsed() < crate::limits::RETRY_TIMEOUT,
+        "{:?}",
+        began.elapsed()
+    );
+    let (minute, mut rest) = (Duration::from_secs(60), Vec::new());
+    assert!(
+        timeout(minute, client.read_to_end(&mut rest))
+            .await
+            .is_err()
+    );
+    feed.set_state(&Scope::Messages, State::Running);
+    let ended = timeout(minute, client.read_to_end(&mut rest)).await;
+    assert_eq!(ended.expect("the end").expect("no error"), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pattern_gets_its_watch_before_the_enabling_of_notifications_returns() {
+    for delay_ms in [0, 300, 600, 900] {
+        let (feed, _client, _draining) = subscribe_to_all().await;
+        sleep(Duration::from_millis(delay_ms)).await;
+        assert!(!feed.watches.lock().contains_key(&Scope::Keys));
+        let flags = Flags::parse(b"KEA").expect("valid");
+        feed.setting.adopt(flags, Instant::now());
+        sleep(Duration::from_millis(500)).await;
+        assert!(feed.watches.lock().contains_key(&Scope::Keys), "{delay_ms}");
+    }
+}
