@@ -78,7 +78,7 @@ impl Sequencer {
 
     /// Returns the messages that may be delivered, in order.
     pub(super) fn take_ready(&mut self, now_us: i64) -> Vec<(Message, Position)> {
-        // Predecessors sort first, so one pass is enough.
+        // Predecessors sort first. After a clock was set back, the next pass releases the rest.
         for id in Vec::from_iter(self.held.keys().copied()) {
             if self.held_bytes > HELD_BYTES_MAX || !self.must_wait(id, now_us) {
                 self.release(id, now_us);

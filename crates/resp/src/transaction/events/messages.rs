@@ -17,6 +17,8 @@ pub(crate) const CHANNEL_BYTES_MAX: usize = 4000;
 pub(crate) const PAYLOAD_BYTES_MAX: usize = VALUE_BYTES_MAX - 64;
 /// Maximum number of predecessors. It exceeds the commits that a listener completes at once.
 pub(crate) const PREDECESSORS_MAX: usize = 4096;
+/// The most by which the timestamp of a publication is ahead of its clock, in microseconds.
+const LEAD_US_MAX: i64 = 1_000_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Message {
@@ -27,7 +29,7 @@ pub(crate) struct Message {
     pub(crate) payload: Bytes,
 }
 
-/// The name of a publication. It sorts after those of its predecessors.
+/// The name of a publication. It sorts after those of its predecessors, unless the clock was set back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PublicationId {
     /// The Unix time of the run, in microseconds.
@@ -59,6 +61,8 @@ pub(crate) struct Publication {
 impl Publication {
     pub(crate) fn new(now_us: i64, nonce: u64, predecessors: Vec<PublicationId>) -> Self {
         let times = predecessors.iter().map(|earlier| earlier.time_us + 1);
+        // A timestamp from the future would pass to all successors, and delay every new watch.
+        let times = times.filter(|time_us| *time_us <= now_us + LEAD_US_MAX);
         let time_us = times.fold(now_us, i64::max);
         let id = PublicationId { time_us, nonce };
         Self { id, predecessors }

@@ -37,6 +37,14 @@ fn the_largest_messages_fit_their_rows() {
 }
 
 #[test]
+fn a_clock_that_was_ahead_leaves_no_trace_in_later_publications() {
+    let (now_us, hour_us) = (1 << 50, 3_600_000_000);
+    let early = Publication::new(now_us + hour_us, 1, Vec::new()).id;
+    let next = Publication::new(now_us, 2, vec![early]);
+    assert_eq!((next.id.time_us, next.predecessors), (now_us, vec![early]));
+}
+
+#[test]
 fn other_rows_under_the_prefix_are_not_messages() {
     let parse = |key: &[u8], value: &[u8]| MessageRow::parse(Seal::default(), key, value);
     let (key, value) = &rows_of("news", &[3]).1[0];
