@@ -227,6 +227,32 @@ fn subscribers_follow_a_killed_a_frozen_and_a_stopped_master() {
 
 #[test]
 #[ignore = "slow"]
+fn a_pattern_gets_events_while_the_shard_of_messages_is_down() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
+    let flags = ["--nodes", "3", "--replicas", "1", "--split-keys", "resp/a"];
+    let mut cluster = Cluster::start(&flags);
+    let [up, down] = [1, 2].map(|shard| cluster.with_role(shard, "solo"));
+    let spare = 6 - up - down;
+    wait_for_agreement(&cluster, &NODES);
+    let mut lettuce = open(&cluster, up);
+    cluster.kill(down);
+    assert_eq!(lettuce.run("PSUBSCRIBE *").items()[2], Value::Integer(1));
+    let port = format!(" {}", cluster.resp_addr(spare).port());
+    cluster.kill(spare);
+    let is_failure =
+        |message: &[Value]| message[2].text() == "+sdown" && message[3].text().contains(&port);
+    while !is_failure(lettuce.read().items()) {}
+
+    cluster.restart(down);
+    while !lettuce.is_closed() {
+        lettuce.read();
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_node_that_cannot_commit_does_not_call_clients_to_itself() {
     let cluster = Cluster::start_with_resp(2);
     let frozen = wait_for_agreement(&cluster, &[1, 2]);
