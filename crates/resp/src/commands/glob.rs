@@ -1,7 +1,13 @@
 //! Redis's glob patterns: `*`, `?`, classes such as `[^a-c]`, and `\` to escape.
 
 /// Returns true if `pattern` matches all of `text`. The cost is at most the product of the lengths.
-pub(crate) fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
+pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
+    matches_counting(pattern, text, &mut 0)
+}
+
+/// Like [`matches()`], and adds about the number of bytes that it compares to `cost`.
+pub(crate) fn matches_counting(mut pattern: &[u8], mut text: &[u8], cost: &mut usize) -> bool {
+    *cost += 1;
     // Redis matches the empty key with a single star, but not with several.
     if text.is_empty() {
         return matches!(pattern, b"" | b"*");
@@ -9,6 +15,11 @@ pub(crate) fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
     // Only the last star needs a retry: it can absorb whatever an earlier one could.
     let mut retry = None;
     while let [byte, after @ ..] = text {
+        *cost += if pattern.starts_with(b"[") {
+            pattern.len()
+        } else {
+            1
+        };
         if let [b'*', rest @ ..] = pattern {
             (pattern, retry) = (rest, Some((rest, text)));
         } else if let Some(rest) = match_one(pattern, *byte) {
@@ -19,6 +30,7 @@ pub(crate) fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
             return false;
         }
     }
+    *cost += pattern.len();
     pattern.iter().all(|byte| *byte == b'*')
 }
 

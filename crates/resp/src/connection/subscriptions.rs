@@ -21,7 +21,8 @@ use crate::commands::{
     Handler, Local, Outcome, Spec, Topic, bad_subcommand, glob, quoted, word, wrong_arity,
 };
 use crate::feed::{
-    CONNECTION_BYTES_MAX, Chore, Enrollment, Feed, Mail, Mailbox, Scope, Subject, WatchHandle,
+    CONNECTION_BYTES_MAX, Chore, Enrollment, Feed, MATCH_COST_MAX, Mail, Mailbox, Scope, Subject,
+    WatchHandle,
 };
 use crate::info::DATABASE_ROWS;
 use crate::limits::REPLY_BYTES_MAX;
@@ -337,10 +338,14 @@ impl Connection {
             Vec::new(),
         );
         for name in names {
+            let mut cost = 0;
             if grants.admits(topic, &name)
-                && pattern.is_none_or(|pattern| glob::matches(pattern, &name))
+                && pattern.is_none_or(|pattern| glob::matches_counting(pattern, &name, &mut cost))
             {
                 listed.push(name);
+            }
+            if cost >= MATCH_COST_MAX {
+                tokio::task::yield_now().await;
             }
             tokio::task::coop::consume_budget().await;
         }

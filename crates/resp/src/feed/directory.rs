@@ -13,9 +13,9 @@ use catena_client::{Batch, Error, ScanRange};
 use tokio::time::Instant;
 
 use super::Feed;
-use crate::commands::{Topic, glob};
+use crate::commands::Topic;
 use crate::limits::GROUP_BYTES_MAX;
-use crate::transaction::events::{put_field, take_field};
+use crate::transaction::events::{Patterns, put_field, take_field};
 
 const INDEX_PREFIX: &[u8] = b"resp/internal/subscribers/index/";
 const PAGE_PREFIX: &[u8] = b"resp/internal/subscribers/page/";
@@ -44,6 +44,8 @@ pub(crate) struct Directory {
     foreign: BTreeMap<Bytes, (u32, Bytes)>,
     /// The sums over all pages, for each topic.
     totals: [BTreeMap<Bytes, i64>; Topic::ALL.len()],
+    /// A copy of the sums for patterns, until they change. Publishers use it without the lock.
+    patterns: Option<Patterns>,
 }
 
 #[derive(Debug, Default)]
@@ -75,6 +77,7 @@ impl Directory {
             pages_renewed: Instant::now(),
             foreign: BTreeMap::new(),
             totals: Default::default(),
+            patterns: None,
         }
     }
 
@@ -92,19 +95,20 @@ impl Directory {
         count.map_or(0, |count| count.unsigned_abs())
     }
 
-    pub(super) fn receivers(&self, topic: Topic, channel: &[u8]) -> u64 {
-        let patterns = self.names(Topic::Pattern);
-        let matching =
-            patterns.filter(|pattern| topic == Topic::Channel && glob::matches(pattern, channel));
-        let by_pattern: u64 = matching
-            .map(|pattern| self.count(Topic::Pattern, pattern))
-            .sum();
-        self.count(topic, channel) + by_pattern
+    pub(super) fn patterns(&mut self) -> Patterns {
+        let totals = self.totals[Topic::Pattern as usize].iter();
+        let copy = totals.map(|(pattern, count)| (pattern.clone(), count.unsigned_abs()));
+        Patterns::clone(self.patterns.get_or_insert_with(|| copy.collect()))
+    }
+
+    fn add_to_total(&mut self, topic: Topic, name: &Bytes, amount: i64) {
+        add(&mut self.totals[topic as usize], name, amount);
+        self.patterns.take_if(|_| topic == Topic::Pattern);
     }
 
     /// Adds `amount` to this listener's subscriptions of a name.
     pub(super) fn change(&mut self, topic: Topic, name: &Bytes, amount: i64) {
-        add(&mut self.totals[topic as usize], name, amount);
+        self.add_to_total(topic, name, amount);
         let number = self.hasher.hash_one(name) as u8;
         let page = self.own.entry(number).or_default();
         add(&mut page.counts, &(topic, name.clone()), amount);
@@ -164,11 +168,7 @@ impl Directory {
             && let Ok(count) = content.try_get_u32()
             && let Some(name) = take_field(&mut content)
         {
-            add(
-                &mut self.totals[topic as usize],
-                &name,
-                sign * i64::from(count),
-            );
+            self.add_to_total(topic, &name, sign * i64::from(count));
         }
     }
 }

@@ -36,8 +36,7 @@ impl Feed {
                 payload: message.payload,
                 at,
             };
-            self.interests.lock().deliver(message.topic, delivery);
-            consume_budget().await;
+            self.deliver(message.topic, delivery).await;
         }
     }
 
@@ -58,8 +57,7 @@ impl Feed {
                 consume_budget().await;
             }
             for notification in notifications {
-                self.announce(&notification, at);
-                consume_budget().await;
+                self.announce(&notification, at).await;
             }
         }
     }
@@ -95,7 +93,7 @@ impl Feed {
         (rows, notifications)
     }
 
-    fn announce(&self, Notification { row, event, .. }: &Notification, at: Position) {
+    async fn announce(&self, Notification { row, event, .. }: &Notification, at: Position) {
         let (flags, key) = (self.flags(), &key_of(row));
         let database = database_of(row).unwrap_or_default().index();
         for (is_enabled, start, name, payload) in [
@@ -111,7 +109,7 @@ impl Feed {
                     row: row.clone(),
                     at,
                 };
-                self.interests.lock().deliver(Topic::Channel, delivery);
+                self.deliver(Topic::Channel, delivery).await;
             }
         }
     }

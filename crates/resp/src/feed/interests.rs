@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use tokio::task::coop::consume_budget;
+use tokio::task::yield_now;
 use tokio::time::Instant;
 
 use super::{Chore, Delivery, Feed, Mail, Mailbox, Position};
@@ -20,6 +22,8 @@ pub(crate) const CONNECTION_BYTES_MAX: usize = LISTENER_BYTES_MAX / 4;
 const OVERHEAD_BYTES: usize = 384;
 /// The weight of a pattern or a prefix, with which every message or change is compared.
 const FILTER_BYTES: usize = 8 << 10;
+/// The cost of matching patterns after which a task yields. One pattern can take milliseconds.
+pub(crate) const MATCH_COST_MAX: usize = 64 << 10;
 
 /// The meaning of an interest's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,11 +61,13 @@ impl Interest {
     }
 }
 
+/// The subject and the name of an interest, and its ticket.
+type Entry = (Subject, Bytes, u64);
 type Receiver = (Arc<Interest>, Arc<Mailbox>);
 
 #[derive(Debug, Default)]
 pub(super) struct Interests {
-    receivers: BTreeMap<(Subject, Bytes, u64), Receiver>,
+    receivers: BTreeMap<Entry, Receiver>,
     row_bytes: usize,
     other_bytes: usize,
     /// The number of different names of each subject.
@@ -86,19 +92,20 @@ impl Interests {
         later.map_while(move |(key, receiver)| (key.0 == subject).then_some(receiver))
     }
 
-    pub(super) fn deliver(&self, topic: Topic, message: Delivery) {
-        let message = Arc::new(message);
-        let patterns = self
-            .all(Subject::Messages(Topic::Pattern))
-            .filter(|(pattern, _)| {
-                topic == Topic::Channel && glob::matches(&pattern.name, &message.channel)
-            });
-        for (interest, mailbox) in self
-            .named(Subject::Messages(topic), &message.channel)
-            .chain(patterns)
-        {
-            mailbox.post(Mail::Message(Arc::clone(interest), Arc::clone(&message)));
+    /// Posts a message for the patterns from the entry `from` on. Returns the entry at which to
+    /// continue, if it stops at [`MATCH_COST_MAX`].
+    fn deliver_to_patterns(&self, message: &Arc<Delivery>, from: Entry) -> Option<Entry> {
+        let (subject, mut cost) = (from.0, 0);
+        let later = self.receivers.range(from..);
+        for (entry, (pattern, mailbox)) in later.take_while(|(entry, _)| entry.0 == subject) {
+            if glob::matches_counting(&pattern.name, &message.channel, &mut cost) {
+                mailbox.post(Mail::Message(Arc::clone(pattern), Arc::clone(message)));
+            }
+            if cost >= MATCH_COST_MAX {
+                return Some((subject, entry.1.clone(), entry.2 + 1));
+            }
         }
+        None
     }
 
     /// Reports rows that the record `at` has changed to the connections that track them.
@@ -147,6 +154,23 @@ impl Drop for Enrollment {
 }
 
 impl Feed {
+    /// Posts a message to its subscribers.
+    pub(super) async fn deliver(&self, topic: Topic, message: Delivery) {
+        let (message, subject) = (Arc::new(message), Subject::Messages(topic));
+        for (interest, mailbox) in self.interests.lock().named(subject, &message.channel) {
+            mailbox.post(Mail::Message(Arc::clone(interest), Arc::clone(&message)));
+        }
+        if topic == Topic::Channel {
+            let step = |from| self.interests.lock().deliver_to_patterns(&message, from);
+            let mut from = (Subject::Messages(Topic::Pattern), Bytes::new(), 0);
+            while let Some(next) = step(from) {
+                from = next;
+                yield_now().await;
+            }
+        }
+        consume_budget().await;
+    }
+
     /// Returns the fields of `INFO` that count this listener's interests.
     pub(crate) fn info_fields(&self) -> String {
         let fields = [

@@ -39,7 +39,9 @@ pub(crate) use self::chores::Chore;
 use self::chores::Progress;
 use self::directory::Directory;
 use self::interests::Interests;
-pub(crate) use self::interests::{CONNECTION_BYTES_MAX, Enrollment, Interest, Subject};
+pub(crate) use self::interests::{
+    CONNECTION_BYTES_MAX, Enrollment, Interest, MATCH_COST_MAX, Subject,
+};
 pub(crate) use self::mailbox::{Delivery, Mail, Mailbox};
 use self::setting::Setting;
 use self::waiters::Waiters;
@@ -49,7 +51,9 @@ pub(crate) use self::watches::{Scope, WatchHandle};
 use crate::Store;
 use crate::commands::Topic;
 use crate::limits::{CONCURRENT_READS_MAX, PATIENCE};
-use crate::transaction::events::{Audience, Flags, PREDECESSORS_MAX, Publication, PublicationId};
+use crate::transaction::events::{
+    Audience, Flags, PREDECESSORS_MAX, Patterns, Publication, PublicationId,
+};
 
 /// The number of its own commits that a connection remembers. The watch is rarely further behind.
 const OWN_COMMITS_MAX: usize = 256;
@@ -182,8 +186,12 @@ impl Audience for Feed {
         self.setting.flags()
     }
 
-    fn receivers(&self, topic: Topic, channel: &[u8]) -> u64 {
-        self.directory.lock().receivers(topic, channel)
+    fn subscribers(&self, topic: Topic, channel: &[u8]) -> u64 {
+        self.directory.lock().count(topic, channel)
+    }
+
+    fn patterns(&self) -> Patterns {
+        self.directory.lock().patterns()
     }
 
     fn predecessors(&self) -> Vec<PublicationId> {

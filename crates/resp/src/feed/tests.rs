@@ -2,14 +2,18 @@
 
 use std::time::Duration;
 
+use futures::FutureExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::time::sleep;
 
 use super::watches::State;
 use super::*;
 use crate::info::Listener;
+use crate::memory::Budget;
 use crate::node::Node;
 use crate::store::Resources;
+use crate::transaction::driver::{show, unit};
+use crate::transaction::{self, Context, Rows, Void};
 use crate::{OpenAccess, connection};
 
 /// Returns a client that has sent `PSUBSCRIBE *` and read the confirmation.
@@ -67,4 +71,42 @@ async fn a_pattern_gets_its_watch_before_the_enabling_of_notifications_returns()
         sleep(Duration::from_millis(500)).await;
         assert!(feed.watches.lock().contains_key(&Scope::Keys), "{delay_ms}");
     }
+}
+
+#[tokio::test]
+async fn slow_patterns_hold_up_no_async_worker() {
+    let feed = Feed::new(Store::new(Box::new(|| Box::pin(std::future::pending()))));
+    let (mailbox, channel) = (Mailbox::new(&Budget::new(|bytes| bytes)), "a".repeat(4000));
+    let subject = Subject::Messages(Topic::Pattern);
+    let pattern = |length: usize| format!("*{}", &channel[..length]);
+    let enroll = |length| feed.enroll(subject, pattern(length).as_bytes(), &mailbox, None);
+    let mut enrollments = Vec::from([500, 500, 501].map(enroll));
+    let publish = |is_on_async_worker| {
+        let context = Context {
+            is_on_async_worker,
+            audience: Some(feed.audience()),
+            ..Context::default()
+        };
+        let units = [unit(&format!("PUBLISH {channel} text"))];
+        transaction::run(&units, &Rows::default(), context, None).map(|run| show(&run.replies[0]))
+    };
+    assert_eq!(
+        [true, false].map(publish),
+        [Err(Void::Heavy), Ok("3".into())]
+    );
+
+    let message = Delivery {
+        channel: channel.clone().into(),
+        payload: Bytes::new(),
+        row: Bytes::new(),
+        at: (ShardId::new(1), Seq::ZERO),
+    };
+    let mut delivery = Box::pin(feed.deliver(Topic::Channel, message));
+    let count_mail = || std::iter::from_fn(|| mailbox.take_if(|_| true).expect("open")).count();
+    assert!(delivery.as_mut().now_or_never().is_none());
+    assert_eq!(count_mail(), 1);
+    delivery.await;
+    assert_eq!(count_mail(), 2);
+    enrollments.pop();
+    assert_eq!(publish(false), Ok("2".into()));
 }

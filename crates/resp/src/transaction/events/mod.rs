@@ -10,6 +10,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,19 +24,26 @@ pub(crate) use self::messages::{
 pub(crate) use self::notifications::{Class, Flags, Notification};
 use super::buffer::Write;
 use super::{Buffer, Commit};
-use crate::commands::Topic;
+use crate::commands::{Topic, glob};
 
 /// The TTL of the rows. It only frees their space.
 pub(crate) const ROW_TTL: Duration = Duration::from_secs(1);
 /// The work that one event counts as, beside its bytes.
 const EVENT_WORK_BYTES: usize = 64;
+/// The cost of matching patterns that counts as one step of a run.
+const STEP_MATCH_COST: usize = 256;
+
+/// The patterns in the cluster, each with its number of subscriptions.
+pub(crate) type Patterns = Arc<[(Bytes, u64)]>;
 
 /// The listener's knowledge about those who receive events.
 pub(crate) trait Audience: Debug + Send + Sync {
     /// Returns the value of `notify-keyspace-events`.
     fn flags(&self) -> Flags;
-    /// Returns the number of subscriptions in the cluster that match a channel.
-    fn receivers(&self, topic: Topic, channel: &[u8]) -> u64;
+    /// Returns the number of subscriptions in the cluster that name a channel.
+    fn subscribers(&self, topic: Topic, channel: &[u8]) -> u64;
+    /// Returns the patterns, which may take long to match.
+    fn patterns(&self) -> Patterns;
     /// Returns the publications that a new one must be delivered after.
     fn predecessors(&self) -> Vec<PublicationId>;
 }
@@ -73,8 +81,23 @@ impl Buffer<'_> {
         self.count_work(EVENT_WORK_BYTES + row.len() + payload.len());
         let message = Event::Message(row.clone(), topic, payload);
         self.events.0.push(message);
-        let (audience, channel) = (self.context.audience.as_ref(), &row[MESSAGE_PREFIX.len()..]);
-        audience.map_or(0, |audience| audience.receivers(topic, channel))
+        let Some(audience) = &self.context.audience else {
+            return 0;
+        };
+        let channel = &row[MESSAGE_PREFIX.len()..];
+        let (mut receivers, mut cost) = (audience.subscribers(topic, channel), 0);
+        if topic == Topic::Channel {
+            for (pattern, count) in &*audience.patterns() {
+                if glob::matches_counting(pattern, channel, &mut cost) {
+                    receivers += count;
+                }
+                if !self.take_steps(cost / STEP_MATCH_COST) {
+                    break;
+                }
+                cost %= STEP_MATCH_COST;
+            }
+        }
+        receivers
     }
 
     fn notifies(&self, class: Class) -> bool {
