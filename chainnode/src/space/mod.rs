@@ -83,6 +83,8 @@ pub(crate) struct Sample {
     pub(crate) live_bytes: u64,
     /// Free space that the engine needs to flush and compact.
     pub(crate) headroom_bytes: u64,
+    /// The part of `headroom_bytes` that is the memtable.
+    pub(crate) memtable_bytes: u64,
     /// True while a step of a compaction runs. The sizes above change only at its end.
     pub(crate) is_in_compaction_step: bool,
     /// Size of the log's segments and spares.
@@ -102,8 +104,9 @@ pub(crate) struct Plan {
     pub(crate) level: SpaceLevel,
     /// True if the log has no space for any record, so that even deletes are refused.
     pub(crate) log_full: bool,
-    /// True if the engine needs all that is left of the reserve and the free space.
-    pub(crate) is_reserve_spent: bool,
+    /// The bytes of further records after which the reserve is *spent*: the engine then needs all
+    /// that is left of it and of the free space.
+    pub(crate) reserve_room_bytes: u64,
     /// Size that the reserve file should have now.
     pub(crate) reserve_bytes: u64,
     /// True if the engine has garbage to compact. It then gets its headroom from the reserve if
@@ -124,7 +127,7 @@ impl Plan {
     pub(crate) const UNLIMITED: Self = Self {
         level: SpaceLevel::Ok,
         log_full: false,
-        is_reserve_spent: false,
+        reserve_room_bytes: u64::MAX,
         reserve_bytes: 0,
         is_compacting: false,
         log_retained_bytes: u64::MAX,
@@ -236,10 +239,15 @@ impl SpacePolicy {
         let wanted_free = default_warn + default_warn / 8 + 2 * self.segment_bytes;
         // A disk that has been filled at once has only the reserve for the least headroom.
         let needed = engine_part(least_headroom) + MARKERS_BYTES;
+        // In a small state, a byte of a marker costs seven thirds: itself, and its headroom.
+        let unflushed = sample.memtable_bytes.min(MARKERS_BYTES);
+        let spare = self
+            .available_bytes(sample)
+            .saturating_sub(needed + unflushed);
         Plan {
             level: self.level,
             log_full,
-            is_reserve_spent: self.available_bytes(sample) < needed,
+            reserve_room_bytes: spare / 7 * 3,
             reserve_bytes: self.reserve_bytes(now, sample, reserve, headroom),
             is_compacting: self.loan.is_some(),
             log_retained_bytes: if sample.allocation_failed {

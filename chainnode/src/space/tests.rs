@@ -14,6 +14,12 @@ struct Model {
     disk: Sample,
 }
 
+impl Plan {
+    const fn is_reserve_spent(self) -> bool {
+        self.reserve_room_bytes == 0
+    }
+}
+
 impl Model {
     fn new(warn_bytes: Option<u64>) -> Self {
         let disk = Sample {
@@ -158,23 +164,46 @@ fn markers_may_use_the_margin_and_the_reserve_but_not_the_headroom() {
         let mut model = Model::new(None);
         model.disk.allocation_failed = has_quota;
         let plan = model.with_free_mib(if has_quota { 200 } else { 0 });
-        assert!(plan.level == SpaceLevel::Full && !plan.is_reserve_spent);
+        assert!(plan.level == SpaceLevel::Full && !plan.is_reserve_spent());
         // Markers in the memtable need space for their flush.
         model.disk.headroom_bytes += 6 * MIB;
         let mut restarted = SpacePolicy::new(model.now, None, SEGMENT);
-        assert!(restarted.step(model.now, &model.disk).is_reserve_spent);
+        assert!(restarted.step(model.now, &model.disk).is_reserve_spent());
         model.disk.headroom_bytes -= 6 * MIB;
         // Lent space stays available, until the engine's files take it.
         model.disk.live_bytes = 50 * MIB;
         assert!(model.after_seconds(1).reserve_bytes < 14 * MIB);
-        assert!(!model.after_seconds(1).is_reserve_spent);
+        assert!(!model.after_seconds(1).is_reserve_spent());
         model.disk.state_bytes += 6 * MIB;
         model.disk.free_bytes -= 6 * MIB;
-        assert!(model.after_seconds(1).is_reserve_spent);
+        assert!(model.after_seconds(1).is_reserve_spent());
     }
     let mut model = Model::new(None);
     model.disk.headroom_bytes += 15 * MIB;
-    assert!(!model.with_free_mib(20).is_reserve_spent);
+    assert!(!model.with_free_mib(20).is_reserve_spent());
+}
+
+#[test]
+fn the_markers_of_a_small_state_leave_the_space_to_delete_them_flushed_or_not() {
+    for is_flushed in [false, true] {
+        let mut model = Model::new(None);
+        (model.disk.state_bytes, model.disk.headroom_bytes) = (0, 0);
+        model.after_seconds(11);
+        model.disk.free_bytes = 0;
+        let mut markers = 0;
+        while let room @ 1024.. = model.after_seconds(0).reserve_room_bytes {
+            markers += room;
+            model.disk.headroom_bytes = markers;
+            if is_flushed {
+                (model.disk.state_bytes, model.disk.live_bytes) = (markers, markers);
+                model.disk.reserve_bytes -= room;
+            } else {
+                model.disk.memtable_bytes = markers;
+            }
+        }
+        // The markers and their tombstones must fit into the part of 12 MiB that can be lent.
+        assert!((2 * MIB..=4 * MIB).contains(&markers), "{markers}");
+    }
 }
 
 #[test]
@@ -184,7 +213,7 @@ fn there_is_room_for_markers_however_the_disk_has_become_full() {
     (model.disk.state_bytes, model.disk.live_bytes) = (400 * MIB, 400 * MIB);
     (model.disk.total_bytes, model.disk.headroom_bytes) = (100 << 30, 400 * MIB);
     model.with_free_mib(50 << 10);
-    assert!(!model.with_free_mib(0).is_reserve_spent);
+    assert!(!model.with_free_mib(0).is_reserve_spent());
 
     // The state grows to a quota during one long loan.
     let mut model = Model::new(None);
@@ -193,7 +222,7 @@ fn there_is_room_for_markers_however_the_disk_has_become_full() {
         assert!(model.after_seconds(1).is_compacting);
     }
     model.disk.allocation_failed = true;
-    assert!(!model.after_seconds(1).is_reserve_spent);
+    assert!(!model.after_seconds(1).is_reserve_spent());
 }
 
 #[test]

@@ -237,8 +237,6 @@ async fn spend_reserve(client: &Client, first: u64) -> u64 {
             assert!(error.to_string().contains("is full"), "{error}");
             return number;
         }
-        // The node measures its disk five times a second.
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
     panic!("the markers exceed the disk");
 }
@@ -268,7 +266,8 @@ async fn markers_are_bounded_by_the_disk_also_after_a_restart() {
         port.once_served(get("key")).await;
         batches = spend_reserve(&client, batches).await;
     }
-    assert!(batches * 100_000 < reserve_bytes, "{batches} batches");
+    // Their tombstones need as much space again.
+    assert!(batches * 100_000 < reserve_bytes / 2, "{batches} batches");
 
     // The node has kept the space that it needs to flush and compact these deletes.
     delete_markers(&client, batches).await;
@@ -303,7 +302,20 @@ async fn a_deletion_and_a_compaction_at_its_revision_free_a_full_disk() {
     let first = port.once_served(delete("a*")).await;
     assert_eq!(first.deleted, KEYS as i64 / 2);
     let client = connect(&cluster).await;
-    let markers = spend_reserve(&client, 0).await;
+    let mut markers = 0;
+    // Rows need less space in a table than in the memtable, so a flush returns some room.
+    loop {
+        let spent_at = spend_reserve(&client, markers).await;
+        wait_until("they are flushed", || {
+            cluster.gauge(1, "catena_memtable_bytes") < 50_000.0
+        });
+        // The node measures its disk five times a second.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        markers = spend_reserve(&client, spent_at).await;
+        if markers == spent_at {
+            break;
+        }
+    }
     port.refuses(delete("b*"), Code::ResourceExhausted, NO_SPACE)
         .await;
     port.ok(compact(revision(first.header))).await;

@@ -120,6 +120,8 @@ pub(crate) struct Driver {
     exchange: Exchange,
     /// True if a chain changed in this round, so that the set of peers may have changed.
     chains_changed: bool,
+    /// The state of the reserve that the replicas know.
+    is_reserve_spent: bool,
 }
 
 impl Drop for Driver {
@@ -166,6 +168,7 @@ impl Driver {
             round: Round::default(),
             exchange: Exchange::default(),
             chains_changed: false,
+            is_reserve_spent: false,
         }
     }
 
@@ -176,6 +179,7 @@ impl Driver {
         staged: BTreeMap<ShardId, StagedCopy>,
     ) {
         self.staged = staged;
+        self.check_reserve();
         self.start_recovered(recovered);
         let config = self.ctx.topology.config();
         self.on_config(&config);
@@ -218,6 +222,7 @@ impl Driver {
                     Work::Stop => stop = true,
                 }
             }
+            self.check_reserve();
             self.advance_head_changes();
             self.release_batch();
             self.fire_timers();
@@ -320,9 +325,17 @@ impl Driver {
 
     fn on_disk_space(&mut self) {
         let plan = self.ctx.space.plan();
-        self.step_all(|| Input::ReserveSpent(plan.is_reserve_spent));
+        self.check_reserve();
         self.step_all(|| Input::ReadOnly(plan.level == SpaceLevel::Full));
         self.step_all(|| Input::LogFull(plan.log_full));
+    }
+
+    fn check_reserve(&mut self) {
+        let backlog = &self.ctx.reads.storage.backlog;
+        let is_spent = self.ctx.space.is_reserve_spent(backlog);
+        if std::mem::replace(&mut self.is_reserve_spent, is_spent) != is_spent {
+            self.step_all(|| Input::ReserveSpent(is_spent));
+        }
     }
 
     fn step_all(&mut self, input: impl Fn() -> Input) {

@@ -4,7 +4,7 @@
 //! replicas' own limits, it would hold far more than the memory budget, and then be refused.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -13,6 +13,8 @@ use tokio::sync::Notify;
 #[derive(Debug)]
 pub(crate) struct ApplyBacklog {
     bytes: AtomicUsize,
+    /// The bytes that have left the backlog since the node started.
+    applied_bytes: AtomicU64,
     bytes_max: usize,
     has_room: Notify,
 }
@@ -30,6 +32,7 @@ impl ApplyBacklog {
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self {
             bytes: AtomicUsize::new(0),
+            applied_bytes: AtomicU64::new(0),
             bytes_max,
             has_room: Notify::new(),
         }
@@ -39,6 +42,16 @@ impl ApplyBacklog {
         self.bytes.fetch_add(bytes, Ordering::SeqCst);
         let backlog = Arc::clone(self);
         BacklogShare { backlog, bytes }
+    }
+
+    pub(crate) fn applied_bytes(&self) -> u64 {
+        self.applied_bytes.load(Ordering::SeqCst)
+    }
+
+    /// Returns the bytes that have entered the backlog since the node started. A share that is
+    /// leaving may count twice.
+    pub(crate) fn added_bytes(&self) -> u64 {
+        self.bytes.load(Ordering::SeqCst) as u64 + self.applied_bytes()
     }
 
     /// Waits until the backlog is within its limit, or for `span` at most.
@@ -54,6 +67,8 @@ impl ApplyBacklog {
 impl Drop for BacklogShare {
     fn drop(&mut self) {
         let backlog = &self.backlog;
+        let applied_bytes = &backlog.applied_bytes;
+        applied_bytes.fetch_add(self.bytes as u64, Ordering::SeqCst);
         let before = backlog.bytes.fetch_sub(self.bytes, Ordering::SeqCst);
         if before > backlog.bytes_max && before - self.bytes <= backlog.bytes_max {
             backlog.has_room.notify_waiters();

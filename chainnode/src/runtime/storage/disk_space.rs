@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::Storage;
+use super::backlog::ApplyBacklog;
 use super::reserve::is_full;
 use crate::runtime::base::clock;
 use crate::runtime::base::identity::NodeIdentity;
@@ -48,6 +49,8 @@ pub(crate) struct SpaceState {
     latest: Mutex<(DiskSpace, Plan)>,
     /// Unix time in milliseconds at which the level last changed.
     pub(crate) level_since_ms: AtomicU64,
+    /// The value of [`ApplyBacklog::added_bytes`] from which the reserve is spent.
+    reserve_spent_at: AtomicU64,
     pub(crate) log: Mutex<LogSpace>,
     /// The size of the history that was copied from peers.
     pub(crate) history_bytes: AtomicU64,
@@ -68,6 +71,7 @@ impl Default for SpaceState {
         Self {
             latest: Mutex::new((DiskSpace::default(), Plan::UNLIMITED)),
             level_since_ms: AtomicU64::new(0),
+            reserve_spent_at: AtomicU64::new(u64::MAX),
             log: Mutex::default(),
             history_bytes: AtomicU64::new(0),
             history_bytes_max: AtomicU64::new(u64::MAX),
@@ -86,6 +90,12 @@ impl SpaceState {
 
     pub(crate) fn plan(&self) -> Plan {
         self.latest.lock().1
+    }
+
+    /// Returns true if markers have no room (D1). It counts the records since the last measurement,
+    /// because a client can write more than the entire reserve before the next.
+    pub(crate) fn is_reserve_spent(&self, backlog: &ApplyBacklog) -> bool {
+        backlog.added_bytes() >= self.reserve_spent_at.load(Ordering::SeqCst)
     }
 
     /// Returns true if the log depends on prompt flushes and trims for its space.
@@ -138,8 +148,9 @@ impl SpaceMonitor {
     pub(crate) fn step(&mut self) {
         let ctx = &self.ctx;
         let (space, reserve) = (&ctx.space, ctx.storage.data_dir.reserve());
-        // This comes first, so that the sizes include a step that has just ended.
-        let is_in_compaction_step = ctx.storage.engine.stats().is_in_compaction_step;
+        // These come first, so that the sizes include the records and a step that has just ended.
+        let applied_bytes = ctx.storage.backlog.applied_bytes();
+        let stats = ctx.storage.engine.stats();
         let (engine, log) = (ctx.storage.engine.disk_usage(), *space.log.lock());
         let allocation_failed = self.reserve_error.as_ref().is_some_and(is_full)
             || space.spare_failed.load(Ordering::Relaxed)
@@ -155,7 +166,8 @@ impl SpaceMonitor {
                 state_bytes: engine.disk_bytes,
                 live_bytes: engine.live_bytes,
                 headroom_bytes: engine.headroom_bytes,
-                is_in_compaction_step,
+                memtable_bytes: stats.memtable_bytes,
+                is_in_compaction_step: stats.is_in_compaction_step,
                 log_bytes: log.bytes,
                 log_room_bytes: log.room_bytes,
                 log_stalled: space.log_stalled.load(Ordering::Relaxed),
@@ -170,6 +182,7 @@ impl SpaceMonitor {
                 with_history.saturating_sub(log.bytes)
             };
             space.history_bytes_max.store(spare, Ordering::Relaxed);
+            publish_reserve(ctx, applied_bytes.saturating_add(plan.reserve_room_bytes));
             publish(ctx, measured.unwrap_or_default(), plan);
             plan.reserve_bytes
         });
@@ -187,6 +200,14 @@ impl SpaceMonitor {
     }
 }
 
+fn publish_reserve(ctx: &MonitorContext, spent_at: u64) {
+    let before = ctx.space.reserve_spent_at.swap(spent_at, Ordering::SeqCst);
+    let added_bytes = ctx.storage.backlog.added_bytes();
+    if (added_bytes >= before) != (added_bytes >= spent_at) {
+        ctx.inbox.push(Work::DiskSpace);
+    }
+}
+
 fn publish(ctx: &MonitorContext, (free_bytes, total_bytes): (u64, u64), plan: Plan) {
     let level = plan.level;
     let space = DiskSpace {
@@ -195,7 +216,7 @@ fn publish(ctx: &MonitorContext, (free_bytes, total_bytes): (u64, u64), plan: Pl
         level,
     };
     let (_, before) = std::mem::replace(&mut *ctx.space.latest.lock(), (space, plan));
-    let admission = |plan: Plan| (plan.level, plan.log_full, plan.is_reserve_spent);
+    let admission = |plan: Plan| (plan.level, plan.log_full);
     if admission(before) != admission(plan) {
         ctx.inbox.push(Work::DiskSpace);
     }
