@@ -55,6 +55,25 @@ pub(crate) async fn quota_error(store: &Store) -> Option<String> {
     Some(format!("catena: {}", probe.quota_refusal.as_ref()?))
 }
 
+/// Returns true if a quota refuses puts at this time. Fails with `NoSpace` if a disk does.
+pub(crate) async fn is_over_quota(store: &Store) -> Result<bool> {
+    match store.client.batch(probe_of(store)).await {
+        Ok(_) => Ok(false),
+        Err(error) if error.exceeded_quota().is_some() => Ok(true),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn probe_of(store: &Store) -> Batch {
+    let member = store.rows().member(store.namespace.config.node.get());
+    // The row of a member is never empty.
+    let batch = Batch::new().expect(member.clone(), Expect::Value(Bytes::new()));
+    // A full quota would admit a put that replaces the row.
+    batch
+        .put([&member[..], b"/probe"].concat(), Bytes::new())
+        .within_one_shard()
+}
+
 async fn is_disk_full(store: &Store) -> bool {
     // The lock is held during the probe, so that concurrent callers share its result.
     let mut probe = store.namespace.disk_probe.lock().await;
@@ -62,8 +81,7 @@ async fn is_disk_full(store: &Store) -> bool {
     if probe.ended_at.is_some_and(is_recent) {
         return probe.is_full;
     }
-    let row = store.rows().member(store.namespace.config.node.get());
-    match Box::pin(probe.put(row)).await {
+    match Box::pin(probe.put(probe_of(store))).await {
         Ok(()) => probe.is_full = false,
         Err(Error::NoSpace) => probe.is_full = true,
         Err(_) => {}
@@ -73,7 +91,7 @@ async fn is_disk_full(store: &Store) -> bool {
 }
 
 impl DiskProbe {
-    async fn put(&mut self, member: Bytes) -> Result<()> {
+    async fn put(&mut self, probe: Batch) -> Result<()> {
         if let (None, Some(connect)) = (&self.client, &self.connect) {
             let options = Options {
                 timeout: PROBE_TIMEOUT,
@@ -83,13 +101,7 @@ impl DiskProbe {
             self.client = connected.ok().and_then(Result::ok);
         }
         let client = self.client.as_ref().ok_or(Error::NoLeader)?;
-        // The row of a member is never empty.
-        let batch = Batch::new().expect(member.clone(), Expect::Value(Bytes::new()));
-        // A full quota would admit a put that replaces the row.
-        let batch = batch
-            .put([&member[..], b"/probe"].concat(), Bytes::new())
-            .within_one_shard();
-        let result = client.batch(batch).await;
+        let result = client.batch(probe).await;
         match result.as_ref().map_err(catena_client::Error::cause) {
             Err(cause @ Cause::ReadOnly(why)) => {
                 self.quota_refusal = cause.exceeded_quota().map(|_| why.clone());

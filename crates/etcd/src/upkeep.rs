@@ -153,6 +153,11 @@ pub(crate) async fn purge(store: &Store, mut before: i64, pause: Duration) -> Re
     if !needs_room && let Some(pinned) = store.oldest_pin().await? {
         before = before.min(pinned);
     }
+    purge_past_pins(store, before, pause).await
+}
+
+/// Like [`purge`], but also deletes the values that a response in pages still needs.
+pub(crate) async fn purge_past_pins(store: &Store, before: i64, pause: Duration) -> Result<()> {
     loop {
         let trimmed = store.update(|index| index.trim(before, VISITS_PER_LOCK))?;
         let (unmoved, garbage): (Vec<_>, Vec<_>) = {

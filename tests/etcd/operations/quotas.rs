@@ -4,10 +4,10 @@ use catena_etcd::internal::wire::{LeaseRevokeRequest, StatusRequest};
 use tonic::Code;
 
 use super::disk::{NO_SPACE, assert_alarm, connect};
-use super::{LEASE, Seen, assert_lease_lives, restart_with};
+use super::{LEASE, Seen, assert_lease_lives, restart_with, rows};
 use crate::etcd::locks::{lock, unlock};
-use crate::etcd::port::{Port, revision};
-use crate::etcd::requests::{compact, delete, grant, put};
+use crate::etcd::port::{Port, revision, revision_of, value_of};
+use crate::etcd::requests::{compact, delete, get, get_at, grant, put, watch};
 use crate::harness::Cluster;
 
 const KUBERNETES_LEASE: &str = "/registry/leases/kube-system/kube-scheduler";
@@ -63,6 +63,41 @@ async fn a_full_namespace_keeps_its_locks_and_a_compaction_frees_it() {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn kubernetes_leases_are_renewed_beyond_the_margin_at_the_cost_of_the_oldest_history() {
+    /// Together, the updates have three times the size of the margin.
+    const UPDATES: usize = 120;
+    const VALUE_BYTES: usize = 100_000;
+    let cluster = Cluster::start(&["--nodes", "1", "--masters", "1"]);
+    let port = Port::of(&cluster, 1).await;
+    let update = |number| put(KUBERNETES_LEASE, value_of(number, VALUE_BYTES));
+    let first = revision(port.once_served(update(0)).await.header);
+    exceed_quota(&cluster, &port).await;
+    let mut watches = port.watch(watch(KUBERNETES_LEASE, 0)).await;
+    let mut previous = first;
+    for number in 1..=UPDATES {
+        let written = revision(port.ok(update(number)).await.header);
+        let events = watches.events_until(written).await;
+        assert_eq!(Vec::from_iter(events.iter().map(revision_of)), [written]);
+        let old = port.ok(get_at(KUBERNETES_LEASE, previous)).await;
+        assert!(old.kvs[0].value == value_of(number - 1, VALUE_BYTES));
+        previous = written;
+    }
+    port.assert_compacted(first).await;
+    assert!(rows(&cluster, "h/") * VALUE_BYTES < 5 << 20);
+    assert_eq!(port.count("bulk/*").await, 100);
+
+    // This compaction does not make the row `state` longer, so the quota admits it at once.
+    let deleted = port.ok(delete("bulk/00000")).await;
+    let mut request = compact(revision(deleted.header));
+    request.physical = true;
+    port.ok(request).await;
+    assert_eq!(rows(&cluster, "h/"), 0);
+    let current = port.ok(get(KUBERNETES_LEASE)).await;
+    assert_eq!(current.kvs[0].mod_revision, previous);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn the_margin_of_a_full_namespace_is_bounded_and_no_other_has_the_alarm() {
     if catena_testkit::require::skips_long_check() {
         return;
@@ -70,21 +105,24 @@ async fn the_margin_of_a_full_namespace_is_bounded_and_no_other_has_the_alarm() 
     let mut cluster = Cluster::start(&["--nodes", "2", "--replicas", "1", "--masters", "1"]);
     restart_with(&mut cluster, 2, &[("CATENA_ETCD_NAMESPACE", "other")]);
     let (port, other) = (Port::of(&cluster, 1).await, Port::of(&cluster, 2).await);
-    let update = put(KUBERNETES_LEASE, vec![1; 7000]);
-    port.once_served(update.clone()).await;
+    let lease = |number| format!("/registry/leases/{number:05}");
+    port.once_served(put(KUBERNETES_LEASE, "")).await;
+    port.fill("/registry/leases/", 100, 0).await;
     port.put("compact_rev_key", "10000000000000").await;
     exceed_quota(&cluster, &port).await;
     other.put("key", "1").await;
     assert_alarm(&cluster, 2, false).await;
 
+    // No compaction frees the space of values that grow.
+    let grow = |number| put(&lease(number), vec![1; 100_000]);
     let mut updates = 0;
-    while port.call(update.clone()).await.is_ok() {
+    while port.call(grow(updates)).await.is_ok() {
         updates += 1;
-        assert!(updates < 2000, "the margin has no bound");
     }
-    port.once_refused(update, NO_SPACE).await;
+    assert!((30..50).contains(&updates), "{updates}");
+    port.once_refused(grow(updates), NO_SPACE).await;
     port.put("compact_rev_key", "10000000000001").await;
-    let deleted = port.ok(delete("bulk/*")).await;
+    let deleted = port.ok(delete("*")).await;
     port.ok(compact(revision(deleted.header))).await;
     assert_alarm(&cluster, 1, false).await;
 }

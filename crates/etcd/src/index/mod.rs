@@ -285,6 +285,14 @@ impl Index {
         Some(middle.revision)
     }
 
+    /// Returns the revision by which the oldest `count` replaced values had ended, or the older half
+    /// if that is fewer.
+    pub(crate) fn end_of_oldest_values(&self, count: usize) -> Option<i64> {
+        let ending = self.log.iter().filter(|change| self.has_row(change));
+        let oldest = Vec::from_iter(ending.take(2 * count));
+        Some(oldest[oldest.len().checked_sub(1)? / 2].revision)
+    }
+
     /// Removes a replaced value, whose row has been deleted.
     pub(crate) fn forget(&mut self, key: &[u8], modified: i64) {
         let Some(history) = self.keys.get_mut(key) else {

@@ -193,6 +193,9 @@ async fn decide<'r>(
                 (disk, is_ranged) = (Disk::Full, true);
             }
             Err(Error::NoSpace) if is_upkeep && disk.has_margin(store) => disk = Disk::Margin,
+            Err(Error::NoSpace) if is_upkeep && disk == Disk::Margin => {
+                Box::pin(store.free_margin()).await?;
+            }
             step => step?,
         }
         is_at_revision = is_ranged;

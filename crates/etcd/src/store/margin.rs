@@ -1,9 +1,22 @@
 //! The writes that may use the margin of a full quota, because a namespace depends on them.
 //!
-//! Each is first sent as usual, and declared only after a refusal. The head bounds the margin.
+//! Each is first sent as usual, and declared only after a refusal. The head bounds the margin, so
+//! once it is used up, the oldest history must go.
+
+use std::time::Duration;
 
 use catena_client::internal::{Reserve, use_reserve};
 use catena_client::{Batch, BatchResponse, Client, Error};
+
+use super::Store;
+use crate::error;
+use crate::space::is_over_quota;
+use crate::upkeep::purge_past_pins;
+
+/// The replaced values that are dropped at a time: about one batch, since a renewal waits for it.
+const DROPPED_VALUES_MAX: usize = 1000;
+/// The pause of a purge that meets that of another listener.
+const PURGE_PAUSE: Duration = Duration::from_millis(10);
 
 /// The part of a key by which a Kubernetes Lease is known, under any `--etcd-prefix`.
 const KUBERNETES_LEASES: &[u8] = b"/leases/";
@@ -25,5 +38,34 @@ pub(crate) async fn write_own_rows(client: &Client, batch: Batch) -> Result<Batc
             client.batch(use_reserve(batch, Reserve::Freeing)).await
         }
         result => result,
+    }
+}
+
+impl Store {
+    /// Compacts and purges the oldest history, for an update that the margin has refused (K23).
+    /// Fails with `NoSpace` if there is none, or if a disk is full.
+    pub(crate) async fn free_margin(&self) -> error::Result<()> {
+        let Ok(_freeing) = self.freeing_margin.try_lock() else {
+            // The room that another call makes may be enough for this one.
+            drop(self.freeing_margin.lock().await);
+            return Ok(());
+        };
+        if !is_over_quota(self).await? {
+            return Ok(());
+        }
+        // The index may lack the revisions that have filled the margin.
+        let current = self.current_revision().await?;
+        self.wait_for(current).await?;
+        let ended = self.index()?.end_of_oldest_values(DROPPED_VALUES_MAX);
+        let ended = ended.ok_or(error::Error::NoSpace)?;
+        // A compaction keeps the values that its own revision has ended.
+        match self.compact(current.min(ended + 1)).await {
+            Ok(_) | Err(error::Error::Compacted) => {}
+            Err(error) => return Err(error),
+        }
+        if self.index()?.compaction().revision <= ended {
+            return Err(error::Error::NoSpace);
+        }
+        purge_past_pins(self, ended + 1, PURGE_PAUSE).await
     }
 }

@@ -85,6 +85,8 @@ pub(crate) struct Store {
     /// Leases whose timer was seen to end. The set may be wrong, so their rows must confirm it.
     pub(crate) ended_leases: Mutex<BTreeSet<i64>>,
     pub(crate) lease_ended: Notify,
+    /// Held while history is dropped to make room in the margin of a quota.
+    freeing_margin: tokio::sync::Mutex<()>,
 }
 
 /// The outcome of a conditional batch.
@@ -132,6 +134,7 @@ impl Store {
             is_unanchored: AtomicBool::new(false),
             ended_leases: Mutex::default(),
             lease_ended: Notify::new(),
+            freeing_margin: tokio::sync::Mutex::default(),
         }
     }
 

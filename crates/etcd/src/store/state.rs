@@ -14,6 +14,7 @@ use super::margin::write_own_rows;
 use super::{Changes, Commit, Disk, Outcome, Store, foreign_row, revision_of, version_of};
 use crate::error::{Error, Result};
 use crate::rows::{Compaction, DEFERRED_NOW, FORMAT, RAISED, Rows, State, scan_of};
+use crate::space::is_over_quota;
 
 /// Attempts to change the row, each of which another listener may overtake.
 const ATTEMPTS_MAX: usize = 8;
@@ -208,7 +209,13 @@ impl Store {
             if disk == Disk::Margin {
                 batch = use_reserve(batch, Reserve::Freeing);
             }
-            match self.execute(batch).await {
+            // A full quota would admit a `state` that is no longer than the old one.
+            let result = if disk.has_margin(self) && is_over_quota(self).await == Ok(true) {
+                Err(Error::NoSpace)
+            } else {
+                self.execute(batch).await
+            };
+            match result {
                 // Another listener may have compacted further, and a compaction must never move
                 // back.
                 Ok(Outcome::Conflict(_)) => continue,
