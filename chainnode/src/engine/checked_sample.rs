@@ -10,9 +10,9 @@ use catena_proto::range::KeyRange;
 use super::prefix_sample::PrefixSample;
 use crate::quota::sampling::Hashing;
 
-/// The check takes over if it is larger by the size divided by this: four standard errors of the
-/// difference.
-const TOLERANCE_DIVISOR: u64 = 8;
+/// The check takes over if it is larger by the size divided by this: almost four standard errors of
+/// the difference, and within the documented tenth.
+const TOLERANCE_DIVISOR: u64 = 12;
 
 #[derive(Debug)]
 pub(super) struct CheckedSample {
@@ -35,7 +35,8 @@ impl CheckedSample {
     /// Replaces the sample with its check if it has missed too much.
     pub(super) fn corrected(self, seed: u64) -> Self {
         let Self { sample, check } = &self;
-        let tolerance_bytes = sample.bytes.max(sample.tuned_bytes) / TOLERANCE_DIVISOR;
+        let unit = sample.unit.max(check.unit);
+        let tolerance_bytes = sample.bytes.max(unit.tuned_bytes_min()) / TOLERANCE_DIVISOR;
         if sample.is_rough() || check.bytes <= sample.bytes + tolerance_bytes {
             return self;
         }

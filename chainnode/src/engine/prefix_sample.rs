@@ -1,4 +1,4 @@
-//! In-memory samples of the prefixes that have a quota, each as fine as its limit needs.
+//! In-memory samples of the prefixes that have a quota, each as fine as its size needs.
 //!
 //! A sample starts from the durable one, which is too coarse for a small quota and includes the
 //! overhead of rows. Those keys are *rough* until a background read has replaced them.
@@ -19,9 +19,9 @@ use crate::quota::sampling::{DURABLE_UNIT_BYTES, HASHED_PREFIX, Hashing, Reading
 const _: () = assert!(DURABLE_UNIT_BYTES == SAMPLE_UNIT_BYTES && HASHED_PREFIX == ROWS_PREFIX);
 
 /// The factor by which a prefix may outgrow its unit. It bounds a sample at about 16,000 keys.
-const GROWTH_MAX: u64 = 4;
+const GROWTH_MAX: u64 = 2;
 /// The same while the size is rough, and may consist mostly of the overhead of tiny rows.
-const ROUGH_GROWTH_MAX: u64 = 16;
+const ROUGH_GROWTH_MAX: u64 = 8;
 /// The rows that one step reads by their keys.
 const STEP_KEYS_MAX: usize = 64;
 
@@ -47,9 +47,9 @@ pub(super) struct PrefixSample {
     pub(super) prefix: Bytes,
     pub(super) unit: Unit,
     pub(super) hashing: Hashing,
-    /// The selected keys, and the bytes that each stands for.
+    /// The selected keys, and the sizes of their rows.
     rows: BTreeMap<Bytes, u64>,
-    /// The same by hash. Heads share it, so the first change after a reading copies it.
+    /// The bytes that each stands for. Heads share it, so the first change after a reading copies it.
     weights: Arc<Weights>,
     pub(super) bytes: u64,
     /// The size for which the unit was chosen.
@@ -92,25 +92,40 @@ impl PrefixSample {
         }
     }
 
-    /// Returns the size for which a new sample should be made, if this one is too dense or sparse.
-    pub(super) fn outgrown(&self, limit_bytes: u64) -> Option<u64> {
-        let bytes = self.bytes.max(limit_bytes);
+    /// Returns true if the sample has too many keys.
+    pub(super) fn is_dense(&self) -> bool {
         let growth_max = if self.is_rough() {
             ROUGH_GROWTH_MAX
         } else {
             GROWTH_MAX
         };
-        let is_dense = Unit::for_size(bytes / growth_max) > self.unit;
+        Unit::for_size(self.bytes / growth_max) > self.unit
+    }
+
+    /// Drops the keys that a sample for about `bytes` does not select. It selects no others, so no
+    /// row has to be read.
+    pub(super) fn thin_out(&mut self, bytes: u64) {
+        (self.unit, self.tuned_bytes) = (Unit::for_size(bytes).max(self.unit), bytes);
+        (self.weights, self.bytes) = (Arc::default(), 0);
+        for (key, row_bytes) in std::mem::take(&mut self.rows) {
+            self.set(&key, self.hashing.of(&key), row_bytes);
+        }
+    }
+
+    /// Returns the size for which a new sample should be made, if this one has too few keys.
+    pub(super) fn too_sparse_for(&self, limit_bytes: u64) -> Option<u64> {
+        let bytes = self.bytes.max(limit_bytes);
         // Far above its limit, a size that wavers must not start one sample after another.
         let has_shrunk = bytes == limit_bytes || bytes < self.tuned_bytes / 2;
-        let is_sparse = has_shrunk && Unit::for_size(bytes) < self.unit && !self.is_rough();
-        (is_dense || is_sparse).then_some(bytes)
+        (has_shrunk && Unit::for_size(bytes) < self.unit && !self.is_rough()).then_some(bytes)
     }
 
     /// Starts a sample for about `bytes` from the rows of this one.
     pub(super) fn retuned(&self, bytes: u64) -> Self {
         let mut sample = Self::new(self.prefix.clone(), bytes, self.hashing);
-        sample.add_rough(&KeyRange::all(), &Vec::from_iter(self.rows.clone()));
+        let all = KeyRange::all();
+        let rows = self.within(&all).map(|(key, weight)| (key.clone(), weight));
+        sample.add_rough(&all, &Vec::from_iter(rows));
         sample
     }
 
@@ -149,7 +164,7 @@ impl PrefixSample {
         let (bytes, squares) = self
             .within(range)
             .fold((0, 0), |(bytes, squares), (_, weight)| {
-                (bytes + weight, squares + self.unit.square(*weight))
+                (bytes + weight, squares + self.unit.square(weight))
             });
         Reading {
             bytes,
@@ -199,16 +214,23 @@ impl PrefixSample {
         }
     }
 
-    fn within(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, &u64)> {
+    /// Returns the selected keys of `range`, and the bytes that each stands for.
+    fn within(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, u64)> {
         let from = (Bound::Included(&range.start), Bound::Unbounded);
         self.rows
             .range::<Bytes, _>(from)
             .take_while(move |(key, _)| range.contains(key))
+            .map(|(key, row_bytes)| (key, self.unit.bytes().max(*row_bytes)))
     }
 
     fn set(&mut self, key: &[u8], hash: u64, row_bytes: u64) {
         let weight = self.unit.weight(hash, row_bytes);
         if weight == self.weights.get(&hash).copied().unwrap_or(0) {
+            if weight > 0
+                && let Some(known_bytes) = self.rows.get_mut(key)
+            {
+                *known_bytes = row_bytes;
+            }
             return;
         }
         let weights = Arc::make_mut(&mut self.weights);
@@ -217,9 +239,10 @@ impl PrefixSample {
             self.rows.remove(key)
         } else {
             weights.insert(hash, weight);
-            self.rows.insert(Bytes::copy_from_slice(key), weight)
+            self.rows.insert(Bytes::copy_from_slice(key), row_bytes)
         };
-        self.bytes = self.bytes + weight - old.unwrap_or(0);
+        let old_weight = old.map_or(0, |old_bytes| self.unit.bytes().max(old_bytes));
+        self.bytes = self.bytes + weight - old_weight;
     }
 }
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
+use catena_proto::internal::quota::QUOTA_BYTES_MIN;
 use catena_proto::range::KeyRange;
 use foldhash::fast::FixedState;
 use parking_lot::Mutex;
@@ -102,9 +103,16 @@ impl RowSample {
             let mut checked = kept.map(|kept| kept.corrected(seed)).unwrap_or_else(|| {
                 let rows = levels.rows(span_of(&KeyRange::prefix(prefix.clone())));
                 let held_bytes: u64 = rows.iter().map(|(_, weight)| weight).sum();
-                CheckedSample::new(levels.sample_of(prefix, (held_bytes / 2).max(*bytes)), seed)
+                // A sample for the limit would show a small prefix as empty.
+                let bytes = held_bytes.max(QUOTA_BYTES_MIN).min(*bytes);
+                CheckedSample::new(levels.sample_of(prefix, bytes.max(held_bytes / 2)), seed)
             });
-            if let Some(bytes) = checked.sample.outgrown(*bytes) {
+            for sample in checked.both() {
+                if sample.is_dense() {
+                    sample.thin_out(sample.bytes);
+                }
+            }
+            if let Some(bytes) = checked.sample.too_sparse_for(*bytes) {
                 let sample = match checked.sample.hashing {
                     Hashing::Public => levels.sample_of(prefix, bytes),
                     Hashing::Secret(_) => checked.sample.retuned(bytes),

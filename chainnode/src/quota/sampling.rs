@@ -14,8 +14,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 pub(crate) const DURABLE_UNIT_BYTES: u64 = 256 << 10;
 /// The byte that the durable sample hashes before a row's key.
 pub(crate) const HASHED_PREFIX: u8 = 1;
-/// The keys in a sample at the size for which its unit was chosen: a standard error of 2.2 %.
-const KEYS_MIN: u64 = 2048;
+/// The keys in a sample at the size for which its unit was chosen: a standard error of 1.6 %.
+const KEYS_MIN: u64 = 4096;
 
 /// The bytes that each selected row stands for, by the hash of its key.
 pub(crate) type Weights = HashMap<u64, u64, FixedState>;
@@ -27,6 +27,11 @@ pub(crate) struct Unit(u64);
 impl Unit {
     pub(crate) fn for_size(bytes: u64) -> Self {
         Self(1 << (bytes / KEYS_MIN).clamp(1, 1 << 32).ilog2())
+    }
+
+    /// Returns the least size for which this unit is chosen.
+    pub(crate) const fn tuned_bytes_min(self) -> u64 {
+        self.0 * KEYS_MIN
     }
 
     pub(crate) const fn bytes(self) -> u64 {

@@ -95,15 +95,17 @@ mod tests {
     };
     use crate::engine::{Engine, Progress};
 
+    fn limits(bytes: u64) -> [Limit; 1] {
+        [Limit {
+            prefix: "key-".into(),
+            bytes,
+            policy: Policy::Refuse,
+        }]
+    }
+
     /// Returns a finished reading under a limit, and the true size.
     fn measure(engine: &Lsm, bytes: u64) -> (Reading, u64) {
-        let (prefix, policy) = (Bytes::from("key-"), Policy::Refuse);
-        let keys = KeyRange::prefix(prefix.clone());
-        let limits = [Limit {
-            prefix,
-            bytes,
-            policy,
-        }];
+        let (keys, limits) = (KeyRange::prefix("key-".into()), limits(bytes));
         let mut seeds = catena_proto::rng::Rng::new(bytes);
         while engine.track(&limits, seeds.next_u64()) {
             engine.refine().expect("readable");
@@ -179,6 +181,35 @@ mod tests {
                 reading.bytes
             );
         }
+    }
+
+    #[test]
+    fn a_small_prefix_keeps_its_size_under_a_high_limit_and_grows_without_a_read() {
+        let (_dir, engine) = new_engine();
+        write(&engine, 0..1000, 4);
+        for limit in [1 << 40, 1 << 20, 1 << 30] {
+            let (reading, bytes) = measure(&engine, limit);
+            assert!(reading.bytes.abs_diff(bytes) < bytes / 10, "{limit}");
+        }
+        write(&engine, 0..40_000, 20);
+        assert!(!engine.track(&limits(1 << 31), 0), "no row is rough");
+        let (reading, bytes) = measure(&engine, 1 << 31);
+        assert!(reading.bytes.abs_diff(bytes) < bytes / 15 && reading.weights.len() < 17_000);
+    }
+
+    #[test]
+    fn keys_that_avoid_the_public_sample_gain_less_than_a_tenth() {
+        let (limit, (_dir, engine)) = (1 << 20, new_engine());
+        write(&engine, 0..30_000, 4);
+        let sampled = measure(&engine, limit).0.weights;
+        // Deleting only sampled keys hides 11% of the others.
+        for (no, (key, _)) in (0..3600).zip(rows_of(&engine, &KeyRange::all())) {
+            if sampled.contains_key(&crate::quota::sampling::hash_of(&key)) {
+                write(&engine, no..no + 1, 0);
+            }
+        }
+        let (reading, bytes) = measure(&engine, limit);
+        assert!(bytes < reading.bytes + reading.bytes / 10, "{bytes}");
     }
 
     #[test]
