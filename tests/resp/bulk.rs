@@ -3,6 +3,7 @@
 use catena_testkit::wait_until;
 
 use crate::harness::Cluster;
+use crate::harness::collections::Clients;
 use crate::harness::wire::{Connection, Value};
 
 const KEYS: i64 = 10_000;
@@ -60,4 +61,31 @@ fn a_script_reads_the_keys_that_it_discovers() {
             is_right
         });
     }
+}
+
+/// Symfony's tagged cache relies on this. Large values reach a limit sooner than many keys do.
+#[test]
+fn a_script_with_too_many_deletes_can_leave_them_to_its_client() {
+    let cluster = Cluster::start_with_resp(1);
+    let mut clients = Clients::of(&cluster);
+    for key in 0..17 {
+        clients.run(&format!("SETRANGE {key} 4000000 x"));
+        clients.run(&format!("SADD tag {key}"));
+    }
+    let mut invalidate = |delete| {
+        let script = format!(
+            "for _, key in ipairs(redis.call('smembers', 'tag')) do {delete} end \
+             return redis.call('rename', 'tag', 'rest')"
+        );
+        let mut reply = Value::ok();
+        wait_until("the script is executed", || {
+            reply = clients.redis.call(&["EVAL", &script, "0"]);
+            !reply.is_error("UNAVAILABLE")
+        });
+        reply
+    };
+    invalidate("redis.pcall('del', key)").expect_error("ERR the command or transaction is too");
+    assert_eq!(invalidate("pcall(redis.call, 'del', key)"), Value::ok());
+    assert_eq!(clients.run("SCARD rest").integer(), 17);
+    assert_eq!(clients.run("DBSIZE").integer(), 18);
 }

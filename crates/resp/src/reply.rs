@@ -28,6 +28,8 @@ pub(crate) enum ErrorKind {
     NodeBusy,
     /// The command may or may not take effect.
     Unknown,
+    /// A script's command was left out, so that the rest of the script fits a batch.
+    LeftOut,
 }
 
 impl ErrorKind {

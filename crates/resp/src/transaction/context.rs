@@ -19,6 +19,8 @@ pub(crate) struct Context {
     pub(crate) nonce: u64,
     /// True if the run holds up other connections, and must give up early.
     pub(crate) is_on_async_worker: bool,
+    /// True if a script's deletes of keys that it has neither declared nor read are errors.
+    pub(crate) leaves_deletes_out: bool,
     pub(crate) layout: Layout,
     pub(crate) cache: Option<Arc<Cache>>,
     pub(crate) audience: Option<Arc<dyn Audience>>,

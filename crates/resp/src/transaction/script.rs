@@ -11,7 +11,7 @@ use crate::commands::{self, Call, Effect, Handler, Local, Range};
 use crate::keyspace::Database;
 use crate::limits::{CONCURRENT_READS_MAX, UNIT_OPS_MAX};
 use crate::lua::{Aborted, Host, Interpreter};
-use crate::reply::Reply;
+use crate::reply::{ErrorKind, Reply};
 
 /// Polls for which a script continues after its last guess. It thus reveals more of the rows that
 /// it needs, and takes fewer runs.
@@ -47,9 +47,16 @@ impl Scripting<'_> {
             is_read_only: eval.is_read_only,
             guesses: 0,
             polls_after_guess: 0,
+            has_left_out: false,
         };
-        self.interpreter
-            .run(&eval.script, &eval.keys, &eval.args, &mut host)
+        let reply = self
+            .interpreter
+            .run(&eval.script, &eval.keys, &eval.args, &mut host)?;
+        // A script that has not handled the error must not keep its earlier writes.
+        if host.has_left_out && matches!(reply, Reply::Error(..)) {
+            host.buffer.refuse_as_too_large();
+        }
+        Ok(reply)
     }
 }
 
@@ -60,6 +67,7 @@ struct ScriptHost<'a, 'rows> {
     is_read_only: bool,
     guesses: usize,
     polls_after_guess: u32,
+    has_left_out: bool,
 }
 
 impl ScriptHost<'_, '_> {
@@ -88,6 +96,7 @@ impl ScriptHost<'_, '_> {
             Handler::Data(..) => {
                 check_in_script(spec, &args)?;
                 let call = Call::new(spec, args, self.database)?;
+                self.check_room(&call)?;
                 self.fetch_rows(&call);
                 // The script is stopped after a command that had no room.
                 Ok(super::run_call(&call, self.buffer).map_or(Reply::Null, super::unblocked))
@@ -111,6 +120,21 @@ impl ScriptHost<'_, '_> {
             Handler::Range(_) => Err(commands::not_atomic(spec)),
             _ => Err(forbidden()),
         }
+    }
+
+    /// Refuses a delete of further keys, if the script is too large with those.
+    fn check_room(&mut self, call: &Call) -> Result<(), Reply> {
+        let buffer = &*self.buffer;
+        let is_missing = |row: &Bytes| !buffer.rows.has_read(row) && !buffer.is_written(row);
+        if buffer.context.leaves_deletes_out
+            && matches!(call.spec().name, "del" | "unlink")
+            && call.rows().any(is_missing)
+        {
+            self.has_left_out = true;
+            let why = "ERR the script deletes too many keys: delete this one with a later command";
+            return Err(Reply::Error(why.into(), ErrorKind::LeftOut));
+        }
+        Ok(())
     }
 
     /// Suspends the script for the rows of a command that have not been read.

@@ -3,7 +3,7 @@
 use catena_proto::op::Expect;
 use proptest::prelude::*;
 
-use super::driver::{Driver, NOW_MS, unit};
+use super::driver::{Driver, NOW_MS, show, unit};
 use super::*;
 use crate::commands;
 
@@ -151,4 +151,21 @@ fn a_row_that_is_assumed_after_a_commit_needs_a_condition() {
         Expect::Version(Seq::new(2))
     );
     assert!(!read.commit.is_snapshot);
+}
+
+#[test]
+fn a_script_whose_deletes_are_left_out_commits_only_if_it_catches_that() {
+    for (delete, expected, keys_left) in [
+        ("pcall(redis.call, 'del', 'b')", "nil", "3"),
+        ("pcall(redis.pcall, 'unlink', 'a', 'b')", "nil", "3"),
+        ("redis.call('del', 'a')", "1", "2"),
+        ("redis.call('del', 'b')", "-ERR too large", "2"),
+        ("redis.pcall('del', 'b') and 1", "-ERR too large", "2"),
+    ] {
+        let mut shard = start();
+        shard.context.leaves_deletes_out = true;
+        let script = format!("redis.call('set', 'new', 1) return ({delete})");
+        assert_eq!(show(&shard.eval(&script, &["a"], &[])), expected);
+        shard.check("EXISTS a b new", keys_left);
+    }
 }

@@ -7,14 +7,18 @@ use super::args::FORMAT_WORK;
 use super::{Args, Native};
 use crate::lua::errors::Raised;
 use crate::lua::{convert, number, sha1_hex};
-use crate::reply::{Protocol, Reply};
+use crate::reply::{ErrorKind, Protocol, Reply};
 
 pub(super) const FUNCTIONS: &[(&str, Native)] = &[
     ("call", |args| match command(args)? {
         Reply::Error(text, _) => Err(Raised::error(text)),
         reply => give_reply(args, &reply),
     }),
-    ("pcall", |args| give_reply(args, &command(args)?)),
+    ("pcall", |args| match command(args)? {
+        // Many scripts ignore this function's result, and would then report a success.
+        Reply::Error(text, ErrorKind::LeftOut) => Err(Raised::error(text)),
+        reply => give_reply(args, &reply),
+    }),
     ("error_reply", |args| text_reply(args, error_with_code)),
     ("status_reply", |args| {
         text_reply(args, |text| Reply::Status(Bytes::copy_from_slice(text)))

@@ -89,6 +89,8 @@ struct Transaction<'a> {
     discovery: Discovery,
     /// True once a stopped script has been given a snapshot.
     has_retried_script: bool,
+    /// True once a script was too large with all its deletes.
+    leaves_deletes_out: bool,
     /// The result of the last run: what each unit wrote.
     wrote: Vec<Wrote>,
     /// True if the last batch had notifications.
@@ -135,6 +137,7 @@ impl Executor {
             is_impatient: start.is_impatient,
             discovery: Discovery::Guessing,
             has_retried_script: false,
+            leaves_deletes_out: false,
             wrote: Vec::new(),
             has_notifications: false,
             room: Room::Ordinary,
@@ -254,6 +257,9 @@ impl<'a> Transaction<'a> {
                     self.count /= 2;
                 }
                 Step::GiveWay => return Ok(Vec::new()),
+                Step::Fail(Failure::TooLarge) if self.may_leave_deletes_out() => {
+                    self.leave_deletes_out();
+                }
                 Step::Fail(failure) => break failure,
             }
         };

@@ -44,6 +44,7 @@ impl Transaction<'_> {
     pub(super) fn context(&self) -> Context {
         Context {
             seed: self.seed,
+            leaves_deletes_out: self.leaves_deletes_out,
             audience: Some(self.executor.resources.feed.audience()),
             ..self.executor.context()
         }

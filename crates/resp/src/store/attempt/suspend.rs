@@ -102,6 +102,21 @@ impl Transaction<'_> {
         }
     }
 
+    /// Returns true if a script that is too large may be able to handle the failure of its deletes.
+    /// Redis Cluster refuses undeclared keys, so some libraries then delete those from the client.
+    pub(super) fn may_leave_deletes_out(&self) -> bool {
+        let may_catch = |source| memchr::memmem::find(source, b"pcall").is_some();
+        !self.leaves_deletes_out
+            && matches!(&self.units[0], Unit::Eval(eval) if may_catch(&eval.script.source))
+    }
+
+    /// Starts again without the keys that the script has discovered.
+    pub(super) fn leave_deletes_out(&mut self) {
+        (self.leaves_deletes_out, self.discovery) = (true, Discovery::OneByOne);
+        self.loader.clear();
+        self.extend_limit(self.limit.since);
+    }
+
     fn first_hash(&self) -> Option<&String> {
         let eval = self.units.iter().find_map(Unit::first_script)?;
         Some(&eval.script.sha)
