@@ -1,5 +1,6 @@
 //! Collections under concurrent listeners, splits, TTLs and quotas.
 
+use catena_composite::internal::REGISTRY_PREFIX;
 use catena_testkit::require::skips_long_check;
 use catena_testkit::wait_until;
 
@@ -163,4 +164,33 @@ fn one_command_changes_more_elements_than_a_batch_holds() {
         assert_eq!(run(&mut connection, &line).integer(), expected);
     }
     assert_eq!(run(&mut connection, "SMEMBERS set").items().len(), 1000);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_long_rename_holds_up_only_the_writers_of_its_source() {
+    const PUSHES: usize = 8;
+    if skips_long_check() {
+        return;
+    }
+    let cluster = Cluster::start_with_resp(1);
+    let mut clients = Clients::of(&cluster);
+    for _ in 0..PUSHES {
+        clients.run(&format!("RPUSH old {}", numbers(0..20_000)));
+    }
+    let mut renamer = Connection::open(cluster.resp_addr(1));
+    renamer.send_raw(b"RENAME old new\n");
+    wait_until("the copy begins", || {
+        !clients
+            .rows(format!("{REGISTRY_PREFIX}resp/0/new"))
+            .is_empty()
+    });
+    clients.run("SET new overwritten");
+    clients.run("RPUSH old last");
+    assert_eq!(renamer.read(), Value::ok());
+    assert_eq!(
+        clients.run("LLEN new").integer() as usize,
+        PUSHES * 20_000 + 1
+    );
+    assert_eq!(clients.run("LINDEX new -1"), Value::bulk("last"));
 }

@@ -66,11 +66,12 @@ pub(crate) const WATCHED_KEYS_MAX: usize = UNIT_OPS_MAX;
 pub(crate) const STEPS_MAX: usize = 2 << 20;
 /// The same on an async worker, which they occupy for a few milliseconds.
 pub(crate) const ASYNC_WORKER_STEPS_MAX: usize = 8 << 10;
-/// Maximum number and size of the element rows that one command copies to a new generation. Writers
-/// of the collection wait meanwhile.
+/// Maximum number and size of a collection's rows for a change that exceeds a batch, and so copies
+/// them. Several smaller changes would be far cheaper. `RENAME` and `COPY` have no such alternative.
 pub(crate) const COPY_ROWS_MAX: u64 = 2_000_000;
 pub(crate) const COPY_BYTES_MAX: u64 = 512 << 20;
-/// Time for which a command may walk or copy large collections, beyond [`RETRY_TIMEOUT`].
+/// Time for which a command may walk large collections, or begin to copy them, beyond
+/// [`RETRY_TIMEOUT`].
 pub(crate) const LONG_WORK_MAX: Duration = Duration::from_secs(60);
 
 /// The most by which a replica overstates a TTL, in milliseconds. Its log time is that of the last

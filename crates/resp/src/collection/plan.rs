@@ -121,11 +121,18 @@ pub(crate) struct Plan {
     pub(crate) successions: Vec<Succession>,
     /// The memory of the rows to stage.
     pub(crate) staged_bytes: usize,
+    /// About the number of largest batches that staging writes, with the rows that it copies.
+    staged_batches: u64,
 }
 
 impl Plan {
-    pub(crate) fn has_staging(&self) -> bool {
-        self.generations.iter().any(|new| new.staging.is_some())
+    pub(crate) const fn has_staging(&self) -> bool {
+        self.staged_batches > 0
+    }
+
+    /// Returns true if staging takes much longer than any commit.
+    pub(crate) const fn is_long(&self) -> bool {
+        self.staged_batches > 2
     }
 }
 
@@ -176,6 +183,10 @@ impl Planner {
         let (ops, bytes) = (draft.edit_count(), batch_bytes(key, &draft));
         let is_moved = draft.base.as_ref().is_some_and(|base| base.key != key);
         let is_staged = is_moved || ops > self.ops_left || bytes > self.bytes_left;
+        let (all_rows, all_bytes) = draft.size();
+        if is_staged && !is_moved && (all_rows > COPY_ROWS_MAX || all_bytes > COPY_BYTES_MAX) {
+            return Err(Refusal::LargeCopy);
+        }
         let kept = draft
             .base
             .as_ref()
@@ -193,7 +204,9 @@ impl Planner {
         let mut staging = None;
         if is_staged {
             self.plan.staged_bytes += bytes;
-            staging = Some(self.staging(prefix, &draft, changes)?);
+            let batches = (all_rows / UNIT_OPS_MAX as u64).max(all_bytes / BATCH_BYTES_MAX as u64);
+            self.plan.staged_batches += batches + 1;
+            staging = Some(self.staging(prefix, &draft, changes));
         } else {
             // The fence of a new generation takes a condition and a change.
             self.ops_left = self.ops_left.saturating_sub(ops + 2);
@@ -222,16 +235,7 @@ impl Planner {
         Ok(header)
     }
 
-    fn staging(
-        &self,
-        prefix: Bytes,
-        draft: &Draft,
-        changes: Vec<Change>,
-    ) -> Result<Staging, Refusal> {
-        let (rows, bytes) = draft.size();
-        if rows > COPY_ROWS_MAX || bytes > COPY_BYTES_MAX {
-            return Err(Refusal::LargeCopy);
-        }
+    fn staging(&self, prefix: Bytes, draft: &Draft, changes: Vec<Change>) -> Staging {
         let edit = |Change { key, op }| match op {
             ChangeOp::Put { value, .. } | ChangeOp::PutKeepingTtl { value } => (key, Some(value)),
             _ => (key, None),
@@ -252,7 +256,7 @@ impl Planner {
             staging.source = Some((base.clone(), ranges));
             staging.source_prefix_bytes = source.len();
         }
-        Ok(staging)
+        staging
     }
 }
 

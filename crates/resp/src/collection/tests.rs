@@ -456,3 +456,31 @@ fn only_the_steps_of_workers_may_use_the_reserve() {
         assert_eq!(Wrote::common_reserve(&wrote[2..]), None);
     }
 }
+
+#[test]
+fn a_collection_of_any_size_is_renamed_but_not_copied_for_a_change() {
+    let [_, mut driver] = Driver::layouts();
+    driver.check("RPUSH k a b", "2");
+    let (key, seal) = (Bytes::from(KEYS[0]), Seal::default());
+    let value = &mut driver.rows.get_mut(&key).unwrap().0;
+    let header = seal.open(&key, value).unwrap();
+    let mut draft = Draft::decode(&key, Kind::List, &header).unwrap();
+    (draft.parts[0].current.len, draft.parts[0].current.bytes) = (10_000_000, 10 << 30);
+    *value = seal.header(&key, header.generation, &draft.encode(Some(1)));
+    driver.context.layout.batch_ops_max = 4;
+    driver.check("RPUSH k c d e f g", "-ERR Refused(LargeCopy)");
+    driver.check("COPY k copy", "1");
+    driver.check("RENAME copy moved", "OK");
+}
+
+#[test]
+fn the_time_of_a_copy_does_not_extend_its_ttl() {
+    let [_, mut driver] = Driver::layouts();
+    driver.exec(&["RPUSH k a", "EXPIRE k 90"]);
+    let run = driver.plan(Rows::default(), &[unit("RENAME k moved")]);
+    let mut commit = run.unwrap().commit;
+    driver.now_ms += 60_000;
+    commit.count_ttls_from(driver.now_ms);
+    assert!(driver.commit(commit));
+    driver.check("TTL moved", "30");
+}

@@ -10,7 +10,7 @@ use super::Executor;
 use crate::generations::Build;
 
 /// The TTL of a fence. It is several times as long as a command is retried.
-const FENCE_TTL: Duration = Duration::from_secs(30);
+pub(super) const FENCE_TTL: Duration = Duration::from_secs(30);
 
 impl Executor {
     /// Begins a generation of `key`. The user's grants and quotas apply to its fence.

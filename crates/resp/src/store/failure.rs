@@ -132,9 +132,10 @@ impl Failure {
                 REPLY_BYTES_MAX >> 20
             ),
             Self::Refused(why) => format!("ERR {}. Nothing was changed", explain(why)),
-            Self::SlowCollection => {
-                unavailable("reading or copying the collection took too long; use a smaller range")
-            }
+            Self::SlowCollection => unavailable(
+                "reading or copying the collection took too long; use a smaller range, or pause \
+                 its writers",
+            ),
             Self::CrossShard => "CROSSSLOT Keys in request don't belong to the same shard, so \
                 nothing was changed: finish the cluster's upgrade, which enables transactions \
                 across shards"

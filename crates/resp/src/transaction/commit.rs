@@ -1,6 +1,7 @@
 //! The batch that commits a run: a condition for each row that was read, and the final state of
 //! each key that was written.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -60,6 +61,18 @@ impl Commit {
             ChangeOp::Delete | ChangeOp::Incr { .. } | ChangeOp::SetTtl { .. } => 0,
         });
         batch_overhead_bytes(self.ops()) + self.keys().map(Bytes::len).chain(values).sum::<usize>()
+    }
+
+    /// Sets the TTLs to what is left of them at `now_ms`, for a batch that is sent after its run.
+    pub(crate) fn count_ttls_from(&mut self, now_ms: i64) {
+        let deadlines = BTreeMap::from_iter(self.deadlines.iter().cloned());
+        for Change { key, op } in &mut self.changes {
+            if let ChangeOp::Put { ttl, .. } | ChangeOp::SetTtl { ttl } = op
+                && let Some(deadline) = deadlines.get(key)
+            {
+                *ttl = Some(ttl_until(*deadline, now_ms));
+            }
+        }
     }
 
     /// Returns rows that the next transaction may assume after this one has committed at `version`.
@@ -207,8 +220,7 @@ impl Buffer<'_> {
             (Ttl::At(deadline), _) | (Ttl::Kept, Some(Expiry::At(deadline))) => Some(deadline),
             _ => None,
         };
-        let left = |deadline: i64| (deadline - self.now_ms()).max(1).unsigned_abs();
-        let left = deadline.map(|deadline| Duration::from_millis(left(deadline)));
+        let left = deadline.map(|deadline| ttl_until(deadline, self.now_ms()));
         let Some(value) = value else {
             return (ChangeOp::SetTtl { ttl: left }, deadline);
         };
@@ -228,6 +240,10 @@ impl Buffer<'_> {
         }
         (ChangeOp::Put { value, ttl: left }, deadline)
     }
+}
+
+fn ttl_until(deadline_ms: i64, now_ms: i64) -> Duration {
+    Duration::from_millis((deadline_ms - now_ms).max(1).unsigned_abs())
 }
 
 /// Returns an operation that turns `old` into `new` and keeps the TTL, which a put would replace.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use catena_client::internal::{Claim, Contender, Turn};
 use catena_client::{Batch, Client};
+use catena_proto::internal::turn::RENEWED_HOLD_MAX;
 use tokio::time::Instant;
 
 /// Groups of a lane that take a turn at once, after one has met another writer.
@@ -24,6 +25,8 @@ pub(super) struct Contention {
     lost: (Claim, Duration),
     /// The time at which the work for the next batch began.
     work_began: Instant,
+    /// The time that such work is known to need, however early an attempt has failed.
+    work_min: Duration,
 }
 
 /// The requests for a turn that a transaction has made.
@@ -48,6 +51,7 @@ impl Contention {
             requests: TurnRequests::None,
             lost: Default::default(),
             work_began: Instant::now(),
+            work_min: Duration::ZERO,
         }
     }
 
@@ -128,7 +132,12 @@ impl Contention {
 
     /// Returns the time spent on the next batch so far. A turn must last about as long.
     pub(super) fn work(&self) -> Duration {
-        self.work_began.elapsed()
+        self.work_began.elapsed().max(self.work_min)
+    }
+
+    /// Makes later turns as long as possible. One that ran out would waste all work so far.
+    pub(super) fn expect_long_work(&mut self) {
+        self.work_min = RENEWED_HOLD_MAX / 2;
     }
 
     /// Remembers the rows and the [work](Self::work) of a batch that failed, for the next turn.

@@ -395,9 +395,10 @@ impl<'a> Transaction<'a> {
         }
         self.executor.meter.add_rows(run.commit.ops(), run.bytes);
         self.wrote = std::mem::take(&mut run.wrote);
-        let builds = match std::mem::take(&mut run.commit.plan.generations) {
-            generations if generations.is_empty() => Vec::new(),
-            generations => Box::pin(self.build(generations)).await?,
+        let builds = if run.commit.plan.generations.is_empty() {
+            Vec::new()
+        } else {
+            Box::pin(self.build(&mut run.commit)).await?
         };
         let _permit = store.admit(run.commit.ops()).await?;
         self.unpin();

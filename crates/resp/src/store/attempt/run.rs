@@ -1,6 +1,7 @@
 //! One run of a transaction's units, on the thread that suits its size, and the reads for the next.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -53,7 +54,11 @@ impl Transaction<'_> {
     /// Exempts the time since `began` from the time limit. That is meant for waits, and work on a
     /// large collection could never finish within it.
     pub(super) fn extend_limit(&mut self, began: Instant) {
-        let more = began.elapsed().min(LONG_WORK_MAX - self.extension);
+        let left = LONG_WORK_MAX.saturating_sub(self.extension);
+        self.extend_limit_by(began.elapsed().min(left));
+    }
+
+    pub(super) fn extend_limit_by(&mut self, more: Duration) {
         self.extension += more;
         self.limit.since += more;
     }
