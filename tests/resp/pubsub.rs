@@ -95,11 +95,20 @@ fn a_change_on_another_node_invalidates_a_cached_key() {
     target.run("SUBSCRIBE __redis__:invalidate");
     let line = format!("CLIENT TRACKING ON BCAST PREFIX b NOLOOP REDIRECT {id}");
     assert_eq!(redirecting.run(&line), Value::ok());
-    // These are the commands of rueidis.
-    let lines = "HELLO 3,CLIENT TRACKING ON OPTIN,CLIENT CACHING YES,MULTI,PTTL b,GET b,EXEC,GET a";
-    for line in lines.split(',') {
-        assert!(!cache.run(line).is_error(""), "{line}");
-    }
+    // These are the pipelines of rueidis. It takes a server for a standalone one only if the error
+    // for its probe has the word "cluster".
+    cache.send_raw(
+        b"HELLO 3\nCLIENT TRACKING ON OPTIN\nCLIENT SETINFO LIB-NAME rueidis\n\
+          CLIENT SETINFO LIB-VER 1.0.80\n",
+    );
+    (0..4).for_each(|_| assert!(!cache.read().is_error("")));
+    cache
+        .run("CLUSTER SLOTS")
+        .expect_error("ERR unknown command 'cluster'");
+    cache.send_raw(b"CLIENT CACHING YES\nMULTI\nPTTL b\nGET b\nEXEC\n");
+    (0..4).for_each(|_| assert!(!cache.read().is_error("")));
+    assert_eq!(cache.read().items()[0], Value::Integer(-2));
+    assert!(cache.run("GET a").is_nil());
     redirecting.run("SET by-itself 1");
     writer.run("SET a 1");
     writer.run("SET b 1");
