@@ -16,6 +16,8 @@ use super::{Draft, Kind, Revision};
 
 const STRING: u8 = 0;
 const SECTIONS_MAX: usize = 8;
+/// The largest body. It exceeds that of any small collection, which each lookup may have to search.
+const BODY_BYTES_MAX: usize = 40 << 10;
 /// The largest count or size in a header. Sums of such numbers cannot overflow.
 const AMOUNT_MAX: u64 = 1 << 52;
 
@@ -126,7 +128,7 @@ impl Draft {
             }
             draft.parts.push(part);
         }
-        input.is_empty().then_some(draft)
+        (input.is_empty() && body.len() <= BODY_BYTES_MAX).then_some(draft)
     }
 
     /// Returns the body of a large collection with this `tag`, or else that of a small one.

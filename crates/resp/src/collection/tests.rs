@@ -484,3 +484,20 @@ fn the_time_of_a_copy_does_not_extend_its_ttl() {
     assert!(driver.commit(commit));
     driver.check("TTL moved", "30");
 }
+
+#[test]
+fn a_set_that_lacks_rows_gives_an_error_after_many_pops() {
+    let mut driver = Driver::default();
+    driver.call(&numbered("SADD k", 2000, |number| number.to_string()));
+    driver.call("SPOP k 1024");
+    driver.rows.retain(|row, _| row == KEYS[0]);
+    assert!(driver.show("SPOP k").contains("Incomplete"));
+}
+
+#[test]
+fn a_header_that_is_too_large_to_search_is_corrupt() {
+    let mut driver = Driver::default();
+    driver.context.layout.small_max = [(u64::MAX, u64::MAX); 2];
+    driver.call(&numbered("SADD k", 5000, |number| number.to_string()));
+    assert!(driver.show("SISMEMBER k 1").contains("header is corrupt"));
+}

@@ -220,5 +220,6 @@ fn following(set: &mut Collection<'_, '_>, start: u64, count: u64) -> Vec<Elemen
     if missing > 0 && !set.has_guessed() {
         elements.extend(first(set, &between(0, start), missing));
     }
+    set.expect_found(elements.len(), count);
     elements
 }
