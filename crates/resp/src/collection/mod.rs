@@ -5,6 +5,8 @@
 //! and a large one has a row for each, but commands see no difference.
 
 mod cache;
+#[cfg(test)]
+mod corruption_tests;
 mod draft;
 mod handle;
 mod header;

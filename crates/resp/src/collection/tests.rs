@@ -12,7 +12,7 @@ use super::*;
 use crate::transaction::driver::{Driver, show, unit};
 use crate::transaction::{self, Buffer, Context, Rows, Void, Wrote};
 
-const KEYS: [&str; 2] = ["resp/0/k", "resp/0/other"];
+pub(super) const KEYS: [&str; 2] = ["resp/0/k", "resp/0/other"];
 
 #[derive(Clone, Debug)]
 enum Op {
@@ -197,26 +197,9 @@ proptest! {
             model.check_header(&driver, kind);
         }
     }
-
-    #[test]
-    fn a_forged_header_causes_no_panic(is_large: bool, flips in any::<[(usize, u8); 2]>()) {
-        let mut driver = Driver::layouts()[usize::from(is_large)].clone();
-        driver.check("ZADD k 1 a 2 b 3 c", "3");
-        let (key, seal) = (KEYS[0].as_bytes(), Seal::default());
-        let value = &mut driver.rows.get_mut(key).unwrap().0;
-        let header = seal.open(key, value).unwrap();
-        let mut body = header.body.to_vec();
-        for (at, byte) in flips {
-            body[at % header.body.len()] = byte;
-        }
-        *value = seal.header(key, header.generation, &body);
-        for line in ["ZRANK k b", "ZRANGE k 1 -1", "ZPOPMIN k", "ZADD k 0 c", "COPY k c"] {
-            driver.call(line);
-        }
-    }
 }
 
-fn numbered(command: &str, count: usize, words: impl Fn(usize) -> String) -> String {
+pub(super) fn numbered(command: &str, count: usize, words: impl Fn(usize) -> String) -> String {
     format!(
         "{command} {}",
         Vec::from_iter((0..count).map(words)).join(" ")
@@ -483,21 +466,4 @@ fn the_time_of_a_copy_does_not_extend_its_ttl() {
     commit.count_ttls_from(driver.now_ms);
     assert!(driver.commit(commit));
     driver.check("TTL moved", "30");
-}
-
-#[test]
-fn a_set_that_lacks_rows_gives_an_error_after_many_pops() {
-    let mut driver = Driver::default();
-    driver.call(&numbered("SADD k", 2000, |number| number.to_string()));
-    driver.call("SPOP k 1024");
-    driver.rows.retain(|row, _| row == KEYS[0]);
-    assert!(driver.show("SPOP k").contains("Incomplete"));
-}
-
-#[test]
-fn a_header_that_is_too_large_to_search_is_corrupt() {
-    let mut driver = Driver::default();
-    driver.context.layout.small_max = [(u64::MAX, u64::MAX); 2];
-    driver.call(&numbered("SADD k", 5000, |number| number.to_string()));
-    assert!(driver.show("SISMEMBER k 1").contains("header is corrupt"));
 }
