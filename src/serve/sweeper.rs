@@ -32,6 +32,10 @@ impl HeadedShards for LocalShards {
         self.0.list()
     }
 
+    fn has_quota(&self) -> bool {
+        self.0.has_quota()
+    }
+
     fn may_have_rows(&self, range: KeyRange) -> BoxFuture<'_, bool> {
         Box::pin(self.0.may_have_rows(range))
     }

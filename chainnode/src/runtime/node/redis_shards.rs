@@ -49,6 +49,14 @@ impl RedisShards {
         shards.into_iter().filter_map(part).collect()
     }
 
+    /// Returns true if a quota limits the size of some rows of the databases.
+    #[must_use]
+    pub fn has_quota(&self) -> bool {
+        let config = self.topology.config();
+        let mut quotas = config.quotas.prefixes.iter();
+        quotas.any(|quota| quota.bytes.is_some() && quota.range().overlap(&DATABASE_ROWS).is_some())
+    }
+
     /// Returns false if the engine is known to have no row in `range`.
     pub async fn may_have_rows(&self, range: KeyRange) -> bool {
         let limit = PageLimit { rows: 1, bytes: 1 };

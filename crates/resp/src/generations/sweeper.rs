@@ -22,6 +22,8 @@ use crate::Store;
 
 /// The interval between checks for shards that have changed. A check sends no request.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// The same under a quota, in which dead rows take the place of live ones.
+const CHECK_UNDER_QUOTA_EVERY: Duration = Duration::from_millis(20);
 /// The interval between the laps of an unchanged shard. They find a crashed build whose fence was
 /// in another shard.
 const IDLE_LAP_EVERY: Duration = Duration::from_secs(3600);
@@ -41,6 +43,9 @@ pub trait HeadedShards: Send + Sync {
     /// Returns each shard's part of the Redis databases, and a number that changes with its rows.
     /// The number is zero if they have not changed since the node has had the shard.
     fn list(&self) -> BTreeMap<KeyRange, u64>;
+
+    /// Returns true if a quota limits the size of some rows of the databases.
+    fn has_quota(&self) -> bool;
 
     /// Returns false if a listed range is known to be empty.
     fn may_have_rows(&self, range: KeyRange) -> BoxFuture<'_, bool>;
@@ -86,7 +91,12 @@ impl Sweeper {
         // For each range, its number before a lap that found only live generations, and the time.
         let mut clean = BTreeMap::<KeyRange, (u64, Instant)>::new();
         loop {
-            sleep(CHECK_EVERY).await;
+            let pause = if self.shards.has_quota() {
+                CHECK_UNDER_QUOTA_EVERY
+            } else {
+                CHECK_EVERY
+            };
+            sleep(pause).await;
             let mut shards = self.shards.list();
             clean.retain(|range, (changes, at)| {
                 shards.get(range) == Some(changes) && at.elapsed() < IDLE_LAP_EVERY
