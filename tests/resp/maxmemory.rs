@@ -115,6 +115,26 @@ fn a_full_database_keeps_its_locks_and_evicts_once_it_has_a_policy() {
 
 #[test]
 #[ignore = "slow"]
+fn nothing_is_evicted_for_a_write_that_cannot_fit() {
+    let cluster = Cluster::start(&["--nodes", "1", "--masters", "1"]);
+    let client = &mut Connection::open_when_serving(cluster.resp_addr(1));
+    let (small, large) = ("v".repeat(100_000), "v".repeat(750_000));
+    for key in 0..7 {
+        let ttl = if key < 2 { " EX 900" } else { "" };
+        assert_eq!(client.run(&format!("SET {key} {small}{ttl}")), Value::ok());
+    }
+    configure(client, "maxmemory 1mb maxmemory-policy volatile-lru");
+    wait_until("the write is refused", || {
+        client.call(&["SET", "large", &large]).is_error("OOM")
+    });
+    assert_eq!(client.run("DBSIZE"), Value::Integer(7));
+    wait_until("evictions make room for a smaller one", || {
+        client.call(&["SET", "large", &large[..550_000]]) == Value::ok()
+    });
+}
+
+#[test]
+#[ignore = "slow"]
 fn the_old_setting_is_not_confirmed_after_a_change_with_an_unknown_outcome() {
     if catena_testkit::require::skips_long_check() {
         return;

@@ -18,14 +18,26 @@ pub(crate) fn skip_elements(seal: Seal, range: &KeyRange, page: &mut ReadPage) {
     }
 }
 
+/// Returns the size of a row, together with the element rows that it names.
+pub(crate) fn entire_bytes(seal: Seal, key: &[u8], row: &Row) -> u64 {
+    let header = seal.open(key, &row.value);
+    let elements = header
+        .and_then(|header| header.extent())
+        .map_or(0, |extent| {
+            let prefix_bytes = (key.len() + ELEMENT_OVERHEAD_BYTES) as u64;
+            extent
+                .rows
+                .saturating_mul(prefix_bytes)
+                .saturating_add(extent.bytes)
+        });
+    elements.saturating_add((key.len() + row.value.len()) as u64)
+}
+
 /// Adds the element rows that its `row` names to a candidate.
 pub(crate) fn with_elements(seal: Seal, mut candidate: Candidate, row: &Row) -> Candidate {
-    if let Some(header) = seal.open(&candidate.key, &row.value)
-        && let Some((generation, extent)) = header.generation.zip(header.extent())
-    {
-        let prefix_bytes = (candidate.key.len() + ELEMENT_OVERHEAD_BYTES) as u64;
-        let parts = [extent.rows.saturating_mul(prefix_bytes), extent.bytes];
-        candidate.bytes = parts.into_iter().fold(candidate.bytes, u64::saturating_add);
+    let header = seal.open(&candidate.key, &row.value);
+    if let Some(generation) = header.and_then(|header| header.generation) {
+        candidate.bytes = entire_bytes(seal, &candidate.key, row);
         candidate.elements = Some(seal.element_prefix(&candidate.key, generation));
     }
     candidate

@@ -41,6 +41,8 @@ pub(super) struct Terms {
     /// The use from which the margin counts.
     pub(super) margin_from_bytes: u64,
     pub(super) can_evict: bool,
+    /// The size below which evictions cannot reduce the head's part, as far as it is known.
+    pub(super) kept_bytes: u64,
     pub(super) heads: u32,
     pub(super) grant: Grant,
 }
@@ -253,7 +255,11 @@ impl Account {
         let used_bytes = terms.other_shards_bytes.saturating_add(self.bytes);
         let overfills =
             used_bytes.saturating_add(bytes) > percent_of(limit_bytes, FILLED_PERCENT_MAX);
-        !terms.can_evict && (used_bytes >= limit_bytes || overfills)
+        // Evictions for a write that can never fit would only empty the cache.
+        let least_bytes = terms.kept_bytes.min(self.bytes).saturating_add(bytes);
+        let can_evict =
+            terms.can_evict && least_bytes <= percent_of(limit_bytes, EVICTING_PERCENT_MAX);
+        !can_evict && (used_bytes >= limit_bytes || overfills)
     }
 
     /// Decides on a write, and requests room for it if it is large.

@@ -14,6 +14,8 @@ const GRANTED_PERCENT_MAX: u64 = 103;
 /// The growth that heads leave to the next division of evictions, in percent of the limit. If each
 /// evicted all that it adds, a busy shard could never take space from an idle one.
 const SHARED_GROWTH_PERCENT: u64 = 3;
+/// The factor by which the mean coldness exceeds that of a hot part. Equal parts differ by less.
+const HOT_FACTOR: f64 = 8.0;
 /// The room that small writes keep while large ones wait, in percent of the limit.
 const SMALL_WRITES_PERCENT: u64 = 1;
 
@@ -32,6 +34,8 @@ pub(super) struct Division {
     /// The size to which evictions reduce the prefix.
     pub(super) target_bytes: u64,
     evictions: BTreeMap<Bytes, Eviction>,
+    /// The mean coldness of the bytes in the parts that can evict.
+    coldness: f64,
 }
 
 /// The bytes that a part should evict, and its size at that time.
@@ -117,6 +121,7 @@ impl Division {
     fn divide_evictions(&mut self, mut parts: Vec<&Part>, pending_bytes: impl Fn(&Part) -> u64) {
         let excess_bytes = self.used_bytes.saturating_sub(self.target_bytes);
         let weight: f64 = parts.iter().map(|part| eviction_weight(part)).sum();
+        self.coldness = weight / sum(parts.iter().map(|part| part.bytes)).max(1) as f64;
         parts.sort_by(|first, second| eviction_weight(second).total_cmp(&eviction_weight(first)));
         parts.sort_by_cached_key(|part| Reverse(pending_bytes(part)));
         let mut undivided_bytes =
@@ -191,7 +196,7 @@ impl Division {
             let kept_bytes = part.bytes.saturating_sub(evicted_bytes);
             Grant {
                 ceiling_bytes: kept_bytes.saturating_add(share_bytes),
-                keep_bytes: self.keep_bytes(part, limit_bytes),
+                keep_bytes: self.keep_bytes(part, limit_bytes, share_bytes),
                 extra_bytes,
             }
         };
@@ -211,12 +216,16 @@ impl Division {
         bytes
     }
 
-    fn keep_bytes(&self, part: &Part, limit_bytes: u64) -> u64 {
+    /// Returns the size above which a head evicts, if it may grow by `share_bytes`.
+    fn keep_bytes(&self, part: &Part, limit_bytes: u64, share_bytes: u64) -> u64 {
         let shared_bytes = percent_of(limit_bytes, SHARED_GROWTH_PERCENT) as f64;
         let shared = (shared_bytes / self.added_bytes.max(part.added_bytes) as f64).min(1.0);
-        let bytes = part
-            .bytes
-            .saturating_add((part.added_bytes as f64 * shared) as u64);
+        let mut growth_bytes = (part.added_bytes as f64 * shared) as u64;
+        // A hot part waits for the others' evictions. Its own would take the keys that are in use.
+        if part.coldness > 0.0 && part.coldness * HOT_FACTOR < self.coldness {
+            growth_bytes = growth_bytes.max(share_bytes);
+        }
+        let bytes = part.bytes.saturating_add(growth_bytes);
         if self.used_bytes <= self.target_bytes {
             return bytes.saturating_add(self.target_bytes - self.used_bytes);
         }

@@ -37,7 +37,16 @@ struct Entry {
     /// limit may be set far below the use.
     lowest_full_bytes: Option<u64>,
     evicted_keys: u64,
-    coldness: BTreeMap<ShardId, f64>,
+    findings: BTreeMap<ShardId, Finding>,
+}
+
+/// The result of a head's samples for eviction.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Finding {
+    /// See [`Part::coldness`].
+    pub(crate) coldness: f64,
+    /// The size of the sampled rows that the policy never evicts.
+    pub(crate) kept_bytes: u64,
 }
 
 impl Ledger {
@@ -58,10 +67,9 @@ impl Ledger {
         }
     }
 
-    /// See [`Part::coldness`].
-    pub(crate) fn set_coldness(&mut self, shard: ShardId, prefix: &[u8], coldness: f64) {
+    pub(crate) fn set_finding(&mut self, shard: ShardId, prefix: &[u8], finding: Finding) {
         if let Some(entry) = self.prefixes.get_mut(prefix) {
-            entry.coldness.insert(shard, coldness);
+            entry.findings.insert(shard, finding);
         }
     }
 
@@ -71,13 +79,16 @@ impl Ledger {
             .retain(|prefix, _| limits.iter().any(|(limit, _)| limit.prefix == prefix));
         let report_of = |(limit, surveys): &(Limit, Vec<Survey>)| {
             let entry = self.prefixes.entry(limit.prefix.clone()).or_default();
-            let old = std::mem::take(&mut entry.coldness);
+            let old = std::mem::take(&mut entry.findings);
             let heads = surveys.iter().filter(|survey| survey.part.is_head);
             entry
-                .coldness
+                .findings
                 .extend(heads.filter_map(|survey| old.get_key_value(&survey.shard)));
             let part_of = |Survey { shard, part, .. }: &Survey| Part {
-                coldness: *entry.coldness.get(shard).unwrap_or(&part.coldness),
+                coldness: entry
+                    .findings
+                    .get(shard)
+                    .map_or(part.coldness, |found| found.coldness),
                 ..part.clone()
             };
             PrefixReport {
@@ -110,11 +121,13 @@ impl Ledger {
             }
             let surveys = surveys.into_iter().enumerate();
             for (no, survey) in surveys.filter(|(_, survey)| survey.part.is_head) {
+                let finding = entry.findings.get(&survey.shard);
                 let terms = summary.and_then(|PrefixSummary { total, grants, .. }| {
                     Some(Terms {
                         other_shards_bytes: total.used_bytes.saturating_sub(survey.part.bytes),
                         margin_from_bytes: limit.bytes.max(entry.lowest_full_bytes.unwrap_or(0)),
                         can_evict: total.can_evict,
+                        kept_bytes: finding.map_or(0, |found| found.kept_bytes),
                         heads: total.heads,
                         grant: *grants.get(no)?,
                     })
@@ -143,7 +156,7 @@ impl Entry {
         self.lowest_full_bytes = (total.used_bytes >= limit_bytes).then_some(lowest);
         if self.lowest_full_bytes.is_none() && !total.has_large_writes {
             // The keys that fill the prefix again may be evictable.
-            self.coldness.retain(|_, coldness| *coldness > 0.0);
+            self.findings.retain(|_, found| found.coldness > 0.0);
         }
     }
 }

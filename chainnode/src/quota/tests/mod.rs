@@ -232,3 +232,20 @@ fn a_rate_limit_holds_for_the_sum_of_all_nodes() {
         );
     }
 }
+
+#[test]
+fn a_burst_in_a_hot_shard_displaces_the_keys_of_a_cold_one() {
+    let mut model = Model::new(0, 4 * MIB, Policy::Lru);
+    model.split(key(KEYS / 2));
+    model.shards[1].coldness = 1e-4;
+    (0..1050).for_each(|no| model.log(key(no), Some(4000)));
+    (0..10).for_each(|no| model.log(key(KEYS / 2 + no), Some(4000)));
+    model.run(1);
+    let mut hot = Vec::from_iter(KEYS - 400..KEYS);
+    for _ in 0..5 * TICKS_PER_S {
+        hot.retain(|no| model.put(key(*no), 4000).is_err());
+        model.tick();
+    }
+    let kept = model.rows.range(key(KEYS - 400)..).count();
+    assert!(hot.is_empty() && kept >= 390, "{kept} of 400 are kept");
+}

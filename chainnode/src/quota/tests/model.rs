@@ -16,8 +16,8 @@ use catena_proto::time::Mono;
 use crate::quota::messages::{Part, Report, Summary};
 use crate::quota::sampling::{Hashing, Reading, Unit, Weights, hash_of};
 use crate::quota::{
-    Allowances, Collector, Growth, Ledger, Limit, PROBE_BYTES, QuotaInput, Restriction, Selector,
-    Survey,
+    Allowances, Collector, Finding, Growth, Ledger, Limit, PROBE_BYTES, QuotaInput, Restriction,
+    Selector, Survey,
 };
 
 pub(super) const NODES: usize = 5;
@@ -36,6 +36,8 @@ pub(super) struct Shard {
     range: KeyRange,
     /// The nodes, head first.
     pub(super) members: Vec<usize>,
+    /// The coldness of its victims.
+    pub(super) coldness: f64,
     allowances: Allowances,
 }
 
@@ -114,6 +116,7 @@ impl Model {
                 id,
                 range,
                 members: Vec::new(),
+                coldness: 1.0,
                 allowances,
             },
         );
@@ -252,15 +255,24 @@ impl Model {
     fn evict(&mut self, at: usize) {
         while let Some(excess) = self.shards[at].allowances.excess().pop() {
             let Shard {
-                id, range, members, ..
+                id,
+                range,
+                members,
+                coldness,
+                ..
             } = &self.shards[at];
             let first = self.rows.range(range.start.clone()..).next();
-            let Some((key, _)) = first.filter(|(key, _)| self.is_evictable && range.contains(key))
-            else {
-                return self.nodes[members[0]].ledger.set_coldness(*id, b"p/", 0.0);
+            let victim = first.filter(|(key, _)| self.is_evictable && range.contains(key));
+            let finding = Finding {
+                coldness: victim.map_or(0.0, |_| *coldness),
+                kept_bytes: 0,
             };
-            let key = key.clone();
-            self.nodes[members[0]].ledger.set_coldness(*id, b"p/", 1.0);
+            self.nodes[members[0]]
+                .ledger
+                .set_finding(*id, b"p/", finding);
+            let Some(key) = victim.map(|(key, _)| key.clone()) else {
+                return;
+            };
             if excess.bytes == PROBE_BYTES {
                 return;
             }

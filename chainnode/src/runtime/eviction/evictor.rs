@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use catena_proto::range::KeyRange;
 use catena_proto::time::Mono;
 
 use super::sample::{Sample, take_sample};
@@ -10,7 +11,7 @@ use super::{CHECK_EVERY, EvictionContext, Part, deletions};
 use crate::eviction::candidate::{Candidate, ranks_by_use};
 use crate::eviction::sweep::Sweep;
 use crate::eviction::victims::{Victims, coldness};
-use crate::quota::COLDNESS_MIN;
+use crate::quota::{COLDNESS_MIN, Finding};
 use crate::runtime::base::clock;
 
 /// The age of a sample from which its victims are checked for newer uses.
@@ -39,6 +40,8 @@ pub(super) struct Evictor {
     rank: Mono,
     /// The time at which the last sample was complete.
     sampled_at: Mono,
+    /// The size of its rows that the policy keeps; `None` without a recent sample.
+    kept_bytes: Option<u64>,
     /// The earliest time for the next sample.
     rests_until: Mono,
     /// True if the shard did not accept the last deletions.
@@ -56,6 +59,7 @@ impl Evictor {
             victims: Victims::new(clock::random()),
             rank: Mono::ZERO,
             sampled_at: Mono::ZERO,
+            kept_bytes: None,
             rests_until: Mono::ZERO,
             is_blocked: false,
         }
@@ -65,7 +69,7 @@ impl Evictor {
         let mut commits = self.part.shard.moved.subscribe();
         while !self.ctx.lifecycle.is_stopping() && self.part.is_current(&self.ctx.reads.topology) {
             let has_worked = self.work().await;
-            self.report_coldness();
+            self.report_finding();
             if self.is_blocked {
                 self.ctx.lifecycle.sleep(CHECK_EVERY).await;
             } else if !has_worked {
@@ -81,6 +85,7 @@ impl Evictor {
         let now = clock::now();
         if now.since(self.sampled_at) > SAMPLE_AGE_MAX {
             self.victims.choose_from(Vec::new());
+            self.kept_bytes = None;
         }
         let has_excess = self.part.excess_bytes() > 0;
         if !has_excess {
@@ -89,7 +94,15 @@ impl Evictor {
         }
         let needs_sample = has_excess && self.victims.is_empty() && now >= self.rests_until;
         if needs_sample {
+            let is_first = self.kept_bytes.is_none();
             self.choose_victims().await;
+            // The excess was set without this finding. It may belong to a colder shard, or make room
+            // for a write that cannot fit.
+            let is_divided = self.part.range != KeyRange::prefix(self.part.prefix.clone());
+            if is_first && !self.victims.is_empty() && (is_divided || self.kept_bytes > Some(0)) {
+                self.report_finding();
+                self.ctx.quotas.await_grants().await;
+            }
         }
         let mut victims = self.victims.take(self.part.excess_bytes(), clock::now());
         if victims.is_empty() {
@@ -113,13 +126,14 @@ impl Evictor {
         self.is_blocked = sample.is_none();
         let Some(Sample {
             mut candidates,
+            kept_bytes,
             sweep,
         }) = sample
         else {
             return;
         };
         self.update_ranks(&mut candidates).await;
-        self.sampled_at = clock::now();
+        (self.sampled_at, self.kept_bytes) = (clock::now(), Some(kept_bytes));
         if let Some(rank) = self.victims.choose_from(candidates) {
             (self.rank, self.lap_has_candidates, self.empty_laps) = (rank, true, 0);
         }
@@ -161,7 +175,7 @@ impl Evictor {
         }
     }
 
-    fn report_coldness(&self) {
+    fn report_finding(&self) {
         let Part {
             shard,
             prefix,
@@ -176,6 +190,11 @@ impl Evictor {
             let known_since = self.ctx.reads.topology.recency.known_since();
             coldness(*policy, self.rank.max(known_since), clock::now())
         };
-        self.ctx.quotas.set_coldness(shard.id, prefix, coldness);
+        let kept_bytes = self.kept_bytes.unwrap_or(0);
+        let finding = Finding {
+            coldness,
+            kept_bytes,
+        };
+        self.ctx.quotas.set_finding(shard.id, prefix, finding);
     }
 }

@@ -12,7 +12,7 @@ use catena_proto::ids::LogTime;
 use super::{EvictionContext, Part};
 use crate::engine::{EngineError, View};
 use crate::eviction::candidate::{Candidate, is_kept_by};
-use crate::eviction::collections::{skip_elements, with_elements};
+use crate::eviction::collections::{entire_bytes, skip_elements, with_elements};
 use crate::eviction::sweep::{SECTIONS, Sweep};
 use crate::replica::{KeyState, PageLimit, ReadPage, merge_through};
 use crate::runtime::base::clock;
@@ -37,6 +37,8 @@ const ELEMENTS_PAGE: PageLimit = PageLimit {
 /// The candidates among some rows, and the sweep after those rows.
 pub(super) struct Sample {
     pub(super) candidates: Vec<Candidate>,
+    /// The size of the rows that the policies keep.
+    pub(super) kept_bytes: u64,
     pub(super) sweep: Sweep,
 }
 
@@ -79,6 +81,7 @@ fn read_sample(
     let seal = Seal::new(config.cluster.to_bytes());
     let mut nested = Vec::from_iter(config.quotas.prefixes.iter());
     nested.retain(|quota| quota.prefix != part.prefix && quota.prefix.starts_with(&part.prefix));
+    let mut kept_bytes = 0_u64;
     sweep.sample(size, |range, limit| {
         let page = merged_page(
             &*view,
@@ -93,16 +96,22 @@ fn read_sample(
             .unwrap_or_default();
         skip_elements(seal, range, &mut page);
         for (key, row) in &page.rows {
-            if !is_kept_by(&nested, key, row) {
-                let candidate = Candidate::of(key, row, part.policy, now);
-                candidates.extend(candidate.map(|header| with_elements(seal, header, row)));
+            match Candidate::of(key, row, part.policy, now) {
+                Some(candidate) if !is_kept_by(&nested, key, row) => {
+                    candidates.push(with_elements(seal, candidate, row));
+                }
+                _ => kept_bytes = kept_bytes.saturating_add(entire_bytes(seal, key, row)),
             }
         }
         page
     });
     let replica = part.shard.replica.read();
     candidates.retain(|candidate| !candidate.is_held(&replica));
-    Some(Sample { candidates, sweep })
+    Some(Sample {
+        candidates,
+        kept_bytes,
+        sweep,
+    })
 }
 
 /// Returns some keys of `ranges`, and the ranges that remain, or `None` if they cannot be read now.

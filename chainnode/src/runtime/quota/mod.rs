@@ -19,11 +19,16 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, broadcast};
 
 use self::users::UserRates;
-use crate::quota::{Ledger, Limit};
+use crate::quota::{Finding, Ledger, Limit};
 use crate::runtime::state::topology::Topology;
 
 /// The number of evicted keys by which a receiver may fall behind before it misses some.
 const UNREPORTED_EVICTIONS_MAX: usize = 8192;
+/// The exchanges after which the grants reflect a finding: one may be under way, the next informs
+/// the head, and the last carries the head's reaction.
+const EXCHANGES_PER_FINDING: usize = 3;
+/// The longest wait for one of those. Writers wait meanwhile, for up to 2 s in all.
+const EXCHANGE_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The use of quotas, as this node knows it.
 #[derive(Debug)]
@@ -33,6 +38,8 @@ pub(crate) struct QuotaState {
     pub(crate) users: UserRates,
     /// Signaled when the replicas have received a config.
     pub(crate) configured: Notify,
+    /// Signaled at the end of each exchange with the collector.
+    exchanged: Notify,
     /// The keys that this node evicts.
     pub(crate) evictions: broadcast::Sender<Bytes>,
 }
@@ -46,14 +53,21 @@ impl QuotaState {
             ledger: Mutex::default(),
             users,
             configured: Notify::new(),
+            exchanged: Notify::new(),
             evictions: broadcast::Sender::new(UNREPORTED_EVICTIONS_MAX),
         }
     }
 
-    /// Sets the relative weight of a shard's bytes when evictions are divided. It is 1 by default,
-    /// and 0 if the shard has nothing to evict.
-    pub(crate) fn set_coldness(&self, shard: ShardId, prefix: &Bytes, coldness: f64) {
-        self.ledger.lock().set_coldness(shard, prefix, coldness);
+    /// Records what a head can evict, for the next report.
+    pub(crate) fn set_finding(&self, shard: ShardId, prefix: &Bytes, finding: Finding) {
+        self.ledger.lock().set_finding(shard, prefix, finding);
+    }
+
+    /// Waits until the grants reflect the findings so far, unless the collector is slow.
+    pub(crate) async fn await_grants(&self) {
+        for _ in 0..EXCHANGES_PER_FINDING {
+            let _ = tokio::time::timeout(EXCHANGE_WAIT_MAX, self.exchanged.notified()).await;
+        }
     }
 
     pub(crate) fn count_evicted(&self, prefix: &Bytes, keys: u64) {

@@ -136,6 +136,7 @@ impl QuotaTask {
                 .map(|(shard, input)| (shard, Input::Quota(input)));
             self.inbox.push(Work::Inputs(inputs.collect()));
         }
+        state.exchanged.notify_waiters();
         summary.prefixes.iter().map(|prefix| prefix.total).collect()
     }
 
