@@ -42,6 +42,9 @@ fn assert_only_new_data_is_refused(client: &mut Connection) {
         ("PEXPIRE lock 900000", one.clone()),
         ("SET lock longer XX PX 900000", None),
         ("SET lock me XX PX 900000", ok.clone()),
+        ("SET session 12345 EX 900", ok.clone()),
+        ("SET session 123456", None),
+        ("SET session 1", ok.clone()),
         ("GETEX lock EX 900", Some(Value::bulk("me"))),
         ("INCR counter", None),
         ("EXPIRE cache:0:0 900", one.clone()),
@@ -65,6 +68,8 @@ fn assert_only_new_data_is_refused(client: &mut Connection) {
             None => assert!(reply.expect_error("OOM").contains("\"resp/0/\""), "{line}"),
         }
     }
+    assert_eq!(client.run("SET session 2 EX 900"), Value::ok());
+    client.run("SET session 22").expect_error("OOM");
     assert_eq!(client.run("DEL cache:0:x"), Value::Integer(1));
     for action in RENEWALS.into_iter().chain(["redis.call('del', KEYS[1])"]) {
         assert_eq!(as_holder(client, action), Value::Integer(1), "{action}");
@@ -83,6 +88,7 @@ fn a_full_database_keeps_its_locks_and_evicts_once_it_has_a_policy() {
         assert_eq!(client.run(&line), Value::ok());
     }
     assert_eq!(client.run("SET lock me NX EX 900"), Value::ok());
+    assert_eq!(client.run("SET session 54321"), Value::ok());
     configure(client, "maxmemory 1mb");
     client
         .run("CONFIG SET maxmemory-policy allkeys-lru maxmemory 1")
@@ -91,7 +97,8 @@ fn a_full_database_keeps_its_locks_and_evicts_once_it_has_a_policy() {
     let used =
         |client: &mut Connection| -> u64 { info(client, "used_memory").parse().expect("a size") };
     wait_until("the database is full", || {
-        client.run("SET probe 1").is_error("OOM") && (1_800_000..2_300_000).contains(&used(client))
+        client.run("APPEND probe 1").is_error("OOM")
+            && (1_800_000..2_300_000).contains(&used(client))
     });
     assert_only_new_data_is_refused(client);
 

@@ -250,6 +250,12 @@ impl Account {
         self.measure.terms.is_some_and(fits) && !self.has_large_write()
     }
 
+    /// Returns true if the prefix is too full for an undeclared write of `bytes`.
+    pub(super) fn refuses(&self, bytes: u64) -> bool {
+        let terms = self.measure.terms;
+        terms.is_some_and(|terms| self.refuses_data(terms, bytes))
+    }
+
     fn refuses_data(&self, terms: Terms, bytes: u64) -> bool {
         let limit_bytes = self.measure.limit.bytes;
         let used_bytes = terms.other_shards_bytes.saturating_add(self.bytes);

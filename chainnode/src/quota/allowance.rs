@@ -116,6 +116,13 @@ impl Allowances {
             .is_some_and(|account| account.has_ample_room(bytes))
     }
 
+    /// Returns true if a prefix of `key` is too full for a new row of `bytes`.
+    pub(crate) fn refuses_row(&self, key: &[u8], bytes: u64) -> bool {
+        self.accounts.iter().any(|(limit, account)| {
+            key.starts_with(&limit.prefix) && account.as_ref().is_some_and(|own| own.refuses(bytes))
+        })
+    }
+
     /// Returns the size of a row if a limit's sample has it exactly, and otherwise 0.
     pub(crate) fn known_bytes(&self, no: usize, key: &[u8]) -> u64 {
         self.account(no)

@@ -113,6 +113,11 @@ impl Total {
     pub(crate) const fn is_refusing(self, limit_bytes: u64) -> bool {
         self.used_bytes >= limit_bytes && !self.can_evict
     }
+
+    /// Returns true if the prefix refuses new data, or may do so before the next report.
+    pub(crate) const fn is_low(self, limit_bytes: u64) -> bool {
+        self.is_refusing(limit_bytes / 5 * 4)
+    }
 }
 
 /// A head's share of a quota.

@@ -58,7 +58,7 @@ fn a_prefix_refuses_while_nothing_is_evictable_and_never_evicts_a_lock() {
 
         set_quota(&cluster, "c/", "lru-with-ttl");
         eventually("the prefix refuses", async || {
-            let written = fill(&client, "c/new/", CAPACITY..CAPACITY + 1).await;
+            let written = client.append("c/new/probe", "1").await;
             written.is_err_and(|why| why.exceeded_quota().is_some())
         })
         .await;

@@ -93,7 +93,7 @@ fn a_quota_holds_after_all_nodes_restart_without_a_master() {
     nodes.iter().for_each(|node| cluster.restart(*node));
     runtime.block_on(async {
         eventually("the prefix refuses", async || {
-            is_over_quota(client.put("q/z", "").await)
+            is_over_quota(client.append("q/z", "1").await)
         })
         .await;
         delete_and_reopen(&client).await;

@@ -207,7 +207,7 @@ fn a_quota_that_is_reached_within_a_collection_leaves_the_old_key() {
                 catena.run("CONFIG SET maxmemory 1mb") == Value::ok()
             });
             wait_until("the staged rows exceed it", || {
-                catena.run("SET probe 1").is_error("OOM")
+                catena.run("APPEND probe 1").is_error("OOM")
             });
         }
     });
@@ -218,6 +218,6 @@ fn a_quota_that_is_reached_within_a_collection_leaves_the_old_key() {
     );
     assert_eq!(catena.run("GET list"), Value::bulk("old"));
     wait_until("the staged rows are freed", || {
-        catena.run("SET probe 1") == Value::ok()
+        catena.run("SET new 1") == Value::ok()
     });
 }

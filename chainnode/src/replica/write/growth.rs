@@ -1,5 +1,6 @@
 //! The growth of a command: the keys and values that it writes, less those that it replaces or
-//! deletes. It is judged by the rows that the head has read anyway, so that no put pays for a read.
+//! deletes. It is judged by the rows that the head has read anyway, so that a put pays for a read
+//! only if it would otherwise be refused.
 
 use std::collections::BTreeSet;
 
@@ -127,6 +128,8 @@ type CurrentRows<'a, 'row> = &'a dyn Fn(&Bytes) -> Result<Option<CurrentRow<'row
 pub(super) struct KnownRows<'a, 'row> {
     /// Returns a row that was read for the command.
     pub(super) current: CurrentRows<'a, 'row>,
+    /// True if that includes the rows that plain puts replace.
+    pub(super) has_replaced_rows: bool,
     /// Returns a lower bound on the size of any other row.
     pub(super) unread_bytes: &'a dyn Fn(&[u8]) -> u64,
     /// Selects the keys that count.
@@ -191,7 +194,7 @@ impl KnownRows<'_, '_> {
         if !(self.counts)(key) {
             return Ok(());
         }
-        let old_bytes = if is_read {
+        let old_bytes = if is_read || self.has_replaced_rows {
             (self.current)(key)?.map_or(0, |row| (key.len() + row.bytes()) as u64)
         } else {
             (self.unread_bytes)(key)

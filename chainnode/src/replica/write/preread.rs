@@ -12,7 +12,7 @@ use bytes::Bytes;
 use catena_proto::batch::{Change, ChangeOp};
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::internal::counter::DIGITS_MAX;
-use catena_proto::internal::transaction::Transaction;
+use catena_proto::internal::transaction::{Transaction, batch_of};
 use catena_proto::internal::turn::ROW_BYTES_MAX;
 use catena_proto::limits;
 use catena_proto::message::StateRow;
@@ -31,6 +31,8 @@ pub struct PrereadRows {
     pub(in crate::replica) as_of: Seq,
     /// The rows in key order. A key that was read and is not listed does not exist.
     rows: Vec<PrereadRow>,
+    /// True if the keys of plain puts were read too.
+    pub(super) has_replaced_rows: bool,
 }
 
 /// The parts of a row that the evaluation of a request needs.
@@ -57,17 +59,35 @@ impl PrereadRows {
         command: &Command,
         as_of: Seq,
         full_value_max: usize,
+        read: impl FnMut(&Bytes) -> Result<Option<StateRow>, E>,
+    ) -> Result<Option<Self>, E> {
+        Self::read_with(command, as_of, full_value_max, false, read)
+    }
+
+    /// Like [`Self::read`], and optionally reads the rows that plain puts replace.
+    pub(crate) fn read_with<E: From<Refusal>>(
+        command: &Command,
+        as_of: Seq,
+        full_value_max: usize,
+        has_replaced_rows: bool,
         mut read: impl FnMut(&Bytes) -> Result<Option<StateRow>, E>,
     ) -> Result<Option<Self>, E> {
-        if !command.needs_prior() {
+        if !command.needs_prior() && !has_replaced_rows {
             return Ok(None);
         }
         let mut prior = Self {
             as_of,
             rows: Vec::new(),
+            has_replaced_rows,
         };
+        let mut keys = required_keys(command, full_value_max);
+        if let Some(batch) = batch_of(command).filter(|_| has_replaced_rows) {
+            for change in batch.changes.iter().chain(&batch.otherwise) {
+                keys.entry(&change.key).or_insert(0);
+            }
+        }
         let mut bytes = 0;
-        for (key, needed_bytes) in required_keys(command, full_value_max) {
+        for (key, needed_bytes) in keys {
             let Some(row) = read(key)? else { continue };
             let row = PrereadRow::new(row, needed_bytes);
             bytes += row.value.as_ref().map_or(0, Bytes::len);

@@ -115,6 +115,7 @@ impl Writer<'_> {
         };
         let rows = KnownRows {
             current: &|key| self.current(key, prior),
+            has_replaced_rows: false,
             unread_bytes: &|_| 0,
             counts: &|_| true,
             stamps: self.stamps,

@@ -193,6 +193,7 @@ mod tests {
         };
         let rows = KnownRows {
             current: &current,
+            has_replaced_rows: false,
             unread_bytes: &|_| 0,
             counts: &|_| true,
             stamps: &Stamps::default(),

@@ -8,6 +8,7 @@ pub(crate) mod task;
 pub(crate) mod users;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -72,6 +73,17 @@ impl QuotaState {
 
     pub(crate) fn count_evicted(&self, prefix: &Bytes, keys: u64) {
         self.ledger.lock().count_evicted(prefix, keys);
+    }
+
+    fn publish_low_quotas(&self) {
+        let limits = Limit::all_of(&self.topology.config().quotas);
+        let ledger = self.ledger.lock();
+        let is_low = |limit: &Limit| {
+            let total = ledger.total(&limit.prefix);
+            total.is_some_and(|total| total.is_low(limit.bytes))
+        };
+        let flag = &self.topology.has_low_quota;
+        flag.store(limits.iter().any(is_low), Ordering::Relaxed);
     }
 
     /// Returns the use for the masters, which only display it.

@@ -130,6 +130,7 @@ impl QuotaTask {
         let summary = self.exchange.send_own(Report { prefixes, rates }).await;
         state.users.on_shares(&summary.rates);
         let inputs = state.ledger.lock().on_summary(limits, &summary.prefixes);
+        state.publish_low_quotas();
         if !inputs.is_empty() {
             let inputs = inputs
                 .into_iter()

@@ -2,6 +2,7 @@
 //! driver, which must not block.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use catena_proto::errors::Refusal;
 use catena_proto::ids::ShardId;
@@ -78,17 +79,20 @@ fn read(
     force: bool,
     source: Source,
 ) -> Result<Option<PrereadRows>, RowError> {
-    if !command.needs_prior() {
+    let may_be_refused = reads.topology.has_low_quota.load(Ordering::Relaxed);
+    if !command.needs_prior() && !may_be_refused {
         return Ok(None);
     }
     let Some(handle) = reads.topology.shard(shard) else {
         return Ok(None);
     };
     // Read the position before the rows, so that the rows are at least as new as the position.
-    let (as_of, full_value_max) = {
+    let (as_of, full_value_max, with_replaced) = {
         let replica = handle.replica.read();
+        let with_replaced = may_be_refused && replica.needs_replaced_rows(command);
         if let Command::Write { key, .. } = command
             && !force
+            && !with_replaced
             && !matches!(replica.key_state(key), KeyState::InEngine)
         {
             return Ok(None);
@@ -97,9 +101,9 @@ fn read(
         if replica.spans_shards(command) {
             return Ok(None);
         }
-        (replica.applied(), replica.full_value_max())
+        (replica.applied(), replica.full_value_max(), with_replaced)
     };
-    PrereadRows::read(command, as_of, full_value_max, |key| {
+    PrereadRows::read_with(command, as_of, full_value_max, with_replaced, |key| {
         let row = reads.engine_row(key, source)?;
         Ok(row.map(|row| row.with_key(key.clone())))
     })

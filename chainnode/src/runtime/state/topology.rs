@@ -124,6 +124,8 @@ pub(crate) struct Topology {
     /// The highest recovery epoch of any local replica.
     recovered_max: AtomicU64,
     pub(crate) recency: Recency,
+    /// True if a prefix is full or may soon be. Until then, a plain put takes no lock to find out.
+    pub(crate) has_low_quota: AtomicBool,
 }
 
 impl Topology {
@@ -137,6 +139,7 @@ impl Topology {
             effective: Mutex::default(),
             recovered_max: AtomicU64::default(),
             recency: Recency::default(),
+            has_low_quota: AtomicBool::default(),
         }
     }
 

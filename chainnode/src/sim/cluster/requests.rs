@@ -53,8 +53,10 @@ impl World {
         let prior = self.nodes.get(&n).and_then(|node| {
             let replica = node.replica.as_ref()?;
             let read = |key: &Bytes| Ok::<_, Refusal>(node.disk.state.row(key));
+            let (as_of, full_value_max) = (replica.applied(), replica.full_value_max());
+            let with_replaced = replica.needs_replaced_rows(&command);
             let prior =
-                PrereadRows::read(&command, replica.applied(), replica.full_value_max(), read);
+                PrereadRows::read_with(&command, as_of, full_value_max, with_replaced, read);
             // Without preread rows, the head refuses with `ReadAgain`.
             prior.unwrap_or_default()
         });

@@ -7,6 +7,7 @@ mod tests;
 use catena_proto::access::RESP_INTERNAL_PREFIX;
 use catena_proto::internal::transaction::Transaction;
 use catena_proto::internal::turn::Reserve;
+use catena_proto::op::Command;
 
 use super::growth::{KnownRows, Proposal};
 use super::preread::PrereadRows;
@@ -18,6 +19,15 @@ use crate::replica::{Refusal, Replica};
 impl Replica {
     pub(crate) const fn allowances(&self) -> &Allowances {
         &self.allowances
+    }
+
+    /// Returns true if a quota would refuse `command`, unless the rows that it replaces are read.
+    pub(crate) fn needs_replaced_rows(&self, command: &Command) -> bool {
+        let mut is_refused = false;
+        Proposal::Command(command).each_row(|key, bytes| {
+            is_refused |= bytes > 0 && self.allowances.refuses_row(key, bytes);
+        });
+        is_refused
     }
 
     /// Returns the bytes that this replica should evict now, if it is the head.
@@ -60,8 +70,8 @@ impl Writer<'_> {
             }
             let rows = KnownRows {
                 current: &|key| self.current(key, prior),
-                // A plain put that keeps the size of its row is thus new data at any size.
-                unread_bytes: &|key| self.allowances.known_bytes(no, key).saturating_sub(1),
+                has_replaced_rows: prior.is_some_and(|rows| rows.has_replaced_rows),
+                unread_bytes: &|key| self.allowances.known_bytes(no, key),
                 counts: &counts,
                 stamps: self.stamps,
             };

@@ -19,10 +19,10 @@ fn submit(world: &mut World, id: Option<RequestId>, command: Command) -> Result<
     world.replies.pop().expect("a reply").1
 }
 
-/// Reports an empty prefix, and passes the grant to the head.
-fn grant(world: &mut World, limit: Limit) {
+/// Reports a prefix of `bytes` whose rows are not sampled, and passes the grant to the head.
+fn grant(world: &mut World, limit: Limit, bytes: u64) {
     let reading = Reading {
-        bytes: 0,
+        bytes,
         squares: 0,
         hashing: Hashing::Public,
         is_rough: false,
@@ -91,7 +91,7 @@ fn a_full_prefix_admits_retries_and_deletes() {
             prefix: "p/".into()
         })
     );
-    grant(world, limit);
+    grant(world, limit, 0);
     let oversized = submit(world, None, put("p/aa"));
     assert!(matches!(oversized, Err(Refusal::OverQuota { .. })));
     let first = submit(world, id, put("p/a")).expect("it has room");
@@ -115,15 +115,15 @@ fn with_full_prefix() -> World {
     }
     let limit = Limit {
         prefix: "p/".into(),
-        bytes: 100,
+        bytes: 1 << 20,
         policy: Policy::Refuse,
     };
-    world.step(1, Input::Quota(QuotaInput::Limits(vec![limit.clone()])));
-    grant(&mut world, limit);
     assert!(is_admitted(
         &mut world,
         &format!("batch put p/a 1234567 + put p/z {:087}", 0)
     ));
+    world.step(1, Input::Quota(QuotaInput::Limits(vec![limit.clone()])));
+    grant(&mut world, limit, 1 << 20);
     world
 }
 
@@ -149,7 +149,10 @@ fn a_full_prefix_admits_whatever_does_not_grow_it_and_declared_batches() {
         ("batch ttl p/a 5000 + put q/a 1", true),
         ("batch append p/a 1", false),
         ("put p/a 1", true),
-        ("put p/a 7654321", false),
+        ("put p/a 7654321", true),
+        ("put p/a 76543210", false),
+        ("put p/b 1", false),
+        ("batch put p/a 12345678 + put p/z 1", true),
         ("batch if p/gone present + del p/gone + put p/b 1", true),
         (
             "batch if p/gone present + del p/gone + else + put p/b 1",

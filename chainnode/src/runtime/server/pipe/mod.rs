@@ -443,7 +443,8 @@ impl Connection {
         };
         // A write that depends on the current row may have to be submitted again, and the response
         // to a turn repeats its keys.
-        let retry = (command.needs_prior() || matches!(*command, Command::Turn(_)))
+        let has_read = command.needs_prior() || prior.is_some() || is_miss;
+        let retry = (has_read || matches!(*command, Command::Turn(_)))
             .then(|| Box::new((id, command.clone(), deadline)));
         let request = self.pending.add(PendingWrite { call, shard, retry });
         let request = Request {

@@ -240,7 +240,11 @@ impl<'a> Transaction<'a> {
                     self.loader.clear();
                     self.room = room;
                 }
-                Step::FailWriters(failure) => self.fail_writers(&failure),
+                Step::FailWriters(failure) => {
+                    if !Box::pin(self.load_overwritten_rows(&failure)).await {
+                        self.fail_writers(&failure);
+                    }
+                }
                 // The rows are released first, because waiters that hold memory could wait for each
                 // other.
                 Step::AwaitMemory(bytes) => {

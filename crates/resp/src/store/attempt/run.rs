@@ -84,6 +84,31 @@ impl Transaction<'_> {
         }
     }
 
+    /// Reads the rows that refused units overwrite. A unit that replaces as much as it writes must
+    /// not fail with its group over a quota. Returns false if no further row was read.
+    pub(super) async fn load_overwritten_rows(&mut self, failure: &Failure) -> bool {
+        // The head has judged a single unit by those rows, and a full disk refuses any new value.
+        if self.count == 1 || !failure.is_specific() {
+            return false;
+        }
+        let mut missing = BTreeSet::new();
+        for at in self.refused_units(failure) {
+            self.units[at].visit_rows(&mut |row, _| {
+                if !self.loader.rows.has_read(row) {
+                    missing.insert(row);
+                }
+            });
+        }
+        let missing = Vec::from_iter(missing.into_iter().cloned());
+        let limits = self.read_limits();
+        let load = async {
+            self.loader.load_ahead(&missing).await;
+            Ok(())
+        };
+        reading(limits, load).await.is_ok()
+            && missing.iter().any(|row| self.loader.rows.has_read(row))
+    }
+
     pub(super) async fn load_needs(&mut self, needs: &Needs) -> Result<(), Failure> {
         if !needs.elements.is_empty() {
             let (began, is_impatient) = (Instant::now(), self.gives_way());
