@@ -217,6 +217,32 @@ fn a_key_that_was_written_after_its_sample_stays() {
 }
 
 #[test]
+fn a_key_of_a_prepared_transaction_is_held_and_outlives_a_deletion_in_flight() {
+    let mut world = World::default();
+    let play = |world: &mut World, lines: &str| {
+        for line in lines.split("; ") {
+            execute(world, line).expect("a valid command");
+        }
+    };
+    play(
+        &mut world,
+        "shards m; nodes 1,2,3,4; chain 1,2; s2 chain 3,4",
+    );
+    play(&mut world, "at 1 batch put a 1 + put b 1; run 500; pause 4");
+    play(&mut world, "at 1 transaction put a 2 + put x 2; stabilize");
+    let victim = |key: &[u8]| Candidate::of(key, &row("", 1, None), Policy::Lru, Mono::ZERO);
+    let [held, free] = [b"a", b"b"].map(|key| victim(key).expect("a candidate"));
+    let head = world.nodes[&1].replica.as_ref().expect("it runs");
+    assert!(held.is_held(head) && !free.is_held(head));
+    for victim in [held, free] {
+        world.submit(1, None, deletion(&[victim]));
+    }
+    play(&mut world, "stabilize; resume 4; run 2000; settled");
+    let rows = &world.nodes[&2].disk.state.rows;
+    assert_eq!(Vec::from_iter(rows.keys()), ["a"]);
+}
+
+#[test]
 fn a_nested_quota_keeps_the_rows_that_it_would_not_evict_itself() {
     for (policy, expected) in [
         (Policy::Refuse, [true, true]),

@@ -3,11 +3,12 @@
 //! The head has refused them, and recognizes their next attempts only by size: within a power of
 //! two, one write stands for all. The sizes take turns, so that none starves another.
 
+use super::HURRY_FACTOR;
 use super::messages::LargeWrite;
 
 /// The reports without another attempt after which a write is forgotten. They outlast the backoff of
 /// an SDK.
-const SILENT_REPORTS_MAX: u32 = 6;
+const SILENT_REPORTS_MAX: u32 = 6 * HURRY_FACTOR;
 
 /// The writes, oldest first, each with the number of reports since its latest attempt.
 #[derive(Clone, Debug, Default)]

@@ -28,6 +28,7 @@ pub(crate) struct Ledger {
     prefixes: BTreeMap<Bytes, Entry>,
     /// The replicas that hold measures.
     measured: BTreeSet<ShardId>,
+    is_hurried: bool,
 }
 
 #[derive(Debug, Default)]
@@ -52,6 +53,11 @@ pub(crate) struct Finding {
 impl Ledger {
     pub(crate) fn total(&self, prefix: &[u8]) -> Option<Total> {
         self.prefixes.get(prefix)?.total
+    }
+
+    /// Returns true if a large write waits for the next report of this node.
+    pub(crate) const fn is_hurried(&self) -> bool {
+        self.is_hurried
     }
 
     /// Returns the number of keys that this node has evicted.
@@ -111,6 +117,7 @@ impl Ledger {
     ) -> Vec<(ShardId, QuotaInput)> {
         let former = std::mem::take(&mut self.measured).into_iter();
         let mut measures: BTreeMap<_, _> = former.map(|shard| (shard, Vec::new())).collect();
+        self.is_hurried = false;
         for (limit, surveys) in limits {
             let entry = self.prefixes.entry(limit.prefix.clone()).or_default();
             let summary = summaries
@@ -132,6 +139,8 @@ impl Ledger {
                         grant: *grants.get(no)?,
                     })
                 });
+                self.is_hurried |= survey.part.large_write.is_some()
+                    || summary.is_some_and(|summary| summary.total.has_large_writes);
                 self.measured.insert(survey.shard);
                 measures.entry(survey.shard).or_default().push(Measure {
                     limit: limit.clone(),

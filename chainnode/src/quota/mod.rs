@@ -40,6 +40,9 @@ pub(crate) use self::selector::Selector;
 const REPORT_EVERY: Duration = Duration::from_millis(100);
 /// The reports per second that the collector receives from all nodes together.
 const REPORTS_PER_S_MAX: u32 = 500;
+/// The factor by which heads report more often while a large write waits. Such writes go one at a
+/// time, and each takes two or three reports.
+pub(crate) const HURRY_FACTOR: u32 = 10;
 /// The size that an evicting prefix may reach while its writers run ahead of the evictions, in
 /// percent of its limit.
 const EVICTING_PERCENT_MAX: u64 = 112;

@@ -33,6 +33,8 @@ pub(super) struct Tally {
 /// The sums over all reports.
 #[derive(Debug, Default)]
 struct Count {
+    /// The limit by which the division was made, and true if the prefix evicts.
+    quota: (u64, bool),
     total: Total,
     /// The ranges that no node reports, and their last known size.
     gaps: Vec<KeyRange>,
@@ -65,9 +67,13 @@ impl Tally {
         report: PrefixReport,
     ) -> Option<PrefixSummary> {
         let (prefix, limit_bytes) = (report.prefix.clone(), report.limit_bytes);
+        // Nodes learn of a new quota at different times, and none may evict by that of another.
+        let quota = (limit_bytes, report.evicts);
         self.reports.insert(from, (now, report));
         self.uncounted_reports += 1;
-        if self.uncounted_reports * COUNTS_PER_ROUND >= self.reports.len() {
+        if self.uncounted_reports * COUNTS_PER_ROUND >= self.reports.len()
+            || quota != self.count.quota
+        {
             self.uncounted_reports = 0;
             self.recount(now, from);
         }
@@ -117,6 +123,7 @@ impl Tally {
         let heads = Vec::from_iter(parts.filter(|part| part.is_head));
         let used_bytes = reported_bytes.saturating_add(gap_bytes);
         self.count = Count {
+            quota: (latest.limit_bytes, latest.evicts),
             total: Total {
                 used_bytes,
                 heads: heads.len() as u32,
@@ -176,4 +183,42 @@ fn gaps_between(parts: &[&Part], keys: &KeyRange) -> Vec<KeyRange> {
         Some(KeyRange { start, end })
     });
     between.filter(|gap| !gap.is_empty()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_head_of_a_large_cluster_evicts_for_the_old_limit_of_another_node() {
+        let mut tally = Tally::new(Mono::ZERO);
+        let mut keep_bytes = |node, limit_bytes| {
+            let part = Part {
+                range: KeyRange::prefix("p/".into()),
+                bytes: 2000,
+                added_bytes: 0,
+                room_bytes: 0,
+                is_head: node == 0,
+                has_lease: true,
+                is_rough: false,
+                coldness: 1.0,
+                row_bytes: 0,
+                large_write: None,
+            };
+            let report = PrefixReport {
+                prefix: "p/".into(),
+                limit_bytes,
+                evicts: true,
+                known_bytes: 0,
+                evicted_keys: 0,
+                parts: vec![part],
+            };
+            let summary = tally.on_report(Mono::ZERO, NodeId::new(node), report);
+            summary.expect("the use is known").grants[0].keep_bytes
+        };
+        for node in 1..50 {
+            keep_bytes(node, 1000);
+            assert_eq!(keep_bytes(0, 5000), 5000, "{node}");
+        }
+    }
 }

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use catena_client::internal::{Claim, Contender};
-use catena_client::{Client, Error, ScanRange};
+use catena_client::{Client, Error, Options, ScanRange};
 use catena_testkit::{WAIT_TIMEOUT, eventually, wait_until};
 use futures::{StreamExt, TryStreamExt};
 use rustix::process::Signal;
@@ -123,6 +123,50 @@ fn eviction_goes_on_after_a_split_a_merge_a_failover_and_without_masters() {
     overfill("c/c/");
     cluster.kill_master(1);
     overfill("c/d/");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_prefix_with_several_shards_takes_many_values_above_a_tenth_of_its_quota() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
+    let cluster = Cluster::start(&["--masters", "1"]);
+    set_quota(&cluster, "c/", "lru");
+    for at in ["c/2", "c/1"] {
+        cluster.json(&["chain", "split", "1", "--at", at, "--timeout", "60s"]);
+    }
+    cluster.patient_client().0.block_on(async {
+        let client = Client::connect(cluster.ready().endpoints.clone(), Options::default());
+        let client = client.await.expect("connected");
+        let put = |number| client.put(format!("c/{}/{number}", number % 3), vec![b'v'; 150_000]);
+        let puts = futures::future::try_join_all((0..40).map(put));
+        puts.await.expect("written within the default timeout");
+        assert!((4..=8).contains(&count(&client, "c/").await));
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_new_inner_quota_keeps_the_keys_that_were_chosen_before() {
+    let cluster = Cluster::start(&["--nodes", "1", "--masters", "1"]);
+    let (runtime, client) = cluster.patient_client();
+    let write = |prefix, numbers| {
+        let written = runtime.block_on(fill(&client, prefix, numbers));
+        written.expect("written");
+        runtime.block_on(until_within_quota(&client, "c/"));
+    };
+    set_quota(&cluster, "c/", "lru");
+    write("c/old/", 0..CAPACITY / 2);
+    write("c/new/", 0..CAPACITY / 2 + CAPACITY / 10);
+    set_quota(&cluster, "c/old/", "none");
+    wait_until("the node has measured the inner prefix", || {
+        let metrics = cluster.http_get(1, "/metrics").body;
+        metrics.contains("catena_quota_used_bytes{prefix=\"c/old/\"}")
+    });
+    let kept = runtime.block_on(count(&client, "c/old/"));
+    write("c/newer/", 0..CAPACITY / 2);
+    assert_eq!(runtime.block_on(count(&client, "c/old/")), kept);
 }
 
 #[test]

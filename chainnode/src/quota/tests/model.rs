@@ -296,7 +296,8 @@ impl Model {
         {
             self.nodes[no].selector.on_response(probed);
         }
-        if self.nodes[no].call.is_none() && self.tick % REPORT_TICKS == no as u64 {
+        let is_due = self.tick % REPORT_TICKS == no as u64 || self.nodes[no].ledger.is_hurried();
+        if self.nodes[no].call.is_none() && is_due {
             let held = self
                 .shards
                 .iter()

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_daemon::essential;
 use catena_proto::config::KeyRange;
-use catena_proto::internal::quota::{Policy, PrefixQuota};
+use catena_proto::internal::quota::{Policy, PrefixQuota, Quotas};
 use tokio::task::JoinHandle;
 
 use self::evictor::Evictor;
@@ -49,29 +49,37 @@ struct Part {
     prefix: Bytes,
     policy: Policy,
     range: KeyRange,
+    /// The quotas within the prefix, whose policies may keep keys.
+    nested: Vec<PrefixQuota>,
 }
 
 impl Part {
-    fn of(shard: &Arc<Shard>, quota: &PrefixQuota) -> Option<Self> {
+    fn of(shard: &Arc<Shard>, quota: &PrefixQuota, all: &Quotas) -> Option<Self> {
         let replica = shard.replica.read();
         let chain = replica
             .synced_chain()
             .filter(|_| replica.is_head() && evicts(quota))?;
+        let is_nested = |other: &&PrefixQuota| {
+            other.prefix != quota.prefix && other.prefix.starts_with(&quota.prefix)
+        };
         Some(Self {
             range: chain.range.overlap(&quota.range())?,
             shard: Arc::clone(shard),
             prefix: quota.prefix.clone(),
             policy: quota.policy,
+            nested: all.prefixes.iter().filter(is_nested).cloned().collect(),
         })
     }
 
-    /// Returns false once the shard has another head or range, or the prefix another policy.
+    /// Returns false once the shard has another head or range, or a policy has changed.
     fn is_current(&self, topology: &Topology) -> bool {
         let (shard, config) = (topology.shard(self.shard.id), topology.config());
         let quota = config.quotas.of_prefix(&self.prefix);
-        let current = quota.and_then(|quota| Self::of(&self.shard, quota));
+        let current = quota.and_then(|quota| Self::of(&self.shard, quota, &config.quotas));
         shard.is_some_and(|shard| Arc::ptr_eq(&shard, &self.shard))
-            && current.is_some_and(|part| part.policy == self.policy && part.range == self.range)
+            && current.is_some_and(|part| {
+                part.policy == self.policy && part.range == self.range && part.nested == self.nested
+            })
     }
 
     fn excess_bytes(&self) -> u64 {
@@ -106,7 +114,7 @@ pub(crate) async fn run(ctx: Arc<EvictionContext>) {
             .filter(|shard| shard.replica.read().is_head())
         {
             let quotas = config.quotas.prefixes.iter();
-            for part in quotas.filter_map(|quota| Part::of(&shard, quota)) {
+            for part in quotas.filter_map(|quota| Part::of(&shard, quota, &config.quotas)) {
                 tasks
                     .entry((shard.id, part.prefix.clone()))
                     .or_insert_with(|| {

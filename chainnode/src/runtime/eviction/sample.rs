@@ -77,10 +77,8 @@ fn read_sample(
         .snapshot(&[(&part.shard, &part.range)], false)
         .ok()??;
     let (snapshot, now, mut candidates) = (snapshots.pop()?, clock::now(), Vec::new());
-    let config = reads.topology.config();
-    let seal = Seal::new(config.cluster.to_bytes());
-    let mut nested = Vec::from_iter(config.quotas.prefixes.iter());
-    nested.retain(|quota| quota.prefix != part.prefix && quota.prefix.starts_with(&part.prefix));
+    let seal = Seal::new(reads.topology.config().cluster.to_bytes());
+    let nested = Vec::from_iter(&part.nested);
     let mut kept_bytes = 0_u64;
     sweep.sample(size, |range, limit| {
         let page = merged_page(

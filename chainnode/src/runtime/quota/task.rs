@@ -10,7 +10,7 @@ use super::QuotaState;
 use super::exchange::UsageExchange;
 use crate::engine::PrefixSizes;
 use crate::quota::messages::{Part, Report, Total};
-use crate::quota::{Limit, Survey, report_every};
+use crate::quota::{HURRY_FACTOR, Limit, Survey, report_every};
 use crate::replica::Input;
 use crate::runtime::base::clock;
 use crate::runtime::state::lifecycle::Lifecycle;
@@ -52,7 +52,7 @@ impl QuotaTask {
     }
 
     async fn keep_reporting(&self, wanted: &Wanted) {
-        let (mut seen, mut changed) = (None, clock::now());
+        let (mut seen, mut changed, mut hurried_at) = (None, clock::now(), None);
         loop {
             let (config, began) = (self.state.topology.config(), clock::now());
             let log_ends = self.log_ends();
@@ -67,8 +67,17 @@ impl QuotaTask {
             if seen != current {
                 (seen, changed) = (current, began);
             }
+            let every = report_every(config.nodes.len());
+            if self.state.ledger.lock().is_hurried() {
+                hurried_at = Some(began);
+            }
+            // A writer that has just been served may send its next large write at once.
+            if hurried_at.is_some_and(|at| began.since(at) < every) {
+                tokio::time::sleep(every / HURRY_FACTOR).await;
+                continue;
+            }
             loop {
-                tokio::time::sleep(report_every(config.nodes.len())).await;
+                tokio::time::sleep(every).await;
                 let is_idle = began.since(changed) >= IDLE_AFTER
                     && self.state.topology.config().position == config.position
                     && self.log_ends() == log_ends
