@@ -22,3 +22,4 @@ mod pubsub;
 mod sentinel;
 mod shards;
 mod watch;
+mod workers;

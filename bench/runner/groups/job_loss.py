@@ -1,8 +1,8 @@
-"""The jobs that Celery, RQ, Sidekiq and BullMQ lose when a server is killed.
+"""The jobs that Celery, RQ, Sidekiq and BullMQ lose when a server is killed, frozen or full.
 
 Each fault gets three new servers, on which all libraries run at once. A job is lost if its
 enqueueing was confirmed and it never runs. Redis has two replicas, three sentinels and
-`appendfsync always`. Its primary has all roles of the first three faults, so it gets the last two.
+`appendfsync always`. Its primary has all roles of the first three faults, so it gets the next two.
 
 faults:
   head       kills the head of the chain, to which no client is connected
@@ -10,6 +10,8 @@ faults:
   worker     the same for the workers' node
   primary    all clients use Sentinel; kills the server that it names
   lag        the same, after a second in which replication traffic is held back for five seconds
+  outage     freezes the head and all masters for eight seconds
+  quota      the workers start in a database that is over its quota, while clients keep writing
 
 Needs `.ci/install-clients python-clients node-clients sidekiq`. A fault takes up to three minutes.
 
@@ -18,6 +20,7 @@ examples:
   bench/run job-loss target/release/catena --faults worker --libraries bullmq
 """
 
+import signal
 import socket
 import time
 from argparse import Namespace
@@ -44,10 +47,12 @@ BACKLOG, BATCH = 50, 10
 # Time without progress after which a producer adds one job, in case its entire backlog is lost.
 PROBE_S = 10
 LAG_S, LAG_DELAY_S = 1, 5
-# Time without progress after which a job counts as lost. RQ recovers a job after about 70 s.
-RECOVERY_S = 100
+OUTAGE_S = 8
+# Time without progress after which a job counts as lost. RQ and BullMQ recover a job after about
+# 70 s, Celery after 30 s, and Sidekiq never.
+RECOVERY_S = {"celery": 45, "rq": 100, "sidekiq": 20, "bullmq": 100}
 # Time after which a phase counts as hung.
-PHASE_S = 600
+PHASE_S = 180
 
 
 @dataclass
@@ -55,12 +60,12 @@ class Servers:
     produce_at: list[str]
     work_at: list[str]
     replication: list[Relay]
-    kill: Callable[[], None]
+    inject: Callable[[], None]
 
 
 def add_flags(parser: Parser) -> None:
     parser.add_argument("--redis", type=executable, metavar="PATH", help="its server")
-    parser.names("--faults", NODE_FAULTS + SENTINEL_FAULTS)
+    parser.names("--faults", [*NODE_FAULTS, *SENTINEL_FAULTS, "outage", "quota"])
     parser.names("--libraries", LIBRARIES)
     parser.number("--jobs", 50, "jobs that each library runs before the fault, and after it")
 
@@ -81,6 +86,33 @@ def primary(hosts: list[Host]) -> Host:
     raise BenchError(f"a sentinel names no node, but replies {reply}: lower the machine's load")
 
 
+def freeze(hosts: list[Host], head: Host) -> None:
+    frozen = [head.processes[-1], *(host.processes[0] for host in hosts)]
+    for process in frozen:
+        process.send_signal(signal.SIGSTOP)
+    try:
+        time.sleep(OUTAGE_S)
+    finally:
+        for process in frozen:
+            process.send_signal(signal.SIGCONT)
+
+
+def call(address: str, line: str) -> str:
+    """Returns the first line of a command's reply."""
+    with socket.create_connection(host_and_port(address), PHASE_S) as server:
+        server.sendall(f"{line}\r\n".encode())
+        return server.makefile().readline()
+
+
+def fill(host: Host) -> None:
+    def is_full() -> bool:
+        call(host.client, "CONFIG SET maxmemory 1mb")
+        return call(host.client, "SET filler 1").startswith("-OOM")
+
+    call(host.client, "SETRANGE ballast 2000000 x")
+    host.processes[-1].wait_until("a full database", is_full)
+
+
 def start_catena(scope: Scope, binary: str, fault: str) -> Servers:
     cluster = scope.enter_context(Catena(binary))
     hosts = [Host(cluster, number, is_relayed=fault == "lag") for number in (1, 2, 3)]
@@ -89,6 +121,10 @@ def start_catena(scope: Scope, binary: str, fault: str) -> Servers:
         nodes, relays = [host.client for host in hosts], [host.relay for host in hosts]
         return Servers(nodes, nodes, relays, primary(hosts).processes[-1].kill)
     chain = cluster.chain(hosts)
+    if fault == "outage":
+        return Servers([chain[1].client], [chain[2].client], [], lambda: freeze(hosts, chain[0]))
+    if fault == "quota":
+        return Servers([chain[1].client], [chain[2].client], [], lambda: fill(chain[0]))
     victim = chain[NODE_FAULTS.index(fault)]
     producers, workers = (relay_to(scope, host.client) for host in chain[1:])
 
@@ -170,23 +206,57 @@ class Traffic:
         self.is_producing = False
         self.run_until("the producers", lambda jobs: not jobs.is_enqueueing())
         self.run_until(
-            "the last jobs", lambda jobs: not jobs.missing() or self.idle_s(jobs) > RECOVERY_S
+            "the last jobs",
+            lambda jobs: not jobs.missing() or self.idle_s(jobs) > RECOVERY_S[jobs.library],
         )
 
 
-def measure(args: Namespace, scope: Scope, servers: Servers, fault: str) -> Rows:
-    addresses = servers.produce_at, servers.work_at
-    traffic = Traffic([Jobs(scope, name, WORKERS, *addresses, JOB_MS) for name in args.libraries])
-    traffic.run_new_jobs(args.jobs)
+def drain_full_database(traffic: Traffic, servers: Servers, count: int) -> None:
+    for jobs in traffic.queues:
+        jobs.worker.kill()
+        jobs.worker.wait()
+        jobs.submit(count)
+
+    def has_backlog() -> bool:
+        for jobs in traffic.queues:
+            jobs.update()
+        return not any(jobs.is_enqueueing() for jobs in traffic.queues)
+
+    traffic.queues[0].producer.wait_until("a backlog", has_backlog)
+    servers.inject()
+    for jobs in traffic.queues:
+        jobs.worker = jobs.start("work", servers.work_at)
+        jobs.submit(BATCH)
+    traffic.is_producing = False
+
+    def is_drained(jobs: Jobs) -> bool:
+        call(servers.work_at[0], f"SET filler:{time.monotonic()} {'x' * 50_000}")
+        return not jobs.missing() or traffic.idle_s(jobs) > RECOVERY_S[jobs.library]
+
+    traffic.active_at = dict.fromkeys(traffic.queues, time.monotonic())
+    traffic.run_until("the backlog", is_drained)
+
+
+def run_through_fault(traffic: Traffic, servers: Servers, count: int, fault: str) -> None:
+    traffic.run_new_jobs(count)
     if fault == "lag":
         for relay in servers.replication:
             relay.delay_s = LAG_DELAY_S
         end = time.monotonic() + LAG_S
         traffic.run_until("the lag", lambda _: time.monotonic() > end)
-    servers.kill()
+    servers.inject()
     for relay in servers.replication:
         relay.delay_s = 0
-    traffic.run_new_jobs(args.jobs)
+    traffic.run_new_jobs(count)
+
+
+def measure(args: Namespace, scope: Scope, servers: Servers, fault: str) -> Rows:
+    addresses = servers.produce_at, servers.work_at
+    traffic = Traffic([Jobs(scope, name, WORKERS, *addresses, JOB_MS) for name in args.libraries])
+    if fault == "quota":
+        drain_full_database(traffic, servers, args.jobs)
+    else:
+        run_through_fault(traffic, servers, args.jobs, fault)
     traffic.drain()
     for jobs in traffic.queues:
         yield {

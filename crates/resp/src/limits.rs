@@ -12,7 +12,7 @@ pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time limit of a command that a merge of shards has delayed. Nothing has failed then, so it
 /// uses nearly all of those 5 s.
 pub(crate) const MERGE_TIMEOUT: Duration = Duration::from_millis(4800);
-/// Time for which the batch of a blocking pop is retried. It outlasts a slow failover.
+/// Time for which a blocking pop, or the record of its job, is retried. It outlasts a slow failover.
 pub(crate) const POP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for which a command waits for its user's rate limits. With [`RETRY_TIMEOUT`], it stays
 /// below those 5 s.

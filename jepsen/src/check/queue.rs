@@ -1,8 +1,9 @@
 //! Checks that queues lose, duplicate, invent and reorder no item.
 //!
 //! Items are unique, and every queue is drained at the end. A pop with an unknown outcome explains
-//! one missing item, if it began before anything overtook that item. A move explains no loss,
-//! because its item must be found in the target list.
+//! one missing item, if it began before anything overtook that item. It also explains one late item,
+//! which a listener has put back for a closed connection. A move explains neither, because its item
+//! must be found in the target list, in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,6 +13,7 @@ use super::property::PropertyReport;
 
 /// The start of a record's line in a history.
 const LINE_START: &str = r#"{"type":"queue","record":"#;
+const REORDERED: &str = "reordered: a later item or an empty reply came first";
 
 /// A request that took effect, or may have.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -115,20 +117,19 @@ impl Queue<'_> {
             let later = drained.get(drained.partition_point(|(before, _)| *before <= pushed));
             let gone_by = later.map_or(u64::MAX, |(_, gone_by)| *gone_by);
             match taken.get(item) {
-                Some(began) if *began > gone_by => {
-                    add(item, "reordered: a later item or an empty reply came first")
-                }
-                Some(_) => {}
-                None => missing.push((gone_by, item)),
+                Some(began) if *began <= gone_by => {}
+                Some(_) if self.moved.is_some() => add(item, REORDERED),
+                Some(_) => missing.push((gone_by, item, REORDERED)),
+                None => missing.push((gone_by, item, "lost: no request can have taken it")),
             }
         }
         let mut unknown = self.unknown_takes.clone();
         missing.sort_unstable();
         unknown.sort_unstable();
         let mut unknown = unknown.into_iter().peekable();
-        for (gone_by, item) in missing {
+        for (gone_by, item, fault) in missing {
             if unknown.next_if(|began| *began <= gone_by).is_none() {
-                add(item, "lost: no request can have taken it");
+                add(item, fault);
             }
         }
     }
@@ -207,6 +208,7 @@ mod tests {
             "+a? +b -b -",
             "+a? +b -b - -a",
             "+a +b -? -b - =ab",
+            "+a +b -? -b -a",
         ] {
             assert_eq!(faults(steps), [""; 0], "{steps}");
         }
@@ -226,6 +228,8 @@ mod tests {
             ("-a +a", "a was invented"),
             ("-? =a", "a was invented"),
             ("+a +b -b -a", "a was reordered"),
+            ("+a +b -b -? -a", "a was reordered"),
+            ("+a +b -? -b -a =ab", "a was reordered"),
             ("+a - -a", "a was reordered"),
             ("+a +b -? -? =ba", "a was reordered"),
         ] {

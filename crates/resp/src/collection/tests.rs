@@ -431,12 +431,11 @@ fn only_the_steps_of_workers_may_use_the_reserve() {
                 .wrote
                 .remove(0)
         });
-        assert_eq!(Wrote::common_reserve(&wrote[..2]), Some(Reserve::Freeing));
+        assert_eq!(wrote[..2], [const { Wrote::Step(Reserve::Freeing) }; 2]);
         assert!(matches!(
             wrote[2..],
             [Wrote::Step(_), Wrote::Data(_), Wrote::Nothing]
         ));
-        assert_eq!(Wrote::common_reserve(&wrote[2..]), None);
     }
 }
 

@@ -1,4 +1,4 @@
-//! The signal from a connection to its blocking command, which may be queued or running.
+//! The signal from a connection to a command that may outlast the time limit.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -16,6 +16,7 @@ mod lists;
 mod members;
 pub(crate) mod messaging;
 pub(crate) mod numbers;
+mod put_back;
 mod sets;
 mod sort;
 mod sorted_sets;
@@ -274,12 +275,9 @@ impl Call {
         }
     }
 
-    /// Returns a copy that does nothing and replies with null once it is canceled.
-    pub(crate) fn cancelable(&self, cancellation: &Arc<Cancellation>) -> Self {
-        Self {
-            cancellation: Some(Arc::clone(cancellation)),
-            ..self.clone()
-        }
+    /// Makes the command do nothing and reply with null once it is canceled.
+    pub(crate) fn set_cancellation(&mut self, cancellation: &Arc<Cancellation>) {
+        self.cancellation = Some(Arc::clone(cancellation));
     }
 
     pub(crate) const fn cancellation(&self) -> Option<&Arc<Cancellation>> {

@@ -22,10 +22,13 @@ use crate::feed::{Demand, Waiter};
 use crate::info::Wait;
 use crate::limits::{COMMAND_BYTES_MAX, MEMORY_EXEMPT_BYTES, POP_TIMEOUT, UNIT_OPS_MAX};
 use crate::reply::{Blocked, Reply};
+use crate::store::Executor;
 use crate::transaction::{Buffer, Context, Rows, Unit};
 
 /// Delay after an attempt that found its shard unavailable, or the node busy.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Interval at which a pop checks for room, while its job could not be recorded.
+const ROOM_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which a command tries to read its keys once, whatever its timeout is. A null reply
 /// before that could be wrong, and an error makes workers exit.
 const FIRST_READ_TIMEOUT: Duration = POP_TIMEOUT;
@@ -50,6 +53,17 @@ fn wait_without_keys(call: &Call) -> Option<Box<Blocked>> {
     match call.run(&mut Buffer::new(&Rows::default(), Context::default())) {
         Reply::Blocked(blocked) if blocked.rows.len() <= UNIT_OPS_MAX => Some(blocked),
         _ => None,
+    }
+}
+
+/// Returns true if a pop must take nothing now, because its job could not be recorded.
+async fn lacks_room(executor: &Result<Executor, Denied>, call: &Call) -> bool {
+    // The entries of a stream stay stored until they are acknowledged.
+    let is_pop = call.spec().name.starts_with('b');
+    let row = call.rows().next().filter(|_| is_pop);
+    match (executor, row) {
+        (Ok(executor), Some(row)) => executor.lacks_room_for_job(row).await,
+        _ => false,
     }
 }
 
@@ -102,8 +116,42 @@ impl Connection {
     /// Runs a command that may block, and sends its reply.
     pub(super) async fn run_blocking(&mut self, call: Call) -> io::Result<()> {
         self.execute_pending().await?;
-        let reply = self.block(call).await?;
+        let reply = self.block(call.clone()).await?;
+        let is_closed = self.wire.is_closed;
+        let reply = match is_closed.then(|| call.put_back(&reply)).flatten() {
+            Some(push) => {
+                Box::pin(self.put_back(Unit::Call(push))).await;
+                Reply::Null
+            }
+            None => reply,
+        };
         self.session.description().wait = Wait::None;
+        self.end_long_command(reply);
+        Ok(())
+    }
+
+    /// Executes the push that undoes the pop of a closed connection.
+    async fn put_back(&mut self, push: Unit) {
+        let began = Instant::now();
+        while let Ok(executor) = &self.executor {
+            let mut units = VecDeque::from([push.cancelable(&Arc::default())]);
+            let reply = executor.run(&mut units, &mut self.pipeline).await.remove(0);
+            match reply {
+                _ if reply.is_retryable() && began.elapsed() < POP_TIMEOUT => {
+                    sleep(RETRY_DELAY).await;
+                }
+                Reply::Error(why, _) => {
+                    let why = String::from_utf8_lossy(&why);
+                    tracing::warn!(%why, "cannot put back what a closed Redis connection has popped");
+                    return;
+                }
+                _ => return,
+            }
+        }
+    }
+
+    /// Sends the reply of a command during which the connection has kept reading.
+    pub(super) fn end_long_command(&mut self, reply: Reply) {
         // Later commands may have arrived during the wait.
         self.recent_script = None;
         self.authorize();
@@ -112,18 +160,20 @@ impl Connection {
             Reply::Null if self.wire.has_ended() => self.is_closing = true,
             reply => self.send(Ok(reply)),
         }
-        Ok(())
     }
 
     /// Returns the reply, or null if the input has ended and the command took nothing.
     async fn block(&mut self, call: Call) -> io::Result<Reply> {
         let (began, feed) = (Instant::now(), Arc::clone(&self.resources.feed));
         let is_behind_others = call.rows().any(|row| feed.has_waiters(row));
-        let queued = is_behind_others.then(|| wait_without_keys(&call)).flatten();
+        let must_wait = is_behind_others || lacks_room(&self.executor, &call).await;
+        let queued = must_wait.then(|| wait_without_keys(&call)).flatten();
         let (blocked, first) = match queued.filter(|blocked| blocked.kind != Kind::Stream) {
             Some(blocked) => (blocked, None),
             None => loop {
-                let reply = self.attempt(&call, None, None).await;
+                let reply = self
+                    .attempt(&Unit::Call(call.clone()), None, None, None)
+                    .await;
                 let blocked = match &reply {
                     Reply::Blocked(blocked) => Some(blocked.clone()),
                     _ if reply.is_retryable() => wait_without_keys(&call),
@@ -179,10 +229,18 @@ impl Connection {
                 return Ok(reply);
             }
             if is_late || has_passed(waiting.retry_at) || waiting.waiter.is_due() {
+                self.authorize();
+                if lacks_room(&self.executor, &waiting.call).await {
+                    waiting.waiter.on_failed();
+                    waiting.retry_at = Some(Instant::now() + ROOM_POLL_INTERVAL);
+                    waiting.at_timeout = Some(Reply::NullArray);
+                    continue;
+                }
                 // However short its timeout is, a command looks at its keys once.
                 let deadline = waiting.deadline().filter(|_| waiting.at_timeout.is_some());
+                let unit = Unit::Call(waiting.call.clone());
                 let reply = self
-                    .attempt(&waiting.call, Some(&waiting.waiter), deadline)
+                    .attempt(&unit, Some(&waiting.waiter), deadline, None)
                     .await;
                 if let Some(reply) = waiting.on_reply(reply) {
                     return Ok(reply);
@@ -225,12 +283,13 @@ impl Connection {
     }
 
     /// Runs the command once. Returns null if it was canceled before it took anything, at the
-    /// `deadline` or at the end of the input.
-    async fn attempt(
+    /// `deadline` or at the end of the input. The input is not read before `reads_from`.
+    pub(super) async fn attempt(
         &mut self,
-        call: &Call,
+        unit: &Unit,
         waiter: Option<&Waiter>,
         deadline: Option<Instant>,
+        reads_from: Option<Instant>,
     ) -> Reply {
         self.authorize();
         let executor = match self.executor() {
@@ -238,11 +297,14 @@ impl Connection {
             Err(refusal) => return refusal,
         };
         let cancellation = Arc::new(Cancellation::default());
-        let mut units = VecDeque::from([Unit::Call(call.cancelable(&cancellation))]);
+        let mut units = VecDeque::from([unit.cancelable(&cancellation)]);
         let (wire, mailbox) = (&mut self.wire, &self.mailbox);
         // A deep pipeline of commands that do not block must not be read ahead without a bound.
         let input_max = waiter.map_or(0, |_| wire.input.len()) + MEMORY_EXEMPT_BYTES;
         let mut ended = pin!(async {
+            if let Some(at) = reads_from {
+                sleep_until(at).await;
+            }
             while let Ok(Received::Input | Received::Nothing) =
                 wire.receive(mailbox, input_max).await
             {}

@@ -5,6 +5,7 @@
 
 mod blocking;
 mod config;
+mod follow_ups;
 mod grants;
 mod local;
 mod multi;
@@ -183,6 +184,7 @@ impl Connection {
                     &Limits::AUTHENTICATED
                 };
                 match self.parser.next(&mut self.wire.input, limits) {
+                    Ok(None) if self.has_follow_up() => Box::pin(self.run_follow_up()).await?,
                     Ok(None) => break,
                     Ok(Some(args)) => {
                         self.pipeline.has_more = !self.wire.input.is_empty();

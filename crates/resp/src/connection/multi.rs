@@ -180,7 +180,7 @@ impl Connection {
         if let Some((row, _)) = watched.first().cloned() {
             self.execute_pending().await?;
             let units = vec![unit.clone()];
-            let guarded = Unit::Exec(Box::new(Exec { units, watched }));
+            let guarded = Unit::Exec(Exec::new(units, watched));
             match self.exec_with_locals(guarded, Vec::new()).await {
                 Ok(Reply::Array(mut replies)) => {
                     self.push(Unit::Ready(replies.swap_remove(0)));
@@ -215,7 +215,7 @@ impl Connection {
             }
         };
         let watched = multi.watched.into_iter().collect();
-        let unit = Unit::Exec(Box::new(Exec { units, watched }));
+        let unit = Unit::Exec(Exec::new(units, watched));
         // Such a block changes nothing in the connection, so it can share a commit with its
         // neighbors.
         if locals.is_empty() {

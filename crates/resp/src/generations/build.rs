@@ -50,9 +50,11 @@ impl Build {
             uses_reserve,
         };
         // In this order, a registered generation without a fence can never get one.
-        build.commit(client, build.put_fence()).await?;
+        build
+            .commit(client, build.put_fence(), Reserve::Freeing)
+            .await?;
         let entry = Batch::new().put(registry_entry(&build.fence), "");
-        build.commit(registrar, entry).await?;
+        build.commit(registrar, entry, Reserve::Freeing).await?;
         Ok(build)
     }
 
@@ -84,7 +86,7 @@ impl Build {
                     break;
                 }
             }
-            commits.push(self.commit(client, batch));
+            commits.push(self.commit(client, batch, Reserve::Growing));
         }
         let commits = stream::iter(commits).buffer_unordered(BATCHES_IN_FLIGHT_MAX);
         commits.try_all(std::future::ready).await
@@ -93,7 +95,7 @@ impl Build {
     /// Renews the fence. Returns false if it has expired.
     pub(crate) async fn renew(&self, client: &Client) -> Result<bool, Error> {
         let batch = self.put_fence().expect(self.fence.clone(), Expect::Present);
-        self.commit(client, batch).await
+        self.commit(client, batch, Reserve::Growing).await
     }
 
     /// Makes the batch that writes the header require and delete the fence.
@@ -115,10 +117,16 @@ impl Build {
         Batch::new().put_with_ttl(self.fence.clone(), "", self.ttl)
     }
 
-    /// Returns true if the batch's conditions have held.
-    async fn commit(&self, client: &Client, mut batch: Batch) -> Result<bool, Error> {
+    /// Returns true if the batch's conditions have held. A fence is small and expires, so it may use
+    /// any margin that the command's own batch may.
+    async fn commit(
+        &self,
+        client: &Client,
+        mut batch: Batch,
+        reserve: Reserve,
+    ) -> Result<bool, Error> {
         if self.uses_reserve {
-            batch = use_reserve(batch, Reserve::Growing);
+            batch = use_reserve(batch, reserve);
         }
         match Box::pin(client.batch(batch)).await {
             Ok(response) => Ok(matches!(response.done, BatchOutcome::Written(_))),

@@ -9,6 +9,7 @@ use catena_shares::internal::{REQUEST_COST, Slot};
 use parking_lot::Mutex;
 
 use super::Executor;
+use super::queues::Worker;
 use crate::feed::OwnCommits;
 use crate::limits::RETRY_TIMEOUT;
 use crate::transaction::Unit;
@@ -37,6 +38,7 @@ pub(crate) struct Meter {
     /// The hash of a script whose last run was slow.
     pub(super) slow_script: Mutex<Option<String>>,
     pub(crate) commits: OwnCommits,
+    pub(super) worker: Mutex<Worker>,
 }
 
 impl Meter {

@@ -7,6 +7,7 @@
 
 mod attempt;
 mod builds;
+mod credit;
 mod cursors;
 mod deadlines;
 mod elements;
@@ -16,6 +17,7 @@ mod lanes;
 mod load;
 mod ordered;
 mod outage;
+mod queues;
 mod ranges;
 mod scripts;
 mod shards;
@@ -52,6 +54,7 @@ use self::lanes::Lanes;
 use self::ordered::Window;
 use self::outage::Outage;
 pub(crate) use self::outage::is_blocked;
+use self::queues::Queues;
 use self::scripts::Scripts;
 pub(crate) use self::scripts::StoreScriptError;
 use self::workers::{Allowance, Workers};
@@ -79,6 +82,7 @@ struct Inner {
     connect: Connect,
     client: OnceCell<Client>,
     lanes: Lanes,
+    queues: Queues,
     deadlines: Deadlines,
     cursors: LocalCursors,
     scripts: Scripts,
@@ -103,6 +107,7 @@ impl Store {
             connect,
             client: OnceCell::new(),
             lanes: Lanes::default(),
+            queues: Queues::default(),
             deadlines: Deadlines::default(),
             cursors: LocalCursors::default(),
             scripts: Scripts::default(),

@@ -124,7 +124,7 @@ impl Driver {
 
     pub(crate) fn exec(&mut self, lines: &[&str]) -> Reply {
         let (units, watched) = (lines.iter().copied().map(unit).collect(), Vec::new());
-        self.execute(&[Unit::Exec(Box::new(Exec { units, watched }))])
+        self.execute(&[Unit::Exec(Exec::new(units, watched))])
             .remove(0)
     }
 

@@ -3,6 +3,7 @@
 //! The units of a group run one after the other against one buffer. Their replies are valid if the
 //! commit's conditions hold; the group then takes effect in that order, at the commit's position.
 
+mod bookkeeping;
 mod buffer;
 mod commit;
 mod context;
@@ -29,7 +30,7 @@ pub(crate) use self::context::Context;
 pub(crate) use self::events::Class;
 pub(crate) use self::rows::{Expiry, Pattern, ReadTime, Row, Rows};
 pub(crate) use self::script::{RowSource, ScriptClock, Scripting};
-pub(crate) use self::space::Wrote;
+pub(crate) use self::space::{Space, Wrote};
 pub(crate) use self::unit::{Eval, Exec, Unit};
 use crate::collection::Refusal;
 use crate::commands::Call;
@@ -44,6 +45,8 @@ pub(crate) struct Run {
     pub(crate) replies: Vec<Reply>,
     /// For each reply, what its unit wrote.
     pub(crate) wrote: Vec<Wrote>,
+    /// For each reply, the account of its unit.
+    pub(crate) space: Vec<Space>,
     pub(crate) commit: Commit,
     /// The memory that the replies and the computed values hold.
     pub(crate) bytes: usize,
@@ -79,6 +82,7 @@ pub(crate) fn run<'a>(
     let mut buffer = Buffer::new(rows, context);
     buffer.source = source;
     let (mut replies, mut wrote, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut space = Vec::new();
     for (index, unit) in units.iter().enumerate() {
         let writes = buffer.writes;
         let reply = match run_unit(unit, &mut buffer, &mut scripting) {
@@ -97,7 +101,9 @@ pub(crate) fn run<'a>(
         }
         bytes += weight;
         replies.push(reply);
-        wrote.push(buffer.take_wrote(buffer.writes > writes));
+        let (written, account) = buffer.take_wrote(buffer.writes > writes);
+        wrote.push(written);
+        space.push(account);
         let is_slow = scripting
             .as_mut()
             .is_some_and(|scripting| scripting.clock.is_slice_over());
@@ -120,6 +126,7 @@ pub(crate) fn run<'a>(
         bytes: bytes + commit.plan.staged_bytes + commit.bytes().saturating_sub(argument_bytes),
         replies,
         wrote,
+        space,
         commit,
     })
 }
@@ -160,6 +167,7 @@ pub(crate) fn read(
 
 /// Runs a command, unless the run is too large for it.
 fn run_call(call: &Call, buffer: &mut Buffer<'_>) -> Option<Reply> {
+    buffer.space.shape.add(call);
     buffer
         .begin_command(call.args().len())
         .then(|| call.run(buffer))
@@ -189,6 +197,9 @@ fn run_unit(
         Unit::Eval(eval) => {
             let scripting = scripting.as_mut().ok_or(Stop::Script(Aborted::ByHost))?;
             scripting.run(eval, buffer).map_err(Stop::Script)?
+        }
+        Unit::Exec(_) if unit.cancellation().is_some_and(|state| state.is_canceled()) => {
+            Reply::Null
         }
         Unit::Exec(exec) if !is_unchanged(&exec.watched, buffer) => Reply::NullArray,
         Unit::Exec(exec) => {

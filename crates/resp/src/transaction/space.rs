@@ -4,6 +4,7 @@ use bytes::Bytes;
 use catena_client::internal::Reserve;
 
 use super::Buffer;
+use super::bookkeeping::Shape;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Wrote {
@@ -16,22 +17,12 @@ pub(crate) enum Wrote {
     Data(Bytes),
 }
 
-impl Wrote {
-    /// Returns the reserve that all writers among some units may use, if there is one.
-    pub(crate) fn common_reserve(units: &[Self]) -> Option<Reserve> {
-        let mut writers = units.iter().filter(|wrote| **wrote != Self::Nothing);
-        match writers.next()? {
-            first @ Self::Step(reserve) if writers.all(|other| other == first) => Some(*reserve),
-            _ => None,
-        }
-    }
-}
-
-/// The account of the running unit.
+/// The account of one unit.
 #[derive(Debug, Default)]
-pub(super) struct Space {
+pub(crate) struct Space {
     /// The bytes that it has written, less those that it is known to have replaced or removed.
-    growth: i64,
+    pub(crate) growth: i64,
+    pub(crate) shape: Shape,
     /// The last row that has grown.
     grown: Option<Bytes>,
     is_step: bool,
@@ -53,18 +44,16 @@ impl Buffer<'_> {
     }
 
     /// Ends the account of a unit. After a refusal, it saves the search for the units that caused it.
-    pub(super) fn take_wrote(&mut self, has_written: bool) -> Wrote {
-        let Space {
-            growth,
-            grown,
-            is_step,
-        } = std::mem::take(&mut self.space);
-        match grown.filter(|_| growth > 0) {
+    pub(super) fn take_wrote(&mut self, has_written: bool) -> (Wrote, Space) {
+        let mut space = std::mem::take(&mut self.space);
+        let is_step = space.is_step;
+        let wrote = match space.grown.take().filter(|_| space.growth > 0) {
             _ if !has_written => Wrote::Nothing,
             Some(_) if is_step => Wrote::Step(Reserve::Growing),
             None if is_step => Wrote::Step(Reserve::Freeing),
             Some(row) if self.contains(&row) => Wrote::Data(row),
             _ => Wrote::Changes,
-        }
+        };
+        (wrote, space)
     }
 }

@@ -109,10 +109,10 @@ fn an_expired_key_is_deleted_before_it_is_reported_missing() {
 
 #[test]
 fn a_write_earlier_in_the_group_fails_an_exec_that_watches_the_key() {
-    let exec = Unit::Exec(Box::new(Exec {
-        units: vec![unit("INCR d")],
-        watched: vec![(row("a"), Some(Seq::new(1)))],
-    }));
+    let exec = Unit::Exec(Exec::new(
+        vec![unit("INCR d")],
+        vec![(row("a"), Some(Seq::new(1)))],
+    ));
     let replies = start().execute(&[exec.clone(), unit("SET a 5"), exec]);
     let first = Reply::Array(vec![Reply::Integer(1)]);
     assert_eq!(replies, [first, Reply::OK, Reply::NullArray]);
@@ -125,10 +125,7 @@ fn a_transaction_that_works_without_bound_is_stopped() {
 }
 
 fn is_stopped(lines: Vec<&str>) {
-    let exec = Unit::Exec(Box::new(Exec {
-        units: lines.into_iter().map(unit).collect(),
-        watched: Vec::new(),
-    }));
+    let exec = Unit::Exec(Exec::new(lines.into_iter().map(unit).collect(), Vec::new()));
     assert_eq!(
         run(&[exec], &Rows::default(), Context::default(), None).err(),
         Some(Void::TooLarge)

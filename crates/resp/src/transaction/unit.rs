@@ -6,7 +6,7 @@ use bytes::Bytes;
 use catena_proto::ids::Seq;
 use catena_proto::range::KeyRange;
 
-use crate::commands::{Call, Effect};
+use crate::commands::{Call, Cancellation, Effect};
 use crate::keyspace::Database;
 use crate::lua::Script;
 use crate::reply::Reply;
@@ -39,9 +39,40 @@ pub(crate) struct Exec {
     pub(crate) units: Vec<Unit>,
     /// The watched rows, and their versions or stamps at the time.
     pub(crate) watched: Vec<(Bytes, Option<Seq>)>,
+    cancellation: Option<Arc<Cancellation>>,
+}
+
+impl Exec {
+    pub(crate) fn new(units: Vec<Unit>, watched: Vec<(Bytes, Option<Seq>)>) -> Box<Self> {
+        Box::new(Self {
+            units,
+            watched,
+            cancellation: None,
+        })
+    }
 }
 
 impl Unit {
+    /// Returns a copy of a command or a block that does nothing and replies with null once it is
+    /// canceled. Its commit may outlast the time limit.
+    pub(crate) fn cancelable(&self, cancellation: &Arc<Cancellation>) -> Self {
+        let mut unit = self.clone();
+        match &mut unit {
+            Self::Call(call) => call.set_cancellation(cancellation),
+            Self::Exec(exec) => exec.cancellation = Some(Arc::clone(cancellation)),
+            Self::Eval(_) | Self::Ready(_) => {}
+        }
+        unit
+    }
+
+    pub(crate) fn cancellation(&self) -> Option<&Arc<Cancellation>> {
+        match self {
+            Self::Call(call) => call.cancellation(),
+            Self::Exec(exec) => exec.cancellation.as_ref(),
+            Self::Eval(_) | Self::Ready(_) => None,
+        }
+    }
+
     /// Calls `visit` with each row that the unit names, and the unit's effect on it.
     pub(crate) fn visit_rows<'a>(&'a self, visit: &mut impl FnMut(&'a Bytes, Effect)) {
         match self {

@@ -56,7 +56,7 @@ impl Transaction<'_> {
         if let Some(reserve) = self.reserve() {
             batch = use_reserve(batch, reserve);
         }
-        let batch = match self.pops().flatten().next() {
+        let batch = match self.cancellations().next() {
             Some(_) => retry_for(batch, POP_TIMEOUT),
             None => retry_for(batch, self.limit.batch_timeout()),
         };

@@ -4,6 +4,7 @@ mod commit;
 mod contention;
 mod pin;
 mod pops;
+mod room;
 mod run;
 mod stage;
 mod stamps;
@@ -11,6 +12,7 @@ mod step;
 mod suspend;
 mod turn;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,11 +28,11 @@ use self::suspend::Discovery;
 use super::failure::Failure;
 use super::load::{Loader, patiently};
 use super::time_limit::{GRACE, TimeLimit};
-use super::{Executor, random};
+use super::{Executor, Meter, random};
 use crate::collection::Refusal;
 use crate::reply::Reply;
 use crate::transaction::events::is_notification_row;
-use crate::transaction::{self, Rows, Run, Unit, Void, Wrote};
+use crate::transaction::{self, Rows, Run, Space, Unit, Void, Wrote};
 
 /// Interval at which a user who may not delete an expired row checks whether the head has.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -50,6 +52,9 @@ pub(super) struct Start {
     pub(super) is_counting: bool,
     /// Rows that need no read.
     pub(super) assumed: Rows,
+    /// The connections of the units, in order, each with its number of units. Any further units are
+    /// the executor's.
+    pub(super) senders: Vec<(usize, Arc<Meter>)>,
 }
 
 /// The result of a transaction.
@@ -93,9 +98,15 @@ struct Transaction<'a> {
     leaves_deletes_out: bool,
     /// The result of the last run: what each unit wrote.
     wrote: Vec<Wrote>,
+    /// See [`Run::space`].
+    space: Vec<Space>,
+    /// See [`Start::senders`].
+    senders: Vec<(usize, Arc<Meter>)>,
     /// True if the last batch had notifications.
     has_notifications: bool,
     room: Room,
+    /// The reserve that the last run's batch asks for.
+    reserve: Option<Reserve>,
     tears: Option<Box<Tears>>,
     /// The seed of the commands' random choices.
     seed: u64,
@@ -139,8 +150,11 @@ impl Executor {
             has_retried_script: false,
             leaves_deletes_out: false,
             wrote: Vec::new(),
+            space: Vec::new(),
+            senders: start.senders,
             has_notifications: false,
             room: Room::Ordinary,
+            reserve: None,
             tears: None,
             seed: random(),
             extension: Duration::ZERO,
@@ -259,6 +273,7 @@ impl<'a> Transaction<'a> {
                 Step::Halve => {
                     self.loader.clear();
                     self.count /= 2;
+                    self.room = Room::Ordinary;
                 }
                 Step::GiveWay => return Ok(Vec::new()),
                 Step::Fail(Failure::TooLarge) if self.may_leave_deletes_out() => {
@@ -287,41 +302,6 @@ impl<'a> Transaction<'a> {
             reads_one_by_one: self.discovery == Discovery::OneByOne,
             has_uncommitted_rows: self.loader.rows.has_logged(),
             ..Progress::default()
-        }
-    }
-
-    /// Returns the reserve that the last run's batch asks for.
-    fn reserve(&self) -> Option<Reserve> {
-        Wrote::common_reserve(&self.wrote).filter(|_| self.room >= Room::Reserve)
-    }
-
-    fn next_room(&self) -> Option<Room> {
-        if self.room == Room::Ordinary && Wrote::common_reserve(&self.wrote).is_some() {
-            return Some(Room::Reserve);
-        }
-        // A notification must not keep a command from freeing space.
-        let may_free = matches!(
-            self.wrote[..],
-            [Wrote::Changes | Wrote::Step(Reserve::Freeing)]
-        );
-        Some(Room::WithoutNotifications)
-            .filter(|room| may_free && self.has_notifications && self.room < *room)
-    }
-
-    /// Returns the positions of the units that are known to add data which `failure` refuses.
-    fn refused_units(&self, failure: &Failure) -> Vec<usize> {
-        let Some(prefix) = failure.full_prefix() else {
-            return Vec::new();
-        };
-        let is_refused =
-            |at: &usize| matches!(&self.wrote[*at], Wrote::Data(row) if row.starts_with(&prefix));
-        (0..self.wrote.len()).filter(is_refused).collect()
-    }
-
-    /// Replaces each unit that adds refused data with its error reply.
-    fn fail_writers(&mut self, failure: &Failure) {
-        for at in self.refused_units(failure) {
-            self.units[at] = Unit::Ready(self.executor.fail(&self.units[at], failure));
         }
     }
 
@@ -399,6 +379,8 @@ impl<'a> Transaction<'a> {
         }
         self.executor.meter.add_rows(run.commit.ops(), run.bytes);
         self.wrote = std::mem::take(&mut run.wrote);
+        self.space = std::mem::take(&mut run.space);
+        self.reserve = self.common_reserve(self.room);
         let builds = if run.commit.plan.generations.is_empty() {
             Vec::new()
         } else {
@@ -409,19 +391,21 @@ impl<'a> Transaction<'a> {
         let deletes_expired = run.commit.expired > 0;
         let is_impatient = self.gives_way();
         // The run may be long ago, after a wait for a generation or a permit.
-        if self.pops().flatten().any(|pop| pop.is_closed()) {
+        if self.cancellations().any(|state| state.is_closed()) {
             return Ok(Attempt::Again(Rerun::Canceled));
         }
-        let result = if self.pops().flatten().next().is_some() {
-            let pops = self.pops().map(Option::<&_>::cloned).collect();
-            pops::unless_closed(pops, Box::pin(self.commit(run, &shards, &builds))).await
+        let result = if self.cancellations().next().is_some() {
+            Box::pin(self.commit_patiently(run, &shards, &builds)).await
         } else {
             self.limit
                 .run(Error::Unknown, self.commit(run, &shards, &builds))
                 .await
         };
         match result {
-            Ok(Attempt::Done(_)) => self.executor.resources.counters.commits.increment(),
+            Ok(Attempt::Done(_)) => {
+                self.executor.resources.counters.commits.increment();
+                self.settle();
+            }
             // The delete was the listener's and not the user's, so a reader must not be refused for
             // it.
             Err(failure) if failure.is_denied() && deletes_expired => {

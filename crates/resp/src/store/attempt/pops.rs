@@ -1,51 +1,97 @@
-//! The commit of blocking pops, whose elements are lost if no client receives them.
+//! The commit of blocking pops, and of the follow-ups with which workers record their jobs.
 //!
-//! An error after an unknown outcome would lose them, so their batch is retried for longer than
-//! others. So would a late commit for a closed connection, so nothing is retried only for those.
+//! An error after an unknown outcome would lose a job, so their batch is retried for longer than
+//! others, unless all its clients have gone. Even then, a plain pop needs its outcome, because its
+//! connection must put the element back.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use catena_client::{Cause, Error};
+use tokio::time::timeout_at;
 
-use super::Transaction;
+use super::{Attempt, Transaction};
 use crate::commands::Cancellation;
+use crate::generations::Build;
 use crate::store::failure::Failure;
-use crate::transaction::{Unit, Wrote};
+use crate::store::shards::Shards;
+use crate::transaction::{Run, Unit, Wrote};
 
 /// Interval at which a slow commit checks whether its connections are closed.
 const CLOSED_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-impl Transaction<'_> {
-    /// Returns, for each unit that the last run has made write, its state if it is a blocking pop.
-    pub(super) fn pops(&self) -> impl Iterator<Item = Option<&Arc<Cancellation>>> {
-        let units = self.units.iter().zip(&self.wrote);
-        units
-            .filter(|(_, wrote)| **wrote != Wrote::Nothing)
-            .map(|(unit, _)| match unit {
-                Unit::Call(call) => call.cancellation(),
-                _ => None,
-            })
+/// Counts a commit that has outlasted the time limit.
+struct Overdue<'a>(&'a AtomicUsize);
+
+impl<'a> Overdue<'a> {
+    fn new(count: &'a AtomicUsize) -> Self {
+        count.fetch_add(1, Ordering::Relaxed);
+        Self(count)
     }
 }
 
-/// Waits for `commit`, unless all its writers are `pops` and their connections close.
-pub(super) async fn unless_closed<T>(
-    pops: Option<Vec<Arc<Cancellation>>>,
+impl Drop for Overdue<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Transaction<'_> {
+    fn writing_units(&self) -> impl Iterator<Item = &Unit> {
+        let units = self.units.iter().zip(&self.wrote);
+        units.filter_map(|(unit, wrote)| (*wrote != Wrote::Nothing).then_some(unit))
+    }
+
+    /// Returns the states of the blocking pops and follow-ups that the last run has made write.
+    pub(super) fn cancellations(&self) -> impl Iterator<Item = &Arc<Cancellation>> {
+        self.writing_units().filter_map(Unit::cancellation)
+    }
+
+    /// Like [`Self::commit`], for a run with [`Self::cancellations`].
+    pub(super) async fn commit_patiently(
+        &mut self,
+        run: Run,
+        shards: &Shards,
+        builds: &[Build],
+    ) -> Result<Attempt, Failure> {
+        let if_abandonable = |unit: &Unit| match unit {
+            Unit::Call(call) if call.is_plain_pop() => None,
+            _ => unit.cancellation().cloned(),
+        };
+        let writers = self.writing_units().map(if_abandonable).collect();
+        let (executor, deadline) = (self.executor, self.limit.deadline());
+        let queues = &executor.store.0.queues;
+        queues.has_long_commits.store(true, Ordering::Relaxed);
+        let commit = pin!(self.commit(run, shards, builds));
+        let mut commit = pin!(unless_closed(writers, commit));
+        if let Ok(result) = timeout_at(deadline, &mut commit).await {
+            return result;
+        }
+        let _overdue = Overdue::new(&queues.overdue_commits);
+        match commit.await? {
+            // Other clients of the group may have given up, and sent newer commands.
+            Attempt::Again(_) => Err(Failure::Contended),
+            done @ Attempt::Done(_) => Ok(done),
+        }
+    }
+}
+
+/// Waits for `commit`, unless all its `writers` can be abandoned and their connections close.
+async fn unless_closed<T>(
+    writers: Option<Vec<Arc<Cancellation>>>,
     mut commit: impl Future<Output = Result<T, Failure>> + Unpin,
 ) -> Result<T, Failure> {
-    let Some(pops) = pops else {
+    let Some(writers) = writers else {
         return commit.await;
     };
-    while !pops.iter().all(|pop| pop.is_closed()) {
+    while !writers.iter().all(|state| state.is_closed()) {
         if let Ok(result) = tokio::time::timeout(CLOSED_POLL_INTERVAL, &mut commit).await {
             return result;
         }
     }
-    Err(Error::Unknown(Cause::Interrupted(
-        "the connection of a pop has closed".into(),
-    ))
-    .into())
+    Err(Error::Unknown(Cause::Interrupted("the connection has closed".into())).into())
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ mod table;
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use catena_client::{Cause, Error};
@@ -20,13 +21,16 @@ use tokio::time::Instant;
 use self::gather::Gathering;
 pub(super) use self::table::Lanes;
 use self::table::{Admission, Awaited, Company};
-use super::Executor;
 use super::attempt::Start;
 use super::failure::Failure;
 use super::time_limit::TimeLimit;
+use super::{Executor, Meter};
 use crate::limits::{GROUP_BYTES_MAX, GROUP_OPS_MAX, RETRY_TIMEOUT};
 use crate::reply::Reply;
 use crate::transaction::Unit;
+
+/// Interval at which a waiting job checks whether a longer commit holds it beyond its time limit.
+const OVERDUE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The replies to the first units of a job, and the units that were not executed. A job whose group
 /// was blocked has no replies.
@@ -43,6 +47,7 @@ pub(super) struct Done {
 struct Job {
     /// The task of the connection.
     client: Option<task::Id>,
+    meter: Arc<Meter>,
     units: Vec<Unit>,
     ops: usize,
     bytes: usize,
@@ -131,12 +136,23 @@ impl Executor {
             Some(shard) => Company::Shard(shard),
             None => Company::Shards(store.shards_named_by(&units).into_keys().collect()),
         };
-        let (id, claims) = match store.0.lanes.admit(&mut units, &company, since) {
+        let is_limited = units[0].cancellation().is_none();
+        let (id, claims) = match store
+            .0
+            .lanes
+            .admit(&mut units, &company, since, &self.meter)
+        {
             Admission::First(id, claims) => (id, claims),
             Admission::Queued(done) => {
-                return done.await.unwrap_or_else(|_| {
-                    // The lane's task may have sent the batch before it ended.
-                    let lost = Error::Unknown(Cause::Internal("the command's task ended".into()));
+                let done = if is_limited && store.0.queues.has_long_commits.load(Ordering::Relaxed)
+                {
+                    Box::pin(self.await_within_limit(done, since)).await
+                } else {
+                    done.await.map_err(|_| task_ended())
+                };
+                return done.unwrap_or_else(|cause| {
+                    // The lane's task may have sent the batch.
+                    let lost = Error::Unknown(cause);
                     Done {
                         replies: vec![Failure::Sdk(lost).reply(&self.resources.counters); count],
                         rest: Vec::new(),
@@ -147,6 +163,29 @@ impl Executor {
         };
         // Most commands of a busy node only wait, and need no room for a transaction.
         Box::pin(self.run_first((id, claims), is_isolated, units, since)).await
+    }
+
+    /// Waits for a job. The long commit of a worker in its group, or before it, must not delay its
+    /// reply until its client sends it again.
+    async fn await_within_limit(
+        &self,
+        mut done: oneshot::Receiver<Done>,
+        since: Instant,
+    ) -> Result<Done, Cause> {
+        while !(self.store.0.queues.has_overdue_commit() && self.is_late(since, Instant::now())) {
+            if let Ok(done) = tokio::time::timeout(OVERDUE_POLL_INTERVAL, &mut done).await {
+                return done.map_err(|_| task_ended());
+            }
+        }
+        let after = since.elapsed();
+        Err(Cause::TimedOut { after, last: None })
+    }
+
+    fn is_late(&self, since: Instant, now: Instant) -> bool {
+        match self.store.0.client.get() {
+            Some(client) => TimeLimit { client, since }.has_passed(now),
+            None => now - since > RETRY_TIMEOUT,
+        }
     }
 
     /// Executes the first of `units` in a new lane.
@@ -174,6 +213,10 @@ impl Executor {
             cost: 0,
         }
     }
+}
+
+fn task_ended() -> Cause {
+    Cause::Internal("the command's task ended".into())
 }
 
 impl<'a> Runner<'a> {
@@ -272,12 +315,8 @@ async fn drive(mut executor: Executor, lane: Lane) {
         .lane
         .claims
         .extend(jobs.iter().flat_map(|job| &job.claims));
-    let is_late = |since| match executor.store.0.client.get() {
-        Some(client) => TimeLimit { client, since }.has_passed(now),
-        None => now - since > RETRY_TIMEOUT,
-    };
     // A group has the time limit of its oldest job, so a late one would make the others fail too.
-    while let Some(job) = jobs.pop_front_if(|job| is_late(job.since)) {
+    while let Some(job) = jobs.pop_front_if(|job| executor.is_late(job.since, now)) {
         let fail = |unit| executor.fail(unit, &Failure::Contended);
         let replies = job.units.iter().map(fail).collect();
         job.complete(replies, Vec::new(), 0);
@@ -290,6 +329,8 @@ async fn drive(mut executor: Executor, lane: Lane) {
     let Some(since) = jobs.front().map(|job| job.since) else {
         return;
     };
+    let meters = jobs.iter().map(|job| Arc::clone(&job.meter));
+    runner.lane.next.senders = lengths.iter().copied().zip(meters).collect();
     let mut replies = runner.transact(&mut units, since).await.into_iter();
     let was_blocked = replies.len() == 0;
     let unit_cost = executor.meter.take() / replies.len().max(1);

@@ -1,0 +1,46 @@
+//! Follow-ups: the commands with which a worker may be recording a job that it has popped.
+//!
+//! An error would lose that job, so they are retried for as long as a pop. A client may give up
+//! meanwhile and send its command again. So only repeatable commands qualify, and they stop when
+//! their connection closes.
+
+use std::io;
+
+use tokio::time::{Instant, sleep};
+
+use super::Connection;
+use super::blocking::RETRY_DELAY;
+use crate::limits::{POP_TIMEOUT, RETRY_TIMEOUT};
+use crate::transaction::Unit;
+
+impl Connection {
+    /// Returns true if the only pending unit that must still be executed is a follow-up.
+    pub(super) fn has_follow_up(&self) -> bool {
+        let mut units = self.pending.iter().rev();
+        let (Some(last), Ok(executor)) = (units.next(), &self.executor) else {
+            return false;
+        };
+        self.session.tracker.is_none()
+            && units.all(|unit| matches!(unit, Unit::Ready(_)))
+            && executor.is_follow_up(last)
+    }
+
+    /// Runs the last pending unit until it is executed, and sends all pending replies.
+    pub(super) async fn run_follow_up(&mut self) -> io::Result<()> {
+        let Some(unit) = self.pending.pop_back() else {
+            return Ok(());
+        };
+        self.execute_pending().await?;
+        let began = Instant::now();
+        // A client may end its input and still wait for the reply.
+        let reads_from = Some(began + RETRY_TIMEOUT);
+        loop {
+            let reply = self.attempt(&unit, None, None, reads_from).await;
+            if !reply.is_retryable() || began.elapsed() >= POP_TIMEOUT {
+                self.end_long_command(reply);
+                return Ok(());
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+}

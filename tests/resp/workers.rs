@@ -1,0 +1,120 @@
+//! The writes that follow a pop, over a quota and in an outage, and the pops of closed connections.
+
+use catena_testkit::require::skips_long_check;
+use catena_testkit::wait_until;
+use rustix::process::Signal;
+
+use crate::harness::wire::{Connection, Value};
+use crate::harness::{Cluster, signal};
+
+/// Returns a cluster whose database 0 is full, and has `count` copies of `job` in the list `jobs`.
+fn full_database(job: &str, count: usize) -> Cluster {
+    let cluster = Cluster::start(&["--nodes", "1", "--masters", "1"]);
+    let mut producer = Connection::open_when_serving(cluster.resp_addr(1));
+    for _ in 0..count {
+        producer.call(&["LPUSH", "jobs", job]).integer();
+    }
+    producer.run("SETRANGE ballast 2000000 x").integer();
+    wait_until("the quota is set", || {
+        producer.run("CONFIG SET maxmemory 1mb") == Value::ok()
+    });
+    wait_until("producers are refused", || {
+        producer.run("LPUSH probe job").is_error("OOM")
+    });
+    cluster
+}
+
+/// Runs a `MULTI` block, and returns the reply of `EXEC`.
+fn exec(connection: &mut Connection, lines: &[&str]) -> Value {
+    connection.run("MULTI");
+    for line in lines {
+        assert_eq!(connection.run(line), Value::simple("QUEUED"));
+    }
+    connection.run("EXEC")
+}
+
+#[test]
+#[ignore = "slow"]
+fn workers_record_their_jobs_in_a_full_database_beside_producers() {
+    let (job, count) = ("j".repeat(100_000), 60);
+    let cluster = full_database(&job, count);
+    let [mut popper, mut recorder, mut producer] =
+        [(); 3].map(|()| Connection::open(cluster.resp_addr(1)));
+    assert_eq!(recorder.run("SET mutex me NX EX 900"), Value::ok());
+    let schedule = |no| format!("ZADD scheduled 1 {no}{}", &job[..10_000]);
+    assert!((0..10).any(|no| producer.run(&schedule(no)).is_error("OOM")));
+    // No job is acknowledged, and together they exceed a margin.
+    for no in 0..count {
+        assert_eq!(popper.run("BRPOP jobs 0"), Value::bulks(&["jobs", &job]));
+        for line in ["SET new 1", "LPUSH jobs new", &schedule(10)] {
+            producer.run(line).expect_error("OOM");
+        }
+        let (index, record) = (
+            format!("ZADD index 1 {no}"),
+            format!("HSET unacked {no} {job}"),
+        );
+        assert_eq!(exec(&mut recorder, &[&index, &record]).items().len(), 2);
+    }
+    // A scheduler moves a job with two commands.
+    assert_eq!(recorder.run("HDEL unacked 0").integer(), 1);
+    assert_eq!(recorder.call(&["LPUSH", "jobs", &job]).integer(), 1);
+    recorder.call(&["LPUSH", "jobs", &job]).expect_error("OOM");
+}
+
+#[test]
+#[ignore = "slow"]
+fn pops_wait_while_the_results_of_their_jobs_would_not_fit() {
+    let (result, count) = ("r".repeat(200_000), 60);
+    let cluster = full_database("id", count);
+    let mut worker = Connection::open(cluster.resp_addr(1));
+    let (mut results, mut waits) = (Vec::new(), 0);
+    for no in 0..count {
+        if worker.run("BLMOVE jobs active LEFT LEFT 0.001").is_nil() {
+            waits += 1;
+            for key in results.drain(..) {
+                worker.run(&format!("HDEL {key} value"));
+            }
+            assert_eq!(worker.run("BLMOVE jobs active LEFT LEFT 0").text(), "id");
+        }
+        let finish = [
+            "LREM active 1 id",
+            &format!("HSET result{no} value {result}"),
+        ];
+        assert_eq!(exec(&mut worker, &finish).items().len(), 2);
+        results.push(format!("result{no}"));
+    }
+    assert!(waits > 0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_long_outage_loses_neither_the_record_of_a_job_nor_the_pop_of_a_closed_connection() {
+    if skips_long_check() {
+        return;
+    }
+    let cluster = Cluster::start_with_resp(3);
+    let (head, tail) = (cluster.with_role(1, "head"), cluster.with_role(1, "tail"));
+    let [mut live, mut closed, mut recorder, mut other] =
+        [(); 4].map(|()| Connection::open(cluster.resp_addr(head)));
+    other.run("RPUSH jobs a b c");
+    assert_eq!(live.run("BLPOP jobs 0"), Value::bulks(&["jobs", "a"]));
+    signal(cluster.pid(tail), Signal::STOP);
+    closed.send_raw(b"BLPOP jobs 0\n");
+    live.send_raw(b"BLPOP jobs 0\n");
+    recorder.send_raw(b"MULTI\nZADD index 1 a\nHSET unacked a job\nEXEC\n");
+    // Other commands keep their time limit, even behind those.
+    other.run("RPUSH jobs d").expect_error("UN");
+    drop(closed);
+    other.run("HINCRBY unacked count 1").expect_error("UN");
+    signal(cluster.pid(tail), Signal::CONT);
+
+    let mut jobs = vec![live.read().items()[1].text()];
+    while jobs.len() < 2 {
+        let job = live.run("BLPOP jobs 30").items()[1].text();
+        jobs.extend((job != "d").then_some(job));
+    }
+    jobs.sort();
+    assert_eq!(jobs, ["b", "c"]);
+    let replies = [(); 4].map(|()| recorder.read());
+    assert_eq!(replies[3], Value::Array(vec![Value::Integer(1); 2]));
+}
