@@ -84,6 +84,10 @@ impl Account {
     pub(super) fn new(mut measure: Measure, previous: Option<Self>, last: Seq) -> Self {
         let has_same_keys = |old: &Self| old.describes(&measure.reported.range, &measure.reading);
         let Some(mut account) = previous.filter(has_same_keys) else {
+            // The collector has taken a size for exact that lacks the latest records.
+            if !measure.reported.is_rough && measure.applied < last {
+                measure.terms = None;
+            }
             return Self {
                 bytes: measure.reading.bytes,
                 measure,
@@ -186,21 +190,25 @@ impl Account {
             let old = reading.unit.square(reading.weight(*hash));
             (squares + reading.unit.square(*weight)).saturating_sub(old)
         });
-        let grant = self
-            .measure
-            .terms
-            .map(|terms| terms.grant)
-            .unwrap_or_default();
-        let granted_bytes = grant.ceiling_bytes.saturating_add(grant.extra_bytes);
         Part {
             bytes,
             added_bytes: self.added_bytes,
-            room_bytes: granted_bytes.saturating_sub(bytes),
+            room_bytes: self.granted_bytes().saturating_sub(bytes),
             is_rough: reading.is_rough || (part.is_rough && applied < self.opened_at),
             row_bytes: squares / bytes.max(1),
             large_write: self.large_writes.first(),
             ..part
         }
+    }
+
+    /// Returns the growth that the latest grant still allows.
+    pub(super) fn room_bytes(&self) -> u64 {
+        self.granted_bytes().saturating_sub(self.bytes)
+    }
+
+    fn granted_bytes(&self) -> u64 {
+        let grant = self.measure.terms.map(|terms| terms.grant);
+        grant.map_or(0, |own| own.ceiling_bytes.saturating_add(own.extra_bytes))
     }
 
     pub(super) fn has_large_write(&self) -> bool {

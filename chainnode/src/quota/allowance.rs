@@ -196,7 +196,11 @@ impl Allowances {
             Some(account) if account.describes(&part.range, reading) => {
                 account.complete(part, applied, reading)
             }
-            _ => part,
+            // After a split, the head uses its old grant until the response to this report.
+            account => Part {
+                room_bytes: account.map_or(0, Account::room_bytes),
+                ..part
+            },
         }
     }
 }

@@ -177,15 +177,25 @@ impl Division {
         let (added_bytes, head_count) = (self.added_bytes, self.heads);
         let share_of = |part: &Part| fraction(part.added_bytes, added_bytes, head_count);
         let unassigned_bytes = free_bytes.saturating_sub(self.room_bytes) as f64;
-        let divided_bytes =
-            (unassigned_bytes / heads().map(share_of).sum::<f64>()).min(shared_bytes as f64);
+        let own_shares: f64 = heads().map(share_of).sum();
+        let divided_bytes = (unassigned_bytes / own_shares).min(shared_bytes as f64);
+        let unheld_bytes = (unassigned_bytes - returned_bytes as f64).max(0.0) / own_shares;
+        let evicts = report.evicts;
         let grant_to = |(part, extra_bytes): (&mut Part, u64)| {
             if !part.is_head {
                 return Grant::default();
             }
-            let share_bytes = (divided_bytes * share_of(part)) as u64;
-            part.room_bytes = share_bytes.saturating_add(extra_bytes);
-            self.room_bytes = self.room_bytes.saturating_add(share_bytes);
+            let mut share_bytes = (divided_bytes * share_of(part)) as u64;
+            let mut held_bytes = share_bytes;
+            // A head may use its old grant until this one arrives, so the room that it loses is not
+            // free yet. A cache has too little room for that to matter.
+            if !evicts {
+                let gained_bytes = (unheld_bytes * share_of(part)) as u64;
+                share_bytes = share_bytes.min(part.room_bytes.saturating_add(gained_bytes));
+                held_bytes = share_bytes.max(part.room_bytes.saturating_sub(extra_bytes));
+            }
+            part.room_bytes = held_bytes.saturating_add(extra_bytes);
+            self.room_bytes = self.room_bytes.saturating_add(held_bytes);
             // Small writes must not take the room that evictions make for a large one.
             let is_making_room = self.withheld_bytes > 0 && self.chosen.is_empty();
             let evicted_bytes = if is_making_room {

@@ -73,6 +73,43 @@ fn a_prefix_fills_to_within_a_tenth_and_reopens_whatever_fails() {
     }
 }
 
+/// Lets two shards write all they may for two seconds. Returns the size in percent.
+fn burst(model: &mut Model) -> u64 {
+    for _ in 0..2 * TICKS_PER_S {
+        for first in [0, KEYS / 2] {
+            let mut is_admitted = true;
+            while is_admitted {
+                let key = key(first + model.rng.below(KEYS / 2));
+                is_admitted = model.put(key, 16 << 10).is_ok();
+            }
+        }
+        model.tick();
+    }
+    model.bytes * 100 / (4 * MIB)
+}
+
+#[test]
+fn a_burst_between_a_report_and_its_summary_counts_after_a_split_or_a_change_of_shares() {
+    for (has_settled, node) in [(false, 0), (false, 1), (true, 0), (true, 1)] {
+        for ticks in 0..12 {
+            let mut model = Model::new(0, 4 * MIB, Policy::Refuse);
+            model.run(1);
+            model.split(key(KEYS / 2));
+            model.move_shard(1, vec![node]);
+            if has_settled {
+                model.run(1);
+                model.put(key(0), 16 << 10).expect("it has room");
+            }
+            (0..ticks).for_each(|_| model.tick());
+            let percent = burst(&mut model);
+            assert!(
+                (95..=110).contains(&percent),
+                "{has_settled} {node} {ticks}: {percent}%"
+            );
+        }
+    }
+}
+
 #[test]
 fn no_single_broken_link_hides_a_deletion() {
     for link in (0..NODES).flat_map(|to| (0..to).map(move |from| [from, to])) {
