@@ -100,12 +100,13 @@ fn a_long_outage_loses_neither_the_record_of_a_job_nor_the_pop_of_a_closed_conne
     assert_eq!(live.run("BLPOP jobs 0"), Value::bulks(&["jobs", "a"]));
     signal(cluster.pid(tail), Signal::STOP);
     closed.send_raw(b"BLPOP jobs 0\n");
-    live.send_raw(b"BLPOP jobs 0\n");
     recorder.send_raw(b"MULTI\nZADD index 1 a\nHSET unacked a job\nEXEC\n");
-    // Other commands keep their time limit, even behind those.
-    other.run("RPUSH jobs d").expect_error("UN");
+    // By this reply, the head has logged the pop.
+    other.run("INCR count").expect_error("UN");
     drop(closed);
-    other.run("HINCRBY unacked count 1").expect_error("UN");
+    live.send_raw(b"BLPOP jobs 0\n");
+    // A push keeps its time limit, even behind the pops.
+    other.run("RPUSH jobs d").expect_error("UN");
     signal(cluster.pid(tail), Signal::CONT);
 
     let mut jobs = vec![live.read().items()[1].text()];
