@@ -33,13 +33,11 @@ impl Collection<'_, '_> {
         if is_exact {
             let summary = &self.draft.part(section).current;
             let is_all = limit == summary.len && !summary.is_estimate;
-            let bytes =
-                limit * ELEMENT_OVERHEAD_BYTES as u64 + if is_all { summary.bytes } else { 0 };
-            if bytes > REPLY_BYTES_MAX as u64 {
-                self.buffer.refuse_as_too_large();
+            let bytes = if is_all { summary.bytes } else { 0 };
+            let behind = summary.len - skip - limit;
+            if !self.has_room_for(limit, bytes) {
                 return Vec::new();
             }
-            let behind = summary.len - skip - limit;
             if behind < skip && span == bounds {
                 let mut elements = self.range(section, &span, direction.reversed(), behind, limit);
                 elements.reverse();
@@ -57,7 +55,8 @@ impl Collection<'_, '_> {
         elements
     }
 
-    /// Returns the first `limit` names of `span`, without reading their values.
+    /// Returns the first `limit` names of `span`, without reading their values. The run fails if it
+    /// has no room for so many, even if `span` has fewer.
     pub(crate) fn names(
         &mut self,
         section: Section,
@@ -68,6 +67,9 @@ impl Collection<'_, '_> {
         self.unpack(section);
         let bounds = self.bounds(section);
         let (span, limit) = (span.within(&bounds), limit.min(self.len(section)));
+        if !self.has_room_for(limit, 0) {
+            return Vec::new();
+        }
         let is_exact = self.is_limit_exact(&span, &bounds);
         let elements = self.take(section, span, direction, limit, Content::Names);
         if is_exact {
@@ -110,6 +112,15 @@ impl Collection<'_, '_> {
         {
             self.buffer.incomplete = Some(base.key.clone());
         }
+    }
+
+    /// Fails the run before it reads `count` elements of at least `bytes`, if those are too many.
+    const fn has_room_for(&mut self, count: u64, bytes: u64) -> bool {
+        let has_room = count * ELEMENT_OVERHEAD_BYTES as u64 + bytes <= REPLY_BYTES_MAX as u64;
+        if !has_room {
+            self.buffer.refuse_as_too_large();
+        }
+        has_room
     }
 
     /// Returns true if `span` has as many elements as a read asks for, up to the section's length.

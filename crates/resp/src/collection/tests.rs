@@ -439,16 +439,37 @@ fn only_the_steps_of_workers_may_use_the_reserve() {
     }
 }
 
-#[test]
-fn a_collection_of_any_size_is_renamed_but_not_copied_for_a_change() {
+/// Returns a driver with a collection whose header counts ten million elements.
+fn enlarged(kind: Kind, create: &str) -> Driver {
     let [_, mut driver] = Driver::layouts();
-    driver.check("RPUSH k a b", "2");
+    driver.call(create);
     let (key, seal) = (Bytes::from(KEYS[0]), Seal::default());
     let value = &mut driver.rows.get_mut(&key).unwrap().0;
     let header = seal.open(&key, value).unwrap();
-    let mut draft = Draft::decode(&key, Kind::List, &header).unwrap();
-    (draft.parts[0].current.len, draft.parts[0].current.bytes) = (10_000_000, 10 << 30);
+    let mut draft = Draft::decode(&key, kind, &header).unwrap();
+    for part in &mut draft.parts {
+        (part.current.len, part.current.bytes) = (10_000_000, 10 << 30);
+    }
     *value = seal.header(&key, header.generation, &draft.encode(Some(1)));
+    driver
+}
+
+#[test]
+fn a_trim_of_millions_of_elements_is_refused_without_reading_them() {
+    for (kind, create, trim) in [
+        (Kind::List, "RPUSH k a", "LTRIM k 0 6000000"),
+        (Kind::Stream, "XADD k 1 a b", "XTRIM k MAXLEN 6000000"),
+        (Kind::SortedSet, "ZADD k 1 a", "ZREMRANGEBYRANK k 0 4000000"),
+    ] {
+        let mut driver = enlarged(kind, create);
+        driver.check(trim, "-ERR too large");
+        assert_eq!(driver.rows_read, 1, "{trim}");
+    }
+}
+
+#[test]
+fn a_collection_of_any_size_is_renamed_but_not_copied_for_a_change() {
+    let mut driver = enlarged(Kind::List, "RPUSH k a b");
     driver.context.layout.batch_ops_max = 4;
     driver.check("RPUSH k c d e f g", "-ERR Refused(LargeCopy)");
     driver.check("COPY k copy", "1");
