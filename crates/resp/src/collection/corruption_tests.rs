@@ -83,7 +83,9 @@ proptest! {
 fn a_set_that_lacks_rows_gives_an_error_after_many_pops() {
     let mut driver = Driver::default();
     driver.call(&numbered("SADD k", 2000, |number| number.to_string()));
-    driver.call("SPOP k 1024");
+    // The new members lie on both sides of the sweep.
+    let add = numbered("SADD k", 100, |number| format!("new{number}"));
+    driver.exec(&["SPOP k 1024", "SPOP k 500", &add]);
     driver.rows.retain(|row, _| row == KEYS[0]);
     assert!(driver.show("SPOP k").contains("Incomplete"));
 }
