@@ -30,7 +30,16 @@ local function with_error_text(ok, ...)
   return ok, ...
 end
 
+local function unless_failed(ok, ...)
+  if ok then return ... end
+  return with_error_text(false, ...)
+end
+
+local redis_call, try_call = globals.redis.call, internal.try_call
+
 function globals.pcall(body, ...)
+  -- Raising an error reply would cost several times as much as its command.
+  if body == redis_call then return unless_failed(checked(xpcall(try_call, describe, ...))) end
   return with_error_text(checked(xpcall(body, describe, ...)))
 end
 

@@ -16,6 +16,7 @@ pub(super) const FUNCTIONS: &[(&str, Native)] = &[
     ("parse", |args| args.give(args.try_number(1)?)),
     ("random", random),
     ("randomseed", randomseed),
+    ("try_call", super::redis::try_call),
 ];
 
 /// Adds the functions that unwind an aborted run. Unlike the others, they are not charged, and so

@@ -59,6 +59,16 @@ pub(super) fn add_constants(redis: &Table) -> Result<()> {
     redis.raw_set("REDIS_VERSION", "7.0.15")
 }
 
+/// Returns what Lua's `pcall` returns for `redis.call`.
+pub(super) fn try_call(args: &Args<'_>) -> Result<MultiValue> {
+    let (is_ok, mut results) = match command(args)? {
+        Reply::Error(text, _) => (false, args.give_string(&text)?),
+        reply => (true, give_reply(args, &reply)?),
+    };
+    results.push_front(Value::Boolean(is_ok));
+    Ok(results)
+}
+
 fn command(args: &Args<'_>) -> Result<Reply> {
     if args.count() == 0 {
         return Ok(Reply::error(

@@ -249,3 +249,15 @@ fn sources_that_compile_slowly_are_refused() {
     let branches = format!("return 1{}", " or a".repeat(SLOW_TOKENS_MAX + 1));
     interpreter.assert_fails(&branches, "branches");
 }
+
+/// Symfony's tagged cache catches one for each item of a large tag.
+#[test]
+fn a_caught_error_reply_costs_little_more_than_its_command() {
+    let script = "local ok, why for _ = 1, 2000 do ok, why = pcall(redis.call, 'nothing') end \
+        return {tostring(ok), why, select(2, pcall(redis.call, 'echo', 'x'))}";
+    let expected = ["false", "ERR Unknown Redis command called from script", "x"];
+    assert_eq!(
+        Interpreter::with(1_000_000, 8 << 20).eval(script),
+        Ok(Reply::bulks(expected.map(Bytes::from)))
+    );
+}

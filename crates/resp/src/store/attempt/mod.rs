@@ -276,7 +276,7 @@ impl<'a> Transaction<'a> {
                     self.room = Room::Ordinary;
                 }
                 Step::GiveWay => return Ok(Vec::new()),
-                Step::Fail(Failure::TooLarge) if self.may_leave_deletes_out() => {
+                Step::Fail(failure) if self.may_leave_deletes_out(&failure) => {
                     self.leave_deletes_out();
                 }
                 Step::Fail(failure) => break failure,

@@ -12,7 +12,7 @@ use futures::future::{Either, select};
 use tokio::sync::mpsc;
 
 use super::{RunResult, Transaction};
-use crate::limits::RETRY_TIMEOUT;
+use crate::limits::{GROUP_OPS_MAX, RETRY_TIMEOUT};
 use crate::store::failure::Failure;
 use crate::store::now_us;
 use crate::store::workers::{Length, Timing};
@@ -104,15 +104,25 @@ impl Transaction<'_> {
 
     /// Returns true if a script that is too large may be able to handle the failure of its deletes.
     /// Redis Cluster refuses undeclared keys, so some libraries then delete those from the client.
-    pub(super) fn may_leave_deletes_out(&self) -> bool {
-        let may_catch = |source| memchr::memmem::find(source, b"pcall").is_some();
-        !self.leaves_deletes_out
+    pub(super) fn may_leave_deletes_out(&self, failure: &Failure) -> bool {
+        let is_too_large = match failure {
+            Failure::TooLarge => true,
+            // On a busy machine, the time runs out before the script has revealed its size.
+            Failure::SlowReads | Failure::Contended => self.loader.rows.len() > GROUP_OPS_MAX,
+            _ => false,
+        };
+        let may_catch = |source: &[u8]| {
+            memchr::memmem::find_iter(source, b"pcall").any(|at| !source[..at].ends_with(b"."))
+        };
+        is_too_large
+            && !self.leaves_deletes_out
             && matches!(&self.units[0], Unit::Eval(eval) if may_catch(&eval.script.source))
     }
 
     /// Starts again without the keys that the script has discovered.
     pub(super) fn leave_deletes_out(&mut self) {
         (self.leaves_deletes_out, self.discovery) = (true, Discovery::OneByOne);
+        (self.count, self.runs) = (1, 0);
         self.loader.clear();
         self.extend_limit(self.limit.since);
     }
