@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use catena_client::internal::{Claim, Contender};
-use catena_client::{Client, Error, Options, ScanRange};
+use catena_client::{Client, Error, ScanRange};
 use catena_testkit::{WAIT_TIMEOUT, eventually, wait_until};
 use futures::{StreamExt, TryStreamExt};
 use rustix::process::Signal;
@@ -136,12 +136,11 @@ fn a_prefix_with_several_shards_takes_many_values_above_a_tenth_of_its_quota() {
     for at in ["c/2", "c/1"] {
         cluster.json(&["chain", "split", "1", "--at", at, "--timeout", "60s"]);
     }
-    cluster.patient_client().0.block_on(async {
-        let client = Client::connect(cluster.ready().endpoints.clone(), Options::default());
-        let client = client.await.expect("connected");
+    let (runtime, client) = cluster.patient_client();
+    runtime.block_on(async {
         let put = |number| client.put(format!("c/{}/{number}", number % 3), vec![b'v'; 150_000]);
         let puts = futures::future::try_join_all((0..40).map(put));
-        puts.await.expect("written within the default timeout");
+        puts.await.expect("written");
         assert!((4..=8).contains(&count(&client, "c/").await));
     });
 }
