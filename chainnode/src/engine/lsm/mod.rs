@@ -138,10 +138,14 @@ impl LsmStore {
     }
 }
 
-fn read_tables(version: &Version, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-    let mut table_key = SmallVec::<[u8; 128]>::from_slice(&[keys::prefix(space)]);
+fn table_key(space: Space, key: &[u8]) -> SmallVec<[u8; 128]> {
+    let mut table_key = SmallVec::from_slice(&[keys::prefix(space)]);
     table_key.extend_from_slice(key);
-    let found = version.get(&table_key);
+    table_key
+}
+
+fn read_tables(version: &Version, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    let found = version.get(&table_key(space, key));
     found.map_err(|why| why.reading(space, key))
 }
 
@@ -164,7 +168,14 @@ impl Store for LsmStore {
 
     fn get_buffered(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
         let state = self.storage.state.read();
-        Some(state.memtable.space(space).get(key)?.copied())
+        match state.memtable.space(space).get(key) {
+            Some(newest) => Some(newest.copied()),
+            // A new key thus needs no thread of the read pool.
+            None => state
+                .version
+                .excludes(&table_key(space, key))
+                .then_some(None),
+        }
     }
 
     fn snapshot(&self) -> LsmSnapshot<'_> {

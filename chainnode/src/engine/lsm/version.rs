@@ -110,6 +110,18 @@ impl Version {
         Ok(None)
     }
 
+    /// Returns true if the filters in memory prove that no table has `key`. It never waits.
+    pub(super) fn excludes(&self, key: &[u8]) -> bool {
+        let hashed = HashedKey::new(key);
+        // The oldest run is the largest, and the most likely to end the search.
+        let mut tables = self.runs.iter().filter_map(|run| run.table_for(key));
+        tables.all(|table| {
+            table
+                .try_filter()
+                .is_some_and(|filter| filter.excludes(hashed))
+        })
+    }
+
     /// Iterates over the fragments of all runs.
     pub(super) fn fragments(&self) -> impl Iterator<Item = &Fragment> {
         self.runs.iter().flat_map(|run| &run.0)

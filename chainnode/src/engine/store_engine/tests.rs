@@ -400,7 +400,7 @@ fn only_a_wipe_that_removes_rows_empties_the_row_cache() {
         let (start, end) = (start.into(), None);
         let wiped = engine.wipe(SHARD, &KeyRange { start, end }, Progress::default());
         wiped.expect("wiped");
-        assert_eq!(engine.get_cached(b"a").is_some(), is_cached);
+        assert_eq!(engine.get_cached(b"a").flatten().is_some(), is_cached);
     }
 }
 

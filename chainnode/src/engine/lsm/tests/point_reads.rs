@@ -39,6 +39,22 @@ fn a_get_reads_one_small_block_also_after_a_restart() {
 }
 
 #[test]
+fn only_filters_in_memory_prove_without_a_read_that_a_key_is_absent() {
+    let no_memory = EngineOptions {
+        cache_bytes: 0,
+        ..QUIET
+    };
+    for (options, expected) in [(QUIET, 950..=1_000), (no_memory, 0..=0)] {
+        let (_dir, store) = overlapping_runs(options);
+        let is_absent = |key: &[u8]| store.get_buffered(Space::Rows, key) == Some(None);
+        assert!(!(0..ROWS).any(|no| is_absent(&key(no))));
+        let between = (1_000..2_000).map(|no| [key(no), vec![0]].concat());
+        let proven = between.filter(|key| is_absent(key)).count();
+        assert!(expected.contains(&proven), "{proven} of 1,000");
+    }
+}
+
+#[test]
 fn filters_come_first_when_memory_is_short_and_the_rest_is_read_in_small_pieces() {
     // The filters take 61 KiB, and the indexes 27 KiB. A get probes 2.5 runs on average.
     for (row_cache_kib, calls_max) in [(192, 1_050), (132, 2_050), (0, 4_550)] {
