@@ -37,7 +37,8 @@ const REFUSING_USAGE_AGE_MAX: Duration = Duration::from_secs(1);
 /// before it replies, so no node finds a script afterwards.
 const CACHE_TTL: Duration = Duration::from_millis(50);
 const CACHED_SCRIPTS_MAX: usize = 32;
-const CACHED_SOURCE_BYTES_MAX: usize = 16 << 10;
+/// The largest cached script. BullMQ finishes each job with one of 40 KB.
+const CACHED_SOURCE_BYTES_MAX: usize = 64 << 10;
 /// Bounds on one user's scripts in memory. A client loads a script again if it was dropped.
 const LOCAL_SCRIPTS_MAX: usize = 64;
 const LOCAL_SOURCE_BYTES_MAX: usize = 1 << 20;
