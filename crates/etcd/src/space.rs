@@ -52,7 +52,10 @@ pub(crate) async fn is_exceeded(store: &Store) -> bool {
 /// its exact text.
 pub(crate) async fn quota_error(store: &Store) -> Option<String> {
     let probe = store.namespace.disk_probe.lock().await;
-    Some(format!("catena: {}", probe.quota_refusal.as_ref()?))
+    let refusal = probe.quota_refusal.as_ref()?;
+    Some(format!(
+        "catena: {refusal}. Deleted keys free their space after a compaction"
+    ))
 }
 
 /// Returns true if a quota refuses puts at this time. Fails with `NoSpace` if a disk does.

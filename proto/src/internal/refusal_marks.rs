@@ -54,7 +54,8 @@ pub fn over_quota(prefix: &[u8]) -> Refusal {
         _ => format!("\\x{byte:02x}"),
     };
     let prefix: String = prefix.iter().map(escape).collect();
-    let message = format!("{OVER_QUOTA}{prefix}\": delete keys under it, or raise its quota");
+    let message =
+        format!("{OVER_QUOTA}{prefix}\": write less, delete keys under it, or raise its quota");
     Refusal::new(Reason::ReadOnly, message)
 }
 

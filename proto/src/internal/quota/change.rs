@@ -65,6 +65,12 @@ pub enum QuotaError {
          namespaces: set the quota without eviction, or use another prefix"
     )]
     EvictsEtcd,
+    /// The prefix has only some rows of an etcd namespace.
+    #[error(
+        "a part of an etcd namespace cannot have a quota, because its history is stored apart from \
+         its keys: use the prefix of the namespace, such as `{ETCD_PREFIX}default/`"
+    )]
+    WithinEtcdNamespace,
     /// The table of prefixes is full.
     #[error("at most {PREFIX_QUOTAS_MAX} prefixes can have a quota: remove one first")]
     TooManyPrefixes,
@@ -219,6 +225,13 @@ fn check_prefix_quota(quota: &PrefixQuota) -> Result<(), QuotaError> {
     }
     if quota.policy.evicts() && (prefix.starts_with(etcd) || etcd.starts_with(prefix)) {
         return Err(QuotaError::EvictsEtcd);
+    }
+    if prefix
+        .strip_prefix(etcd)
+        .and_then(<[u8]>::split_last)
+        .is_some_and(|(_, name)| name.contains(&b'/'))
+    {
+        return Err(QuotaError::WithinEtcdNamespace);
     }
     match quota.bytes {
         Some(bytes @ ..QUOTA_BYTES_MIN) => Err(QuotaError::TooSmall(bytes)),
