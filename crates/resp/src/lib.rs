@@ -47,6 +47,7 @@ pub use self::store::Store;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::database_quotas::DatabaseQuotas;
+    pub use crate::feed::SUBSCRIBERS_PREFIX;
     pub use crate::generations::{Build, HeadedShards, seal_of, sweep};
     pub use crate::import::{Import, ImportError, Importer, Part, PartKind};
     pub use crate::keyspace::database_prefix;

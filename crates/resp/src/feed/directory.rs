@@ -17,6 +17,8 @@ use crate::commands::Topic;
 use crate::limits::GROUP_BYTES_MAX;
 use crate::transaction::events::{Patterns, put_field, take_field};
 
+/// The start of all rows that count subscribers. They are valid only for running listeners.
+pub const SUBSCRIBERS_PREFIX: &str = "resp/internal/subscribers/";
 const INDEX_PREFIX: &[u8] = b"resp/internal/subscribers/index/";
 const PAGE_PREFIX: &[u8] = b"resp/internal/subscribers/page/";
 /// Time for which the subscribers of a dead listener still count.

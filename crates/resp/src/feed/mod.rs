@@ -38,6 +38,7 @@ use tokio::time::{Instant, timeout};
 pub(crate) use self::chores::Chore;
 use self::chores::Progress;
 use self::directory::Directory;
+pub use self::directory::SUBSCRIBERS_PREFIX;
 use self::interests::Interests;
 pub(crate) use self::interests::{
     CONNECTION_BYTES_MAX, Enrollment, Interest, MATCH_COST_MAX, Subject,

@@ -4,15 +4,19 @@ use bytes::Bytes;
 use catena_client::KeyRange;
 use catena_composite::internal::{DATABASE_ROWS, Header, MESSAGE_PREFIX, OWNER_BYTES_MAX, Seal};
 use catena_proto::range::key_after;
+use catena_resp::internal::SUBSCRIBERS_PREFIX;
 
 use crate::cli::output::printable;
 
 /// The number of incomplete collections that a message names.
 const EXAMPLES_MAX: usize = 5;
 
-/// Returns true for an element row, an entry of the registry or a message, which are not keys.
+/// Returns true for a row that is no key: an element, an entry of the registry, a message, or a count
+/// of subscribers.
 pub(crate) fn is_auxiliary(seal: Seal, key: &[u8]) -> bool {
-    seal.is_swept(key) || key.starts_with(MESSAGE_PREFIX.as_bytes()) && seal.element(key).is_some()
+    seal.is_swept(key)
+        || key.starts_with(SUBSCRIBERS_PREFIX.as_bytes())
+        || key.starts_with(MESSAGE_PREFIX.as_bytes()) && seal.element(key).is_some()
 }
 
 /// The meaning of a row.
@@ -195,10 +199,11 @@ mod tests {
             ("resp/channels/news".into(), "native".into()),
             element("resp/channels/news", 0, "message"),
             (entry.into(), Bytes::new()),
+            ("resp/internal/subscribers/index/1".into(), Bytes::new()),
         ];
         assert!(rows.is_sorted());
-        assert_eq!(run(Seal::default(), &rows), ("HHEPGGEGPGG".into(), 0));
-        assert_eq!(run(Seal::new([1; 16]), &rows), ("PPPPPPPPPPP".into(), 0));
+        assert_eq!(run(Seal::default(), &rows), ("HHEPGGEGPGGG".into(), 0));
+        assert_eq!(run(Seal::new([1; 16]), &rows), ("PPPPPPPPPPPG".into(), 0));
     }
 
     #[test]
