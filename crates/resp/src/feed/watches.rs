@@ -1,6 +1,6 @@
 //! The feed's watches. Each runs while some connection holds a handle of it, and a little longer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,12 +14,15 @@ use super::chores::RETRY_DELAY;
 use super::sequencer::Sequencer;
 use super::{Feed, Mailbox};
 use crate::info::DATABASE_ROWS;
+use crate::limits::RETRY_TIMEOUT;
 use crate::store::now_us;
 
 /// Time for which a watch outlives its last handle, because workers soon wait again.
 const LINGER: Duration = Duration::from_secs(5);
 /// Time for which new subscribers wait for a watch to start. It outlasts a slow failover.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest pause between two errors of a watch that stays unavailable. Each takes one timeout.
+const ERROR_GAP_MAX: Duration = RETRY_TIMEOUT.saturating_mul(2);
 /// Interval at which a quiet watch checks its handles and its held messages.
 const TICK: Duration = Duration::from_millis(250);
 /// The number of watches from which a row gets none of its own. Each watch costs its shard some
@@ -57,6 +60,21 @@ pub(super) enum State {
     Failing,
 }
 
+/// The times of the first and the last error of a running watch that has been unavailable.
+#[derive(Debug, Default)]
+struct Outage(Option<(Instant, Instant)>);
+
+impl Outage {
+    /// Records an error. Returns true each time that the outage has outlasted a slow failover.
+    fn on_error(&mut self, now: Instant) -> bool {
+        let continued = self.0.filter(|(_, last)| now - *last <= ERROR_GAP_MAX);
+        let first = continued.map_or(now, |(first, _)| first);
+        let is_long = now - first >= START_TIMEOUT;
+        self.0 = Some((if is_long { now } else { first }, now));
+        is_long
+    }
+}
+
 pub(super) type Watches = BTreeMap<Scope, Shared>;
 
 /// The state that a watch shares with its handles, each of which has a receiver of `state`.
@@ -65,6 +83,8 @@ pub(super) struct Shared {
     state: watch::Sender<State>,
     /// The connections that must not miss a change.
     mailboxes: BTreeMap<u64, Arc<Mailbox>>,
+    /// The tickets of those whose clients cache values.
+    trackers: BTreeSet<u64>,
     released: Instant,
 }
 
@@ -104,6 +124,7 @@ impl Drop for WatchHandle {
     fn drop(&mut self) {
         if let Some(shared) = self.feed.watches.lock().get_mut(&self.scope) {
             shared.mailboxes.remove(&self.ticket);
+            shared.trackers.remove(&self.ticket);
             shared.released = Instant::now();
         }
     }
@@ -128,6 +149,7 @@ impl Feed {
             Shared {
                 state: watch::Sender::new(State::Starting),
                 mailboxes: BTreeMap::new(),
+                trackers: BTreeSet::new(),
                 released: Instant::now(),
             }
         });
@@ -140,6 +162,25 @@ impl Feed {
             scope,
             ticket,
             is_late: false,
+        }
+    }
+
+    /// Does the same for a tracking client. Its cache would be outdated for as long as an outage
+    /// lasts, so a long one closes `mailbox` too.
+    pub(crate) fn watch_for_tracking(self: &Arc<Self>, mailbox: &Arc<Mailbox>) -> WatchHandle {
+        let handle = self.watch(Scope::Keys, Some(mailbox));
+        if let Some(shared) = self.watches.lock().get_mut(&handle.scope) {
+            shared.trackers.insert(handle.ticket);
+        }
+        handle
+    }
+
+    fn close_trackers(&self, scope: &Scope) {
+        if let Some(shared) = self.watches.lock().get(scope) {
+            let trackers = shared.trackers.iter();
+            for mailbox in trackers.filter_map(|ticket| shared.mailboxes.get(ticket)) {
+                mailbox.close("a shard is unavailable, so the client may miss invalidations");
+            }
         }
     }
 
@@ -176,11 +217,15 @@ impl Feed {
         mut watch: Watch,
         mut sequencer: Sequencer,
     ) -> Result<(), catena_client::Error> {
+        let mut outage = Outage::default();
         while !self.end_if_unused(scope) {
             let events = match timeout(TICK, watch.next()).await {
                 Ok(Ok(events)) => events,
                 // The next call resumes from the same position.
                 Ok(Err(why)) if why.is_unavailable() => {
+                    if outage.on_error(Instant::now()) {
+                        self.close_trackers(scope);
+                    }
                     self.waiters.lock().recheck(scope);
                     Vec::new()
                 }
@@ -220,6 +265,17 @@ mod tests {
     use super::*;
     use crate::Store;
     use crate::memory::Budget;
+
+    #[test]
+    fn only_errors_in_a_row_are_a_long_outage() {
+        let (began, mut outage) = (Instant::now(), Outage::default());
+        let mut at = |seconds| outage.on_error(began + Duration::from_secs(seconds));
+        assert_eq!([0, 3, 6, 9, 60, 63, 66, 69].map(&mut at), [false; 8]);
+        assert_eq!(
+            [72, 75, 78, 81, 84].map(at),
+            [true, false, false, false, true]
+        );
+    }
 
     #[tokio::test]
     async fn a_gap_closes_the_connections_that_depend_on_its_watch() {

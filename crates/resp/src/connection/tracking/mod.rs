@@ -14,7 +14,7 @@ use super::Connection;
 use super::subscriptions::{too_many_interests, watch_unavailable};
 use crate::commands::messaging::INVALIDATIONS;
 use crate::commands::{Outcome, syntax_error, word};
-use crate::feed::{Interest, Mail, Mailbox, Position, Scope, Subject};
+use crate::feed::{Interest, Mail, Mailbox, Position, Subject};
 use crate::keyspace::key_of;
 use crate::reply::{Protocol, Reply};
 
@@ -67,7 +67,7 @@ impl Connection {
                 options.prefixes.push(Bytes::new());
             }
             if !watch
-                .insert(feed.watch(Scope::Keys, Some(&self.mailbox)))
+                .insert(feed.watch_for_tracking(&self.mailbox))
                 .is_running()
                 .await
             {

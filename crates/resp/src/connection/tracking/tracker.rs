@@ -12,9 +12,7 @@ use tokio::time::timeout;
 use super::options::Mode;
 use crate::commands::Effect;
 use crate::connection::grants::Grants;
-use crate::feed::{
-    CONNECTION_BYTES_MAX, Enrollment, Feed, Mail, Mailbox, Scope, Subject, WatchHandle,
-};
+use crate::feed::{CONNECTION_BYTES_MAX, Enrollment, Feed, Mail, Mailbox, Subject, WatchHandle};
 use crate::limits::PATIENCE;
 use crate::transaction::Unit;
 
@@ -99,7 +97,7 @@ impl Tracker {
         let mut reads = std::mem::take(&mut self.reads);
         reads.retain(|row| !self.rows.contains_key(row) && grants.may_read(row));
         if !reads.is_empty() && self.watch.is_none() {
-            let mut watch = self.feed.watch(Scope::Keys, Some(&self.mailbox));
+            let mut watch = self.feed.watch_for_tracking(&self.mailbox);
             // The watch also needs shards on which this read does not depend.
             let is_running = timeout(PATIENCE, watch.is_running()).await == Ok(true);
             self.watch = is_running.then_some(watch);
