@@ -223,9 +223,13 @@ impl Connection {
             } else if !is_local(name) {
                 self.resources.check_level()?;
                 if !self.grants.admits(topic, name) {
+                    let what = if is_notification(name) {
+                        "the keys of the channel"
+                    } else {
+                        "the channel"
+                    };
                     return Err(Reply::error(format!(
-                        "NOPERM this user has no grant to read the channel '{}': see `catena role \
-                         grant`",
+                        "NOPERM this user has no grant to read {what} '{}': see `catena role grant`",
                         quoted(name)
                     )));
                 }

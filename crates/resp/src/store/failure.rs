@@ -127,7 +127,7 @@ impl Failure {
                 "ERR the command or transaction is too large, and changed nothing: split it, or \
                  delete many keys with `catena del --prefix`. The limits are {UNIT_OPS_MAX} keys, \
                  where one that is read and written counts twice, {} MiB written and {} MiB read. \
-                 Read a large collection in ranges, or with HSCAN, SSCAN or ZSCAN",
+                 Read a large collection in ranges, with COUNT, or with HSCAN, SSCAN or ZSCAN",
                 BATCH_BYTES_MAX >> 20,
                 REPLY_BYTES_MAX >> 20
             ),
