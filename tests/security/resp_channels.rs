@@ -28,6 +28,8 @@ fn a_user_receives_only_what_it_may_read_and_only_until_a_revocation() {
     ] {
         alice.run(line).expect_error("NOPERM");
     }
+    let denied = alice.run("PUBLISH a 1").expect_error("NOPERM");
+    assert!(denied.contains("write the channel 'a'"), "{denied}");
     assert_eq!(root.run(enable), Value::ok());
     wait_until("the node has the setting", || {
         alice.run(enable) == Value::ok()

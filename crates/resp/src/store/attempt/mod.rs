@@ -18,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_client::internal::Reserve;
 use catena_client::{Cause, Client, Error};
+use catena_composite::internal::MESSAGE_PREFIX;
 use catena_proto::internal::transaction::SHARDS_AT_LEVEL_4_MAX;
 use tokio::time::Instant;
 
@@ -30,6 +31,7 @@ use super::load::{Loader, patiently};
 use super::time_limit::{GRACE, TimeLimit};
 use super::{Executor, Meter, random};
 use crate::collection::Refusal;
+use crate::commands::quoted;
 use crate::reply::Reply;
 use crate::transaction::events::is_notification_row;
 use crate::transaction::{self, Rows, Run, Space, Unit, Void, Wrote};
@@ -193,6 +195,18 @@ impl Executor {
 
     /// Returns the reply of a unit in a group that failed. One such as `PING` still succeeds.
     pub(super) fn fail(&self, unit: &Unit, failure: &Failure) -> Reply {
+        // The node's error names the message's row, which ends in a hash.
+        if failure.is_denied()
+            && let Unit::Call(call) = unit
+            && let Some(channel) = call
+                .rows()
+                .find_map(|row| row.strip_prefix(MESSAGE_PREFIX.as_bytes()))
+        {
+            return Reply::error(format!(
+                "NOPERM this user has no grant to write the channel '{}': see `catena role grant`",
+                quoted(channel)
+            ));
+        }
         let needs_no_row = unit.is_point_read() && unit.first_row().is_none();
         let reply = needs_no_row
             .then(|| transaction::read(unit, None, self.store.seal(), &|| self.context()));
