@@ -53,6 +53,7 @@ fn assert_only_new_data_is_refused(client: &mut Connection) {
         ("COPY lock copy DB 1", one),
         ("SELECT 1", ok.clone()),
         ("SET new 1", ok.clone()),
+        ("MOVE new 0", None),
         ("SELECT 0", ok.clone()),
         ("WATCH lock", ok.clone()),
         ("MULTI", ok),

@@ -40,17 +40,22 @@ fn workers_record_their_jobs_in_a_full_database_beside_producers() {
     let cluster = full_database(&job, count);
     let [mut popper, mut recorder, mut producer] =
         [(); 3].map(|()| Connection::open(cluster.resp_addr(1)));
-    assert_eq!(recorder.run("SET mutex me NX EX 900"), Value::ok());
-    let schedule = |no| format!("ZADD scheduled 1 {no}{}", &job[..10_000]);
-    assert!((0..10).any(|no| producer.run(&schedule(no)).is_error("OOM")));
+    for line in ["SET lock me NX EX 900", "HSET hash a 1", "SADD set a"] {
+        Connection::open(cluster.resp_addr(1))
+            .run(line)
+            .expect_error("OOM");
+    }
+    assert_eq!(recorder.run("SET unacked_mutex me NX EX 900"), Value::ok());
+    let schedule = "ZADD scheduled 1 job";
+    producer.run(schedule).expect_error("OOM");
     // No job is acknowledged, and together they exceed a margin.
     for no in 0..count {
         assert_eq!(popper.run("BRPOP jobs 0"), Value::bulks(&["jobs", &job]));
-        for line in ["SET new 1", "LPUSH jobs new", &schedule(10)] {
+        for line in ["SET new 1", "LPUSH jobs new", schedule] {
             producer.run(line).expect_error("OOM");
         }
         let (index, record) = (
-            format!("ZADD index 1 {no}"),
+            format!("ZADD unacked_index 1 {no}"),
             format!("HSET unacked {no} {job}"),
         );
         assert_eq!(exec(&mut recorder, &[&index, &record]).items().len(), 2);

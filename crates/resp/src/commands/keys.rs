@@ -97,7 +97,7 @@ fn duplicate(
 /// Deletes a key that has been copied, and sends these events for the old and the new key.
 fn finish_move(buffer: &mut Buffer<'_>, from: &Bytes, to: &Bytes, events: [&'static str; 2]) {
     buffer.delete(from);
-    buffer.use_reserve();
+    buffer.note_move(from, to);
     buffer.notify(Class::Generic, events[0], from);
     buffer.notify(Class::Generic, events[1], to);
 }

@@ -29,14 +29,13 @@ pub(super) enum Margin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     /// A step that adds nothing overall.
-    Freeing {
-        is_blocking_pop: bool,
-    },
+    Freeing { is_blocking_pop: bool },
     /// A step that adds more than it removes.
-    Growing {
-        acknowledges: bool,
+    Growing { acknowledges: bool },
+    Bookkeeping {
+        /// True if a connection may write it before its first step.
+        is_registration: bool,
     },
-    Bookkeeping,
     /// Any other new data, such as an enqueue.
     Data,
     /// A write that needs no margin, such as a delete.
@@ -107,12 +106,12 @@ impl Credit {
         match role {
             Role::Freeing { .. } => return Some(Reserve::Freeing),
             Role::Growing { acknowledges } if is_first || acknowledges => self.has_stepped = true,
-            Role::Bookkeeping | Role::Data if bytes <= self.freed_bytes => {
+            Role::Bookkeeping { .. } | Role::Data if bytes <= self.freed_bytes => {
                 self.freed_bytes -= bytes
             }
-            Role::Bookkeeping if !self.is_barred => {
+            Role::Bookkeeping { is_registration } if !self.is_barred => {
                 // Anyone can open new connections, so their credit ends with the first margin.
-                let is_valid = is_first || self.has_stepped;
+                let is_valid = self.has_stepped || is_first && is_registration;
                 let own_bytes = if is_valid { self.bytes.min(bytes) } else { 0 };
                 pool.bytes = pool.bytes.checked_sub(bytes - own_bytes)?;
                 self.bytes -= own_bytes;
@@ -162,6 +161,10 @@ mod tests {
         is_blocking_pop: true,
     };
 
+    const REGISTRATION: Role = Role::Bookkeeping {
+        is_registration: true,
+    };
+
     const fn write(role: Role, bytes: u64) -> Write {
         Write { role, bytes }
     }
@@ -179,13 +182,13 @@ mod tests {
         for (margin, job_bytes) in [(First, 100), (First, 3 << 20), (Second, 100_000)] {
             let [mut popper, mut recorder, mut producer] = [Credit::default(); 3];
             let pool = &mut Pool::default();
-            let first_bytes = flood(&mut producer, pool, Role::Bookkeeping, margin);
+            let first_bytes = flood(&mut producer, pool, REGISTRATION, margin);
             assert_eq!(first_bytes, if margin == First { OWN_BYTES_MIN } else { 0 });
             for _ in 0..10_000 {
                 popper.on_step(pool, write(POP, job_bytes));
-                assert_eq!(flood(&mut producer, pool, Role::Bookkeeping, margin), 0);
+                assert_eq!(flood(&mut producer, pool, REGISTRATION, margin), 0);
                 assert_eq!(flood(&mut Credit::default(), pool, Role::Data, margin), 0);
-                let record = write(Role::Bookkeeping, job_bytes + 300);
+                let record = write(REGISTRATION, job_bytes + 300);
                 assert!(recorder.pay(pool, record, margin).is_some());
             }
             assert!(!pool.is_overdrawn());

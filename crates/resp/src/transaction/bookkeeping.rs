@@ -9,6 +9,10 @@ use crate::commands::Call;
 /// Maximum size of a `SET` that counts as taking a lock.
 const LOCK_BYTES_MAX: usize = 256;
 
+/// Parts of the keys and channels of Celery and RQ, whose workers exit unless they can register
+/// before their first pop. Nothing else sets such a write apart from an application's data.
+const REGISTRATION_NAMES: [&[u8]; 4] = [b"_kombu.", b"celery", b"unacked", b"rq:"];
+
 fn has_option(call: &Call, from: usize, option: &str) -> bool {
     let mut options = call.args().iter().skip(from);
     options.any(|word| word.eq_ignore_ascii_case(option.as_bytes()))
@@ -56,6 +60,14 @@ impl Shape {
 }
 
 impl Unit {
+    /// Returns true if the unit's first key is one in which a starting worker registers.
+    pub(crate) fn registers(&self) -> bool {
+        self.first_row().is_some_and(|row| {
+            let has = |name: &&[u8]| row.windows(name.len()).any(|part| part == *name);
+            REGISTRATION_NAMES.iter().any(has)
+        })
+    }
+
     /// Returns true for a block that removes an element by its name. A producer that trims does
     /// not. A script does not count, because it may also take the next job, and nothing stops that.
     pub(crate) fn acknowledges(&self) -> bool {

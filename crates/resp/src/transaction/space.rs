@@ -25,13 +25,29 @@ pub(crate) struct Space {
     pub(crate) shape: Shape,
     /// The last row that has grown.
     grown: Option<Bytes>,
+    /// The old and the new row of each key that it has renamed or moved.
+    moves: Vec<(Bytes, Bytes)>,
     is_step: bool,
+}
+
+impl Space {
+    /// Returns true if the unit brings a key from outside into `prefix`, where it is new data.
+    pub(crate) fn moves_into(&self, prefix: &[u8]) -> bool {
+        let mut moves = self.moves.iter();
+        moves.any(|(from, to)| to.starts_with(prefix) && !from.starts_with(prefix))
+    }
 }
 
 impl Buffer<'_> {
     /// Marks the running unit as a worker's step.
     pub(crate) const fn use_reserve(&mut self) {
         self.space.is_step = true;
+    }
+
+    /// Records that a key has moved. That needs a reserve if the rows are in different shards.
+    pub(crate) fn note_move(&mut self, from: &Bytes, to: &Bytes) {
+        self.use_reserve();
+        self.space.moves.push((from.clone(), to.clone()));
     }
 
     /// Records that data of the row `key`, or of its elements, has a new size.

@@ -37,6 +37,9 @@ impl Transaction<'_> {
 
     fn write_of(&self, at: usize) -> Write {
         let (unit, mut bytes) = (&self.units[at], self.space[at].growth.unsigned_abs());
+        let bookkeeping = || Role::Bookkeeping {
+            is_registration: unit.registers(),
+        };
         let role = match self.wrote[at] {
             Wrote::Step(Reserve::Freeing) => Role::Freeing {
                 is_blocking_pop: matches!(unit, Unit::Call(call) if call.may_block()),
@@ -44,12 +47,12 @@ impl Transaction<'_> {
             Wrote::Step(Reserve::Growing) => Role::Growing {
                 acknowledges: unit.acknowledges(),
             },
-            Wrote::Data(_) if self.is_bookkeeping(at) => Role::Bookkeeping,
+            Wrote::Data(_) if self.is_bookkeeping(at) => bookkeeping(),
             Wrote::Data(_) => Role::Data,
             // A disk needs room for a message or an overwrite too.
             Wrote::Changes if self.is_bookkeeping(at) => {
                 bytes = unit.bytes() as u64;
-                Role::Bookkeeping
+                bookkeeping()
             }
             Wrote::Changes | Wrote::Nothing => Role::Other,
         };
@@ -118,7 +121,8 @@ impl Transaction<'_> {
         let is_last = self.reserve == Some(Reserve::Freeing);
         let is_refused = |(at, claim): (usize, Option<Reserve>)| {
             let adds_data = matches!(&self.wrote[at], Wrote::Data(row) if row.starts_with(&prefix));
-            (adds_data && (is_last || claim.is_none())).then_some(at)
+            let lacks_margin = adds_data && (is_last || claim.is_none());
+            (lacks_margin || self.space[at].moves_into(&prefix)).then_some(at)
         };
         claims.into_iter().filter_map(is_refused).collect()
     }
@@ -142,7 +146,7 @@ impl Transaction<'_> {
             let write = self.write_of(at);
             let is_step = matches!(self.wrote[at], Wrote::Step(_));
             if !is_step && self.reserve.is_none() {
-                if write.role == Role::Bookkeeping && self.space[at].growth > 0 {
+                if matches!(write.role, Role::Bookkeeping { .. }) && self.space[at].growth > 0 {
                     meter.worker.lock().credit.on_ordinary_room();
                 }
                 continue;
