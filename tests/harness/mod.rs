@@ -22,6 +22,7 @@ mod processes;
 mod resp;
 mod sdk;
 pub(crate) mod segments;
+pub(crate) mod small_disk;
 pub(crate) mod tools;
 pub(crate) mod wire;
 

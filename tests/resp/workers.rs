@@ -1,9 +1,14 @@
 //! The writes that follow a pop, over a quota and in an outage, and the pops of closed connections.
 
+use std::iter::from_fn;
+use std::sync::mpsc::channel;
+use std::time::Duration;
+
 use catena_testkit::require::skips_long_check;
 use catena_testkit::wait_until;
 use rustix::process::Signal;
 
+use crate::harness::small_disk::{fill, on_a_small_disk};
 use crate::harness::wire::{Connection, Value};
 use crate::harness::{Cluster, signal};
 
@@ -89,6 +94,40 @@ fn pops_wait_while_the_results_of_their_jobs_would_not_fit() {
         results.push(format!("result{no}"));
     }
     assert!(waits > 0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_record_of_a_job_waits_for_room_on_a_full_disk() {
+    if skips_long_check() {
+        return;
+    }
+    let Some((cluster, _disk)) = on_a_small_disk() else {
+        return;
+    };
+    let [mut popper, mut recorder] =
+        [(); 2].map(|()| Connection::open_when_serving(cluster.resp_addr(1)));
+    let (job, count) = ("j".repeat(100_000), 300);
+    for _ in 0..count {
+        popper.call(&["LPUSH", "jobs", &job]).integer();
+    }
+    let foreign = fill(&cluster);
+    let (recorded, records) = channel();
+    std::thread::scope(|scope| {
+        // No job is acknowledged, and together they exceed the reserve.
+        scope.spawn(move || {
+            for no in 0..count {
+                assert_eq!(popper.run("BRPOP jobs 0"), Value::bulks(&["jobs", &job]));
+                let reply = exec(&mut recorder, &[&format!("HSET unacked {no} {job}")]);
+                assert_eq!(reply, Value::Array(vec![Value::Integer(1)]), "job {no}");
+                recorded.send(()).expect("the test is running");
+            }
+        });
+        // Other writes give up after 15 s.
+        let early = from_fn(|| records.recv_timeout(Duration::from_secs(18)).ok()).count();
+        assert!(early < count, "the reserve was never spent");
+        foreign.set_len(0).expect("truncated");
+    });
 }
 
 #[test]

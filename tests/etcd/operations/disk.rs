@@ -1,7 +1,6 @@
 //! A full disk, which accepts only deletions (K11, K21).
 
 use std::fs::File;
-use std::io::Write;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,9 +9,8 @@ use catena_etcd::internal::wire::request_op::Request;
 use catena_etcd::internal::wire::{
     AlarmRequest, AlarmType, LeaseRevokeRequest, ResignRequest, StatusRequest, WatchCreateRequest,
 };
-use catena_jepsen::live::disks::{FaultyDisk, SmallDisk, corruption};
 use catena_proto::rng::Rng;
-use catena_testkit::{eventually, http, require, wait_until};
+use catena_testkit::{eventually, http, wait_until};
 use futures::future::join_all;
 use tonic::Code;
 
@@ -23,11 +21,8 @@ use crate::etcd::requests::{
     compact, delete, get, get_at, put, put_leased, time_to_live, txn, watch,
 };
 use crate::harness::Cluster;
+use crate::harness::small_disk::{DISK_BYTES, fill, on_a_small_disk};
 
-/// Two log segments, the margin and the reserve.
-const DISK_BYTES: u64 = 200 << 20;
-/// The reserve of a node with a small state.
-const RESERVE_BYTES_MIN: u64 = 12 << 20;
 /// More files than a new node has.
 const FILES: u64 = 500;
 pub(super) const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
@@ -56,43 +51,6 @@ pub(super) async fn assert_alarm(cluster: &Cluster, node: u64, is_raised: bool) 
         200
     );
     assert_eq!(probe("/readyz").status, 200);
-}
-
-/// Starts two listeners, of which the first has the only replica, on a small disk.
-fn on_a_small_disk() -> Option<(Cluster, SmallDisk)> {
-    if let Err(error) = FaultyDisk::available() {
-        require::skip("fuse", &error);
-        return None;
-    }
-    let mut cluster = Cluster::start(&["--nodes", "2", "--replicas", "1"]);
-    assert_eq!(cluster.with_role(1, "solo"), 1);
-    cluster.kill(1);
-    let dir = cluster.node(1).dir.clone();
-    let kept = tempfile::tempdir().expect("a temporary directory");
-    corruption::copy(&dir, kept.path()).expect("copied");
-    let disk = SmallDisk::mount(&dir, DISK_BYTES).expect("mounted");
-    corruption::copy(kept.path(), &dir).expect("copied back");
-    cluster.restart(1);
-    wait_until("the log has a spare", || dir.join("log/spare").exists());
-    Some((cluster, disk))
-}
-
-/// Fills the small disk, and returns the file that does so.
-fn fill(cluster: &Cluster) -> File {
-    let mut foreign = File::create(cluster.node(1).dir.join("foreign")).expect("a file");
-    // Taking the space that the reserve has lent to a flush could leave no room for markers.
-    let reserve = cluster.node(1).dir.join("reserve");
-    let has_reserve = || {
-        reserve
-            .metadata()
-            .is_ok_and(|file| file.len() >= RESERVE_BYTES_MIN)
-    };
-    wait_until("the disk counts as full", || {
-        // A reserve that shrinks frees space again.
-        while has_reserve() && foreign.write_all(&vec![1; 1 << 20]).is_ok() {}
-        cluster.run(&["put", "x", "1"]).stderr.contains("is full")
-    });
-    foreign
 }
 
 pub(super) async fn connect(cluster: &Cluster) -> Client {

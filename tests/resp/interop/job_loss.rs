@@ -29,7 +29,7 @@ fn assert_losses(fault: &str, kills_workers_node: bool) -> Vec<Value> {
     bench.args(["--faults", fault, "--jobs", "20"]);
     let output = bench.stderr(Stdio::inherit()).output().expect("Python");
     let report = String::from_utf8_lossy(&output.stdout);
-    println!("{report}");
+    eprintln!("{report}");
     assert!(output.status.success(), "{bench:?} failed");
 
     let parse = |line| serde_json::from_str::<Value>(line).expect("JSON");

@@ -34,9 +34,11 @@ impl Connection {
         let began = Instant::now();
         // A client may end its input and still wait for the reply.
         let reads_from = Some(began + RETRY_TIMEOUT);
+        // Such a block may hold the only copy of a job, so it waits for as long as its client does.
+        let is_record = matches!(unit, Unit::Exec(_)) && unit.registers();
         loop {
             let reply = self.attempt(&unit, None, None, reads_from).await;
-            if !reply.is_retryable() || began.elapsed() >= POP_TIMEOUT {
+            if !reply.is_retryable() || (!is_record && began.elapsed() >= POP_TIMEOUT) {
                 self.end_long_command(reply);
                 return Ok(());
             }

@@ -130,7 +130,9 @@ impl Transaction<'_> {
     /// Replaces each unit that adds refused data with its error reply.
     pub(super) fn fail_writers(&mut self, failure: &Failure) {
         let refused = self.refused_units(failure);
-        for (at, meter) in self.writers() {
+        // A unit that has paid for the last margin lacks room, and not credit.
+        let has_paid = self.reserve == Some(Reserve::Freeing);
+        for (at, meter) in self.writers().filter(|_| !has_paid) {
             if refused.binary_search(&at).is_ok() && self.is_bookkeeping(at) {
                 meter.worker.lock().credit.on_refused();
             }
