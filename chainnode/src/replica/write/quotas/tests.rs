@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use catena_proto::ids::{NodeId, RequestNo, Seq, ShardId, SlotNo};
+use catena_proto::ids::{NodeId, RequestNo, ShardId, SlotNo};
 use catena_proto::internal::quota::Policy;
 use catena_proto::op::{Command, Outcome, RequestId, WriteOp};
 use catena_proto::range::KeyRange;
@@ -29,7 +29,9 @@ fn grant(world: &mut World, limit: Limit, bytes: u64) {
         unit: Unit::for_size(limit.bytes),
         weights: Arc::default(),
     };
-    let (shard, applied) = (ShardId::ZERO, Seq::ZERO);
+    // A head uses no first grant that rests on an outdated reading.
+    let head = world.replicas(1).into_values().next().expect("a replica");
+    let (shard, applied) = (ShardId::ZERO, head.last());
     let keys = KeyRange::prefix(limit.prefix.clone());
     let mut part = Allowances::default().part(&limit, keys, applied..applied, &reading);
     part.is_head = true;
