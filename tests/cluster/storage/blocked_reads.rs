@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use catena_client::{Client, Consistency, Options, ReadFrom, ScanRange};
+use catena_client::{Client, Consistency, Expect, Options, ReadFrom, ScanRange, Swap};
 use catena_testkit::{http, wait_until};
 use futures::future::join_all;
 use tokio::runtime::Runtime;
@@ -11,6 +11,8 @@ use crate::harness::Cluster;
 
 /// More than the threads and jobs that a node gives one connection.
 const COLD_KEYS: usize = 3000;
+/// A value that is too large to enter the row cache when it is written.
+static COLD_VALUE: [u8; 4200] = [7; 4200];
 
 fn gauge(cluster: &Cluster, id: u64, name: &str) -> u64 {
     let metrics = cluster.http_get(id, "/metrics").body;
@@ -52,10 +54,17 @@ fn leases_writes_and_cached_reads_continue_while_engine_reads_are_blocked() {
     };
     let client = Client::connect(cluster.ready().endpoints.clone(), options);
     let client = runtime.block_on(client).expect("a cluster");
+    let cold = (0..COLD_KEYS).map(|no| format!("cold/{no}"));
+    let cold = cold.chain(["cold/stale", "ordered", "swapped"].map(String::from));
+    let puts = join_all(cold.map(|key| client.put(key, &COLD_VALUE[..])));
+    assert!(runtime.block_on(puts).iter().all(Result::is_ok));
     runtime
         .block_on(client.put("cached", "yes"))
         .expect("a put");
     wait_in_engine(&cluster, &runtime, &client);
+    for id in [head, tail] {
+        cluster.json(&["node", "compact", &id.to_string()]);
+    }
     let read_cached = || {
         let row = runtime
             .block_on(client.get("cached"))
@@ -66,28 +75,27 @@ fn leases_writes_and_cached_reads_continue_while_engine_reads_are_blocked() {
 
     post_to_all(&cluster, "/debug/testing/hold-reads");
     let pending = |id| gauge(&cluster, id, "catena_engine_reads_pending");
-    // Keys that were never written or read are in no cache.
     let begin_writes = |key: &'static str| {
         let on = client.clone();
         let writes = runtime.spawn(async move {
-            let (counted, put) = tokio::join!(biased; on.increment(key, 1), on.put(key, "10"));
-            (counted.expect("an increment"), put.expect("a put"))
+            let swap = on.compare_and_swap(key, Expect::Value(COLD_VALUE[..].into()), "1");
+            let (swap, put) = tokio::join!(biased; swap, on.put(key, "10"));
+            (swap.expect("a swap"), put.expect("a put"))
         });
-        wait_until("the increment waits for the disk", || pending(head) > 0);
+        wait_until("the swap waits for the disk", || pending(head) > 0);
         writes
     };
     // This hold is short, because the client resends waiting writes after 2 s, in any order.
     let writes = begin_writes("ordered");
     post_to_all(&cluster, "/debug/testing/release-reads");
-    let (counted, put) = runtime.block_on(writes).expect("the task completes");
-    assert_eq!(
-        counted.value, 1,
-        "the later put must not overtake the increment"
+    let (swap, put) = runtime.block_on(writes).expect("the task completes");
+    assert!(
+        matches!(swap, Swap::Swapped(written) if written.version < put.version),
+        "the later put must not overtake the swap"
     );
-    assert!(counted.version < put.version);
 
     post_to_all(&cluster, "/debug/testing/hold-reads");
-    let writes = begin_writes("counter");
+    let writes = begin_writes("swapped");
     let on = client.clone();
     let gets = runtime.spawn(async move {
         let stale = Consistency::Seen;
@@ -103,7 +111,7 @@ fn leases_writes_and_cached_reads_continue_while_engine_reads_are_blocked() {
     for _ in 0..4 {
         wait_in_engine(&cluster, &runtime, &client);
         read_cached();
-        let swapped = client.compare_and_swap("filler", catena_client::Expect::Present, "");
+        let swapped = client.compare_and_swap("filler", Expect::Present, "");
         runtime
             .block_on(swapped)
             .expect("a write whose row is cached");
@@ -113,8 +121,8 @@ fn leases_writes_and_cached_reads_continue_while_engine_reads_are_blocked() {
     post_to_all(&cluster, "/debug/testing/release-reads");
     runtime.block_on(writes).expect("the task completes");
     let (gets, stale) = runtime.block_on(gets).expect("the task completes");
-    assert!(gets.iter().all(|got| matches!(got, Ok(None))));
-    assert!(stale.expect("a stale read").is_none());
+    assert!(gets.iter().all(|got| matches!(got, Ok(Some(_)))));
+    assert!(stale.expect("a stale read").is_some());
     let row = runtime.block_on(scan).expect("the task completes");
     assert_eq!(row.expect("a page").expect("a row").value, "yes");
 }
