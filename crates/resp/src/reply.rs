@@ -22,6 +22,8 @@ pub(crate) enum Protocol {
 pub(crate) enum ErrorKind {
     /// The command is at fault, or its user.
     Rejected,
+    /// A quota has refused the command's data.
+    OverQuota,
     /// A shard or a key was unavailable, and the command was not executed.
     Unavailable,
     /// This node lacked the capacity, and the command was not executed.
@@ -33,6 +35,11 @@ pub(crate) enum ErrorKind {
 }
 
 impl ErrorKind {
+    /// Returns true if the command itself has caused the error.
+    pub(crate) const fn is_rejection(self) -> bool {
+        matches!(self, Self::Rejected | Self::OverQuota)
+    }
+
     /// Returns true if the command was not executed, and may succeed later.
     pub(crate) const fn is_retryable(self) -> bool {
         matches!(self, Self::Unavailable | Self::NodeBusy)

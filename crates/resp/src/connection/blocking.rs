@@ -21,7 +21,7 @@ use crate::commands::{Call, Cancellation, Outcome, word};
 use crate::feed::{Demand, Waiter};
 use crate::info::Wait;
 use crate::limits::{COMMAND_BYTES_MAX, MEMORY_EXEMPT_BYTES, POP_TIMEOUT, UNIT_OPS_MAX};
-use crate::reply::{Blocked, Reply};
+use crate::reply::{Blocked, ErrorKind, Reply};
 use crate::store::Executor;
 use crate::transaction::{Buffer, Context, Rows, Unit};
 
@@ -104,6 +104,13 @@ impl Waiting {
                 self.at_timeout.get_or_insert(reply);
                 return None;
             }
+            // Likewise, a move waits for room. The rows of deleted collections free it only later.
+            Reply::Error(_, ErrorKind::OverQuota) => {
+                self.waiter.on_failed();
+                self.retry_at = Some(Instant::now() + ROOM_POLL_INTERVAL);
+                self.at_timeout = Some(Reply::NullArray);
+                return None;
+            }
             _ => return Some(reply),
         }
         self.waiter.on_blocked();
@@ -176,6 +183,7 @@ impl Connection {
                     .await;
                 let blocked = match &reply {
                     Reply::Blocked(blocked) => Some(blocked.clone()),
+                    Reply::Error(_, ErrorKind::OverQuota) => wait_without_keys(&call),
                     _ if reply.is_retryable() => wait_without_keys(&call),
                     _ => None,
                 };

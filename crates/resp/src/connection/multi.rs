@@ -12,7 +12,7 @@ use crate::commands::numbers::integer;
 use crate::commands::{self, Control, Handler, Local, Outcome, Spec};
 use crate::keyspace::Database;
 use crate::limits::{COMMAND_BYTES_MAX, WATCHED_KEYS_MAX};
-use crate::reply::{ErrorKind, Reply};
+use crate::reply::Reply;
 use crate::request::ARGUMENT_OVERHEAD_BYTES;
 use crate::transaction::{Exec, Unit};
 
@@ -186,7 +186,7 @@ impl Connection {
                     self.push(Unit::Ready(replies.swap_remove(0)));
                     return Ok(());
                 }
-                Ok(error @ Reply::Error(_, kind)) if kind != ErrorKind::Rejected => {
+                Ok(error @ Reply::Error(_, kind)) if !kind.is_rejection() => {
                     self.push(Unit::Ready(error));
                     return Ok(());
                 }

@@ -60,7 +60,7 @@ impl From<Error> for Failure {
 impl Failure {
     /// Returns true if one unit of a group may be the cause, so that the others could succeed.
     pub(super) fn is_specific(&self) -> bool {
-        self.kind() == ErrorKind::Rejected && !matches!(self, Self::ScriptQuota)
+        self.kind().is_rejection() && !matches!(self, Self::ScriptQuota)
     }
 
     /// Returns the prefix under which new data is refused. That of a full disk is empty.
@@ -181,7 +181,7 @@ impl Failure {
     fn kind(&self) -> ErrorKind {
         match self {
             Self::Sdk(Error::Unknown(_)) => ErrorKind::Unknown,
-            Self::Sdk(error) if error.exceeded_quota().is_some() => ErrorKind::Rejected,
+            Self::Sdk(error) if error.exceeded_quota().is_some() => ErrorKind::OverQuota,
             Self::Sdk(error) if error.is_unavailable() => ErrorKind::Unavailable,
             Self::Contended | Self::Blocked | Self::Torn(_) | Self::EarlierTimeout => {
                 ErrorKind::Unavailable
