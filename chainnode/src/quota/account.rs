@@ -73,14 +73,15 @@ pub(super) struct Account {
     added_bytes: u64,
     /// The position and the weight of sampled rows that the reading may lack, by hash.
     logged: BTreeMap<u64, (Seq, u64)>,
-    /// The position and the growth of rows in recent prepares, by hash. Those may abort, so they
-    /// delay other writes and never refuse one.
-    prepared: BTreeMap<u64, (Seq, u64)>,
+    /// The growth of rows in open prepares, by hash. Those may abort, so they delay other writes and
+    /// never refuse one.
+    prepared: BTreeMap<u64, u64>,
     prepared_bytes: u64,
     large_writes: LargeWrites,
 }
 
 impl Account {
+    /// Returns the account after a measure. The caller must add the open prepares again.
     pub(super) fn new(mut measure: Measure, previous: Option<Self>, last: Seq) -> Self {
         let has_same_keys = |old: &Self| old.describes(&measure.reported.range, &measure.reading);
         let Some(mut account) = previous.filter(has_same_keys) else {
@@ -114,13 +115,11 @@ impl Account {
         }
         account.large_writes.on_report();
         account.logged.retain(|_, (seq, _)| *seq > measure.applied);
-        account
-            .prepared
-            .retain(|_, (seq, _)| *seq > measure.applied);
         Self {
             bytes: account.bytes_from(measure.applied, &measure.reading),
             added_bytes,
-            prepared_bytes: account.prepared.values().map(|(_, bytes)| bytes).sum(),
+            prepared: BTreeMap::new(),
+            prepared_bytes: 0,
             measure,
             ..account
         }
@@ -163,17 +162,17 @@ impl Account {
             self.logged.insert(hash, (seq, new));
             self.bytes = (self.bytes + new).saturating_sub(old);
             self.added_bytes += new.saturating_sub(old);
-            self.prepared_bytes -= self.prepared.remove(&hash).map_or(0, |(_, bytes)| bytes);
+            self.prepared_bytes -= self.prepared.remove(&hash).unwrap_or(0);
         }
         new < old
     }
 
-    pub(super) fn on_prepared(&mut self, seq: Seq, effect: &Effect) {
+    pub(super) fn on_prepared(&mut self, effect: &Effect) {
         let (hash, old, new) = self.change_of(effect);
         if new > old {
-            let replaced = self.prepared.insert(hash, (seq, new - old));
+            let replaced = self.prepared.insert(hash, new - old);
             self.prepared_bytes += new - old;
-            self.prepared_bytes -= replaced.map_or(0, |(_, bytes)| bytes);
+            self.prepared_bytes -= replaced.unwrap_or(0);
         }
     }
 
@@ -193,7 +192,10 @@ impl Account {
         Part {
             bytes,
             added_bytes: self.added_bytes,
-            room_bytes: self.granted_bytes().saturating_sub(bytes),
+            // No other head may get the room of a prepare, whatever the grant is by now.
+            room_bytes: self
+                .prepared_bytes
+                .max(self.granted_bytes().saturating_sub(bytes)),
             is_rough: reading.is_rough || (part.is_rough && applied < self.opened_at),
             row_bytes: squares / bytes.max(1),
             large_write: self.large_writes.first(),

@@ -71,10 +71,11 @@ impl Allowances {
         self.room_changes += u64::from(has_made_room);
     }
 
-    /// Sets room aside for an effect of the prepare at `seq`, whose commit cannot be refused.
-    pub(crate) fn on_prepared(&mut self, seq: Seq, effect: &Effect) {
+    /// Sets room aside for an effect of a prepare, whose commit cannot be refused. It lasts until the
+    /// next [`QuotaInput::Measures`].
+    pub(crate) fn on_prepared(&mut self, effect: &Effect) {
         for account in self.accounts_of(&effect.key) {
-            account.on_prepared(seq, effect);
+            account.on_prepared(effect);
         }
     }
 

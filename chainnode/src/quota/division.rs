@@ -275,6 +275,7 @@ mod tests {
                 limit_bytes: 1000,
                 evicts: true,
                 known_bytes: 0,
+                full_bytes: 0,
                 evicted_keys: 0,
                 parts: vec![part("a", coldness), part("b", 1.0)],
             };

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use catena_proto::ids::{Seq, ShardId};
+use serde::{Deserialize, Serialize};
 
 use super::Limit;
 use super::account::{Measure, Terms};
@@ -34,11 +35,16 @@ pub(crate) struct Ledger {
 #[derive(Debug, Default)]
 struct Entry {
     total: Option<Total>,
-    /// The lowest use since the prefix reached its limit. The margin counts from here, because a
-    /// limit may be set far below the use.
-    lowest_full_bytes: Option<u64>,
+    full: FullSize,
     evicted_keys: u64,
     findings: BTreeMap<ShardId, Finding>,
+}
+
+/// A limit, and its [`Total::full_bytes`]. A node stores it as JSON.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FullSize {
+    limit_bytes: u64,
+    bytes: u64,
 }
 
 /// The result of a head's samples for eviction.
@@ -51,6 +57,24 @@ pub(crate) struct Finding {
 }
 
 impl Ledger {
+    /// Returns the ledger of a node that has restarted with these [`Self::full_sizes`].
+    pub(crate) fn with_full_sizes(sizes: BTreeMap<Bytes, FullSize>) -> Self {
+        let mut ledger = Self::default();
+        for (prefix, size) in sizes {
+            ledger.prefixes.entry(prefix).or_default().full = size;
+        }
+        ledger
+    }
+
+    /// Returns the state that must survive a restart: the sizes from which margins count.
+    pub(crate) fn full_sizes(&self) -> BTreeMap<Bytes, FullSize> {
+        let refusing = self.prefixes.iter().filter(|(_, entry)| {
+            entry.full.bytes > 0 && !entry.total.is_some_and(|total| total.can_evict)
+        });
+        let size_of = |(prefix, entry): (&Bytes, &Entry)| (prefix.clone(), entry.full);
+        refusing.map(size_of).collect()
+    }
+
     pub(crate) fn total(&self, prefix: &[u8]) -> Option<Total> {
         self.prefixes.get(prefix)?.total
     }
@@ -102,6 +126,11 @@ impl Ledger {
                 limit_bytes: limit.bytes,
                 evicts: limit.policy.evicts(),
                 known_bytes: entry.total.map_or(0, |total| total.used_bytes),
+                full_bytes: if entry.full.limit_bytes == limit.bytes {
+                    entry.full.bytes
+                } else {
+                    0
+                },
                 evicted_keys: entry.evicted_keys,
                 parts: surveys.iter().map(part_of).collect(),
             }
@@ -132,7 +161,7 @@ impl Ledger {
                 let terms = summary.and_then(|PrefixSummary { total, grants, .. }| {
                     Some(Terms {
                         other_shards_bytes: total.used_bytes.saturating_sub(survey.part.bytes),
-                        margin_from_bytes: limit.bytes.max(entry.lowest_full_bytes.unwrap_or(0)),
+                        margin_from_bytes: limit.bytes.max(total.full_bytes),
                         can_evict: total.can_evict,
                         kept_bytes: finding.map_or(0, |found| found.kept_bytes),
                         heads: total.heads,
@@ -159,11 +188,9 @@ impl Ledger {
 impl Entry {
     fn set_total(&mut self, total: Total, limit_bytes: u64) {
         self.total = Some(total);
-        let lowest = total
-            .used_bytes
-            .min(self.lowest_full_bytes.unwrap_or(u64::MAX));
-        self.lowest_full_bytes = (total.used_bytes >= limit_bytes).then_some(lowest);
-        if self.lowest_full_bytes.is_none() && !total.has_large_writes {
+        let bytes = total.full_bytes;
+        self.full = FullSize { limit_bytes, bytes };
+        if total.used_bytes < limit_bytes && !total.has_large_writes {
             // The keys that fill the prefix again may be evictable.
             self.findings.retain(|_, found| found.coldness > 0.0);
         }

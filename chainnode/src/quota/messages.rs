@@ -20,6 +20,8 @@ pub(crate) struct PrefixReport {
     pub(crate) evicts: bool,
     /// The cluster's use according to the last summary; 0 before the first.
     pub(crate) known_bytes: u64,
+    /// The last [`Total::full_bytes`] that the node has received, also before a restart.
+    pub(crate) full_bytes: u64,
     pub(crate) evicted_keys: u64,
     pub(crate) parts: Vec<Part>,
 }
@@ -102,6 +104,9 @@ pub(crate) struct PrefixSummary {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Total {
     pub(crate) used_bytes: u64,
+    /// The lowest use since the prefix reached its limit, or 0 if it is below. The margins count from
+    /// here, because a limit may be set far below the use.
+    pub(crate) full_bytes: u64,
     /// True if the prefix makes room by evicting.
     pub(crate) can_evict: bool,
     pub(crate) heads: u32,

@@ -32,7 +32,7 @@ use catena_proto::internal::quota::{Policy, PrefixQuota, Quotas};
 pub(crate) use self::account::{Growth, Restriction};
 pub(crate) use self::allowance::{Allowances, Excess, QuotaInput};
 pub(crate) use self::collector::Collector;
-pub(crate) use self::ledger::{Finding, Ledger, Survey};
+pub(crate) use self::ledger::{Finding, FullSize, Ledger, Survey};
 pub(crate) use self::rates::Bucket;
 pub(crate) use self::selector::Selector;
 

@@ -104,11 +104,8 @@ impl Tally {
                 return;
             }
             self.waits_until = None;
-            // The median ignores a node that has been away.
-            let known = reports().map(|report| report.known_bytes);
-            let mut known: Vec<u64> = known.filter(|bytes| *bytes > 0).collect();
-            known.sort_unstable();
-            self.count.total.used_bytes = known.get(known.len() / 2).copied().unwrap_or(0);
+            let known = median(reports().map(|report| report.known_bytes));
+            self.count.total.used_bytes = known.unwrap_or(0);
         }
         let reported_bytes = sum(counted.iter().map(|part| part.bytes));
         let gap_bytes = if gaps.is_empty() {
@@ -122,10 +119,18 @@ impl Tally {
         let parts = reports().flat_map(|report| &report.parts);
         let heads = Vec::from_iter(parts.filter(|part| part.is_head));
         let used_bytes = reported_bytes.saturating_add(gap_bytes);
+        let current = reports().filter(|report| report.limit_bytes == latest.limit_bytes);
+        let full_bytes = match median(current.map(|report| report.full_bytes)) {
+            // Rows that no node reports may be missing from the use.
+            known if !gaps.is_empty() => known.unwrap_or(0),
+            _ if used_bytes < latest.limit_bytes => 0,
+            known => known.map_or(used_bytes, |known| known.min(used_bytes)),
+        };
         self.count = Count {
             quota: (latest.limit_bytes, latest.evicts),
             total: Total {
                 used_bytes,
+                full_bytes,
                 heads: heads.len() as u32,
                 has_large_writes: heads.iter().any(|part| part.large_write.is_some()),
                 can_evict: counted.iter().any(|part| eviction_weight(part) > 0.0),
@@ -140,6 +145,13 @@ impl Tally {
                 .next(latest, used_bytes, &heads, &counted),
         };
     }
+}
+
+/// Returns the median of the sizes that are known, which ignores a node that has been away.
+fn median(sizes: impl Iterator<Item = u64>) -> Option<u64> {
+    let mut known = Vec::from_iter(sizes.filter(|bytes| *bytes > 0));
+    known.sort_unstable();
+    known.get(known.len() / 2).copied()
 }
 
 /// Returns the most that a rough estimate can stand for: four standard errors more, and the
@@ -189,30 +201,53 @@ fn gaps_between(parts: &[&Part], keys: &KeyRange) -> Vec<KeyRange> {
 mod tests {
     use super::*;
 
+    /// Returns a report on a prefix of 2,000 bytes, whose head is node 0.
+    fn report(node: u64, limit_bytes: u64) -> PrefixReport {
+        let part = Part {
+            range: KeyRange::prefix("p/".into()),
+            bytes: 2000,
+            added_bytes: 0,
+            room_bytes: 0,
+            is_head: node == 0,
+            has_lease: true,
+            is_rough: false,
+            coldness: 1.0,
+            row_bytes: 0,
+            large_write: None,
+        };
+        PrefixReport {
+            prefix: "p/".into(),
+            limit_bytes,
+            evicts: true,
+            known_bytes: 0,
+            full_bytes: 0,
+            evicted_keys: 0,
+            parts: vec![part],
+        }
+    }
+
+    #[test]
+    fn margins_count_from_a_complete_size_under_the_current_limit() {
+        let mut tally = Tally::new(Mono::ZERO);
+        let mut full_bytes = |node, report| {
+            let summary = tally.on_report(Mono::from_millis(60_000), NodeId::new(node), report);
+            summary.expect("the use is known").total.full_bytes
+        };
+        let mut partial = report(0, 1000);
+        partial.parts[0].range.end = Some("p/m".into());
+        assert_eq!(full_bytes(0, partial), 0);
+        assert_eq!(full_bytes(0, report(0, 1000)), 2000);
+        let mut earlier = report(1, 1000);
+        earlier.full_bytes = 1200;
+        assert_eq!(full_bytes(1, earlier), 1200);
+        assert_eq!(full_bytes(0, report(0, 500)), 2000);
+    }
+
     #[test]
     fn no_head_of_a_large_cluster_evicts_for_the_old_limit_of_another_node() {
         let mut tally = Tally::new(Mono::ZERO);
         let mut keep_bytes = |node, limit_bytes| {
-            let part = Part {
-                range: KeyRange::prefix("p/".into()),
-                bytes: 2000,
-                added_bytes: 0,
-                room_bytes: 0,
-                is_head: node == 0,
-                has_lease: true,
-                is_rough: false,
-                coldness: 1.0,
-                row_bytes: 0,
-                large_write: None,
-            };
-            let report = PrefixReport {
-                prefix: "p/".into(),
-                limit_bytes,
-                evicts: true,
-                known_bytes: 0,
-                evicted_keys: 0,
-                parts: vec![part],
-            };
+            let report = report(node, limit_bytes);
             let summary = tally.on_report(Mono::ZERO, NodeId::new(node), report);
             summary.expect("the use is known").grants[0].keep_bytes
         };

@@ -193,7 +193,7 @@ fn a_busy_shard_takes_space_from_an_idle_one_until_nothing_can_be_evicted() {
 }
 
 #[test]
-fn each_reserve_has_a_bounded_margin_even_far_above_the_limit() {
+fn each_reserve_has_a_bounded_margin_even_far_above_the_limit_and_through_restarts() {
     let mut model = with_three_shards(0, MIB, Policy::Refuse);
     (0..80).for_each(|no| model.log(key(no), Some(256 << 10)));
     model.run(1);
@@ -201,7 +201,9 @@ fn each_reserve_has_a_bounded_margin_even_far_above_the_limit() {
         (None, 20),
         (Some(Reserve::Growing), 24),
         (Some(Reserve::Freeing), 28),
+        (Some(Reserve::Freeing), 28),
     ] {
+        (0..NODES).for_each(|node| model.restart(node));
         let mut verdict = Ok(());
         for _ in 0..3 * TICKS_PER_S {
             for _ in 0..100 {

@@ -173,7 +173,9 @@ impl Model {
     }
 
     pub(super) fn restart(&mut self, node: usize) {
+        let stored = self.nodes[node].ledger.full_sizes();
         self.nodes[node] = Node::new(node);
+        self.nodes[node].ledger = Ledger::with_full_sizes(stored);
         for at in 0..self.shards.len() {
             if self.shards[at].members[0] == node {
                 self.move_shard(at, self.shards[at].members.clone());

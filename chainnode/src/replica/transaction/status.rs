@@ -45,6 +45,14 @@ pub(crate) struct TransactionStatus {
     pub(crate) counts: TransactionCounts,
 }
 
+impl Transactions {
+    /// Returns the prepares for which the log has no resolve.
+    pub(in crate::replica) fn open_prepares(&self) -> impl Iterator<Item = &Prepare> {
+        let open = self.table.prepares().filter(|seq| self.table.is_open(*seq));
+        open.filter_map(|seq| self.table.prepare_at(seq))
+    }
+}
+
 impl Replica {
     /// T11: returns true if a prepare at or before `up_to` may still change `key`. It does until
     /// its resolve is committed.

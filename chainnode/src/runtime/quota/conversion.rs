@@ -34,6 +34,7 @@ pub(super) fn report_out(cluster: ClusterId, node: NodeId, report: Report) -> Us
         limit_bytes: report.limit_bytes,
         evicts: report.evicts,
         known_bytes: report.known_bytes,
+        full_bytes: report.full_bytes,
         evicted_keys: report.evicted_keys,
         parts: report.parts.into_iter().map(part_out).collect(),
     };
@@ -76,6 +77,7 @@ pub(super) fn report_in(report: UsageReport) -> Report {
         limit_bytes: report.limit_bytes,
         evicts: report.evicts,
         known_bytes: report.known_bytes,
+        full_bytes: report.full_bytes,
         evicted_keys: report.evicted_keys,
         parts: report.parts.into_iter().map(part_in).collect(),
     };
@@ -108,6 +110,7 @@ pub(super) fn summary_out(summary: Summary) -> UsageSummary {
     let prefix_out = |summary: PrefixSummary| usage_summary::Prefix {
         prefix: summary.prefix,
         used_bytes: summary.total.used_bytes,
+        full_bytes: summary.total.full_bytes,
         can_evict: summary.total.can_evict,
         heads: summary.total.heads,
         has_large_writes: summary.total.has_large_writes,
@@ -134,6 +137,7 @@ pub(super) fn summary_in(summary: UsageSummary) -> Summary {
         prefix: summary.prefix,
         total: Total {
             used_bytes: summary.used_bytes,
+            full_bytes: summary.full_bytes,
             can_evict: summary.can_evict,
             heads: summary.heads,
             has_large_writes: summary.has_large_writes,

@@ -3,6 +3,7 @@
 
 mod conversion;
 pub(crate) mod exchange;
+mod full_sizes;
 mod metrics;
 pub(crate) mod task;
 pub(crate) mod users;

@@ -1,16 +1,18 @@
 //! The task that surveys the replicas, reports to the collector, and passes the grants to the heads.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use catena_proto::config::{ClusterConfig, KeyRange};
 use tokio::sync::Notify;
 
-use super::QuotaState;
 use super::exchange::UsageExchange;
+use super::{QuotaState, full_sizes};
 use crate::engine::PrefixSizes;
 use crate::quota::messages::{Part, Report, Total};
-use crate::quota::{HURRY_FACTOR, Limit, Survey, report_every};
+use crate::quota::{FullSize, HURRY_FACTOR, Ledger, Limit, Survey, report_every};
 use crate::replica::Input;
 use crate::runtime::base::clock;
 use crate::runtime::state::lifecycle::Lifecycle;
@@ -23,6 +25,8 @@ const IDLE_AFTER: Duration = Duration::from_secs(5);
 const IDLE_REPORT_EVERY: Duration = Duration::from_millis(500);
 /// The least time between the probes of nodes that have not responded.
 const PROBE_EVERY: Duration = Duration::from_millis(200);
+/// The least time between two writes of the sizes from which margins count.
+const STORE_EVERY: Duration = Duration::from_secs(1);
 
 pub(crate) struct QuotaTask {
     pub(crate) state: Arc<QuotaState>,
@@ -37,13 +41,19 @@ pub(crate) struct QuotaTask {
 struct Wanted {
     refinement: Notify,
     probe: Notify,
+    store: Notify,
 }
 
 impl QuotaTask {
     /// Runs until the node stops.
     pub(crate) async fn run(self) {
+        let storage = Arc::clone(&self.storage);
+        let reading = tokio::task::spawn_blocking(move || full_sizes::read(&storage.data_dir));
+        let stored = reading.await.unwrap_or_default();
+        *self.state.ledger.lock() = Ledger::with_full_sizes(stored.clone());
         let wanted = Wanted::default();
         tokio::select! {
+            () = self.keep_storing(&wanted, stored) => {}
             () = self.keep_reporting(&wanted) => {}
             () = self.keep_refining(&wanted) => {}
             () = self.keep_probing(&wanted) => {}
@@ -140,6 +150,7 @@ impl QuotaTask {
         state.users.on_shares(&summary.rates);
         let inputs = state.ledger.lock().on_summary(limits, &summary.prefixes);
         state.publish_low_quotas();
+        wanted.store.notify_one();
         if !inputs.is_empty() {
             let inputs = inputs
                 .into_iter()
@@ -154,6 +165,23 @@ impl QuotaTask {
         loop {
             wanted.refinement.notified().await;
             while self.with_sizes(refine_once).await == Some(true) {}
+        }
+    }
+
+    async fn keep_storing(&self, wanted: &Wanted, mut stored: BTreeMap<Bytes, FullSize>) {
+        loop {
+            wanted.store.notified().await;
+            let sizes = self.state.ledger.lock().full_sizes();
+            if sizes == stored {
+                continue;
+            }
+            let storage = Arc::clone(&self.storage);
+            let write = move || full_sizes::write(&storage.data_dir, &sizes).map(|()| sizes);
+            // After a failure, the next report leads to another attempt.
+            if let Ok(Ok(written)) = tokio::task::spawn_blocking(write).await {
+                stored = written;
+            }
+            tokio::time::sleep(STORE_EVERY).await;
         }
     }
 

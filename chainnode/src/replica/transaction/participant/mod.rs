@@ -167,7 +167,7 @@ impl Transactions {
                 // part without the request or the rows.
                 let seq = log.open(&mut self.table, log.empty_record(), &bytes);
                 for effect in evaluation.branches.iter().flatten().flatten() {
-                    log.records.allowances.on_prepared(seq, effect);
+                    log.records.allowances.on_prepared(effect);
                 }
                 let mut branches = evaluation.branches.map(|branch| match branch {
                     Ok(effects) if effects.is_empty() => BranchResult::NoEffects,

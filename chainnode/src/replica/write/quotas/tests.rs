@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use catena_proto::ids::{NodeId, RequestNo, ShardId, SlotNo};
+use catena_proto::ids::{NodeId, RequestNo, SlotNo};
 use catena_proto::internal::quota::Policy;
 use catena_proto::op::{Command, Outcome, RequestId, WriteOp};
 use catena_proto::range::KeyRange;
@@ -31,7 +31,7 @@ fn grant(world: &mut World, limit: Limit, bytes: u64) {
     };
     // A head uses no first grant that rests on an outdated reading.
     let head = world.replicas(1).into_values().next().expect("a replica");
-    let (shard, applied) = (ShardId::ZERO, head.last());
+    let (shard, applied) = (world.shard(), head.last());
     let keys = KeyRange::prefix(limit.prefix.clone());
     let mut part = Allowances::default().part(&limit, keys, applied..applied, &reading);
     part.is_head = true;
@@ -199,4 +199,36 @@ fn a_pop_passes_a_full_quota_on_a_disk_whose_reserve_is_spent() {
             );
         }
     }
+}
+
+#[test]
+fn a_prepare_keeps_its_room_until_it_is_resolved() {
+    let world = &mut World::default();
+    let transaction = format!("at 2 transaction put a 1 + put x/a {:0600}", 0);
+    let run = |world: &mut World, lines: &[&str]| {
+        for line in lines {
+            execute(world, line).expect("a valid command");
+        }
+    };
+    run(
+        world,
+        &["shards m", "nodes 1,2", "chain 2", "s2 chain 1", "run 3000"],
+    );
+    // The part is prepared before the head knows the quota, as under an earlier head.
+    run(
+        world,
+        &[&transaction, "pause 2", "deliver 2->1 all", "run 100"],
+    );
+    let limit = Limit {
+        prefix: "x/".into(),
+        bytes: 1000,
+        policy: Policy::Refuse,
+    };
+    let shard = *world.replicas(1).keys().next().expect("a replica");
+    world.select_shard(shard);
+    world.step(1, Input::Quota(QuotaInput::Limits(vec![limit.clone()])));
+    grant(world, limit, 0);
+    let head = world.replicas(1).into_values().next().expect("a replica");
+    assert!(head.allowances().has_ample_room(0, 300));
+    assert!(!head.allowances().has_ample_room(0, 600));
 }
