@@ -43,7 +43,9 @@ pub mod internal {
     pub use crate::control::readiness::{
         ReadinessFacts, ReplicaFacts, StartPhase, Unready, readiness,
     };
+    pub use crate::runtime::admin::metrics_page::MetricsPage;
     pub use crate::runtime::base::memory::scale_to_memory;
-    pub use crate::runtime::control::leader_quotas::{QuotaChangeError, QuotaChanger};
+    pub use crate::runtime::control::leader_quotas::QuotaChanger;
+    pub use crate::runtime::control::leader_relay::{Relay, RelayError};
     pub use crate::runtime::node::redis_shards::RedisShards;
 }

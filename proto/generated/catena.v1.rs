@@ -6416,6 +6416,9 @@ pub mod usage_report {
         pub evicted_keys: u64,
         #[prost(message, repeated, tag = "6")]
         pub parts: ::prost::alloc::vec::Vec<Part>,
+        /// The `full_bytes` of the last summary, which a node keeps through a restart.
+        #[prost(uint64, tag = "7")]
+        pub full_bytes: u64,
     }
     impl ::prost::Name for Prefix {
         const NAME: &'static str = "Prefix";
@@ -6512,6 +6515,9 @@ pub mod usage_summary {
         pub heads: u32,
         #[prost(bool, tag = "7")]
         pub has_large_writes: bool,
+        /// The lowest use since the prefix reached its limit, or 0 if it is below.
+        #[prost(uint64, tag = "8")]
+        pub full_bytes: u64,
     }
     impl ::prost::Name for Prefix {
         const NAME: &'static str = "Prefix";
@@ -10964,6 +10970,9 @@ pub struct NodeStatusResponse {
     /// Absent before catena 0.4.
     #[prost(message, optional, tag = "14")]
     pub backup: ::core::option::Option<NodeBackup>,
+    /// The namespace that the node serves to etcd clients; empty if none, and before catena 0.6.
+    #[prost(string, tag = "15")]
+    pub etcd_namespace: ::prost::alloc::string::String,
 }
 impl ::prost::Name for NodeStatusResponse {
     const NAME: &'static str = "NodeStatusResponse";
@@ -11050,6 +11059,9 @@ pub struct NodeUsage {
     /// The resident memory of the process; 0 before catena 0.4.
     #[prost(uint64, tag = "8")]
     pub resident_memory_bytes: u64,
+    /// The node's `memory_budget`; 0 before catena 0.6.
+    #[prost(uint64, tag = "9")]
+    pub memory_budget_bytes: u64,
 }
 impl ::prost::Name for NodeUsage {
     const NAME: &'static str = "NodeUsage";
@@ -18116,6 +18128,9 @@ pub struct AccessTable {
     /// The SHA-256 digests of the public keys of revoked certificates.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub revoked_keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Absent if it would be empty.
+    #[prost(message, optional, tag = "5")]
+    pub accounts: ::core::option::Option<AccountTable>,
 }
 impl ::prost::Name for AccessTable {
     const NAME: &'static str = "AccessTable";
@@ -18125,6 +18140,211 @@ impl ::prost::Name for AccessTable {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.AccessTable".into()
+    }
+}
+/// The passwords of users, and the users and roles that etcd clients have created or changed.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AccountTable {
+    #[prost(message, repeated, tag = "1")]
+    pub passwords: ::prost::alloc::vec::Vec<account_table::Password>,
+    #[prost(message, repeated, tag = "2")]
+    pub etcd_users: ::prost::alloc::vec::Vec<account_table::Owned>,
+    #[prost(message, repeated, tag = "3")]
+    pub etcd_roles: ::prost::alloc::vec::Vec<account_table::Owned>,
+}
+/// Nested message and enum types in `AccountTable`.
+pub mod account_table {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Password {
+        #[prost(string, tag = "1")]
+        pub user: ::prost::alloc::string::String,
+        #[prost(message, optional, tag = "2")]
+        pub hash: ::core::option::Option<super::PasswordHash>,
+    }
+    impl ::prost::Name for Password {
+        const NAME: &'static str = "Password";
+        const PACKAGE: &'static str = "catena.v1";
+        fn full_name() -> ::prost::alloc::string::String {
+            "catena.v1.AccountTable.Password".into()
+        }
+        fn type_url() -> ::prost::alloc::string::String {
+            "/catena.v1.AccountTable.Password".into()
+        }
+    }
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Owned {
+        #[prost(string, tag = "1")]
+        pub name: ::prost::alloc::string::String,
+        #[prost(string, tag = "2")]
+        pub etcd_namespace: ::prost::alloc::string::String,
+    }
+    impl ::prost::Name for Owned {
+        const NAME: &'static str = "Owned";
+        const PACKAGE: &'static str = "catena.v1";
+        fn full_name() -> ::prost::alloc::string::String {
+            "catena.v1.AccountTable.Owned".into()
+        }
+        fn type_url() -> ::prost::alloc::string::String {
+            "/catena.v1.AccountTable.Owned".into()
+        }
+    }
+}
+impl ::prost::Name for AccountTable {
+    const NAME: &'static str = "AccountTable";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.AccountTable".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.AccountTable".into()
+    }
+}
+/// The stored form of a password.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PasswordHash {
+    /// 32 random bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub salt: ::prost::bytes::Bytes,
+    /// The SHA-256 digest of the token whose 32 bytes are the password's Argon2id hash, with version 19,
+    /// 19 MiB, two passes and one lane.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub token: ::prost::bytes::Bytes,
+}
+impl ::prost::Name for PasswordHash {
+    const NAME: &'static str = "PasswordHash";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.PasswordHash".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.PasswordHash".into()
+    }
+}
+/// A change of passwords, or of the users and roles of an etcd namespace.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AccountChange {
+    #[prost(enumeration = "account_change::Kind", tag = "1")]
+    pub kind: i32,
+    #[prost(string, tag = "2")]
+    pub etcd_namespace: ::prost::alloc::string::String,
+    /// The user or role.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "4")]
+    pub password: ::core::option::Option<PasswordHash>,
+    /// The roles of a new user, or the one to grant or revoke.
+    #[prost(string, repeated, tag = "5")]
+    pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The grants of a new role, or the one to set.
+    #[prost(message, repeated, tag = "6")]
+    pub grants: ::prost::alloc::vec::Vec<AccessGrant>,
+    /// The prefix of the grant to remove.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "8")]
+    pub accounts: ::core::option::Option<AccountTable>,
+}
+/// Nested message and enum types in `AccountChange`.
+pub mod account_change {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Kind {
+        Unspecified = 0,
+        /// Sets the `password` of the user `name`, or removes it.
+        SetPassword = 1,
+        /// Adds the `accounts` of a backup to the users and roles that exist.
+        Restore = 2,
+        /// These are etcd's calls in `etcd_namespace`, with its names and keys.
+        EtcdAddUser = 3,
+        EtcdRemoveUser = 4,
+        EtcdSetPassword = 5,
+        EtcdGrantRole = 6,
+        EtcdRevokeRole = 7,
+        EtcdAddRole = 8,
+        EtcdRemoveRole = 9,
+        EtcdSetGrant = 10,
+        EtcdRemoveGrant = 11,
+    }
+    impl Kind {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "KIND_UNSPECIFIED",
+                Self::SetPassword => "KIND_SET_PASSWORD",
+                Self::Restore => "KIND_RESTORE",
+                Self::EtcdAddUser => "KIND_ETCD_ADD_USER",
+                Self::EtcdRemoveUser => "KIND_ETCD_REMOVE_USER",
+                Self::EtcdSetPassword => "KIND_ETCD_SET_PASSWORD",
+                Self::EtcdGrantRole => "KIND_ETCD_GRANT_ROLE",
+                Self::EtcdRevokeRole => "KIND_ETCD_REVOKE_ROLE",
+                Self::EtcdAddRole => "KIND_ETCD_ADD_ROLE",
+                Self::EtcdRemoveRole => "KIND_ETCD_REMOVE_ROLE",
+                Self::EtcdSetGrant => "KIND_ETCD_SET_GRANT",
+                Self::EtcdRemoveGrant => "KIND_ETCD_REMOVE_GRANT",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "KIND_UNSPECIFIED" => Some(Self::Unspecified),
+                "KIND_SET_PASSWORD" => Some(Self::SetPassword),
+                "KIND_RESTORE" => Some(Self::Restore),
+                "KIND_ETCD_ADD_USER" => Some(Self::EtcdAddUser),
+                "KIND_ETCD_REMOVE_USER" => Some(Self::EtcdRemoveUser),
+                "KIND_ETCD_SET_PASSWORD" => Some(Self::EtcdSetPassword),
+                "KIND_ETCD_GRANT_ROLE" => Some(Self::EtcdGrantRole),
+                "KIND_ETCD_REVOKE_ROLE" => Some(Self::EtcdRevokeRole),
+                "KIND_ETCD_ADD_ROLE" => Some(Self::EtcdAddRole),
+                "KIND_ETCD_REMOVE_ROLE" => Some(Self::EtcdRemoveRole),
+                "KIND_ETCD_SET_GRANT" => Some(Self::EtcdSetGrant),
+                "KIND_ETCD_REMOVE_GRANT" => Some(Self::EtcdRemoveGrant),
+                _ => None,
+            }
+        }
+    }
+}
+impl ::prost::Name for AccountChange {
+    const NAME: &'static str = "AccountChange";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.AccountChange".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.AccountChange".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChangeAccountRequest {
+    /// The expected cluster, 16 bytes. Optional.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "2")]
+    pub change: ::core::option::Option<AccountChange>,
+    /// The caller for whom a node makes the change, such as `user/alice`. Ignored from anyone else.
+    #[prost(string, tag = "3")]
+    pub actor: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ChangeAccountRequest {
+    const NAME: &'static str = "ChangeAccountRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.ChangeAccountRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.ChangeAccountRequest".into()
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -19352,6 +19572,380 @@ pub mod access_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "catena.v1.Access";
     impl<T> tonic::server::NamedService for AccessServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod accounts_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Passwords, and the users and roles of etcd namespaces. The leader of the masters serves it, from
+    /// catena 0.6 on.
+    #[derive(Debug, Clone)]
+    pub struct AccountsClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> AccountsClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> AccountsClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            AccountsClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Changes the access table for an admin.
+        pub async fn change_account(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeAccountRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeAccessResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Accounts/ChangeAccount",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Accounts", "ChangeAccount"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Changes the users and roles of an etcd namespace for a client of a node. Internal: clients do not
+        /// call it.
+        pub async fn relay_account_change(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeAccountRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeAccessResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Accounts/RelayAccountChange",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Accounts", "RelayAccountChange"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod accounts_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with AccountsServer.
+    #[async_trait]
+    pub trait Accounts: std::marker::Send + std::marker::Sync + 'static {
+        /// Changes the access table for an admin.
+        async fn change_account(
+            &self,
+            request: tonic::Request<super::ChangeAccountRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeAccessResponse>,
+            tonic::Status,
+        >;
+        /// Changes the users and roles of an etcd namespace for a client of a node. Internal: clients do not
+        /// call it.
+        async fn relay_account_change(
+            &self,
+            request: tonic::Request<super::ChangeAccountRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeAccessResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Passwords, and the users and roles of etcd namespaces. The leader of the masters serves it, from
+    /// catena 0.6 on.
+    #[derive(Debug)]
+    pub struct AccountsServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> AccountsServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for AccountsServer<T>
+    where
+        T: Accounts,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/catena.v1.Accounts/ChangeAccount" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeAccountSvc<T: Accounts>(pub Arc<T>);
+                    impl<
+                        T: Accounts,
+                    > tonic::server::UnaryService<super::ChangeAccountRequest>
+                    for ChangeAccountSvc<T> {
+                        type Response = super::ChangeAccessResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeAccountRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Accounts>::change_account(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeAccountSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Accounts/RelayAccountChange" => {
+                    #[allow(non_camel_case_types)]
+                    struct RelayAccountChangeSvc<T: Accounts>(pub Arc<T>);
+                    impl<
+                        T: Accounts,
+                    > tonic::server::UnaryService<super::ChangeAccountRequest>
+                    for RelayAccountChangeSvc<T> {
+                        type Response = super::ChangeAccessResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeAccountRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Accounts>::relay_account_change(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RelayAccountChangeSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for AccountsServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "catena.v1.Accounts";
+    impl<T> tonic::server::NamedService for AccountsServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -54,6 +54,7 @@ const ADDED_LATER: &[&str] = &[
     "Change::AdoptFloors",
     "Change::ChangeQuota",
     "Change::AdoptQuotas",
+    "Change::ChangeAccount",
 ];
 
 /// Returns the state that the release had when it closed the directory.

@@ -37,7 +37,7 @@
 //! reaches a higher one only through a queue or a signal.
 
 mod access;
-mod admin;
+pub(crate) mod admin;
 mod backup;
 pub(crate) mod base;
 mod config;

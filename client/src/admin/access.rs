@@ -9,9 +9,11 @@ use std::time::Duration;
 
 use catena_proto::access::{AccessChange, AccessTable, AccessVersion, Token};
 use catena_proto::ids::NodeId;
+use catena_proto::internal::accounts::AccountChange;
 use catena_proto::limits::CONFIG_BYTES_MAX;
 use catena_proto::wire;
 use catena_proto::wire::access_client::AccessClient;
+use catena_proto::wire::accounts_client::AccountsClient;
 use catena_proto::wire::auth_client::AuthClient;
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
@@ -30,6 +32,32 @@ const ACCESS: Api<AccessClient<Channel>> = Api {
     client: |channel| AccessClient::new(channel).max_decoding_message_size(CONFIG_BYTES_MAX),
     unsupported: Some("the masters do not support users and roles, which need catena 0.3 or later"),
 };
+
+const ACCOUNTS: Api<AccountsClient<Channel>> = Api {
+    client: AccountsClient::new,
+    unsupported: Some("the masters do not support passwords, which need catena 0.6 or later"),
+};
+
+/// Changes passwords or the users of an etcd namespace, like [`Masters::change_access`].
+///
+/// # Errors
+/// As [`Masters::change_access`].
+pub async fn change_account(
+    masters: &Masters,
+    change: &AccountChange,
+    timeout: Duration,
+) -> Result<AccessVersion, Error> {
+    let request = wire::ChangeAccountRequest {
+        cluster_id: masters.cluster.clone(),
+        change: Some(change.into()),
+        actor: String::new(),
+    };
+    let pending = masters.call_leader_on(ACCOUNTS, timeout, true, async |mut accounts| {
+        accounts.change_account(request.clone()).await
+    });
+    let (response, _) = pending.await?;
+    Ok(response.into_inner().version.unwrap_or_default().into())
+}
 
 /// Generates a token from the operating system's random numbers. Give it to its user, and send
 /// only its [`Token::digest`] to the masters.

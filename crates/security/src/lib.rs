@@ -22,6 +22,7 @@ mod files;
 pub mod issue;
 mod keyring;
 mod metrics;
+mod password;
 mod policy;
 mod process;
 mod service;
@@ -46,5 +47,6 @@ pub use self::trust::{Holder, Peer, Presented};
 pub mod internal {
     pub use crate::caller::check_writes_within;
     pub use crate::caller::client_number;
+    pub use crate::password::{PASSWORD_BYTES_MAX, exchange_password, hash_password};
     pub use crate::process::present_own_certificate;
 }

@@ -10,6 +10,7 @@ use catena_proto::internal::listener_rights;
 
 use crate::Holder;
 use crate::deny::DenyList;
+use crate::password::Verifier;
 
 static ADMIN: LazyLock<Arc<Rights>> = LazyLock::new(|| Arc::new(Rights::admin()));
 static LISTENER: LazyLock<Arc<Rights>> = LazyLock::new(|| Arc::new(listener_rights()));
@@ -50,17 +51,27 @@ pub(crate) struct IndexedTable {
     tokens: BTreeMap<Digest, Name>,
     /// Each user's rights, computed on first use.
     rights: BTreeMap<Name, OnceLock<Arc<Rights>>>,
+    pub(crate) verifiers: BTreeMap<Name, Arc<Verifier>>,
 }
 
 impl IndexedTable {
-    pub(crate) fn new(table: Arc<AccessTable>) -> Self {
+    /// Indexes a table. An unchanged password keeps its verifier, with the results so far.
+    pub(crate) fn new(table: Arc<AccessTable>, old: &BTreeMap<Name, Arc<Verifier>>) -> Self {
         let (mut tokens, mut rights) = (BTreeMap::new(), BTreeMap::new());
         for (name, user) in &table.users {
             tokens.extend(user.tokens.iter().map(|token| (*token, name.clone())));
             rights.insert(name.clone(), OnceLock::new());
         }
+        let mut verifiers = BTreeMap::new();
+        for (name, password) in &table.accounts.passwords {
+            tokens.insert(password.token, name.clone());
+            let kept = old.get(name).filter(|old| old.password == *password);
+            let verifier = kept.map_or_else(|| Verifier::new(*password), Arc::clone);
+            verifiers.insert(name.clone(), verifier);
+        }
         Self {
             table,
+            verifiers,
             tokens,
             rights,
         }
@@ -129,6 +140,19 @@ impl Policy {
             })?,
         };
         Ok(Principal { identity, rights })
+    }
+
+    /// Returns the passwords of `users` with which `password` must be compared. A token needs none.
+    pub(crate) fn verifiers(
+        &self,
+        users: impl Iterator<Item = Name>,
+        password: &[u8],
+    ) -> Vec<Arc<Verifier>> {
+        let digest = Digest::of(password.trim_ascii());
+        let table = self.users().ok();
+        let table = table.filter(|table| !table.tokens.contains_key(&digest));
+        let verifiers = users.filter_map(|user| table?.verifiers.get(&user).cloned());
+        verifiers.collect()
     }
 
     pub(crate) fn check_not_revoked(&self, holder: &Holder) -> Result<(), Refusal> {

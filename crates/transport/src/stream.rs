@@ -50,6 +50,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
         }
     }
 
+    pub(crate) const fn is_tls(&self) -> bool {
+        matches!(self.layer, Layer::Tls(_))
+    }
+
     /// Returns the socket of a plaintext stream, whose two directions can be used without a lock.
     ///
     /// # Errors

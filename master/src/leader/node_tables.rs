@@ -54,6 +54,12 @@ impl NodeTables {
         }
     }
 
+    /// Returns true if a connected node has not stored `version`.
+    pub(crate) fn lack(&self, version: AccessVersion) -> bool {
+        let mut announced = self.announced.values();
+        announced.any(|node| node.is_connected && node.held < Some(version))
+    }
+
     /// Records the version that a node holds.
     pub fn on_announcement(&mut self, node: NodeId, held: Option<AccessVersion>) {
         if self.announced.len() < TRACKED_MAX || self.announced.contains_key(&node) {

@@ -37,6 +37,7 @@ impl Operator {
         let action = match &command.change {
             // `Debug` would show whole token digests.
             Change::ChangeAccess(change) => change.to_string(),
+            Change::ChangeAccount(change) => change.to_string(),
             Change::Note { subject, what } => format!("{what} {subject}"),
             change => format!("{change:?}"),
         };

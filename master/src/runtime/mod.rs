@@ -511,6 +511,8 @@ async fn serve(
         calls_max: limits.nodes,
     };
     let access = wire::access_server::AccessServer::new(AccessService(Arc::clone(&context)));
+    let accounts = access::AccountsService::new(Arc::clone(&context));
+    let accounts = wire::accounts_server::AccountsServer::new(accounts);
     let discovery = DiscoveryService(Arc::clone(&context));
     let discovery = wire::discovery_server::DiscoveryServer::new(discovery);
     let sync = SyncService::new(Arc::clone(&context));
@@ -526,6 +528,7 @@ async fn serve(
         .add_service(exchanges.guard(sync, nodes))
         .add_service(admission.guard(audit_log, Callers::Clients))
         .add_service(admission.guard(access, Callers::Clients))
+        .add_service(admission.guard(accounts, Callers::Clients))
         .add_service(admission.guard(copies, Callers::Clients))
         .add_service(admission.guard(quotas, Callers::Clients))
         .add_service(admission.guard(scaling, Callers::Clients))

@@ -3,9 +3,11 @@
 //! It is not part of the cluster config, so it never reaches the snapshot store, and a change
 //! creates no config version. Nodes receive it on a stream of its own.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use catena_proto::access::{AccessChange, AccessError, AccessTable};
+use catena_proto::access::{AccessChange, AccessError, AccessTable, Name};
+use catena_proto::internal::accounts::{AccountChange, AccountError};
 use catena_proto::internal::quota::QuotaChange;
 use catena_proto::level::Level;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -81,14 +83,69 @@ impl MasterState {
             self.log(command, action, &subject);
         }
         match change {
-            // A later user with the same name must not inherit the limits.
-            AccessChange::RemoveUser(user)
-                if self.created_config().quotas.users.contains_key(user) =>
-            {
-                self.change_quota(command, &QuotaChange::remove_user(user.clone()))
-            }
+            AccessChange::RemoveUser(user) => self.remove_limits(command, user),
             _ => Ok(Applied::Kept),
         }
+    }
+
+    /// Like [`Self::access_after`], for a change that needs level 6.
+    pub(crate) fn accounts_after(
+        &self,
+        change: &AccountChange,
+    ) -> Result<Option<AccessTable>, AccountError> {
+        let level = self.config().map(|config| config.level).unwrap_or_default();
+        if level < Level::RELEASE_0_6 {
+            return Err(AccountError::Refused(format!(
+                "passwords and etcd's users need protocol level 6, and the cluster is at level \
+                 {level}: run catena 0.6 or later on every master and registered node"
+            )));
+        }
+        change.applied_to(self.access(), self.position().generation.get())
+    }
+
+    pub(super) fn change_account(
+        &mut self,
+        command: &Command,
+        change: &AccountChange,
+    ) -> Result<Applied, Refused> {
+        let next = self.accounts_after(change);
+        let Some(next) = next.map_err(|error| Refused::Invalid(error.to_string()))? else {
+            return Ok(Applied::Kept);
+        };
+        let old = std::mem::replace(&mut self.access, SharedTable(Arc::new(next))).0;
+        let new = Arc::clone(self.access());
+        if let AccountChange::Restore(_) = change {
+            self.log(command, "restore-accounts", "access table");
+            return Ok(Applied::Kept);
+        }
+        // The events have the stored names, which an etcd client's change does not know.
+        for name in BTreeSet::from_iter(old.roles.keys().chain(new.roles.keys())) {
+            if let Some(verb) = verb_of(old.roles.get(name), new.roles.get(name)) {
+                self.log(command, &format!("{verb}-role"), &format!("role {name}"));
+            }
+        }
+        let mut applied = Applied::Kept;
+        for name in BTreeSet::from_iter(old.users.keys().chain(new.users.keys())) {
+            let [before, after] = [&old, &new].map(|table| {
+                let user = table.users.get(name)?;
+                Some((user, table.accounts.passwords.get(name)))
+            });
+            if let Some(verb) = verb_of(before, after) {
+                self.log(command, &format!("{verb}-user"), &format!("user {name}"));
+            }
+            if after.is_none() {
+                applied = self.remove_limits(command, name)?;
+            }
+        }
+        Ok(applied)
+    }
+
+    /// Removes the limits of a removed user, which a later one with that name must not inherit.
+    fn remove_limits(&mut self, command: &Command, user: &Name) -> Result<Applied, Refused> {
+        if !self.created_config().quotas.users.contains_key(user) {
+            return Ok(Applied::Kept);
+        }
+        self.change_quota(command, &QuotaChange::remove_user(user.clone()))
     }
 
     /// Replaces the table with a node's, if that is newer. The level does not matter: a backup may
@@ -100,6 +157,15 @@ impl MasterState {
             self.log(command, "adopt-access", &subject);
         }
         Applied::Kept
+    }
+}
+
+/// Returns the verb of the event for an entry of the table, unless the entry is unchanged.
+fn verb_of<T: PartialEq>(before: Option<T>, after: Option<T>) -> Option<&'static str> {
+    match (before, after) {
+        (None, Some(_)) => Some("add"),
+        (Some(_), None) => Some("remove"),
+        (before, after) => (before != after).then_some("change"),
     }
 }
 

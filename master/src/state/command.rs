@@ -10,6 +10,7 @@ use std::time::Duration;
 use catena_proto::access::{AccessChange, AccessTable};
 use catena_proto::config::{ChainConfig, ConfigPosition, Delta, MasterInfo, NodeInfo, Settings};
 use catena_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, SettingsVersion, ShardId};
+use catena_proto::internal::accounts::AccountChange;
 use catena_proto::internal::floor::Floors;
 use catena_proto::internal::merge::RetiredShard;
 use catena_proto::internal::quota::{QuotaChange, Quotas};
@@ -441,6 +442,9 @@ pub enum Change {
     /// Like [`Change::AdoptFloors`], for quotas.
     #[doc(hidden)]
     AdoptQuotas(Quotas),
+    /// Changes passwords, or the users of an etcd namespace. Refused below level 6.
+    #[doc(hidden)]
+    ChangeAccount(AccountChange),
 }
 
 /// One reconfiguration of a chain (M1).

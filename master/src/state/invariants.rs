@@ -266,6 +266,7 @@ fn touched(change: &Change) -> Touched<'_> {
         | Change::SetSettings { .. }
         | Change::Rollout(_)
         | Change::ChangeAccess(_)
+        | Change::ChangeAccount(_)
         | Change::AdoptAccess(_)
         | Change::ChangeQuota(_)
         | Change::AdoptQuotas(_)

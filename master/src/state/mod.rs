@@ -312,6 +312,7 @@ impl MasterState {
                 self.set_min_copies(command, *shard, *min_copies)
             }
             Change::AdoptFloors(floors) => self.adopt_floors(command, floors),
+            Change::ChangeAccount(change) => self.change_account(command, change),
             Change::ChangeQuota(change) => self.change_quota(command, change),
             Change::AdoptQuotas(quotas) => self.adopt_quotas(command, quotas),
             Change::AddKeepTogether { pattern } => self.add_keep_together(command, pattern),

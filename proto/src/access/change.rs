@@ -75,14 +75,25 @@ impl AccessTable {
     ) -> Result<Option<Self>, AccessError> {
         let mut next = self.clone();
         next.apply(change)?;
-        if next == *self {
-            return Ok(None);
-        }
         // A revocation of a key must succeed even if users have filled the table.
         let bytes_max = match change {
             AccessChange::RevokeKey(_) => 2 * TABLE_BYTES_MAX,
             _ => TABLE_BYTES_MAX.max(self.bytes()),
         };
+        self.followed_by(next, bytes_max, generation)
+    }
+
+    /// Checks a changed copy of the table, and gives it the next version unless it is equal.
+    pub(super) fn followed_by(
+        &self,
+        mut next: Self,
+        bytes_max: usize,
+        generation: u64,
+    ) -> Result<Option<Self>, AccessError> {
+        if next == *self {
+            return Ok(None);
+        }
+        next.check_etcd_users()?;
         if next.bytes() > bytes_max {
             return Err(AccessError::Refused(format!(
                 "the access table would exceed {bytes_max} bytes: remove unused users, grants or \
@@ -100,7 +111,7 @@ impl AccessTable {
         Ok(Some(next))
     }
 
-    fn apply(&mut self, change: &AccessChange) -> Result<(), AccessError> {
+    pub(super) fn apply(&mut self, change: &AccessChange) -> Result<(), AccessError> {
         match change {
             AccessChange::AddUser(name, user) => match self.users.get(name) {
                 // A retry of the same request.
@@ -116,6 +127,8 @@ impl AccessTable {
             },
             AccessChange::RemoveUser(name) => {
                 self.users.remove(name).ok_or_else(|| no_user(name))?;
+                self.accounts.passwords.remove(name);
+                self.accounts.etcd_users.remove(name);
             }
             AccessChange::AddToUser(name, added) => self.add_to_user(name, added)?,
             AccessChange::RemoveFromUser(name, removed) => self.remove_from_user(name, removed)?,
@@ -133,6 +146,7 @@ impl AccessTable {
             AccessChange::RemoveRole(name) => {
                 check_not_built_in(name)?;
                 self.roles.remove(name).ok_or_else(|| no_role(name))?;
+                self.accounts.etcd_roles.remove(name);
                 for user in self.users.values_mut() {
                     user.roles.remove(name);
                 }

@@ -3,7 +3,9 @@
 //! Every decision is a function of a local copy of the [`AccessTable`], so none needs a master.
 //! Authentication, which maps a certificate or token to an [`Identity`], is in `catena-security`.
 
+pub(crate) mod accounts;
 mod change;
+pub(crate) mod etcd;
 mod identity;
 mod rights;
 mod routes;

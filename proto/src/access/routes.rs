@@ -158,6 +158,8 @@ routes! {
     "/catena.v1.Access/AccessVersions" Monitor;
     "/catena.v1.Access/GetAccess" AccessAdmin;
     "/catena.v1.Access/ChangeAccess" AccessAdmin;
+    "/catena.v1.Accounts/ChangeAccount" AccessAdmin;
+    "/catena.v1.Accounts/RelayAccountChange" NodeOverTls;
     "/catena.v1.AccessSync/Exchange" NodeOverTls stream;
     "/catena.v1.Chain/Link" Node;
     "/catena.v1.Chain/Compare" Node;

@@ -10,6 +10,7 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::accounts::Accounts;
 use super::{Digest, Name};
 
 /// The built-in role that has all rights.
@@ -53,6 +54,10 @@ pub struct AccessTable {
     /// The digests of the public keys of revoked certificates. The digest of a whole certificate
     /// would not do: anyone can alter an ECDSA signature and keep it valid.
     pub revoked_keys: BTreeSet<Digest>,
+    /// The passwords, and the namespaces of etcd's users and roles.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Accounts::is_empty")]
+    pub accounts: Accounts,
 }
 
 /// A user's roles and tokens.
@@ -125,6 +130,11 @@ impl AccessTable {
             let grants = role.grants.iter().map(|g| 2 * g.prefix.len() + 3 * FRAMING);
             name(key) + grants.sum::<usize>()
         });
-        8 * FRAMING + users.chain(roles).sum::<usize>() + self.revoked_keys.len() * DIGEST
+        let accounts = &self.accounts;
+        let passwords = accounts.passwords.keys().map(|key| name(key) + 3 * DIGEST);
+        let owners = accounts.etcd_users.iter().chain(&accounts.etcd_roles);
+        let owners = owners.map(|(key, namespace)| name(key) + namespace.len() + FRAMING);
+        let entries = users.chain(roles).chain(passwords).chain(owners);
+        8 * FRAMING + entries.sum::<usize>() + self.revoked_keys.len() * DIGEST
     }
 }

@@ -152,6 +152,7 @@ pub const LEVELS: &[(Level, &[&str])] = &[
             "puts that keep a TTL, in the parts of a transaction",
             "`Shares.ReportLightClient` between nodes",
             "quotas: in the cluster config, the masters' log and the messages between nodes",
+            "passwords and the users of etcd namespaces: in the access table and the masters' log",
         ],
     ),
 ];

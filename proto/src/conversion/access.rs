@@ -6,26 +6,24 @@ use super::{ParseError, bounded, counted, each};
 use crate::access::{
     AccessChange, AccessTable, AccessVersion, Digest, Grant, Name, Role, TOKENS_MAX, User,
 };
+use crate::internal::accounts::CHANGE_ITEMS_MAX;
 use crate::wire::change_access_request::Change;
 use crate::{limits, wire};
-
-/// Maximum roles or grants in one change, which bounds the size of its event.
-const CHANGE_ITEMS_MAX: usize = 256;
 
 fn invalid(field: &'static str, why: impl ToString) -> ParseError {
     let why = why.to_string();
     ParseError::Invalid { field, why }
 }
 
-fn name(text: String) -> Result<Name, ParseError> {
+pub(super) fn name(text: String) -> Result<Name, ParseError> {
     text.parse().map_err(|why| invalid("name", why))
 }
 
-fn digest(bytes: Bytes) -> Result<Digest, ParseError> {
+pub(super) fn digest(bytes: Bytes) -> Result<Digest, ParseError> {
     Digest::from_slice(&bytes).map_err(|why| invalid("digest", why))
 }
 
-fn digest_bytes(digest: &Digest) -> Bytes {
+pub(super) fn digest_bytes(digest: &Digest) -> Bytes {
     Bytes::copy_from_slice(&digest.to_bytes())
 }
 
@@ -102,6 +100,8 @@ impl From<&AccessTable> for wire::AccessTable {
             users: table.users.iter().map(wire_user).collect(),
             roles: table.roles.iter().map(wire_role).collect(),
             revoked_keys: table.revoked_keys.iter().map(digest_bytes).collect(),
+            // The signature of a table without accounts is then that of earlier releases.
+            accounts: (!table.accounts.is_empty()).then(|| (&table.accounts).into()),
         }
     }
 }
@@ -124,6 +124,7 @@ impl TryFrom<wire::AccessTable> for AccessTable {
                 .map(role)
                 .collect::<Result<_, _>>()?,
             revoked_keys: keys.collect::<Result<_, _>>()?,
+            accounts: table.accounts.unwrap_or_default().try_into()?,
         })
     }
 }

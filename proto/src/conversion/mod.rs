@@ -4,6 +4,7 @@
 //! it returns is well formed and within `limits`.
 
 mod access;
+mod accounts;
 pub mod batch;
 pub mod chain;
 pub mod config;

@@ -21,12 +21,26 @@ pub mod stop;
 pub mod transaction;
 pub mod turn;
 
+/// Passwords, and the users and roles of etcd namespaces.
+pub mod accounts {
+    pub use crate::access::accounts::{AccountChange, AccountError, Accounts, Password};
+    pub use crate::access::etcd::{
+        ETCD_NAMESPACE_DEFAULT, ETCD_ROOT, EtcdChange, EtcdUsers, stored_names,
+    };
+
+    /// Maximum roles or grants in one change of the access table, which bounds the size of its event.
+    pub const CHANGE_ITEMS_MAX: usize = 256;
+}
+
 use crate::access::{Grant, Rights};
 use crate::limits::{BATCH_OPS_MAX, LARGE_BATCH_OP_BYTES};
 use crate::range::KeyRange;
 
 /// The prefix of the namespaces that the listeners for etcd clients serve.
 pub const ETCD_PREFIX: &str = "etcd/";
+/// Maximum length of a namespace's name.
+pub const ETCD_NAMESPACE_BYTES_MAX: usize = 64;
+
 /// The keep-together pattern that matches each namespace under [`ETCD_PREFIX`].
 pub const ETCD_NAMESPACES: &str = "etcd/*/";
 /// The metadata of a scan whose client tracks the positions that it has seen. The versions of the
@@ -58,6 +72,13 @@ pub fn listener_rights() -> Rights {
         write: true,
     });
     Rights::of_grants(&[&redis, &etcd])
+}
+
+/// Returns true if an etcd namespace may have this name.
+#[must_use]
+pub fn is_etcd_namespace(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    (1..=ETCD_NAMESPACE_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
 /// Returns the rows of a namespace's etcd keys, if `row` is one of the two empty rows which show

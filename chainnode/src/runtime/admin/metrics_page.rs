@@ -1,16 +1,18 @@
 //! The `/metrics` endpoint. Gauges are sampled at each scrape, which keeps them off the data path.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use axum::Router;
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, Response};
 use catena_backup::ship::Shipper;
 use catena_daemon::metrics::{gauge_value as gauge, register_alarms, respond, text};
 use catena_proto::report::{DISK_FULL, DISK_LOW};
 use catena_security::Security;
-use parking_lot::Mutex;
+use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
 
 use super::engine_metrics;
 use super::replica_metrics::ReplicaTotals;
@@ -170,14 +172,42 @@ fn render(ctx: &MetricsContext, counters: &mut TransactionCounters) -> String {
     metrics.encode() + &text(&registry) + &text(&ctx.extra_metrics)
 }
 
-/// Returns the route of `/metrics`.
-pub(crate) fn route(ctx: MetricsContext) -> Router {
-    let ctx = Arc::new(ctx);
-    // Locked for a whole scrape, so that an older sample never follows a newer one.
-    let counters = Arc::new(Mutex::new(TransactionCounters::default()));
-    let scrape = move |headers: HeaderMap| {
-        let page = render(&ctx, &mut counters.lock());
-        async move { respond(&headers, page).await }
+/// The page, for another port than the HTTP port. It does not keep the node from stopping.
+#[derive(Clone, Debug)]
+pub struct MetricsPage(Weak<Scrapes>);
+
+struct Scrapes {
+    ctx: MetricsContext,
+    /// Locked for a whole scrape, so that an older sample never follows a newer one.
+    counters: Arc<Mutex<TransactionCounters>>,
+}
+
+impl MetricsPage {
+    /// Returns the response to a request with these headers. It renders on a thread of its own.
+    #[must_use]
+    pub fn respond(&self, headers: HeaderMap) -> BoxFuture<'static, Response<tonic::body::Body>> {
+        let scrapes = self.0.upgrade();
+        Box::pin(async move {
+            let mut page = String::new();
+            if let Some(scrapes) = scrapes {
+                let mut counters = Arc::clone(&scrapes.counters).lock_owned().await;
+                let rendering = spawn_blocking(move || render(&scrapes.ctx, &mut counters));
+                page = rendering.await.unwrap_or_default();
+            }
+            respond(&headers, page).await.map(tonic::body::Body::new)
+        })
+    }
+}
+
+/// Returns the route of `/metrics`, and its page.
+pub(crate) fn route(ctx: MetricsContext) -> (Router, MetricsPage) {
+    let counters = Arc::default();
+    let scrapes = Arc::new(Scrapes { ctx, counters });
+    let page = MetricsPage(Arc::downgrade(&scrapes));
+    let scrape = move |headers: HeaderMap| async move {
+        let page = render(&scrapes.ctx, &mut *scrapes.counters.lock().await);
+        respond(&headers, page).await
     };
-    Router::new().route("/metrics", axum::routing::get(scrape))
+    let routes = Router::new().route("/metrics", axum::routing::get(scrape));
+    (routes, page)
 }

@@ -44,6 +44,7 @@ pub(crate) struct AdminService {
     pub(crate) ctx: Arc<AdminContext>,
     /// The master addresses that the node was started with.
     pub(crate) masters: Vec<String>,
+    pub(crate) etcd_namespace: Option<String>,
 }
 
 #[tonic::async_trait]
@@ -102,6 +103,7 @@ impl wire::admin_server::Admin for AdminService {
             masters: self.masters.clone(),
             settings_version: ctx.settings.get().version.get(),
             usage: Some(usage(ctx)),
+            etcd_namespace: self.etcd_namespace.clone().unwrap_or_default(),
             backup: Some(
                 ctx.backup
                     .as_deref()
@@ -254,6 +256,7 @@ fn usage(ctx: &AdminContext) -> wire::NodeUsage {
         log_bytes,
         cpu_time_ms: u64::try_from(cpu_time.as_millis()).unwrap_or(u64::MAX),
         resident_memory_bytes: process.resident_memory_bytes().unwrap_or(0),
+        memory_budget_bytes: ctx.storage.memory_budget_bytes,
     }
 }
 

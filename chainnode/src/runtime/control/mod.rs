@@ -5,6 +5,7 @@ pub(crate) mod alarms;
 mod leader_access;
 mod leader_audit;
 pub(crate) mod leader_quotas;
+pub(crate) mod leader_relay;
 mod leader_search;
 mod load_report;
 mod master_reach;

@@ -32,9 +32,10 @@ use self::startup::{
 use crate::control::readiness::StartPhase;
 use crate::engine::{EngineError, EngineKind};
 use crate::runtime::access::AccessStore;
+use crate::runtime::admin::metrics_page::MetricsPage;
 use crate::runtime::base::clock;
 use crate::runtime::config::settings::SettingsStore;
-use crate::runtime::control::leader_quotas::QuotaChanger;
+use crate::runtime::control::leader_relay::Relay;
 use crate::runtime::peer::sentinels::{ProbeHandler, Prober};
 use crate::runtime::quota::QuotaState;
 use crate::runtime::server::pipe::LocalPipes;
@@ -97,6 +98,9 @@ pub struct NodeOptions {
     /// The listener for Redis clients, as the receiver of other listeners' probes.
     #[doc(hidden)]
     pub probe_handler: Option<Arc<dyn ProbeHandler>>,
+    /// The namespace of the listener for etcd clients, for the node's status.
+    #[doc(hidden)]
+    pub etcd_namespace: Option<String>,
     /// True if each node may be started only once the one with the previous ID is ready.
     #[doc(hidden)]
     pub ordered_start: bool,
@@ -175,7 +179,8 @@ pub struct RunningNode {
     pipes: LocalPipes,
     prober: Arc<Prober>,
     quotas: Arc<QuotaState>,
-    quota_changer: Arc<QuotaChanger>,
+    relay: Arc<Relay>,
+    metrics_page: MetricsPage,
     stop: watch::Sender<bool>,
     threads: Vec<std::thread::JoinHandle<()>>,
     server: tokio::task::JoinHandle<()>,
@@ -244,7 +249,9 @@ impl Node {
         let (log, found, options) = open_log(&mut data_dir)?;
         let me = identity(&data_dir, &config);
         tracing::info!(node = %me.node, disk = %me.disk, incarnation = %me.incarnation, %addr, "starting");
-        let memory = engine_options(limits.memory_budget_bytes);
+        let budget_bytes = limits.memory_budget_bytes;
+        let budget_bytes = budget_bytes.unwrap_or_else(super::default_memory_budget);
+        let memory = engine_options(budget_bytes);
         let engine = open_engine(&mut data_dir, config.engine, &found, memory)?;
         engine.set_level(first.0.level);
         let (alive, gone) = mpsc::channel(1);
@@ -254,7 +261,7 @@ impl Node {
             settings_store,
             access,
         };
-        let storage = Storage::new(engine, memory, data_dir, alive.clone());
+        let storage = Storage::new(engine, budget_bytes, data_dir, alive.clone());
         let mut parts = Components::new(me, advertised, started, loaded, storage, alive);
         if let Some((store, options)) = limits.backup {
             parts.add_backup(&store, options);
@@ -280,7 +287,7 @@ impl Node {
         let (stop, stopping) = watch::channel(false);
         let extras = (limits.http_routes, limits.metrics);
         let at_start = (config.masters.clone(), phase);
-        let health = services::start_http(
+        let (health, metrics_page) = services::start_http(
             &parts,
             &configs,
             http_socket,
@@ -304,7 +311,7 @@ impl Node {
             Arc::clone(&parts.topology),
             parts.security.clone(),
         );
-        let extras = (health, limits.probe_handler);
+        let extras = (health, limits.probe_handler, limits.etcd_namespace);
         let server = services::serve_grpc(&parts, ctx, configs, masters, grpc, extras, stopping);
         let server = essential::spawn("grpc server", server);
         threads.push(tasks::start_spare_thread(&parts, options)?);
@@ -315,10 +322,12 @@ impl Node {
             pipes,
             prober: Arc::new(prober),
             quotas: parts.quotas.clone(),
-            quota_changer: Arc::new(QuotaChanger::new(
+            metrics_page,
+            relay: Arc::new(Relay::new(
                 parts.identity.cluster,
                 Arc::clone(&parts.topology),
                 Arc::clone(&parts.signals),
+                parts.security.clone(),
             )),
             stop,
             threads,
@@ -360,11 +369,18 @@ impl RunningNode {
         self.pipes.clone()
     }
 
-    /// Returns the sender of quota changes for the listener for Redis clients.
+    /// Returns the sender of the changes that the clients of listeners make at the masters.
     #[doc(hidden)]
     #[must_use]
-    pub fn quota_changer(&self) -> Arc<QuotaChanger> {
-        Arc::clone(&self.quota_changer)
+    pub fn relay(&self) -> Arc<Relay> {
+        Arc::clone(&self.relay)
+    }
+
+    /// Returns the page `/metrics`, for another port.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn metrics_page(&self) -> MetricsPage {
+        self.metrics_page.clone()
     }
 
     /// Returns the node's view of the quotas, for its listeners.

@@ -52,7 +52,7 @@ pub(super) async fn start_http(
     (extra_routes, extra_metrics): (axum::Router, Arc<Registry>),
     (masters, phase): (Vec<String>, StartPhase),
     stop: watch::Receiver<bool>,
-) -> Result<Health, StartError> {
+) -> Result<(Health, metrics_page::MetricsPage), StartError> {
     let probed = Arc::new(ReadinessContext {
         identity: parts.identity,
         security: parts.security.clone(),
@@ -63,7 +63,7 @@ pub(super) async fn start_http(
     });
     catena_daemon::essential::spawn("readiness", readiness::settle(Arc::clone(&probed)));
     let health = Health::new(move || readiness::check(&probed), stop);
-    let routes = metrics_page::route(MetricsContext {
+    let (routes, page) = metrics_page::route(MetricsContext {
         identity: parts.identity,
         security: parts.security.clone(),
         topology: Arc::clone(&parts.topology),
@@ -103,7 +103,7 @@ pub(super) async fn start_http(
     )
     .await
     .map_err(StartError::Thread)?;
-    Ok(health)
+    Ok((health, page))
 }
 
 /// Returns the gRPC server, which runs until `stop` is set.
@@ -113,7 +113,11 @@ pub(super) fn serve_grpc(
     configs: Arc<ConfigStore>,
     masters: Vec<String>,
     socket: TcpListener,
-    (health, probe_handler): (Health, Option<Arc<dyn ProbeHandler>>),
+    (health, probe_handler, etcd_namespace): (
+        Health,
+        Option<Arc<dyn ProbeHandler>>,
+        Option<String>,
+    ),
     stop: watch::Receiver<bool>,
 ) -> impl Future<Output = ()> + Send + use<> {
     let metrics = Arc::clone(&parts.metrics);
@@ -176,7 +180,11 @@ pub(super) fn serve_grpc(
         duplicates: Arc::clone(&parts.duplicates),
         metrics: Arc::clone(&parts.metrics),
     });
-    let admin = wire::admin_server::AdminServer::new(AdminService { ctx, masters });
+    let admin = wire::admin_server::AdminServer::new(AdminService {
+        ctx,
+        masters,
+        etcd_namespace,
+    });
     let settings = Http2Settings {
         window_bytes: Some(WINDOW_BYTES),
         frame_bytes: Some(HTTP2_FRAME_BYTES),

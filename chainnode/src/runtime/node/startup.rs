@@ -179,10 +179,8 @@ fn restore_spare(
     }
 }
 
-/// Divides the memory budget, or the default one.
-pub(crate) fn engine_options(memory_budget_bytes: Option<u64>) -> EngineOptions {
-    let budget_bytes =
-        memory_budget_bytes.unwrap_or_else(crate::runtime::base::memory::default_memory_budget);
+/// Divides the memory budget.
+pub(crate) fn engine_options(budget_bytes: u64) -> EngineOptions {
     let options = EngineOptions::for_budget(budget_bytes);
     tracing::info!(budget_bytes, ?options, "memory budget");
     options

@@ -40,6 +40,7 @@ use crate::runtime::state::lifecycle::AliveGuard;
 /// Every task that writes to the directory holds this, so the lock outlives all of them.
 pub(crate) struct Storage {
     pub(crate) engine: SharedEngine,
+    pub(crate) memory_budget_bytes: u64,
     /// The size of the engine's caches together.
     pub(crate) cache_bytes: u64,
     /// The size at which the memtable is flushed.
@@ -58,12 +59,14 @@ pub(crate) struct Storage {
 impl Storage {
     pub(crate) fn new(
         engine: SharedEngine,
-        options: EngineOptions,
+        memory_budget_bytes: u64,
         data_dir: DataDir,
         alive: AliveGuard,
     ) -> Self {
+        let options = EngineOptions::for_budget(memory_budget_bytes);
         Self {
             engine,
+            memory_budget_bytes,
             cache_bytes: options.cache_bytes + options.row_cache_bytes,
             memtable_bytes: options.write_buffer_bytes,
             read_pool: ReadPool::default(),

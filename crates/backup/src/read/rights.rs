@@ -7,7 +7,7 @@ use catena_proto::access::{AccessTable, Grant, Name, Role, User};
 /// The things that [`remove_revoked`] has removed.
 #[derive(Debug, Default)]
 pub(super) struct Revoked {
-    /// The users who are gone, or have lost a token.
+    /// The users who are gone, or have lost a token or their password.
     pub(super) credentials: Vec<Name>,
     /// A description of each lost role and grant.
     pub(super) rights: Vec<String>,
@@ -22,6 +22,7 @@ pub(super) fn remove_revoked(table: &mut AccessTable, newest: &AccessTable) -> R
         users,
         roles,
         revoked_keys,
+        accounts,
     } = table;
     let mut revoked = Revoked::default();
     roles.retain(|name, Role { grants }| {
@@ -56,11 +57,10 @@ pub(super) fn remove_revoked(table: &mut AccessTable, newest: &AccessTable) -> R
             revoked.credentials.push(name.clone());
             return false;
         };
-        if tokens
-            .extract_if(.., |token| !current.tokens.contains(token))
-            .count()
-            > 0
-        {
+        let lost_tokens = tokens.extract_if(.., |token| !current.tokens.contains(token));
+        let is_changed = accounts.passwords.get(name) != newest.accounts.passwords.get(name);
+        let has_lost_password = is_changed && accounts.passwords.remove(name).is_some();
+        if lost_tokens.count() > 0 || has_lost_password {
             revoked.credentials.push(name.clone());
         }
         let lost = roles.extract_if(.., |role| !current.roles.contains(role));
@@ -69,6 +69,15 @@ pub(super) fn remove_revoked(table: &mut AccessTable, newest: &AccessTable) -> R
             .extend(lost.map(|role| format!("role {role} of user {name}")));
         true
     });
+    accounts
+        .passwords
+        .retain(|name, _| users.contains_key(name));
+    accounts
+        .etcd_users
+        .retain(|name, _| users.contains_key(name));
+    accounts
+        .etcd_roles
+        .retain(|name, _| roles.contains_key(name));
     revoked_keys.extend(&newest.revoked_keys);
     revoked
 }

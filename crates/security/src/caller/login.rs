@@ -32,7 +32,9 @@ impl Security {
         let token = String::from_utf8_lossy(password).parse::<Token>();
         let proof = match token {
             Ok(token) => Proof::Token(token.digest()),
-            Err(why) => Proof::Invalid(format!("the password is not a token: {why}").into()),
+            Err(why) => {
+                Proof::Invalid(format!("the password is wrong, and is not a token: {why}").into())
+            }
         };
         let (mut caller, mut principal) = self.caller(true, Rule::Data, proof);
         if let (Some(user), Some(Identity::User(owner))) = (user, caller.identity())

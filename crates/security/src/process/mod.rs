@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
 
-use catena_proto::access::{AccessTable, Digest, Identity};
+use catena_proto::access::{AccessTable, Digest, Identity, Name};
 use catena_proto::codec::ALPN_PIPE;
 use catena_proto::errors::Refusal;
 use catena_proto::ids::ClusterId;
@@ -20,6 +20,7 @@ use webpki::KeyUsage;
 pub use self::reload::Alarm;
 use crate::files::TlsPem;
 use crate::keyring::{ALPN_LINK, Keyring, PEER_SERVER_NAME, Port};
+use crate::password::Verifier;
 use crate::policy::{IndexedTable, Policy, Principal, Proof};
 use crate::{AuthMode, Holder, Metrics, Peer, Presented, SecurityConfig, SecurityError, TlsMode};
 
@@ -114,7 +115,10 @@ impl Security {
     /// longer allows. Returns true if the table was replaced.
     pub fn set_table(&self, table: Arc<AccessTable>) -> bool {
         let version = table.version;
-        let indexed = IndexedTable::new(table);
+        let old = self.0.policy.read();
+        let verifiers = old.indexed.as_ref().map(|old| old.verifiers.clone());
+        drop(old);
+        let indexed = IndexedTable::new(table, &verifiers.unwrap_or_default());
         let mut policy = self.0.policy.write();
         let current = policy.indexed.as_ref();
         if current.is_some_and(|current| current.table.version >= version) {
@@ -232,6 +236,14 @@ impl Security {
 
     pub(crate) fn authenticate(&self, proof: &Proof) -> Result<Principal, Refusal> {
         self.0.policy.read().authenticate(proof)
+    }
+
+    pub(crate) fn verifiers(
+        &self,
+        users: impl Iterator<Item = Name>,
+        password: &[u8],
+    ) -> Vec<Arc<Verifier>> {
+        self.0.policy.read().verifiers(users, password)
     }
 
     pub(crate) fn check_not_revoked(&self, holder: &Holder) -> Result<(), Refusal> {

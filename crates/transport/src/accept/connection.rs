@@ -196,6 +196,10 @@ impl Connection {
         Poll::Ready(Ok(()))
     }
 
+    pub(crate) const fn is_tls(&self) -> bool {
+        self.stream.is_tls()
+    }
+
     pub(crate) const fn security(&self) -> &Security {
         &self.security
     }

@@ -25,6 +25,8 @@ pub(crate) struct Handshakes {
     port: Port,
     /// The ALPN names to offer in place of those of `port`.
     protocols: Option<&'static [&'static [u8]]>,
+    /// True if something else protects plaintext connections, which then count as TLS.
+    trusts_plaintext: bool,
     /// One thread for all handshakes of the port, so that a flood of them cannot occupy the
     /// workers that renew leases. The HTTP port already has a thread of its own.
     thread: Option<Runtime>,
@@ -46,12 +48,18 @@ impl Handshakes {
             security,
             port,
             protocols: None,
+            trusts_plaintext: false,
             thread,
         }
     }
 
     pub(crate) const fn offering(mut self, protocols: &'static [&'static [u8]]) -> Self {
         self.protocols = Some(protocols);
+        self
+    }
+
+    pub(crate) const fn trusting_plaintext(mut self, is_trusted: bool) -> Self {
+        self.trusts_plaintext = is_trusted;
         self
     }
 
@@ -69,11 +77,16 @@ impl Handshakes {
                 _ if first == PIPE_GREETING[0] => Protocol::Pipe,
                 _ => Protocol::Http,
             };
+            let presented = if self.trusts_plaintext {
+                Presented::NoCertificate
+            } else {
+                Presented::Plaintext
+            };
             return Some(Connection::new(
                 Stream::plain(socket),
                 security,
                 port,
-                Presented::Plaintext,
+                presented,
                 protocol,
             ));
         };

@@ -1,5 +1,5 @@
 //! A node's port for etcd clients: connection limits, TLS and credentials. gRPC and HTTP/1.1 share
-//! it. This module reads no request.
+//! it. This module reads no request's body.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -8,8 +8,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_proto::access::{AUTHORIZATION_HEADER, Rule};
+use catena_proto::access::{AUTHORIZATION_HEADER, Digest, Name, Rule, User, http_rule};
 use catena_proto::errors::{Reason, Refusal};
+use catena_proto::internal::accounts::stored_names;
+use catena_security::internal::exchange_password;
 use catena_security::{ALPN_GRPC, Caller, Port, Presented, Security, TlsMode};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -18,7 +20,7 @@ use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use socket2::SockRef;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
@@ -30,10 +32,13 @@ use crate::accept::listener::Listener;
 use crate::accept::pool::Pool;
 use crate::accept::socket::{OPENING_TIMEOUT, Socket};
 use crate::server::authority::AnyAuthority;
+use crate::server::http::refuse;
 use crate::server::http2::{Http2Settings, Responding, serve_with_window};
 use crate::server::resp::KEEPALIVE;
 use crate::server::wrong_port::{GRPC_OPENING, REDIS_OPENING, refuse_redis};
 
+/// The path that has the same contents and rule as on the HTTP port.
+const METRICS_PATH: &str = "/metrics";
 /// Idle time after which an HTTP/1.1 connection is closed.
 const HTTP_IDLE_MAX: Duration = Duration::from_secs(120);
 /// Maximum size of the headers of an HTTP/1.1 request, and of a connection's buffers.
@@ -63,6 +68,8 @@ pub struct EtcdLimits {
     pub stream_window_bytes: u32,
     /// The HTTP/2 flow control window of a connection.
     pub connection_window_bytes: u32,
+    /// True if clients may connect and send their passwords without TLS.
+    pub accepts_plaintext_passwords: bool,
 }
 
 /// The server behind the port.
@@ -74,6 +81,9 @@ pub trait EtcdService: Send + Sync {
         credentials: &Credentials,
     ) -> BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
+    /// Returns the page of metrics, for a caller who may read it.
+    fn metrics(&self, request: HeaderMap) -> BoxFuture<'static, Response<Body>>;
+
     /// Counts a connection beyond the limit.
     fn record_rejection(&self);
 }
@@ -83,6 +93,9 @@ pub trait EtcdService: Send + Sync {
 pub struct Credentials {
     security: Security,
     connection: ConnectionInfo,
+    is_tls: bool,
+    /// Held while a password is checked, so that a connection cannot queue many ahead of others.
+    logging_in: Arc<Mutex<()>>,
 }
 
 impl Credentials {
@@ -109,21 +122,48 @@ impl Credentials {
 
     /// Returns true if the connection uses TLS.
     #[must_use]
-    pub fn is_tls(&self) -> bool {
-        self.connection.presented != Presented::Plaintext
+    pub const fn is_tls(&self) -> bool {
+        self.is_tls
     }
 
-    /// Checks that `password` is a token of `user`.
+    /// Checks the password or the token of a user of `namespace`, and returns the token.
     ///
     /// # Errors
     /// The refusal to send.
-    pub fn authenticate(&self, user: &[u8], password: &[u8]) -> Result<(), Refusal> {
-        if !self.is_tls() {
-            let why = "a token is accepted only over TLS: connect with TLS, and replace this token";
+    pub async fn authenticate(
+        &self,
+        namespace: &str,
+        user: &str,
+        password: String,
+    ) -> Result<String, Refusal> {
+        if self.connection.presented == Presented::Plaintext {
+            let why = "a password is accepted only over TLS, unless the node has \
+                       `plaintext_passwords`: connect with TLS, and replace this password";
             return Err(Refusal::new(Reason::TlsRequired, why));
         }
-        self.security.admit_password(Some(user), password)?;
-        self.caller(Some(password)).map(drop)
+        let _turn = self.logging_in.lock().await;
+        let names = user.parse().into_iter();
+        let names = Vec::from_iter(names.flat_map(|name| stored_names(namespace, &name)));
+        let exchanged =
+            exchange_password(&self.security, names.iter().cloned(), password.as_bytes());
+        let token = match exchanged.await? {
+            Some(token) => token.expose().to_owned(),
+            None => {
+                let (table, digest) = (
+                    self.security.table(),
+                    Digest::of(password.trim().as_bytes()),
+                );
+                let table = table.unwrap_or_default();
+                let has_token = |user: &User| user.tokens.contains(&digest);
+                let owner = names
+                    .iter()
+                    .find(|name| table.users.get(name).is_some_and(has_token));
+                let user = Some(owner.map_or(user, Name::as_str).as_bytes());
+                self.security.admit_password(user, password.as_bytes())?;
+                password
+            }
+        };
+        self.caller(Some(token.as_bytes())).map(|_| token)
     }
 }
 
@@ -140,7 +180,8 @@ pub fn serve_etcd(
     // As with Redis clients, an authenticated connection is never evicted.
     let listener = Listener::new(socket, Port::Resp, Pool::new(limits.clients_max), security)
         .with_overflow(Pool::new(1));
-    let handshakes = Handshakes::new(security.clone(), Port::Resp);
+    let handshakes = Handshakes::new(security.clone(), Port::Resp)
+        .trusting_plaintext(limits.accepts_plaintext_passwords);
     let port = Arc::new(EtcdPort {
         handshakes: Arc::new(handshakes.offering(&[ALPN_GRPC, b"http/1.1"])),
         security: security.clone(),
@@ -179,9 +220,11 @@ impl EtcdPort {
         let credentials = Credentials {
             security: self.security.clone(),
             connection: connection.connect_info(),
+            is_tls: connection.is_tls(),
+            logging_in: Arc::default(),
         };
         let limits = self.limits;
-        let call = move |request| self.service.call(request, &credentials);
+        let call = move |request| self.call(request, &credentials);
         if !is_http2 {
             let stop = state.wait_for(|state| *state == PortState::Stopping);
             return Box::pin(serve_http1(connection, call, stop.map(drop))).await;
@@ -203,6 +246,17 @@ impl EtcdPort {
         ))
         .await;
         Some(())
+    }
+
+    fn call(&self, request: Request<Body>, credentials: &Credentials) -> Responding {
+        let (path, headers) = (request.uri().path(), request.headers());
+        let Some(rule) = (path == METRICS_PATH).then(|| http_rule(path)).flatten() else {
+            return self.service.call(request, credentials);
+        };
+        match credentials.connection.admit(&self.security, rule, headers) {
+            Ok(_) => self.service.metrics(headers.clone()).map(Ok).boxed(),
+            Err(refusal) => std::future::ready(Ok(refuse(&refusal).map(Body::new))).boxed(),
+        }
     }
 
     /// Returns a connection, and true if it carries HTTP/2. Returns `None` if it has ended.

@@ -93,7 +93,7 @@ fn refuse_browser(refusal: &Refusal, is_basic: bool) -> Response {
     (StatusCode::UNAUTHORIZED, challenge, text).into_response()
 }
 
-fn refuse(refusal: &Refusal) -> Response {
+pub(super) fn refuse(refusal: &Refusal) -> Response {
     let text = format!("{refusal}\n");
     match refusal.reason {
         Reason::Unauthenticated => {

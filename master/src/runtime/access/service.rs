@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_proto::access::{AccessChange, AccessError};
+use catena_proto::access::{AccessChange, AccessError, AccessVersion};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::level::Level;
 use catena_proto::redirect::{change_refused, no_such};
@@ -55,22 +55,8 @@ impl wire::access_server::Access for AccessService {
         wait_until_changeable(context, &change).await?;
         // Propose even a change that seems to be in effect: this master may have been deposed.
         context.state().access_after(&change).map_err(status_of)?;
-        let command = Command {
-            at: clock::wall(),
-            by: Controller::Operator,
-            cause: truncate(&change.to_string()).to_owned(),
-            change: Change::ChangeAccess(change),
-        };
-        operator.propose(context, command).await?;
-        let version = context.state().access().version;
-        // The caller's next request to this master must see the change.
-        let mut installed = context.access.table.subscribe();
-        let installed = installed.wait_for(|installed| {
-            installed
-                .as_ref()
-                .is_none_or(|table| table.version >= version)
-        });
-        let _ = tokio::time::timeout(READY_TIMEOUT, installed).await;
+        let cause = change.to_string();
+        let version = propose(context, &operator, &cause, Change::ChangeAccess(change)).await?;
         let version = Some(version.into());
         Ok(Response::new(wire::ChangeAccessResponse { version }))
     }
@@ -108,11 +94,34 @@ fn status_of(error: AccessError) -> Status {
     }
 }
 
-/// Waits until the table is known to be the newest, and briefly for a level that is about to rise.
-async fn wait_until_changeable(
+/// Makes a change of the table, and returns a version that has it.
+pub(super) async fn propose(
     context: &MasterContext,
-    change: &AccessChange,
-) -> Result<(), Status> {
+    operator: &Operator,
+    cause: &str,
+    change: Change,
+) -> Result<AccessVersion, Status> {
+    let command = Command {
+        at: clock::wall(),
+        by: Controller::Operator,
+        cause: truncate(cause).to_owned(),
+        change,
+    };
+    operator.propose(context, command).await?;
+    let version = context.state().access().version;
+    // The caller's next request to this master must see the change.
+    let mut installed = context.access.table.subscribe();
+    let installed = installed.wait_for(|installed| {
+        installed
+            .as_ref()
+            .is_none_or(|table| table.version >= version)
+    });
+    let _ = tokio::time::timeout(READY_TIMEOUT, installed).await;
+    Ok(version)
+}
+
+/// Waits until the table is known to be the newest. Returns the deadline for further waits.
+pub(super) async fn wait_until_settled(context: &MasterContext) -> Result<Instant, Status> {
     let deadline = Instant::now() + READY_TIMEOUT;
     if context.state().frozen().is_some() {
         return Err(change_refused(
@@ -135,6 +144,22 @@ async fn wait_until_changeable(
         let refusal = Refusal::new(Reason::NotReady, why).retry_after(NOT_READY_RETRY);
         return Err(refusal.to_status());
     }
+    Ok(deadline)
+}
+
+/// Waits for a level that is about to rise.
+pub(super) async fn wait_for_level(context: &MasterContext, level: Level, deadline: Instant) {
+    let mut states = context.raft.states();
+    let risen = states.wait_for(|state| state.config().is_some_and(|config| config.level >= level));
+    let _ = timeout_at(deadline, risen).await;
+}
+
+/// Waits until the table is the newest, and the level allows the change.
+async fn wait_until_changeable(
+    context: &MasterContext,
+    change: &AccessChange,
+) -> Result<(), Status> {
+    let deadline = wait_until_settled(context).await?;
     let masters = context.raft.level();
     if masters < Level::RELEASE_0_3 {
         return Ok(());
@@ -149,7 +174,6 @@ async fn wait_until_changeable(
         let raised = context.raft.propose(raise).await;
         raised.map_err(|error| context.propose_error_status(&error))?;
     }
-    let mut states = context.raft.states();
-    let _ = timeout_at(deadline, states.wait_for(|state| state.supports_access())).await;
+    wait_for_level(context, Level::RELEASE_0_3, deadline).await;
     Ok(())
 }

@@ -4,9 +4,11 @@
 
 use std::time::Duration;
 
-use catena_client::Cause;
 use catena_client::admin::ClusterView;
+use catena_client::internal::change_account;
+use catena_client::{Cause, Error, Masters};
 use catena_proto::access::{AccessChange, AccessVersion};
+use catena_proto::internal::accounts::AccountChange;
 use catena_proto::wire::NodeAccessVersion;
 use serde::Serialize;
 
@@ -34,11 +36,19 @@ pub(crate) struct WaitFlags {
 }
 
 /// A change that a command is about to make.
-pub(crate) struct Request {
+pub(crate) struct Request<C = AccessChange> {
     /// The command, for errors, such as `user add alice`.
     pub(crate) what: String,
-    pub(crate) change: AccessChange,
+    pub(crate) change: C,
     pub(crate) wait: WaitFlags,
+}
+
+/// A kind of change of the access table.
+pub(crate) trait TableChange: std::fmt::Display {
+    async fn send(&self, masters: &Masters, timeout: Duration) -> Result<AccessVersion, Error>;
+
+    /// Returns a line for the deny file, if a node without the change grants too much.
+    fn deny_line(&self) -> Option<String>;
 }
 
 /// The JSON output of a change.
@@ -66,7 +76,7 @@ struct Spread {
     is_caller_refused: bool,
 }
 
-impl Request {
+impl<C: TableChange> Request<C> {
     /// Makes the change and prints the result.
     pub(crate) async fn run(self, global: &Global, output: &mut Output) -> Result<(), Failure> {
         self.run_with(None, global, output).await
@@ -84,7 +94,7 @@ impl Request {
         let view = view.map_err(|failure| self.suggest_deny_file(failure))?;
         let masters = view.masters_client();
         token.map_or(Ok(()), NewToken::save)?;
-        let version = match masters.change_access(&self.change, global.timeout).await {
+        let version = match self.change.send(&masters, global.timeout).await {
             Ok(version) => version,
             Err(error) => {
                 let mut failure = self.suggest_deny_file(Failure::write(&self.what, &error));
@@ -136,7 +146,7 @@ impl Request {
 
     /// Adds the way to revoke access without masters, if they are unavailable.
     fn suggest_deny_file(&self, mut failure: Failure) -> Failure {
-        if let Some(line) = deny_line(&self.change).filter(|_| failure.retryable) {
+        if let Some(line) = self.change.deny_line().filter(|_| failure.retryable) {
             failure.help = format!(
                 "start a majority of the masters; to revoke the access without them, add the line \
                  `{line}` to the deny file of every process (deny.txt in its data directory)"
@@ -227,7 +237,7 @@ impl Request {
         let mut help = "a node fetches it from the leader or a peer once its `tls` is \"dial\" or \
                         \"require\"; `catena security status` shows each node's table"
             .to_owned();
-        if let Some(line) = deny_line(&self.change) {
+        if let Some(line) = self.change.deny_line() {
             help += &format!(
                 "; to revoke the access at once, add the line `{line}` to the node's deny \
                  file (deny.txt in its data directory)"
@@ -262,15 +272,31 @@ impl Request {
     }
 }
 
-/// Returns a line for the deny file, if a node without the change grants too much.
-fn deny_line(change: &AccessChange) -> Option<String> {
-    match change {
-        AccessChange::RemoveUser(user) | AccessChange::RemoveFromUser(user, _) => {
-            Some(format!("user/{user}"))
+impl TableChange for AccessChange {
+    async fn send(&self, masters: &Masters, timeout: Duration) -> Result<AccessVersion, Error> {
+        masters.change_access(self, timeout).await
+    }
+
+    fn deny_line(&self) -> Option<String> {
+        match self {
+            Self::RemoveUser(user) | Self::RemoveFromUser(user, _) => Some(format!("user/{user}")),
+            Self::RemoveRole(_) | Self::Revoke(..) => Some("user/NAME".into()),
+            Self::RevokeKey(key) => Some(format!("key/{key}")),
+            _ => None,
         }
-        AccessChange::RemoveRole(_) | AccessChange::Revoke(..) => Some("user/NAME".into()),
-        AccessChange::RevokeKey(key) => Some(format!("key/{key}")),
-        _ => None,
+    }
+}
+
+impl TableChange for AccountChange {
+    async fn send(&self, masters: &Masters, timeout: Duration) -> Result<AccessVersion, Error> {
+        change_account(masters, self, timeout).await
+    }
+
+    fn deny_line(&self) -> Option<String> {
+        match self {
+            Self::SetPassword(user, _) => Some(format!("user/{user}")),
+            Self::Etcd(..) | Self::Restore(_) => None,
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! `catena user`, `role`, `whoami` and `security`: the access table and the security state.
 
 pub(crate) mod change;
+pub(crate) mod password;
 mod role;
 mod security;
 mod token;

@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::change::{Request, WaitFlags};
 use super::role::{self, GrantLine};
 use super::token::{self, NewToken, SaveFlag};
-use super::{list_or_dash, name, table};
+use super::{list_or_dash, name, password, table};
 use crate::cli::Global;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
@@ -47,6 +47,8 @@ Examples:
     /// Take roles from a user
     #[command(after_help = "Examples:\n  catena user revoke alice monitor")]
     Revoke(RolesArgs),
+    /// Set or remove the password with which a user logs in from Redis and etcd clients
+    Password(password::Args),
     /// Add and revoke a user's tokens
     #[command(
         subcommand,
@@ -91,6 +93,11 @@ struct UserLine<'a> {
     roles: Vec<&'a str>,
     /// Oldest first.
     token_ids: Vec<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    has_password: bool,
+    /// The namespace whose etcd clients have created or changed the user.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    etcd_namespace: Option<&'a String>,
     /// The grants of all roles other than the built-in ones.
     grants: Vec<GrantLine>,
 }
@@ -108,6 +115,7 @@ pub(super) async fn run(
             return print(&table, table.users.iter(), output);
         }
         Command::Show { user } => return show(&name("user", &user)?, global, output).await,
+        Command::Password(args) => return password::run(args, global, output).await,
         Command::Token(command) => return token::run(command, global, output).await,
         Command::Remove { user, wait } => Request {
             change: AccessChange::RemoveUser(name("user", &user)?),
@@ -188,12 +196,16 @@ fn print<'a>(
         user: name.as_str(),
         roles: user.roles.iter().map(Name::as_str).collect(),
         token_ids: user.tokens.iter().map(Digest::short).collect(),
+        has_password: table.accounts.passwords.contains_key(name),
+        etcd_namespace: table.accounts.etcd_users.get(name),
         grants: table.grants_of(user).map(GrantLine::from).collect(),
     });
     if output.is_json() {
         return lines.try_for_each(|line| output.json(&line));
     }
-    let rows = lines.map(|line| {
+    let rows = lines.map(|mut line| {
+        line.token_ids
+            .extend(line.has_password.then(|| "password".into()));
         let (roles, tokens) = (list_or_dash(line.roles), list_or_dash(line.token_ids));
         vec![line.user.to_owned(), roles, tokens]
     });

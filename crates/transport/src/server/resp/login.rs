@@ -34,7 +34,8 @@ impl Login {
     /// The refusal to send. The previous credentials stay.
     pub fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> Result<(), Refusal> {
         if self.connection.presented == Presented::Plaintext {
-            let why = "a token is accepted only over TLS: connect with TLS, and replace this token";
+            let why = "a password is accepted only over TLS, unless the node has \
+                       `plaintext_passwords`: connect with TLS, and replace this password";
             return Err(Refusal::new(Reason::Unauthenticated, why));
         }
         self.caller = self.security.admit_password(user, password)?;

@@ -66,6 +66,12 @@ pub trait RespService: Send + Sync {
     fn is_cut_off(&self) -> bool {
         false
     }
+
+    /// Returns true if clients may connect and send their passwords without TLS.
+    #[doc(hidden)]
+    fn accepts_plaintext_passwords(&self) -> bool {
+        false
+    }
 }
 
 /// Accepts connections until the future is dropped, and serves each in a task of its own.
@@ -78,8 +84,9 @@ pub fn serve_resp(
 ) -> BoxFuture<'static, ()> {
     let listener = Listener::new(socket, Port::Resp, Pool::new(limits.clients_max), security)
         .with_overflow(Pool::new(limits.rejected_max));
+    let handshakes = Handshakes::new(security.clone(), Port::Resp);
     let port = Arc::new(RespPort {
-        handshakes: Arc::new(Handshakes::new(security.clone(), Port::Resp)),
+        handshakes: Arc::new(handshakes.trusting_plaintext(service.accepts_plaintext_passwords())),
         security: security.clone(),
         service,
     });

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use catena_proto::access::{AccessChange, AccessTable, Name, User};
+use catena_proto::internal::accounts::{AccountChange, Accounts};
+use catena_proto::level::Level;
 use catena_proto::wire;
 
 use super::logged::LoggedRestore;
@@ -31,12 +33,53 @@ pub(super) fn keep_later_changes(
     };
     wanted.users.retain(|name, _| keeps("user", name));
     wanted.roles.retain(|name, _| keeps("role", name));
+    let (accounts, users) = (&mut wanted.accounts, &wanted.users);
+    accounts
+        .passwords
+        .retain(|name, _| users.contains_key(name));
+    accounts
+        .etcd_users
+        .retain(|name, _| users.contains_key(name));
+    accounts
+        .etcd_roles
+        .retain(|name, _| wanted.roles.contains_key(name));
 }
 
-/// Returns the changes that add `wanted` to `table`. A user or role that exists in both gets the
+/// Returns the accounts to restore, unless a cluster at `level` that has `table` would refuse them.
+pub(super) fn restorable_accounts(
+    table: &AccessTable,
+    level: Level,
+    wanted: Accounts,
+    warnings: &mut Vec<String>,
+) -> Accounts {
+    let trial = match AccountChange::Restore(wanted.clone()).applied_to(table, 0) {
+        _ if wanted.is_empty() => return wanted,
+        _ if level < Level::RELEASE_0_6 => {
+            Err("they need catena 0.6 on every node and master".into())
+        }
+        trial => trial.map_err(|why| why.to_string()),
+    };
+    let next = trial.map_err(|why| warnings.push(format!("cannot restore passwords: {why}")));
+    let Ok(next) = next else {
+        return Accounts::default();
+    };
+    let restored = &next.as_ref().unwrap_or(table).accounts.passwords;
+    let lacking = wanted
+        .passwords
+        .keys()
+        .filter(|name| !restored.contains_key(name));
+    warnings.extend(lacking.map(|name| {
+        format!(
+            "the password of user {name} is not restored, because the user has other rights here"
+        )
+    }));
+    wanted
+}
+
+/// Adds `wanted` to `table`, and returns those changes. A user or role that exists in both gets the
 /// rights and tokens of both, so the restore never locks its own operator out.
 pub(super) fn access_changes(
-    mut table: AccessTable,
+    table: &mut AccessTable,
     wanted: &AccessTable,
     warnings: &mut Vec<String>,
 ) -> Vec<AccessChange> {
@@ -73,7 +116,7 @@ pub(super) fn access_changes(
             .map(AccessChange::RevokeKey),
     );
     all.retain(|change| match table.changed(change, 0) {
-        Ok(next) => next.map(|next| table = next).is_some(),
+        Ok(next) => next.map(|next| *table = next).is_some(),
         Err(why) => {
             warnings.push(format!("cannot {change}: {why}"));
             false
@@ -117,7 +160,7 @@ mod tests {
             }
         };
         let mut warnings = Vec::new();
-        let changes = access_changes(with(&["new"]), &with(&["a", "b"]), &mut warnings);
+        let changes = access_changes(&mut with(&["new"]), &with(&["a", "b"]), &mut warnings);
         let [only] = &changes[..] else {
             panic!("{changes:?}")
         };
@@ -128,6 +171,6 @@ mod tests {
         assert_eq!(merged.users, with(&["new", "a"]).users);
         assert!(warnings[0].contains("at most 2 tokens"), "{warnings:?}");
         assert!(warnings[1].contains("to user app"), "{warnings:?}");
-        assert!(access_changes(merged, &with(&["a"]), &mut warnings).is_empty());
+        assert!(access_changes(&mut merged.clone(), &with(&["a"]), &mut warnings).is_empty());
     }
 }

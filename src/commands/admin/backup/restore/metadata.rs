@@ -6,16 +6,18 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use catena_client::internal::change_account;
 use catena_client::{Cause, Error, Masters, SecurityFailure};
 use catena_master::state::SCALING;
 use catena_master::state::keep_together::REDIS_DATABASES;
 use catena_proto::access::{AccessChange, AccessTable};
+use catena_proto::internal::accounts::{AccountChange, Accounts};
 use catena_proto::level::Level;
 use catena_proto::split_policy::{SplitPolicy, is_hot_by_capacity};
 use catena_proto::wire;
 
 use super::Job;
-use super::access::{access_changes, keep_later_changes};
+use super::access::{access_changes, keep_later_changes, restorable_accounts};
 use super::report::Report;
 use crate::cli::exit::Failure;
 use crate::commands::admin::cluster;
@@ -28,6 +30,7 @@ const CAUSE: &str = "restore from a backup";
 pub(super) struct MetadataChanges {
     settings: Vec<wire::SettingValue>,
     access: Vec<AccessChange>,
+    accounts: Accounts,
     masters: Masters,
 }
 
@@ -48,10 +51,13 @@ impl MetadataChanges {
         });
         let settings: Vec<_> = settings.collect();
         let masters = view.masters_client();
-        let access = plan_access(job, &masters, warnings).await;
+        let access = plan_access(job, (&masters, level), warnings).await;
+        let access = access.map_err(|error| needs_masters(Failure::read(what, &error)));
+        let (access, accounts) = access?;
         Ok(Self {
             settings,
-            access: access.map_err(|error| needs_masters(Failure::read(what, &error)))?,
+            access,
+            accounts,
             masters,
         })
     }
@@ -198,6 +204,11 @@ impl MetadataChanges {
                     .map_err(failed)?,
             );
         }
+        if !self.accounts.is_empty() {
+            let change = AccountChange::Restore(self.accounts.clone());
+            let changed = change_account(masters, &change, timeout).await;
+            newest = Some(changed.map_err(failed)?);
+        }
         if let Some(version) = newest {
             masters
                 .wait_for_access(version, timeout)
@@ -215,33 +226,35 @@ impl MetadataChanges {
 
 async fn plan_access(
     job: &Job<'_>,
-    masters: &Masters,
+    (masters, level): (&Masters, Level),
     warnings: &mut Vec<String>,
-) -> Result<Vec<AccessChange>, Error> {
+) -> Result<(Vec<AccessChange>, Accounts), Error> {
     let (plan, timeout) = (job.source.plan, job.global.timeout);
     let nothing = AccessTable {
         version: plan.access.version,
         ..AccessTable::default()
     };
     if plan.access == nothing {
-        return Ok(Vec::new());
+        return Ok(Default::default());
     }
-    let table = match masters.access(timeout).await {
+    let mut table = match masters.access(timeout).await {
         Err(error) if error.security() == Some(SecurityFailure::TlsRequired) => {
             warnings
                 .push("users and roles are not restored, because this cluster has no TLS".into());
-            return Ok(Vec::new());
+            return Ok(Default::default());
         }
         table => table?,
     };
     // Whatever the cluster lacks of its own earlier table was revoked, maybe after the last upload.
     if job.is_in_place() && table.version >= plan.source.access.version {
-        return Ok(Vec::new());
+        return Ok(Default::default());
     }
     let events = read_events(masters, timeout).await?;
     let mut wanted = plan.access.clone();
     keep_later_changes(&mut wanted, &events, warnings);
-    Ok(access_changes(table, &wanted, warnings))
+    let changes = access_changes(&mut table, &wanted, warnings);
+    let accounts = restorable_accounts(&table, level, wanted.accounts, warnings);
+    Ok((changes, accounts))
 }
 
 /// Returns the event log, oldest first.
