@@ -94,6 +94,7 @@ server_files! {
         etcd_history: Scalar,
         etcd_txn_ops_max: Scalar,
         etcd_version: Scalar,
+        plaintext_passwords: Scalar,
         zone: Scalar,
         engine: Scalar,
         memory_budget: Scalar,

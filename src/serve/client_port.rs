@@ -53,6 +53,13 @@ impl ClientPort {
             return Ok(None);
         };
         self.warn_if_exposed(&start.common.security, addr);
+        if start.plaintext_passwords && super::security::is_exposed(addr) {
+            let key = self.key;
+            tracing::warn!(
+                "`{key}` is {addr}, which is not on loopback, and `plaintext_passwords` is set: \
+                 anyone on the way can read the passwords and data of clients without TLS"
+            );
+        }
         let bound = bind(addr).await;
         match bound.and_then(|socket| Ok((socket.local_addr()?, socket))) {
             Ok((addr, socket)) => Ok(Some((socket, addr))),

@@ -49,6 +49,8 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     etcd.iter().for_each(|etcd| etcd.register(&mut metrics));
     options.metrics = metrics.into();
     options.probe_handler = resp.as_ref().map(resp::BoundListener::probe_handler);
+    let namespace = start.etcd.as_ref().filter(|_| etcd.is_some());
+    options.etcd_namespace = namespace.map(|etcd| etcd.namespace.clone());
     options.backup = start.backup.map(BackupConfig::open).transpose()?;
     let config = NodeConfig {
         cluster: start.common.cluster,
@@ -76,7 +78,7 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
         is_held = super::hold::follow(&cluster, is_held).await;
     }
     let resp = resp.map(|bound| bound.start(is_held.clone(), &node));
-    let etcd = etcd.map(|bound| bound.start(is_held));
+    let etcd = etcd.map(|bound| bound.start(is_held, &node));
     let sweeper = super::sweeper::start(&cluster, &node);
     tracing::info!(addr = %node.addr, http = %node.http, "{what} is listening");
     notify(

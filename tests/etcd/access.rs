@@ -31,19 +31,19 @@ use crate::security::client::Credentials;
 
 const DENIED: &str = "etcdserver: permission denied";
 
-struct Secure {
-    cluster: Cluster,
-    addr: SocketAddr,
-    anonymous: Credentials,
+pub(super) struct Secure {
+    pub(super) cluster: Cluster,
+    pub(super) addr: SocketAddr,
+    pub(super) anonymous: Credentials,
     ca: Authority,
 }
 
 impl Secure {
-    fn start() -> Self {
+    pub(super) fn start() -> Self {
         Self::start_with(catena())
     }
 
-    fn start_with(program: std::process::Command) -> Self {
+    pub(super) fn start_with(program: std::process::Command) -> Self {
         let flags = ["--secure", "--masters", "1", "--nodes", "2"];
         Self::of(Cluster::start_with_program(program, &flags), 1)
     }
@@ -61,7 +61,7 @@ impl Secure {
     }
 
     /// Runs an admin command, whose words are separated by spaces.
-    fn admin(&self, line: &str) -> String {
+    pub(super) fn admin(&self, line: &str) -> String {
         let words: Vec<&str> = line.split(' ').collect();
         let done = self.cluster.run_as_printed(false, &words).ended(0);
         done.text().trim().to_owned()
@@ -69,13 +69,13 @@ impl Secure {
 
     /// Creates a user with a role of the same name, and returns the token. In `grants`, `@` is the
     /// prefix of the keys.
-    fn add_user(&self, name: &str, grants: &str) -> String {
+    pub(super) fn add_user(&self, name: &str, grants: &str) -> String {
         let grants = grants.replace('@', "etcd/default/k/");
         self.admin(&format!("role add {name} {grants}"));
         self.admin(&format!("user add {name} --role {name}"))
     }
 
-    fn with_token(&self, token: &str) -> Port {
+    pub(super) fn with_token(&self, token: &str) -> Port {
         Port::at(self.addr, &self.anonymous.clone().header("token", token))
     }
 
@@ -86,7 +86,7 @@ impl Secure {
         Port::at(self.addr, &self.anonymous.clone().certificate(issued))
     }
 
-    fn post(&self, path: &str, token: &str, body: &Value) -> (u16, Value) {
+    pub(super) fn post(&self, path: &str, token: &str, body: &Value) -> (u16, Value) {
         let addr = self.addr.to_string();
         let stream = self.anonymous.stream(&addr, b"http/1.1").expect("TLS");
         let (path, header) = (
@@ -99,11 +99,11 @@ impl Secure {
     }
 }
 
-async fn denies(port: &Port, request: impl Unary) {
+pub(super) async fn denies(port: &Port, request: impl Unary) {
     port.refuses(request, Code::PermissionDenied, DENIED).await;
 }
 
-fn login(name: &str, password: &str) -> AuthenticateRequest {
+pub(super) fn login(name: &str, password: &str) -> AuthenticateRequest {
     AuthenticateRequest {
         name: name.into(),
         password: password.into(),

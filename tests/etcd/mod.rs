@@ -14,3 +14,4 @@ mod operations;
 mod port;
 mod requests;
 mod status;
+mod users;

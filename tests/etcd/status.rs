@@ -1,10 +1,16 @@
 //! A listener's reports about itself and the other members.
 
-use catena_etcd::internal::wire::{MemberListRequest, StatusRequest};
+use catena_etcd::internal::wire::alarm_request::AlarmAction;
+use catena_etcd::internal::wire::{
+    AlarmRequest, AuthEnableRequest, AuthStatusRequest, HashKvRequest, HashRequest,
+    MemberListRequest, StatusRequest,
+};
 use catena_testkit::{eventually_some, http};
 use serde_json::{Value, json};
+use tonic::Code;
 
 use crate::etcd::port::{Port, address};
+use crate::etcd::requests::compact;
 use crate::harness::Cluster;
 use crate::security::client::Credentials;
 
@@ -76,4 +82,50 @@ async fn members_have_peer_urls_and_a_tls_caller_gets_no_plaintext_url() {
             assert_eq!(member.peer_ur_ls, [format!("https://{peer}")]);
         }
     }
+}
+
+#[tokio::test]
+async fn tools_can_compare_members_disarm_alarms_and_probe_checks() {
+    let cluster = Cluster::start(&["--nodes", "2", "--replicas", "2"]);
+    let (one, other) = (Port::of(&cluster, 1).await, Port::of(&cluster, 2).await);
+    let (first, second) = (one.put("key", "1").await, one.put("key", "2").await);
+    let at = |revision| HashKvRequest { revision };
+    let (old, new) = (one.ok(at(first)).await, other.ok(at(0)).await);
+    assert_eq!((old.compact_revision, new.hash_revision), (-1, second));
+    assert_eq!(other.ok(at(first)).await.hash, old.hash);
+    assert!(one.ok(HashRequest {}).await.hash == new.hash && new.hash != old.hash);
+    one.refuses(at(second + 9), Code::OutOfRange, "future")
+        .await;
+    one.ok(compact(second)).await;
+    other
+        .refuses(at(first), Code::OutOfRange, "compacted")
+        .await;
+
+    let alarm = |action: AlarmAction| AlarmRequest {
+        action: action.into(),
+        ..AlarmRequest::default()
+    };
+    assert_eq!(one.ok(alarm(AlarmAction::Deactivate)).await.alarms, []);
+    one.refuses(alarm(AlarmAction::Activate), Code::Unimplemented, "")
+        .await;
+    assert!(!one.ok(AuthStatusRequest {}).await.enabled);
+    one.refuses(AuthEnableRequest {}, Code::FailedPrecondition, "`auth`")
+        .await;
+
+    let get = |path| http::get(&address(&cluster, 1).to_string(), path);
+    for (path, body) in [
+        ("/livez/serializable_read", "ok\n"),
+        ("/readyz/data_corruption", "ok\n"),
+        ("/readyz/non_learner", "ok\n"),
+        (
+            "/readyz/linearizable_read?verbose",
+            "[+]linearizable_read ok\nok\n",
+        ),
+    ] {
+        assert_eq!(get(path).body, body);
+    }
+    let all = get("/readyz?verbose&exclude=non_learner").body;
+    assert_eq!(all.matches("[+]").count(), 3, "{all}");
+    assert_eq!(get("/livez/linearizable_read").status, 404);
+    assert!(get("/metrics").body.contains("catena_etcd_keys 1"));
 }

@@ -6,9 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_proto::access::Identity;
+use catena_proto::access::{AccessTable, Identity};
 use catena_proto::errors::{Reason, Refusal};
+use catena_proto::internal::accounts::{AccountChange, Password};
 use catena_proto::range::KeyRange;
+use futures::future::BoxFuture;
 
 use crate::error::Error;
 
@@ -27,8 +29,51 @@ pub enum Need<'a> {
     UseSome(&'a KeyRange),
 }
 
-/// A check of a user's name and password.
-pub type Authenticator = Box<dyn Fn(&str, &str) -> Result<(), Refusal> + Send>;
+/// A check of a user's name and password, which returns the user's token.
+pub type Authenticator =
+    Box<dyn FnOnce(String, String) -> BoxFuture<'static, Result<String, Refusal>> + Send>;
+
+/// A check of a request's credentials against the node's current access table.
+pub type AccountCheck = Box<dyn Fn() -> Result<Account, Refusal> + Send + Sync>;
+
+/// The caller of a request about users and roles, and the node's access table.
+#[derive(Debug)]
+pub struct Account {
+    /// `None` if the caller is anonymous.
+    pub identity: Option<Identity>,
+    /// The table, which is empty if the node has none.
+    pub table: Arc<AccessTable>,
+    /// True unless the node's `auth` mode is off.
+    pub is_checked: bool,
+    /// The way to change the table.
+    pub changer: Arc<dyn AccountChanger>,
+}
+
+/// The means to change the users of a namespace.
+pub trait AccountChanger: std::fmt::Debug + Send + Sync {
+    /// Returns the stored form of a password.
+    fn hash(&self, password: String) -> BoxFuture<'_, Result<Password, Refusal>>;
+
+    /// Makes a change for `actor`, and returns once this node has it.
+    fn change(
+        &self,
+        change: AccountChange,
+        actor: Identity,
+    ) -> BoxFuture<'_, Result<(), ChangeError>>;
+}
+
+/// The reason why a change of users is not known to be in effect.
+#[derive(Debug)]
+pub enum ChangeError {
+    /// The masters have refused it, for this reason.
+    Refused(String),
+    /// It was not made, because the node reaches no leader.
+    NoLeader,
+    /// It was not made, because of the rate limit.
+    Busy,
+    /// It may still take effect.
+    Unconfirmed,
+}
 
 /// The credentials of one connection.
 pub trait Credentials {
@@ -40,6 +85,9 @@ pub trait Credentials {
 
     /// Returns a check of a user's name and password, or `None` if the cluster has no users.
     fn authenticator(&self) -> Option<Authenticator>;
+
+    /// Like [`Self::caller`], for a request about users and roles.
+    fn account(&self, token: Option<&[u8]>) -> AccountCheck;
 
     /// Returns true if the connection uses TLS.
     fn is_tls(&self) -> bool;
@@ -79,6 +127,7 @@ pub(crate) fn denied(refusal: &Refusal, has_token: bool) -> Error {
         Reason::Unauthenticated => Error::NoCredentials,
         Reason::PermissionDenied => Error::PermissionDenied,
         Reason::TlsRequired => Error::Refused(refusal.message.clone()),
+        Reason::Invalid => Error::Invalid(refusal.message.clone()),
         Reason::Overloaded => Error::TooManyRequests,
         // The node has no users yet, so the credentials may be valid.
         _ => Error::NoLeader,

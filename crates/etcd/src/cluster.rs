@@ -168,15 +168,25 @@ pub(crate) async fn status(call: &Call) -> Result<StatusResponse> {
 
 pub(crate) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmResponse> {
     call.check_user()?;
-    if request.action != AlarmAction::Get as i32 {
-        let why = "alarms are raised and cleared by themselves: see `catena status`";
-        return Err(Error::Unimplemented(why.into()));
-    }
     let no_space = AlarmMember {
         member_id: call.store.namespace.config.node.get(),
         alarm: AlarmType::Nospace.into(),
     };
-    let is_exceeded = space::is_exceeded(&call.store).await;
+    let is_exceeded =
+        request.alarm() != AlarmType::Corrupt && space::is_exceeded(&call.store).await;
+    match AlarmAction::try_from(request.action) {
+        Ok(AlarmAction::Get) => {}
+        Ok(AlarmAction::Deactivate) if !is_exceeded => {}
+        Ok(AlarmAction::Deactivate) => {
+            let why = "the alarm NOSPACE clears itself once there is space: delete keys and \
+                       compact, or see `catena status`";
+            return Err(Error::Refused(why.into()));
+        }
+        _ => {
+            let why = "alarms are raised and cleared by themselves: see `catena status`";
+            return Err(Error::Unimplemented(why.into()));
+        }
+    }
     Ok(AlarmResponse {
         header: call.store.newest_header(),
         alarms: Vec::from_iter(is_exceeded.then_some(no_space)),

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catena_proto::ids::{ClusterId, NodeId};
+use catena_proto::internal::{ETCD_NAMESPACE_BYTES_MAX, is_etcd_namespace};
 use catena_proto::level::Level;
-
-use crate::limits::NAMESPACE_BYTES_MAX;
 
 /// The settings of one listener.
 #[derive(Clone, Debug)]
@@ -132,11 +131,10 @@ impl FromStr for Mutant {
 /// # Errors
 /// The name is empty, too long, or has other characters than letters, digits, `.`, `_` and `-`.
 pub fn parse_namespace(name: &str) -> Result<String, String> {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    if name.is_empty() || name.len() > NAMESPACE_BYTES_MAX || !name.bytes().all(is_allowed) {
+    if !is_etcd_namespace(name) {
         return Err(format!(
-            "a namespace has 1 to {NAMESPACE_BYTES_MAX} ASCII letters, digits, `.`, `_` and `-`, \
-             such as `default`"
+            "a namespace has 1 to {ETCD_NAMESPACE_BYTES_MAX} ASCII letters, digits, `.`, `_` and \
+             `-`, such as `default`"
         ));
     }
     Ok(name.to_owned())

@@ -63,6 +63,32 @@ pub(crate) enum Error {
     InvalidToken,
     #[error("etcdserver: permission denied")]
     PermissionDenied,
+    #[error("etcdserver: user name already exists")]
+    UserExists,
+    #[error("etcdserver: user name not found")]
+    NoUser,
+    #[error("etcdserver: role name already exists")]
+    RoleExists,
+    #[error("etcdserver: role name not found")]
+    NoRole,
+    #[error("etcdserver: role name is empty")]
+    EmptyRole,
+    #[error("etcdserver: role is not granted to the user")]
+    RoleNotGranted,
+    #[error("etcdserver: permission is not granted to the role")]
+    NotGranted,
+    #[error("etcdserver: permission not given")]
+    NoPermission,
+    #[error(
+        "catena: a permission must cover a prefix or all keys, and cannot be limited to one key or \
+         another range: use --prefix"
+    )]
+    NotAPrefix,
+    #[error("catena: this node reaches no leader of the masters, which stores users and roles")]
+    NoMasters,
+    /// Its code makes clients that were switched early try again (K25).
+    #[error("catena: the namespace serves no clients until `catena import-etcd` has finished")]
+    Importing,
     /// The key of a `Lock` that waits is gone.
     #[error("mutex: session is expired")]
     SessionExpired,
@@ -113,6 +139,9 @@ impl Error {
             | Self::RequestTooLarge
             | Self::NoCredentials
             | Self::AuthenticationFailed
+            | Self::EmptyRole
+            | Self::NoPermission
+            | Self::NotAPrefix
             | Self::KeyTooLarge(_)
             | Self::Invalid(_) => Code::InvalidArgument,
             Self::Compacted | Self::Purged | Self::FutureRevision | Self::LeaseTtlTooLarge => {
@@ -125,12 +154,21 @@ impl Error {
             | Self::RangeTooLarge
             | Self::SortTooLarge(_) => Code::ResourceExhausted,
             Self::LeaseNotFound => Code::NotFound,
-            Self::LeaseExists | Self::AuthenticationOff | Self::Refused(_) => {
-                Code::FailedPrecondition
-            }
-            Self::NoLeader | Self::TimedOut | Self::Stopped | Self::Incomplete(_) => {
-                Code::Unavailable
-            }
+            Self::LeaseExists
+            | Self::AuthenticationOff
+            | Self::UserExists
+            | Self::NoUser
+            | Self::RoleExists
+            | Self::NoRole
+            | Self::RoleNotGranted
+            | Self::NotGranted
+            | Self::Refused(_) => Code::FailedPrecondition,
+            Self::NoLeader
+            | Self::NoMasters
+            | Self::Importing
+            | Self::TimedOut
+            | Self::Stopped
+            | Self::Incomplete(_) => Code::Unavailable,
             Self::InvalidToken => Code::Unauthenticated,
             Self::PermissionDenied => Code::PermissionDenied,
             Self::Unimplemented(_) => Code::Unimplemented,

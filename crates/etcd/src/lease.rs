@@ -22,7 +22,7 @@ use crate::config::Mutant;
 use crate::error::{Error, Result};
 use crate::index::{Key, Record};
 use crate::limits::{LEASE_TTL_MAX, LEASE_TTL_MIN, VISITS_PER_LOCK, WRITE_TIMEOUT};
-use crate::rows::{Name, scan_of};
+use crate::rows::{Name, Rows, scan_of};
 use crate::store::{Changes, Commit, Disk, Footprint, Outcome, Store, foreign_row};
 use crate::wire::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -65,9 +65,9 @@ impl Lease {
     }
 }
 
-fn start_timer(store: &Store, batch: Batch, id: i64, ttl: i64) -> Batch {
+pub(crate) fn start_timer(rows: &Rows, batch: Batch, id: i64, ttl: i64) -> Batch {
     let ttl = Duration::from_secs(ttl.unsigned_abs()).min(TTL_MAX);
-    batch.put_with_ttl(store.rows().timer(id), Bytes::new(), ttl)
+    batch.put_with_ttl(rows.timer(id), Bytes::new(), ttl)
 }
 
 pub(crate) async fn grant(call: &Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
@@ -84,7 +84,7 @@ pub(crate) async fn grant(call: &Call, request: LeaseGrantRequest) -> Result<Lea
     store.create().await?;
     let row = store.rows().lease(id);
     let batch = Batch::new().expect(row.clone(), Expect::Absent);
-    let batch = start_timer(store, batch.put(row, ttl.to_string()), id, ttl);
+    let batch = start_timer(store.rows(), batch.put(row, ttl.to_string()), id, ttl);
     // An earlier lease with this ID may have ended.
     if store.execute(batch.clone()).await? == Outcome::Conflict(0) {
         finish(store, id).await?;
@@ -361,7 +361,7 @@ async fn renew(store: &Store, id: i64) -> Result<i64> {
         batch = batch.expect(store.rows().timer(id), Expect::Present);
     }
     match store
-        .execute(start_timer(store, batch, id, lease.ttl))
+        .execute(start_timer(store.rows(), batch, id, lease.ttl))
         .await?
     {
         Outcome::Written(_) => Ok(lease.ttl),
@@ -410,7 +410,8 @@ pub(crate) async fn time_to_live(
                 .saturating_sub(Duration::from_millis(1));
             // A row's TTL is limited to 100 years, and that of a lease is not.
             let beyond_timer = lease.ttl.unsigned_abs().saturating_sub(TTL_MAX.as_secs());
-            response.ttl = (left.as_secs() + beyond_timer).cast_signed();
+            // An import's timers also cover the time for which the listeners load their index.
+            response.ttl = lease.ttl.min((left.as_secs() + beyond_timer).cast_signed());
             response.granted_ttl = lease.ttl;
             response.keys = keys;
         } else {

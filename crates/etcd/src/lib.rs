@@ -8,7 +8,7 @@
 //! A *namespace* keeps its keys, their history and its leases in ordinary `rows` of one shard, so a
 //! revision is a log position. Each listener has an `index` of them in memory, without values.
 //! Listeners never talk to each other or to a master. `docs/internals/etcd.md` has the rules, which
-//! comments cite as K1 to K21.
+//! comments cite as K1 to K28.
 
 #![allow(
     clippy::disallowed_methods,
@@ -16,6 +16,7 @@
 )]
 
 mod access;
+mod auth;
 mod budget;
 mod call;
 mod cluster;
@@ -24,6 +25,7 @@ mod copies;
 mod error;
 mod feed;
 mod http;
+mod import;
 mod index;
 mod kv;
 mod lease;
@@ -42,7 +44,10 @@ mod wire;
 /// Items for the `catena` binary and for tests, which the compatibility promises do not cover.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::access::{Authenticator, Caller, Credentials, Need};
+    pub use crate::access::{
+        Account, AccountChanger, AccountCheck, Authenticator, Caller, ChangeError, Credentials,
+        Need,
+    };
     pub use crate::config::{Config, LevelSource, Mutant, Version, parse_namespace};
     pub use crate::copies::{DeletedValues, Deletions, finish_deletions};
     pub use crate::limits::{
@@ -51,6 +56,11 @@ pub mod internal {
     pub use crate::rows::{is_ephemeral_row, namespace_divided_by};
     pub use crate::server::{Connect, Server};
     pub use crate::store::mark_raised;
+
+    /// The parts of `catena import-etcd`.
+    pub mod import {
+        pub use crate::import::*;
+    }
 
     /// The messages of etcd's API, and gRPC clients for it.
     pub mod wire {

@@ -5,8 +5,6 @@ use std::time::Duration;
 /// Maximum length of a key. A row's key has 4,096 bytes, and that of a replaced value also holds the
 /// namespace and a revision.
 pub(crate) const KEY_BYTES_MAX: usize = 4000;
-/// Maximum length of a namespace's name.
-pub(crate) const NAMESPACE_BYTES_MAX: usize = 64;
 /// Maximum size of a request, as in etcd. Watch responses are fragmented at the same size.
 pub(crate) const REQUEST_BYTES_MAX: usize = 1536 << 10;
 /// Size from which etcd refuses a request without reading it, with another error.

@@ -47,9 +47,14 @@ impl Counters {
         let result = match error {
             None => "ok",
             Some(Error::TimedOut | Error::Incomplete(_)) => "unknown",
-            Some(Error::NoLeader | Error::Stopped | Error::Refused(_) | Error::Internal(_)) => {
-                "unavailable"
-            }
+            Some(
+                Error::NoLeader
+                | Error::NoMasters
+                | Error::Importing
+                | Error::Stopped
+                | Error::Refused(_)
+                | Error::Internal(_),
+            ) => "unavailable",
             Some(Error::TooManyRequests | Error::NoSpace) => "exhausted",
             Some(_) => "rejected",
         };

@@ -40,6 +40,9 @@ pub(crate) struct Namespace {
     /// Makes heavy connections wait beside light ones. No step holds two of its slots.
     pub(crate) throttle: Throttle,
     pub(crate) disk_probe: Mutex<DiskProbe>,
+    /// Held during a change of users, so that their hashes and their calls to the masters do not
+    /// queue ahead of logins and of changes of quotas.
+    pub(crate) changing_users: Mutex<()>,
     pub(crate) counters: Counters,
 }
 
@@ -60,6 +63,7 @@ impl Namespace {
             waiters: FairBudget::new(WAITERS_MAX),
             throttle: Throttle::new(HEAVY_CALLS_MAX),
             disk_probe: Mutex::default(),
+            changing_users: Mutex::default(),
             counters: Counters::default(),
         }
     }

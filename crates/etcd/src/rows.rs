@@ -19,6 +19,9 @@ const ANCHOR: &[u8] = b"anchor";
 const DEFERRED: &[u8] = b"deferred";
 const GATE: &[u8] = b"gate";
 const REPLACED: &[u8] = b"h/";
+const IMPORT_LOCK: &[u8] = b"import/lock";
+const IMPORT_SESSION: &[u8] = b"import/session";
+const IMPORTED: &[u8] = b"import/result";
 const KEYS: &[u8] = b"k/";
 const LEASES: &[u8] = b"l/";
 const TIMER_SUFFIX: &[u8] = b"/timer";
@@ -145,6 +148,21 @@ impl Rows {
     pub(crate) fn member(&self, node: u64) -> Bytes {
         let node = node.to_string();
         [&self.prefix[..], MEMBERS, node.as_bytes()].concat().into()
+    }
+
+    /// Returns the lock under which an import writes (K27).
+    pub(crate) fn import_lock(&self) -> Bytes {
+        [&self.prefix[..], IMPORT_LOCK].concat().into()
+    }
+
+    /// Returns the row that names the session of a load that may be in flight (K27).
+    pub(crate) fn import_session(&self) -> Bytes {
+        [&self.prefix[..], IMPORT_SESSION].concat().into()
+    }
+
+    /// Returns the row that holds [`Imported`].
+    pub(crate) fn imported(&self) -> Bytes {
+        [&self.prefix[..], IMPORTED].concat().into()
     }
 
     /// Returns the row of one read of `revision`. `nonce` distinguishes it from the rows of other
@@ -401,6 +419,44 @@ impl State {
     }
 }
 
+/// The contents of the row `state` during an import, as JSON (K25). A listener of release 0.5 cannot
+/// read them, and refuses its clients too.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Importing {
+    /// etcd's cluster ID.
+    pub(crate) source: u64,
+    pub(crate) prefix: Bytes,
+    /// True if clients may have used the source during the import.
+    pub(crate) has_followed: bool,
+}
+
+impl Importing {
+    pub(crate) fn encode(&self) -> Bytes {
+        serde_json::to_vec(self).unwrap_or_default().into()
+    }
+
+    pub(crate) fn decode(contents: &[u8]) -> Option<Self> {
+        serde_json::from_slice(contents).ok()
+    }
+}
+
+/// The result of an import, which its namespace keeps as JSON.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Imported {
+    /// etcd's cluster ID.
+    pub(crate) source: u64,
+    /// The prefix of the keys.
+    pub prefix: Bytes,
+    /// The source's revision that the copy was equal to.
+    pub revision: i64,
+    /// The Unix time of the end.
+    pub(crate) finished_at_s: i64,
+    /// The number of keys.
+    pub keys: u64,
+    /// The number of leases.
+    pub leases: u64,
+}
+
 /// The contents of a listener's row below `members/`, as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Member {
@@ -418,7 +474,8 @@ mod tests {
     use catena_proto::limits;
 
     use super::*;
-    use crate::limits::{KEY_BYTES_MAX, NAMESPACE_BYTES_MAX};
+    use crate::limits::KEY_BYTES_MAX;
+    use catena_proto::internal::ETCD_NAMESPACE_BYTES_MAX;
 
     #[test]
     fn names_keep_their_stored_form_and_parse_back() {
@@ -504,7 +561,7 @@ mod tests {
 
     #[test]
     fn the_longest_key_fits_a_row() {
-        let rows = Rows::new(&"n".repeat(NAMESPACE_BYTES_MAX));
+        let rows = Rows::new(&"n".repeat(ETCD_NAMESPACE_BYTES_MAX));
         assert!(rows.replaced(i64::MAX, &[0; KEY_BYTES_MAX]).len() <= limits::KEY_BYTES_MAX);
     }
 }

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use catena_client::internal::Follower;
 use catena_client::{Client, Options};
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -17,6 +18,7 @@ use crate::error::{Error, Result};
 use crate::feed::{End, load};
 use crate::limits::{CALLS_MAX, WAIT_TIMEOUT};
 use crate::namespace::Namespace;
+use crate::rows::Importing;
 use crate::store::Store;
 use crate::{http, upkeep};
 
@@ -193,6 +195,12 @@ impl Server {
                     end
                 }
             };
+            if let End::Failed(Error::Importing) = end {
+                Box::pin(self.wait_for_import(client)).await;
+                // K25: the import's rows are no foreign writes, since it ends the history itself.
+                (changed_at, log_at) = (0, Instant::now() + FAILURE_GRACE);
+                continue;
+            }
             let was_refused = matches!(*self.0.phase.borrow(), Phase::Refused(_));
             let mut is_due = Instant::now() >= log_at;
             match &end {
@@ -210,6 +218,25 @@ impl Server {
                 tracing::warn!(name, why = %end, "cannot serve the etcd namespace; loading it again");
             }
             sleep(pause).await;
+        }
+    }
+
+    /// Refuses all calls until the import has finished or is canceled.
+    async fn wait_for_import(&self, client: &Client) {
+        let namespace = self.namespace();
+        let name = &namespace.config.namespace;
+        tracing::info!(
+            name,
+            "refusing etcd clients until `catena import-etcd` has finished"
+        );
+        self.enter(Phase::Refused(Error::Importing));
+        let mut state = Follower::new(client, &namespace.rows.state);
+        loop {
+            match state.next().await {
+                Ok(Some(contents)) if Importing::decode(&contents).is_some() => {}
+                Ok(_) => return self.enter(Phase::Loading),
+                Err(_) => sleep(RETRY_MIN).await,
+            }
         }
     }
 

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use catena_proto::range::{KeyRange, key_after};
 
 pub(crate) use self::generated::*;
+use crate::error::{Error, Result};
 
 #[allow(missing_docs, unreachable_pub, clippy::all, clippy::allow_attributes_without_reason, reason = "generated")]
 #[rustfmt::skip]
@@ -35,6 +36,16 @@ pub(crate) fn span(key: &Bytes, range_end: &Bytes) -> KeyRange {
     };
     let start = key.clone();
     KeyRange { start, end }
+}
+
+/// Returns the fields `key` and `range_end` that select `range`.
+pub(crate) fn key_and_end(range: KeyRange) -> (Bytes, Bytes) {
+    let lowest = || Bytes::from_static(&[0]);
+    (range.start.max(lowest()), range.end.unwrap_or_else(lowest))
+}
+
+pub(crate) fn decode<M: prost::Message + Default>(bytes: Bytes) -> Result<M> {
+    M::decode(bytes).map_err(|error| Error::Invalid(error.to_string()))
 }
 
 /// Appends the prefix of a gRPC message of this many bytes.

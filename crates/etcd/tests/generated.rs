@@ -17,7 +17,7 @@ use prost::Message;
 fn the_generated_code_matches_the_proto_files() -> Result<(), Box<dyn Error>> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let fresh = tempfile::tempdir()?;
-    let files = ["etcd.proto", "lock.proto", "election.proto"];
+    let files = ["etcd.proto", "auth.proto", "lock.proto", "election.proto"];
     let descriptors = protox::compile(files, [root.join("proto")])?;
     let mut bare = descriptors.clone();
     for file in &mut bare.file {

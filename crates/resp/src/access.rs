@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use catena_proto::range::KeyRange;
+use futures::future::BoxFuture;
 
 use crate::Store;
 use crate::reply::{ErrorKind, Reply};
@@ -18,6 +19,17 @@ pub trait Access: Debug + Send {
     /// # Errors
     /// The reply to send.
     fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> Result<(), Denied>;
+
+    /// Returns the token for which a user's password stands, to pass to [`Access::authenticate`] in
+    /// its place. The result is `None` for any other text.
+    #[doc(hidden)]
+    fn exchange_password(
+        &self,
+        _user: Option<&[u8]>,
+        _password: &[u8],
+    ) -> BoxFuture<'static, Result<Option<String>, Denied>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
 
     /// Handles `RESET`: forgets the credentials that [`Access::authenticate`] accepted.
     fn reset(&mut self);

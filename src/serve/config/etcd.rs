@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use catena_etcd::internal::{REVISION_KEYS_MAX, TXN_OPS_DEFAULT, Version, parse_namespace};
 use catena_input::{address, quantity};
+use catena_proto::internal::accounts::ETCD_NAMESPACE_DEFAULT;
 
 use super::process::{key, listen_key};
 use crate::cli::exit::Failure;
 use crate::config::schema::NodeFile;
 
 /// The namespace of a listener that names none.
-const NAMESPACE_DEFAULT: &str = "default";
 /// The shortest history. The listener compacts at most once a second.
 const HISTORY_MIN: Duration = Duration::from_secs(1);
 
@@ -128,7 +128,7 @@ impl EtcdFlags {
         Ok(listen.map(|listen| EtcdStartup {
             listen,
             advertise,
-            namespace: namespace.unwrap_or_else(|| NAMESPACE_DEFAULT.into()),
+            namespace: namespace.unwrap_or_else(|| ETCD_NAMESPACE_DEFAULT.into()),
             history: history.filter(|history| !history.is_zero()),
             version: version.unwrap_or_default(),
             txn_ops_max: ops_max.unwrap_or(TXN_OPS_DEFAULT),

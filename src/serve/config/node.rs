@@ -9,6 +9,7 @@ use catena_input::quantity::size;
 use catena_proto::access::Identity;
 use catena_proto::ids::NodeId;
 use catena_proto::limits::ZONE_BYTES_MAX;
+use catena_security::TlsMode;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
 use super::backup::{BackupConfig, BackupFlags};
@@ -60,6 +61,11 @@ pub(crate) struct NodeFlags {
     resp_optional: bool,
     #[command(flatten)]
     etcd: EtcdFlags,
+    /// Let Redis and etcd clients connect and send passwords without TLS, as behind a service mesh;
+    /// anyone on the way can then read them [default: false]
+    #[arg(long, env = "CATENA_PLAINTEXT_PASSWORDS", value_name = "BOOL", value_parser = boolean,
+          num_args = 0..=1, default_missing_value = "true")]
+    plaintext_passwords: Option<bool>,
     /// Failure domain, such as a rack or availability zone; chains are spread over zones [default:
     /// none]
     #[arg(long, env = "CATENA_ZONE", value_name = "NAME")]
@@ -94,6 +100,8 @@ pub(crate) struct NodeStartup {
     pub(crate) resp_optional: bool,
     /// `None` if the listener for etcd clients is off.
     pub(crate) etcd: Option<EtcdStartup>,
+    /// True if the ports for Redis and etcd clients treat plaintext as TLS.
+    pub(crate) plaintext_passwords: bool,
     /// The failure domain; empty if unset.
     pub(crate) zone: String,
     pub(crate) engine: EngineKind,
@@ -124,6 +132,14 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStartup, Failure> {
     let etcd = flags.etcd.resolve(&mut file)?;
     let resp_listen = listen_key("resp_listen", flags.resp_listen, file.resp_listen)?;
     check_distinct(&common, resp_listen, etcd.as_ref().map(|etcd| etcd.listen))?;
+    let (flag, in_file) = (flags.plaintext_passwords, file.plaintext_passwords);
+    let plaintext_passwords = key("plaintext_passwords", flag, in_file, boolean)?.unwrap_or(false);
+    if plaintext_passwords && common.security.tls < TlsMode::Dial {
+        let why = "this node has no users, because nodes and masters exchange them only over TLS";
+        let help = "set `tls` to \"require\" and `auth` to \"enforce\"; Redis and etcd clients \
+                    then still need no TLS";
+        return Err(bad_config("plaintext_passwords", why, help));
+    }
     let zone = flags.zone.or(file.zone.map(|zone| zone.to_string()));
     let zone = zone.unwrap_or_default();
     if zone.len() > ZONE_BYTES_MAX {
@@ -157,6 +173,7 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStartup, Failure> {
         )?,
         resp_optional: flags.resp_optional,
         etcd,
+        plaintext_passwords,
         zone,
         engine: engine.unwrap_or_default(),
         memory_budget: key(
@@ -168,6 +185,11 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStartup, Failure> {
         disk_warn: key("disk_warn", flags.disk_warn, file.disk_warn, size)?,
         backup,
     })
+}
+
+fn boolean(text: &str) -> Result<bool, String> {
+    let parsed = text.trim().to_ascii_lowercase().parse();
+    parsed.map_err(|_| format!("`{text}` is neither true nor false"))
 }
 
 /// Refuses a port for Redis or etcd clients that another key has too.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_etcd::internal::{self as etcd, Authenticator, Need};
+use catena_etcd::internal::{self as etcd, Account, AccountCheck, Authenticator, Need};
 use catena_proto::access::{Action, Identity};
 use catena_proto::errors::Refusal;
 use catena_proto::op::{Command, WriteOp};
@@ -12,6 +12,7 @@ use catena_security::internal::check_writes_within;
 use catena_security::{AuthMode, Caller, Security, TlsMode};
 use catena_transport::internal::Credentials;
 
+use super::accounts::Changer;
 use crate::serve::user_rates::UserRates;
 
 /// The credentials of one connection.
@@ -19,6 +20,8 @@ pub(super) struct Access<'a> {
     pub(super) security: &'a Security,
     pub(super) rates: &'a UserRates,
     pub(super) credentials: &'a Credentials,
+    pub(super) namespace: &'a Arc<str>,
+    pub(super) changer: &'a Arc<Changer>,
 }
 
 struct User {
@@ -48,10 +51,26 @@ impl etcd::Credentials for Access<'_> {
         if self.security.auth() == AuthMode::Off {
             return None;
         }
-        let credentials = self.credentials.clone();
+        let (credentials, namespace) = (self.credentials.clone(), Arc::clone(self.namespace));
         Some(Box::new(move |user, password| {
-            credentials.authenticate(user.as_bytes(), password.as_bytes())
+            Box::pin(async move { credentials.authenticate(&namespace, &user, password).await })
         }))
+    }
+
+    fn account(&self, token: Option<&[u8]>) -> AccountCheck {
+        let (security, credentials) = (self.security.clone(), self.credentials.clone());
+        let (token, changer) = (token.map(<[u8]>::to_vec), Arc::clone(self.changer));
+        Box::new(move || {
+            let has_tls = security.tls() != TlsMode::Off;
+            let caller = has_tls.then(|| credentials.caller(token.as_deref()));
+            let caller = caller.transpose()?;
+            Ok(Account {
+                identity: caller.and_then(|caller| caller.data_identity().cloned()),
+                table: security.table().unwrap_or_default(),
+                is_checked: security.auth() != AuthMode::Off,
+                changer: Arc::<Changer>::clone(&changer),
+            })
+        })
     }
 
     fn connection_number(&self) -> u64 {

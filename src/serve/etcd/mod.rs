@@ -2,13 +2,14 @@
 //! credentials, to `catena-etcd`, which runs calls through the SDK.
 
 mod access;
+mod accounts;
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use catena_chainnode::internal::scale_to_memory;
-use catena_chainnode::runtime::{LocalPipes, TESTING, default_memory_budget};
+use catena_chainnode::internal::{MetricsPage, scale_to_memory};
+use catena_chainnode::runtime::{LocalPipes, RunningNode, TESTING, default_memory_budget};
 use catena_daemon::essential;
 use catena_etcd::internal::{
     CONNECTION_WINDOW_BYTES, Config, Connect, LevelSource, STREAM_WINDOW_BYTES, Server,
@@ -30,9 +31,10 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tonic::body::Body;
-use tonic::codegen::http::{Request, Response};
+use tonic::codegen::http::{HeaderMap, Request, Response};
 
 use self::access::Access;
+use self::accounts::Changer;
 use super::advertise;
 use super::client_port::ETCD;
 use super::config::node::NodeStartup;
@@ -65,6 +67,10 @@ struct Service {
     server: Server,
     security: Security,
     rates: UserRates,
+    namespace: Arc<str>,
+    changer: Arc<Changer>,
+    /// Set once the node has started.
+    metrics: OnceLock<MetricsPage>,
     /// The accepting task and each connection hold one receiver.
     state: watch::Sender<PortState>,
     rejected: Counter,
@@ -93,7 +99,8 @@ impl BoundListener {
         } else {
             host
         };
-        let scheme = if security.tls() == TlsMode::Require {
+        // Callers that use TLS get https:// in any case.
+        let scheme = if security.tls() == TlsMode::Require && !start.plaintext_passwords {
             "https"
         } else {
             "http"
@@ -130,12 +137,16 @@ impl BoundListener {
                 clients_max: clients,
                 stream_window_bytes: STREAM_WINDOW_BYTES,
                 connection_window_bytes: CONNECTION_WINDOW_BYTES,
+                accepts_plaintext_passwords: start.plaintext_passwords,
             },
             connect: Box::new(connect),
             service: Arc::new(Service {
                 server,
                 security: security.clone(),
                 rates: cluster.rates.clone(),
+                namespace: etcd.namespace.as_str().into(),
+                changer: Arc::default(),
+                metrics: OnceLock::new(),
                 state: watch::Sender::new(PortState::Held),
                 rejected: Counter::default(),
             }),
@@ -152,8 +163,14 @@ impl BoundListener {
     }
 
     /// Loads the namespace and starts accepting connections. The node must be listening.
-    pub(super) fn start(self, must_refuse: watch::Receiver<bool>) -> RunningListener {
+    pub(super) fn start(
+        self,
+        must_refuse: watch::Receiver<bool>,
+        node: &RunningNode,
+    ) -> RunningListener {
         let service = self.service;
+        service.changer.0.get_or_init(|| node.relay());
+        service.metrics.get_or_init(|| node.metrics_page());
         let (served, state) = (Arc::clone(&service), service.state.subscribe());
         let accepting = serve_etcd(self.socket, self.limits, &service.security, served, state);
         let following = Arc::clone(&service).follow(must_refuse);
@@ -226,8 +243,15 @@ impl EtcdService for Service {
             security: &self.security,
             rates: &self.rates,
             credentials,
+            namespace: &self.namespace,
+            changer: &self.changer,
         };
         self.server.call(request, &access)
+    }
+
+    fn metrics(&self, request: HeaderMap) -> BoxFuture<'static, Response<Body>> {
+        let page = self.metrics.get().expect("set before the first connection");
+        page.respond(request)
     }
 
     fn record_rejection(&self) {

@@ -7,8 +7,10 @@ use catena_proto::access::{Action, Identity, Rights};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::range::KeyRange;
 use catena_resp::{Access, Denied, Store};
+use catena_security::internal::exchange_password;
 use catena_security::{AuthMode, Security};
 use catena_transport::Login;
+use futures::future::BoxFuture;
 
 use super::stores::{Stores, UserStore};
 
@@ -49,6 +51,23 @@ impl Access for UserAccess {
     fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> Result<(), Denied> {
         let authenticated = self.login.authenticate(user, password);
         authenticated.map_err(|refusal| denied("WRONGPASS", &refusal))
+    }
+
+    fn exchange_password(
+        &self,
+        user: Option<&[u8]>,
+        password: &[u8],
+    ) -> BoxFuture<'static, Result<Option<String>, Denied>> {
+        // A password that has arrived in plaintext must be refused without a check.
+        let user = String::from_utf8_lossy(user.unwrap_or(b"default"))
+            .parse()
+            .ok();
+        let user = user.filter(|_| self.login.caller().is_tls());
+        let exchanged = exchange_password(&self.security, user.into_iter(), password);
+        Box::pin(async move {
+            let token = exchanged.await.map_err(|why| denied("WRONGPASS", &why))?;
+            Ok(token.map(|token| token.expose().to_owned()))
+        })
     }
 
     fn reset(&mut self) {

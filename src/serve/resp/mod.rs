@@ -70,6 +70,7 @@ struct Service {
     stores: Arc<Stores>,
     rejected: Arc<AtomicU64>,
     is_cut_off: AtomicBool,
+    plaintext_passwords: bool,
 }
 
 impl BoundListener {
@@ -109,6 +110,7 @@ impl BoundListener {
             stores,
             rejected,
             is_cut_off: AtomicBool::new(false),
+            plaintext_passwords: start.plaintext_passwords,
         });
         let cluster = cluster.clone();
         set_level_source(&service.server, Box::new(move || cluster.level()));
@@ -197,6 +199,10 @@ impl RespService for Service {
 
     fn record_rejection(&self) {
         self.rejected.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn accepts_plaintext_passwords(&self) -> bool {
+        self.plaintext_passwords
     }
 
     fn is_cut_off(&self) -> bool {

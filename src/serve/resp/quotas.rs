@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catena_chainnode::internal::{QuotaChangeError, QuotaChanger};
+use catena_chainnode::internal::{QuotaChanger, RelayError};
 use catena_chainnode::runtime::RunningNode;
 use catena_proto::internal::node_quotas::{NodeQuotas, PrefixStatus};
 use catena_proto::internal::quota::QuotaChange;
@@ -31,14 +31,14 @@ pub(super) async fn report_evictions(server: Server, mut evictions: Receiver<Byt
 #[derive(Debug)]
 pub(super) struct LocalQuotas {
     view: Arc<dyn NodeQuotas>,
-    changer: Arc<QuotaChanger>,
+    changer: QuotaChanger,
 }
 
 impl LocalQuotas {
     pub(super) fn of(node: &RunningNode) -> Self {
         Self {
             view: node.quotas(),
-            changer: node.quota_changer(),
+            changer: QuotaChanger::new(node.relay()),
         }
     }
 }
@@ -51,13 +51,13 @@ impl DatabaseQuotas for LocalQuotas {
     fn change(&self, change: QuotaChange, actor: String) -> BoxFuture<'_, Result<(), Denied>> {
         Box::pin(self.changer.change(change, actor).map_err(|error| {
             Denied(match error {
-                QuotaChangeError::Refused(_) => format!("ERR CONFIG SET failed - {error}"),
-                QuotaChangeError::NoLeader | QuotaChangeError::Busy => {
+                RelayError::Refused(_) => format!("ERR CONFIG SET failed - {error}"),
+                RelayError::NoLeader | RelayError::Busy => {
                     format!(
                         "UNAVAILABLE CONFIG SET changed nothing, and may be sent again: {error}"
                     )
                 }
-                QuotaChangeError::Unconfirmed => {
+                RelayError::Unconfirmed => {
                     format!(
                         "UNKNOWN CONFIG SET may or may not take effect, so send it again: {error}"
                     )

@@ -172,7 +172,11 @@ fn maintenance(etcdctl: &Etcdctl, cluster: &Cluster) {
     assert_eq!(etcdctl.run("alarm list"), "");
     etcdctl.fails("member remove 1", "code = Unimplemented");
     etcdctl.fails("member remove 1", "use `catena add-host`");
-    etcdctl.fails("user list", "use `catena user`");
+    etcdctl.fails("user list", "needs the credentials of an admin");
+    assert_eq!(etcdctl.run("alarm disarm"), "");
+    let hashes = etcdctl.run("endpoint hashkv --cluster");
+    let hashes = Vec::from_iter(hashes.lines().filter_map(|line| line.split(", ").nth(1)));
+    assert_eq!(hashes, [hashes[0]; 3]);
     let one = Etcdctl::new(&etcdctl.program, &endpoint(cluster, 1));
     one.fails("snapshot save copy.db", "use `catena backup`");
 }

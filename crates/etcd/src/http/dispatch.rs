@@ -10,17 +10,18 @@ use futures::stream::BoxStream;
 use tokio::time::timeout;
 use tonic::codegen::http::HeaderMap;
 
-use super::input::{Input, decode};
+use super::input::Input;
 use super::methods::Method;
 use super::rates::Rates;
-use crate::access::{Authenticator, Caller, Credentials, denied};
+use crate::access::{AccountCheck, Authenticator, Caller, Credentials, denied};
+use crate::auth::{self, AuthMethod};
 use crate::budget::{Charge, Chunk};
 use crate::call::{Call, Reply};
 use crate::error::{Error, Result};
 use crate::limits::RECEIVE_TIMEOUT;
 use crate::locks::Waiter;
 use crate::server::Server;
-use crate::wire::{AuthenticateRequest, AuthenticateResponse};
+use crate::wire::{AuthenticateRequest, AuthenticateResponse, ResponseHeader, decode};
 use crate::{cluster, kv, lease, locks, watch};
 
 /// The caller and the options of a call, from its headers and its connection.
@@ -37,6 +38,8 @@ enum Who {
     Caller(Result<Option<Arc<dyn Caller>>>),
     /// The call is `Authenticate`, whose request has the credentials.
     Candidate(Option<Authenticator>),
+    /// The call is about users and roles, and does not need the namespace to be loaded.
+    Account(AuthMethod, AccountCheck),
 }
 
 impl Head {
@@ -57,6 +60,7 @@ impl Head {
             method,
             who: match method {
                 Method::Authenticate => Who::Candidate(credentials.authenticator()),
+                Method::Auth(method) => Who::Account(method, credentials.account(token)),
                 _ => Who::Caller(
                     credentials
                         .caller(token)
@@ -108,7 +112,18 @@ pub(super) async fn dispatch(server: &Server, head: Head, input: Input) -> Resul
     let caller = match head.who {
         Who::Candidate(authenticator) => {
             let request = decode(receive(input).await?)?;
-            return Ok((authenticate(server, authenticator, request)?, permit));
+            let reply = Box::pin(authenticate(server, authenticator, request)).await?;
+            return Ok((reply, permit));
+        }
+        Who::Account(method, account) => {
+            let account = || account().map_err(|why| denied(&why, head.has_token));
+            account()?;
+            let request = receive(input).await?;
+            let call = auth::run(namespace, account, newest_header(server), method, request);
+            let response = Box::pin(call).await?;
+            let mut charge = namespace.responses.charge(party);
+            charge.add(response.len()).await?;
+            return Ok((Reply::One(charge.holding(response)), permit));
         }
         Who::Caller(Err(Error::NoCredentials)) if method == Method::MemberList => {
             receive(input).await?;
@@ -218,6 +233,8 @@ async fn unary(method: Method, call: Call, request: Bytes, is_tls: bool) -> Resu
         Method::Status => reply!(cluster::status(&call)),
         Method::Alarm => reply!(cluster::alarm(&call, decode(request)?)),
         Method::Defragment => Ok(Reply::of(&cluster::defragment(&call)?, charge)),
+        Method::Hash => reply!(kv::hash(&call)),
+        Method::HashKv => reply!(kv::hash_kv(&call, decode(request)?)),
         Method::Unlock => reply!(locks::unlock(&call, decode(request)?)),
         Method::Proclaim => reply!(locks::proclaim(&call, decode(request)?)),
         Method::Leader => reply!(locks::leader(&call, decode(request)?, &mut charge)),
@@ -225,6 +242,7 @@ async fn unary(method: Method, call: Call, request: Bytes, is_tls: bool) -> Resu
         Method::Watch
         | Method::LeaseKeepAlive
         | Method::Authenticate
+        | Method::Auth(_)
         | Method::Lock
         | Method::Campaign
         | Method::Observe => Err(Error::Internal(format!(
@@ -233,27 +251,25 @@ async fn unary(method: Method, call: Call, request: Bytes, is_tls: bool) -> Resu
     }
 }
 
-fn authenticate(
+async fn authenticate(
     server: &Server,
     authenticator: Option<Authenticator>,
     request: AuthenticateRequest,
 ) -> Result<Reply> {
     let check = authenticator.ok_or(Error::AuthenticationOff)?;
-    check(&request.name, &request.password).map_err(|refusal| match refusal.reason {
+    let checked = check(request.name, request.password).await;
+    let token = checked.map_err(|refusal| match refusal.reason {
         Reason::Unauthenticated => Error::AuthenticationFailed,
         _ => denied(&refusal, true),
     })?;
-    let namespace = server.namespace();
-    let response = AuthenticateResponse {
-        header: namespace.header(server.serving().map_or(0, |store| store.newest())),
-        // The password is a Catena token, which every listener can check without any shared
-        // session.
-        token: request.password,
-    };
-    Ok(Reply::of(
-        &response,
-        namespace.responses.charge(Party::NODE),
-    ))
+    let header = newest_header(server);
+    let charge = server.namespace().responses.charge(Party::NODE);
+    Ok(Reply::of(&AuthenticateResponse { header, token }, charge))
+}
+
+fn newest_header(server: &Server) -> Option<ResponseHeader> {
+    let revision = server.serving().map_or(0, |store| store.newest());
+    server.namespace().header(revision)
 }
 
 /// Ends a stream when the listener stops, is cut off or loads again. Its connection then closes.

@@ -16,7 +16,7 @@ use super::methods::Route;
 use crate::budget::Charge;
 use crate::error::{Error, Result};
 use crate::limits::{MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX, STREAM_REQUEST_BYTES_MAX};
-use crate::wire::PREFIX_BYTES;
+use crate::wire::{PREFIX_BYTES, decode};
 
 /// Maximum size of a request in JSON, which is more than that of the largest one in base64.
 const JSON_BYTES_MAX: usize = 3 << 20;
@@ -28,10 +28,6 @@ pub(super) struct Input {
     rest: Bytes,
     route: &'static Route,
     is_json: bool,
-}
-
-pub(super) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M> {
-    M::decode(bytes).map_err(|error| Error::Invalid(error.to_string()))
 }
 
 fn truncated() -> Error {

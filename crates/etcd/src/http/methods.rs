@@ -1,5 +1,7 @@
 //! The methods of the API, their paths, and what to use in place of the others.
 
+use crate::auth::AuthMethod;
+
 /// A method that the listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Method {
@@ -18,7 +20,10 @@ pub(super) enum Method {
     Alarm,
     Status,
     Defragment,
+    Hash,
+    HashKv,
     Authenticate,
+    Auth(AuthMethod),
     Lock,
     Unlock,
     Campaign,
@@ -40,14 +45,21 @@ pub(super) struct Route {
 }
 
 macro_rules! routes {
-    ($($service:literal $method:ident $json:literal,)*) => {
+    ($($service:literal $method:ident $json:literal,)* @users $($auth:ident $path:literal,)*) => {
         &[$(Route {
-            method: Method::$method,
+            method: routes!(@method $method),
             service: $service,
             name: stringify!($method),
             json: $json,
-        }),*]
+        },)* $(Route {
+            method: Method::Auth(AuthMethod::$auth),
+            service: "etcdserverpb.Auth",
+            name: stringify!($auth),
+            json: $path,
+        },)*]
     };
+    (@method HashKV) => { Method::HashKv };
+    (@method $method:ident) => { Method::$method };
 }
 
 pub(super) const ROUTES: &[Route] = routes![
@@ -66,6 +78,8 @@ pub(super) const ROUTES: &[Route] = routes![
     "etcdserverpb.Maintenance" Alarm "maintenance/alarm",
     "etcdserverpb.Maintenance" Status "maintenance/status",
     "etcdserverpb.Maintenance" Defragment "maintenance/defragment",
+    "etcdserverpb.Maintenance" Hash "maintenance/hash",
+    "etcdserverpb.Maintenance" HashKV "maintenance/hashkv",
     "etcdserverpb.Auth" Authenticate "auth/authenticate",
     "v3lockpb.Lock" Lock "lock/lock",
     "v3lockpb.Lock" Unlock "lock/unlock",
@@ -74,6 +88,23 @@ pub(super) const ROUTES: &[Route] = routes![
     "v3electionpb.Election" Leader "election/leader",
     "v3electionpb.Election" Observe "election/observe",
     "v3electionpb.Election" Resign "election/resign",
+    @users
+    AuthEnable "auth/enable",
+    AuthDisable "auth/disable",
+    AuthStatus "auth/status",
+    UserAdd "auth/user/add",
+    UserGet "auth/user/get",
+    UserList "auth/user/list",
+    UserDelete "auth/user/delete",
+    UserChangePassword "auth/user/changepw",
+    UserGrantRole "auth/user/grant",
+    UserRevokeRole "auth/user/revoke",
+    RoleAdd "auth/role/add",
+    RoleGet "auth/role/get",
+    RoleList "auth/role/list",
+    RoleDelete "auth/role/delete",
+    RoleGrantPermission "auth/role/grant",
+    RoleRevokePermission "auth/role/revoke",
 ];
 
 /// Parts of lowercase paths, each with the advice for a method that has it. The first match counts.
@@ -91,21 +122,11 @@ const ADVICE: &[(&str, &str)] = &[
         "use `catena add-host` and `catena node` to change the members",
     ),
     (
-        "hash",
-        "nodes compare their replicas by themselves: see `catena status`",
-    ),
-    (
         "downgrade",
         "`catena version` and docs/operations/upgrades.md describe upgrades",
     ),
-    ("role", "use `catena role` to change roles"),
-    (
-        "auth",
-        "use `catena user` to change users, and the config key `auth` to require them",
-    ),
     ("leader", "use `catena chain` to change the head of a chain"),
     ("rangestream", "use `Range`, or `catena scan`"),
-    ("metrics", "the node's `http` address has the metrics"),
 ];
 
 impl Method {

@@ -9,6 +9,7 @@ mod json;
 mod methods;
 mod output;
 mod printer;
+mod probes;
 mod rates;
 
 use std::convert::Infallible;
@@ -29,11 +30,11 @@ use self::dispatch::{Head, dispatch};
 use self::input::Input;
 use self::methods::{Route, advice, grpc_route, json_route};
 use self::output::Output;
+use self::probes::{can_read, health_problem, probe};
 use crate::access::Credentials;
 use crate::call::Reply;
 use crate::error::{Error, Result};
 use crate::server::Server;
-use crate::space;
 
 const GRPC: &str = "application/grpc";
 const JSON: &str = "application/json";
@@ -120,7 +121,11 @@ async fn other(server: Server, parts: http::request::Parts) -> Response<Body> {
         }
         response
     };
-    match parts.uri.path() {
+    let (path, query) = (parts.uri.path(), parts.uri.query().unwrap_or_default());
+    if let Some((is_ok, report)) = probe(&server, path, query).await {
+        return text(is_ok, "text/plain", report);
+    }
+    match path {
         "/version" => {
             let version = server.namespace().config.version;
             let cluster = version.of_cluster().to_string();
@@ -131,17 +136,8 @@ async fn other(server: Server, parts: http::request::Parts) -> Response<Body> {
             });
             text(true, JSON, versions.to_string())
         }
-        "/livez" => text(true, "text/plain", "ok\n".into()),
-        "/readyz" => {
-            let is_ok = can_read(&server, false).await;
-            text(
-                is_ok,
-                "text/plain",
-                if is_ok { "ok\n" } else { "unavailable\n" }.into(),
-            )
-        }
         "/health" => {
-            let reason = health_problem(&server, parts.uri.query().unwrap_or_default()).await;
+            let reason = health_problem(&server, query).await;
             let (is_ok, reason) = (reason.is_none(), reason.unwrap_or_default());
             text(
                 is_ok,
@@ -169,26 +165,6 @@ async fn other(server: Server, parts: http::request::Parts) -> Response<Body> {
             response
         }
     }
-}
-
-/// Returns the reason for which `/health` fails. As in etcd, alarms count only there, so that a
-/// readiness probe does not keep clients from compacting.
-async fn health_problem(server: &Server, query: &str) -> Option<&'static str> {
-    let has = |option| query.split('&').any(|given| given == option);
-    let Some(store) = server.serving() else {
-        return Some("the namespace is being loaded, or is refused: see the node's log");
-    };
-    if !has("exclude=NOSPACE") && space::is_exceeded(&store).await {
-        return Some("ALARM NOSPACE");
-    }
-    (!can_read(server, has("serializable=true")).await).then_some("RAFT NO LEADER")
-}
-
-async fn can_read(server: &Server, is_local: bool) -> bool {
-    let Some(store) = server.serving() else {
-        return false;
-    };
-    is_local || (store.is_fed() && store.current_revision().await.is_ok())
 }
 
 fn json_error(server: &Server, error: &Error, is_stream: bool) -> Response<Body> {

@@ -105,6 +105,11 @@ impl Index {
             + (self.attached.len() + self.unmoved.len()) * ATTACHMENT_BYTES
     }
 
+    /// Returns the part of that which a key without a history takes.
+    pub(crate) const fn bytes_of_key(key: &[u8], has_lease: bool) -> usize {
+        KEY_OVERHEAD_BYTES + key.len() + if has_lease { ATTACHMENT_BYTES } else { 0 }
+    }
+
     pub(crate) fn get(&self, key: &[u8], at: HistoryPoint) -> Option<Record> {
         self.keys.get(key)?.at(at).copied()
     }

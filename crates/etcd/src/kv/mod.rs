@@ -4,12 +4,14 @@ mod attempt;
 mod check;
 mod compare;
 mod delete;
+mod hash;
 mod range;
 mod txn;
 mod values;
 
 pub(crate) use self::check::count_parts;
 pub(crate) use self::delete::delete_range;
+pub(crate) use self::hash::{hash, hash_kv};
 pub(crate) use self::range::{GRPC_BYTES_MAX, encoded_bytes, range};
 pub(crate) use self::txn::txn;
 use crate::budget::Charge;

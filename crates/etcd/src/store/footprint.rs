@@ -96,11 +96,12 @@ impl Footprint {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits::{NAMESPACE_BYTES_MAX, REQUEST_BYTES_MAX};
+    use crate::limits::REQUEST_BYTES_MAX;
+    use catena_proto::internal::ETCD_NAMESPACE_BYTES_MAX;
 
     fn deleting(keys: usize, key_bytes: usize, value_bytes: usize, may_defer: bool) -> Footprint {
         let mut footprint = Footprint {
-            prefix_bytes: "etcd//".len() + NAMESPACE_BYTES_MAX,
+            prefix_bytes: "etcd//".len() + ETCD_NAMESPACE_BYTES_MAX,
             inline_bytes_max: may_defer.then_some(DELETED_BYTES_INLINE_MAX),
             ..Footprint::default()
         };

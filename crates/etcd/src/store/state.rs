@@ -13,7 +13,7 @@ use catena_proto::range::KeyRange;
 use super::margin::write_own_rows;
 use super::{Changes, Commit, Disk, Outcome, Store, foreign_row, revision_of, version_of};
 use crate::error::{Error, Result};
-use crate::rows::{Compaction, DEFERRED_NOW, FORMAT, RAISED, Rows, State, scan_of};
+use crate::rows::{Compaction, DEFERRED_NOW, FORMAT, Importing, RAISED, Rows, State, scan_of};
 use crate::space::is_over_quota;
 
 /// Attempts to change the row, each of which another listener may overtake.
@@ -31,6 +31,9 @@ impl StateRow {
         let Some(row) = client.get(rows.state.clone()).await? else {
             return Ok(None);
         };
+        if Importing::decode(&row.value).is_some() {
+            return Err(Error::Importing);
+        }
         let state = State::decode(&row.value).ok_or_else(|| foreign_row(&rows.state))?;
         let version = revision_of(row.version);
         Ok(Some(Self { state, version }))

@@ -40,15 +40,15 @@ impl Connection {
         };
         match local {
             Local::Auth => match &args[1..] {
-                [password] => self.authenticate(None, password),
-                [user, password] => self.authenticate(Some(user), password),
+                [password] => self.authenticate(None, password).await,
+                [user, password] => self.authenticate(Some(user), password).await,
                 _ => Err(syntax_error()),
             },
             Local::Client => self.client(args).await,
             Local::Command => introspection::command(args),
             Local::Config => Box::pin(self.config(args)).await,
             Local::Function => introspection::function(args),
-            Local::Hello => self.hello(&args[1..]),
+            Local::Hello => self.hello(&args[1..]).await,
             Local::Info => {
                 let viewer = Viewer {
                     executor: self.executor()?.clone(),
@@ -126,14 +126,16 @@ impl Connection {
             .await
     }
 
-    fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> Outcome {
+    async fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> Outcome {
+        let token = self.access.exchange_password(user, password).await?;
+        let password = token.as_ref().map_or(password, String::as_bytes);
         self.access.authenticate(user, password)?;
         self.authorize();
         self.publish_user();
         Ok(Reply::OK)
     }
 
-    fn hello(&mut self, args: &[Bytes]) -> Outcome {
+    async fn hello(&mut self, args: &[Bytes]) -> Outcome {
         let protocol = match args.first() {
             Some(version) => parse_protocol(version)?,
             None => self.session.protocol,
@@ -142,7 +144,7 @@ impl Connection {
         while let [option, rest @ ..] = options {
             options = match (word(option).as_str(), rest) {
                 ("auth", [user, password, rest @ ..]) => {
-                    self.authenticate(Some(user), password)?;
+                    self.authenticate(Some(user), password).await?;
                     rest
                 }
                 ("setname", [new, rest @ ..]) => {
