@@ -4,7 +4,7 @@ A client reads Zipfian keys of ten times the quota through each node in turn, an
 it misses. Valkey gets the same requests, and the memory for as many keys as Catena held on average.
 It counts idle time in seconds, which costs it hits in a short run, so exact LRU is shown too.
 The first third of the requests warms the cache. A last phase only writes new keys, at full speed.
-Use is counted with DBSIZE, as a multiple of the quota. The run fails below 0.9 times Valkey's
+Use is the number of keys, as a multiple of the quota. The run fails below 0.9 times Valkey's
 hit rate, or above 1.2 times the quota.
 
 examples:
@@ -23,7 +23,7 @@ from collections.abc import Callable, Sequence
 
 from runner.arguments import Parser, executable
 from runner.cluster import Cluster, dev
-from runner.process import TIMEOUT_S, BenchError, Scope, host_and_port, sleep
+from runner.process import TIMEOUT_S, BenchError, Process, Scope, host_and_port, sleep
 from runner.report import Rows, note, rounded
 from runner.systems import start_resp
 
@@ -105,19 +105,25 @@ def hit_rate(
     return hits / reads, counts
 
 
-def flood(connections: list[Connection], numbers: range) -> tuple[float, int]:
+def flood(cluster: Cluster, writers: list[Connection], numbers: range) -> tuple[float, int]:
     """Writes new keys through all nodes at once. Returns the rate, and the most keys seen."""
-    counter, *writers = connections
-    began, peak = time.monotonic(), 0
+
+    # DBSIZE reads one shard after another, and would count both a key and the one it evicts.
+    def start_count() -> Process:
+        return cluster.start("scan", prefix=PREFIX, keys_only=True, snapshot=True)
+
+    began, counts = time.monotonic(), [start_count()]
     for first in numbers[:: PIPELINE * len(writers)]:
         sleep(0)
         keys = map(name, itertools.count(first))
         for writer in writers:
             writer.send([("SET", next(keys), writer.value) for _ in range(PIPELINE)])
-        peak = max(peak, counter.key_count())
+        if counts[-1].poll() is not None:
+            counts.append(start_count())
         for writer in writers * PIPELINE:
             writer.reply()
-    return len(numbers) / (time.monotonic() - began), peak
+    rate = len(numbers) / (time.monotonic() - began)
+    return rate, max(sum("key" in line for line in count.lines()) for count in counts)
 
 
 def valkey_hit_rate(
@@ -171,7 +177,7 @@ def run(args: Namespace) -> Rows:
         rate, counts = hit_rate(nodes, requests, nodes[0].key_count)
         note(f"Catena: hit rate {rate:.3f}")
         writers = [writer for _ in range(4) for writer in connect(cluster, value)]
-        puts_per_s, peak = flood([nodes[0], *writers], range(len(keys), len(keys) + 5 * capacity))
+        puts_per_s, peak = flood(cluster, writers, range(len(keys), len(keys) + 5 * capacity))
     held = round(statistics.mean(counts))
     valkey_rate, valkey_counts = valkey_hit_rate(args.valkey, requests, value, held)
     yield {
