@@ -122,10 +122,11 @@ pub use watch::{Watch, WatchEvent, WatchRange};
 pub mod internal {
     pub use catena_proto::internal::turn::Reserve;
 
+    pub use crate::admin::access::change_account;
     pub use crate::batch::{declare_markers, retry_for, use_reserve};
     pub use crate::call::get_each::{KeyRead, get_each};
     pub use crate::call::stamp::stamp;
-    pub use crate::connector::LocalPipe;
+    pub use crate::connector::{LocalPipe, quiet_channel};
     pub use crate::error::detail::CauseDetail;
     pub use crate::lock::follower::Follower;
     pub use crate::lock::{is_lock_row, is_waiter_key};

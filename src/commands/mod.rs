@@ -5,6 +5,7 @@ mod cert;
 mod completions;
 mod data;
 mod health;
+mod import_etcd;
 mod import_redis;
 mod init;
 #[cfg(feature = "harness")]
@@ -84,6 +85,8 @@ enum Command {
     Data(data::Command),
     /// Copy the keys of a running Redis, with their TTLs
     ImportRedis(import_redis::Args),
+    /// Move the keys, leases and users of a running etcd into a namespace
+    ImportEtcd(import_etcd::Args),
     /// Run a command under a distributed lock, or hold the lock until interrupted
     Lock(lock::Args),
     /// Campaign in a leader election, or show or follow its leader
@@ -126,6 +129,9 @@ pub(crate) fn run(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Data(command) => run_single_threaded(data::run(command, &global, &mut output))?,
         Command::ImportRedis(args) => {
             run_single_threaded(import_redis::run(args, &global, &mut output))?;
+        }
+        Command::ImportEtcd(args) => {
+            run_single_threaded(import_etcd::run(args, &global, &mut output))?;
         }
         Command::Lock(args) => return run_single_threaded(lock::lock(args, &global, &mut output)),
         Command::Elect(args) => {

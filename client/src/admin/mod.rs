@@ -16,7 +16,7 @@
 //! For TLS and credentials, use the constructors named `new_with`, and the methods of
 //! [`Connector`](crate::Connector) in place of the free functions.
 
-mod access;
+pub(crate) mod access;
 mod access_versions;
 mod compaction;
 mod copies;

@@ -10,10 +10,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_proto::errors::{Reason, Refusal};
-use catena_proto::ids::Seq;
+use catena_proto::ids::{Seq, SessionId};
 use catena_proto::limits::{BATCH_OPS_MAX, GROUP_BYTES_TARGET, UNARY_BYTES_MAX};
 use catena_proto::op::RequestId;
 use catena_proto::restore::{LoadRowsCall, RaiseVersionsCall, check_rows};
+use catena_proto::wire::CloseSessionRequest;
 use catena_proto::wire::restore_client::RestoreClient;
 use futures::TryFutureExt;
 use tokio::time::Instant;
@@ -66,20 +67,53 @@ pub async fn raise_versions_in(client: &Client, range: &KeyRange, floor: Seq) ->
 /// or if a version exceeds the floor of [`raise_versions`]. After other errors, a part of the rows
 /// may be written.
 pub async fn load(client: &Client, rows: Vec<RestoredRow>) -> Result<u64, Error> {
-    check_rows(&rows).map_err(|why| Error::Failed(Cause::Invalid(why.to_string())))?;
-    let mut rest = &rows[..];
-    while let Some(first) = rest.first() {
-        let chain = send(client.shared(), &first.key, Request::Load(rest)).await?;
-        rest = &rest[first_record(rest, &chain.range).len()..];
-    }
+    load_in(client, &rows, None).await?;
     Ok(rows.len() as u64)
+}
+
+/// Like [`load`]. With a `session` from [`session_of`], nothing is written once that has ended.
+///
+/// # Errors
+/// As [`load`], and [`Cause::SessionLost`].
+#[doc(hidden)]
+pub async fn load_in(
+    client: &Client,
+    mut rows: &[RestoredRow],
+    session: Option<SessionId>,
+) -> Result<(), Error> {
+    check_rows(rows).map_err(|why| Error::Failed(Cause::Invalid(why.to_string())))?;
+    while let Some(first) = rows.first() {
+        let chain = send(client.shared(), &first.key, Request::Load(rows, session)).await?;
+        rows = &rows[first_record(rows, &chain.range).len()..];
+    }
+    Ok(())
+}
+
+/// Returns the client's session with the shard of `key`, if it has one.
+#[doc(hidden)]
+#[must_use]
+pub fn session_of(client: &Client, key: &Bytes) -> Option<SessionId> {
+    client.shared().topology.chain_for(key)?.sessions.session()
+}
+
+/// Ends a session that any client of this user has with the shard of `key`. Requests that are still
+/// on their way then have no effect.
+///
+/// # Errors
+/// The session is another user's, or the shard is unavailable.
+#[doc(hidden)]
+pub async fn end_session(client: &Client, key: &Bytes, session: SessionId) -> Result<(), Error> {
+    let chain = send(client.shared(), key, Request::End(session)).await?;
+    chain.sessions.lost(session);
+    Ok(())
 }
 
 #[derive(Clone, Copy)]
 enum Request<'a> {
     Raise(Seq),
-    /// Loads the [`first_record`] of the rows.
-    Load(&'a [RestoredRow]),
+    /// Loads the [`first_record`] of the rows, in the given session or in any.
+    Load(&'a [RestoredRow], Option<SessionId>),
+    End(SessionId),
 }
 
 /// Returns the first rows that belong to `range` and form one record of moderate size. A larger
@@ -110,18 +144,29 @@ async fn send(
             continue;
         };
         // Outside a session, a retry would bring back a key that a client has deleted meanwhile.
-        if matches!(request, Request::Load(_)) && guard.is_none() {
+        if matches!(request, Request::Load(..)) && guard.is_none() {
             guard = Some(ctx.request_id(&op, chain).await?);
         }
         let id = guard.as_ref().map(|guard| guard.request);
         let request = match request {
-            Request::Raise(_) => request,
-            Request::Load(rows) => Request::Load(first_record(rows, &chain.range)),
+            Request::Load(_, Some(session)) if id.is_none_or(|id| id.session != session) => {
+                let why = "the session of the load has ended";
+                return Err(Error::Failed(Cause::SessionLost(why.into())));
+            }
+            Request::Load(rows, session) => {
+                Request::Load(first_record(rows, &chain.range), session)
+            }
+            Request::Raise(_) | Request::End(_) => request,
         };
         let until = op.patient_deadline(Instant::now());
         let Err(mut failure) = attempt(ctx, head, chain, request, id, until).await else {
             return Ok(Arc::clone(chain));
         };
+        if let (Request::End(_), AttemptError::Refused(refusal)) = (request, &failure)
+            && refusal.reason == Reason::UnknownSession
+        {
+            return Ok(Arc::clone(chain));
+        }
         // The rows fit the route, so the shard has been split and the route is out of date.
         if let AttemptError::Refused(refusal) = &mut failure
             && refusal.reason == Reason::CrossShard
@@ -156,19 +201,35 @@ async fn attempt(
                     floor,
                     end_key: Some(chain.range.end.clone().unwrap_or_default()),
                 };
-                service.raise_versions(timed(call.into(), until)).await
+                service
+                    .raise_versions(timed(call.into(), until))
+                    .await
+                    .map(drop)
             }
-            Request::Load(rows) => {
+            Request::Load(rows, _) => {
                 let call = LoadRowsCall {
                     header,
                     request: id,
                     rows: rows.to_vec(),
                 };
-                service.load_rows(timed(call.into(), until)).await
+                service.load_rows(timed(call.into(), until)).await.map(drop)
+            }
+            Request::End(session) => {
+                let request = CloseSessionRequest {
+                    header: Some(header.into()),
+                    shard_id: chain.shard.get(),
+                    session_id: session.get(),
+                };
+                head.kv()
+                    .close_session(timed(request, until))
+                    .await
+                    .map(drop)
             }
         }
     };
-    let call = call.map_err(|status| explain_unimplemented(head, status));
+    let call = call
+        .map_ok(tonic::Response::new)
+        .map_err(|status| explain_unimplemented(head, status));
     chain_call(chain, head, until, call).await.map(drop)
 }
 

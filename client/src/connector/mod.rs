@@ -155,6 +155,20 @@ impl fmt::Debug for Connector {
     }
 }
 
+/// Like [`Connector::channel`], for a server of another product. Those close a connection that pings
+/// as often as the SDK does.
+///
+/// # Errors
+/// As [`Connector::channel`].
+pub fn quiet_channel(connector: &Connector, addr: &str) -> Result<Channel, Error> {
+    const PING_INTERVAL: Duration = Duration::from_secs(30);
+    let dialer = Dialer::new(connector, addr)?.tuned(|endpoint| {
+        let endpoint = endpoint.http2_keep_alive_interval(PING_INTERVAL);
+        endpoint.keep_alive_timeout(PING_INTERVAL)
+    });
+    Ok(dialer.lazy())
+}
+
 const HTTPS: &str = "https://";
 
 /// Returns true if an endpoint is written as `https://host:port`.

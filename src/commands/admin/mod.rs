@@ -20,7 +20,7 @@ mod scaling;
 mod settings;
 mod status;
 mod timestamp;
-mod version_floor;
+pub(super) mod version_floor;
 mod why;
 
 use crate::cli::Global;

@@ -29,7 +29,7 @@ const SMALL_MARGIN: u64 = 1_000_000_000;
 
 /// The new floor of shards whose known positions end at `position`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct VersionFloor {
+pub(crate) struct VersionFloor {
     position: Seq,
     pub(super) floor: Seq,
     follows_clock: bool,
@@ -39,7 +39,7 @@ pub(super) struct VersionFloor {
 
 impl VersionFloor {
     /// Returns the floor for shards that were at `position` at the Unix time `known_ms`.
-    pub(super) fn above(position: Seq, known_ms: u64) -> Self {
+    pub(crate) fn above(position: Seq, known_ms: u64) -> Self {
         Self::at(position, known_ms, wall_ms())
     }
 
@@ -108,14 +108,18 @@ impl VersionFloor {
             "this machine's clock is wrong, or the versions have run ahead of it: new versions exceed \
              the known ones, but may repeat those that followed an earlier restore",
         );
-        let is_long = (self.floor.get() >= LONG_VERSION).then_some(
-            "the new versions have more than 14 digits, which etcd clients in Lua round; \
-             `catena backup restore --new-versions` into a new cluster starts them again",
-        );
-        may_repeat.into_iter().chain(is_long).map(str::to_owned)
+        let warnings = may_repeat.into_iter().chain(self.length_warning());
+        warnings.map(str::to_owned)
     }
 
-    pub(super) async fn raise(self, client: &Client, range: &KeyRange) -> Result<(), Error> {
+    pub(crate) fn length_warning(self) -> Option<&'static str> {
+        (self.floor.get() >= LONG_VERSION).then_some(
+            "the new versions have more than 14 digits, which etcd clients in Lua round; \
+             `catena backup restore --new-versions` into a new cluster starts them again",
+        )
+    }
+
+    pub(crate) async fn raise(self, client: &Client, range: &KeyRange) -> Result<(), Error> {
         raise_versions_in(client, range, self.floor).await
     }
 

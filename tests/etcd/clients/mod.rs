@@ -7,7 +7,7 @@ mod coredns;
 mod etcdctl;
 mod faults;
 mod kubernetes;
-mod mirror;
+mod move_in;
 mod patroni;
 
 use std::cell::Cell;
@@ -22,7 +22,10 @@ use serde_json::Value;
 use crate::harness::daemon::Daemon;
 use crate::harness::{Cluster, Finished, catena, finish, tools};
 
-const GUIDE: &str = include_str!("../../../docs/guide/etcd.md");
+const GUIDE: &str = concat!(
+    include_str!("../../../docs/guide/etcd.md"),
+    include_str!("../../../docs/guide/etcd-move.md")
+);
 /// The pause between attempts that each start a large program.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(300);
 
@@ -48,7 +51,7 @@ fn retry_until(what: &str, mut condition: impl FnMut() -> bool) {
 /// Returns the first shell block of a section of the guide.
 #[track_caller]
 fn guide_block(heading: &str) -> &'static str {
-    let (_, section) = GUIDE.split_once(&format!("\n## {heading}")).expect(heading);
+    let (_, section) = GUIDE.split_once(&format!("## {heading}")).expect(heading);
     let (_, block) = section.split_once("```sh\n").expect("a shell block");
     block.split_once("```").expect("the end of the block").0
 }

@@ -9,7 +9,9 @@ use catena_testkit::{http, poll_until, ports};
 use rustix::process::{Signal, geteuid};
 use serde_json::{Value, json};
 
+use super::move_in::{RealEtcd, Switch};
 use super::{add_user_with_password, directory, endpoints, healthy_member, isolated, retry_until};
+use crate::etcd::port::address;
 use crate::harness::daemon::Daemon;
 use crate::harness::{Cluster, finish, is_alive, signal, tools, write};
 
@@ -108,19 +110,31 @@ impl Drop for Member {
     }
 }
 
-/// Returns a directory with copies of the programs and the CA, which [`NOBODY`] may not reach.
-fn prepare(tools: &Path, cluster: &Cluster) -> tempfile::TempDir {
+/// Returns a directory with copies of the programs, which [`NOBODY`] may not reach.
+fn prepare(tools: &Path) -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let mut copy = Command::new("cp");
     copy.arg("-R").arg(tools).arg(dir.path().join("tools"));
     finish(&mut copy, b"").ended(0);
-    let ca = dir.path().join("ca.pem");
-    std::fs::copy(directory(cluster).join("certs/ca.pem"), &ca).expect("a copy of the CA");
-    std::fs::set_permissions(ca, PermissionsExt::from_mode(0o644)).expect("a readable CA");
     if geteuid().is_root() {
         chown(dir.path(), Some(NOBODY), Some(NOBODY)).expect("another owner");
     }
     dir
+}
+
+/// Checks that a change reaches both members, and that `first` has been the primary throughout.
+fn change_configuration(first: &Member, second: &Member) {
+    let change = json!({"postgresql": {"parameters": {"work_mem": "5MB"}}}).to_string();
+    retry_until("the configuration is changed", || {
+        http::send(&first.rest, "PATCH /config", "", &change).status == 200
+    });
+    retry_until("both members apply the change", || {
+        let has_it = |member: &Member| member.sql("SHOW work_mem").as_deref() == Some("5MB\n");
+        has_it(first) && has_it(second)
+    });
+    first.wait_role("primary");
+    assert!(!first.patroni.log().contains("demot"));
+    assert_eq!(http::get(&second.rest, "/replica").status, 200);
 }
 
 #[test]
@@ -133,7 +147,10 @@ fn patroni_fails_over_only_when_its_primary_dies() {
         return;
     };
     let mut cluster = Cluster::start_with_masters(&["--secure"]);
-    let dir = prepare(&tools, &cluster);
+    let dir = prepare(&tools);
+    let ca = dir.path().join("ca.pem");
+    std::fs::copy(directory(&cluster).join("certs/ca.pem"), &ca).expect("a copy of the CA");
+    std::fs::set_permissions(ca, PermissionsExt::from_mode(0o644)).expect("a readable CA");
     let etcd = json!({
         "hosts": endpoints(&cluster, ""),
         "protocol": "https",
@@ -160,17 +177,7 @@ fn patroni_fails_over_only_when_its_primary_dies() {
 
     // A change of the configuration reaches the other member through its watch.
     cluster.kill(healthy_member(&cluster, "head"));
-    let change = json!({"postgresql": {"parameters": {"work_mem": "5MB"}}}).to_string();
-    retry_until("the configuration is changed", || {
-        http::send(&first.rest, "PATCH /config", "", &change).status == 200
-    });
-    retry_until("both members apply the change", || {
-        let has_it = |member: &Member| member.sql("SHOW work_mem").as_deref() == Some("5MB\n");
-        has_it(&first) && has_it(&second)
-    });
-    first.wait_role("primary");
-    assert!(!first.patroni.log().contains("demot"));
-    assert_eq!(http::get(&second.rest, "/replica").status, 200);
+    change_configuration(&first, &second);
 
     drop(first);
     second.wait_role("primary");
@@ -178,4 +185,36 @@ fn patroni_fails_over_only_when_its_primary_dies() {
         second.sql("INSERT INTO orders VALUES (2)").is_some()
     });
     assert_eq!(second.sql("TABLE orders").as_deref(), Some("1\n2\n"));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_pair_keeps_its_leader_while_it_moves_in_from_etcd() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
+    let (Some(tools), Some(etcd)) = (tools::patroni(), RealEtcd::start_3_5(&[])) else {
+        return;
+    };
+    let (cluster, switch) = (Cluster::start(&[]), Switch::to(etcd.addr));
+    let dir = prepare(&tools);
+    let store = json!({"hosts": switch.addr, "use_proxies": true});
+    let first = Member::start(dir.path(), "first", &store);
+    first.wait_role("primary");
+    let second = Member::start(dir.path(), "second", &store);
+    second.wait_role("replica");
+    let mut follower = etcd.follow(&cluster, "");
+
+    switch.turn(None);
+    etcd.import(&cluster, "--finish").ended(0);
+    switch.turn(Some(address(&cluster, 1)));
+    assert_eq!(follower.wait_exit(), Some(0));
+    // By then the leader has renewed its lease for longer than its TTL.
+    retry_until("the lease has ended in etcd", || {
+        let report = etcd.import(&cluster, "--check").ended(0).json();
+        report["expired_keys"].as_u64() >= Some(3)
+    });
+    change_configuration(&first, &second);
+    drop(first);
+    second.wait_role("primary");
 }

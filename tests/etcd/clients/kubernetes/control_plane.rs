@@ -1,5 +1,6 @@
 //! Starts kube-apiserver and kube-controller-manager, and runs `kubectl` against them.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -39,6 +40,22 @@ pub(super) struct ControlPlane {
 impl ControlPlane {
     /// Starts the programs as the user of the guide, and waits until the API server is ready.
     pub(super) fn start(programs: Programs, cluster: &Cluster) -> Self {
+        let words = guide_block("Kubernetes").split_whitespace();
+        let mut api_server = isolated(&programs.api_server);
+        api_server.current_dir(directory(cluster));
+        api_server.args(words.filter(|word| word.contains("file=")));
+        api_server.arg(format!("--etcd-servers={}", endpoints(cluster, "https://")));
+        Self::start_with(programs, api_server)
+    }
+
+    /// Does the same on a store without TLS.
+    pub(super) fn start_at(programs: Programs, etcd: SocketAddr) -> Self {
+        let mut api_server = isolated(&programs.api_server);
+        api_server.arg(format!("--etcd-servers=http://{etcd}"));
+        Self::start_with(programs, api_server)
+    }
+
+    fn start_with(programs: Programs, mut api_server: Command) -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let addr = ports::free();
         let config = json!({
@@ -53,7 +70,7 @@ impl ControlPlane {
             }}],
         });
         write(dir.path(), "kubeconfig", &config.to_string());
-        let mut api_server = api_server(&programs.api_server, cluster, dir.path(), addr.port());
+        add_flags(&mut api_server, dir.path(), addr.port());
         let mut plane = Self {
             controllers: None,
             api_server: Daemon::start(&mut api_server, dir.path().join("api-server.log")),
@@ -121,16 +138,11 @@ impl ControlPlane {
     }
 }
 
-fn api_server(program: &Path, cluster: &Cluster, dir: &Path, port: u16) -> Command {
+fn add_flags(command: &mut Command, dir: &Path, port: u16) {
     let tokens = write(dir, "tokens.csv", "secret,admin,1,system:masters\n");
     // The key that the API server makes for TLS also signs the tokens of service accounts.
     let (key, dir) = (dir.join("apiserver.key"), dir.display());
-    let words = guide_block("Kubernetes").split_whitespace();
-    let credentials = words.filter(|word| word.contains("file="));
-    let mut command = isolated(program);
-    command.current_dir(directory(cluster)).args(credentials);
     command.args([
-        format!("--etcd-servers={}", endpoints(cluster, "https://")),
         format!("--secure-port={port}"),
         format!("--cert-dir={dir}"),
         format!("--token-auth-file={tokens}"),
@@ -152,5 +164,4 @@ fn api_server(program: &Path, cluster: &Cluster, dir: &Path, port: u16) -> Comma
         // The watch cache would serve the pages of ConfigMaps by itself.
         "--watch-cache-sizes=configmaps#0",
     ]);
-    command
 }

@@ -7,7 +7,9 @@ use catena_testkit::require;
 use serde_json::{Value, json};
 
 use self::control_plane::{ControlPlane, Programs};
+use super::move_in::{RealEtcd, Switch};
 use super::{add_user_as_in_the_guide, healthy_member, retry_until};
+use crate::etcd::port::address;
 use crate::harness::Cluster;
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/shop/configmaps";
@@ -61,6 +63,44 @@ fn kubernetes_outlasts_the_head_a_listener_and_all_masters() {
         assert_eq!(kube.run(&format!("get {resource} --output name")), "");
     }
     kube.wait_ready();
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_running_api_server_moves_in_from_etcd() {
+    if require::skips_long_check() {
+        return;
+    }
+    let (Some(programs), Some(etcd)) = (Programs::find(), RealEtcd::start_3_5(&[])) else {
+        return;
+    };
+    let (cluster, switch) = (Cluster::start(&[]), Switch::to(etcd.addr));
+    let kube = ControlPlane::start_at(programs, switch.addr);
+    kube.run("create namespace shop");
+    define_widgets(&kube);
+    kube.run("create deployment web --image=none --replicas=2");
+    let mut follower = etcd.follow(&cluster, "");
+    keep_working(&kube, "before", 3);
+    let objects = || {
+        let all = kube.json("get namespaces,pods,widgets,configmaps,replicasets --output json");
+        let items = all["items"].as_array().expect("items").iter();
+        let identity = |item: &Value| json!([item["metadata"]["uid"], item["spec"], item["data"]]);
+        Vec::from_iter(items.map(identity))
+    };
+    let (before, widget) = (objects(), kube.json("get widget before --output json"));
+
+    switch.turn(None);
+    etcd.import(&cluster, "--finish").ended(0);
+    switch.turn(Some(address(&cluster, 1)));
+    assert_eq!(follower.wait_exit(), Some(0));
+    kube.wait_ready();
+    assert_eq!(objects(), before);
+    // The resource version from etcd is still valid, and the controllers' watches see new changes.
+    kube.kubectl("replace --validate=false --filename -", &widget)
+        .ended(0);
+    keep_working(&kube, "after", 5);
+    expire_an_event(&kube);
+    etcd.import(&cluster, "--check").ended(0);
 }
 
 /// Checks the API server and its controllers just after a fault.

@@ -1,0 +1,51 @@
+//! The reasons for which an import stops.
+
+use bytes::Bytes;
+
+pub(super) type Result<T, E = ImportError> = std::result::Result<T, E>;
+
+/// The reason why an import has stopped.
+#[derive(Debug, thiserror::Error)]
+pub enum ImportError {
+    /// No member of the source responds.
+    #[error("cannot read from etcd: {0}")]
+    SourceUnavailable(String),
+    /// The source has refused the credentials, or they lack a right.
+    #[error("etcd refuses the credentials or their rights: {0}")]
+    SourceDenied(String),
+    /// The source has refused a call for another reason, or has sent a response that is not valid.
+    #[error("etcd has failed: {0}")]
+    SourceFailed(String),
+    /// The source has compacted a revision that was still needed.
+    #[error("etcd has had later writes, and has compacted the revision that was being read")]
+    Compacted,
+    /// The source's endpoints belong to several clusters.
+    #[error("the endpoints of etcd belong to different clusters")]
+    MixedSources,
+    /// A key of the source, or its value, is too large.
+    #[error("{0}")]
+    TooLarge(String),
+    /// The index would not fit into a listener.
+    #[error(
+        "the index of the keys would exceed {0} bytes, three quarters of a node's memory budget"
+    )]
+    IndexTooLarge(u64),
+    /// The namespace has keys or leases.
+    #[error("the namespace is not empty")]
+    NotEmpty,
+    /// The namespace has an import from this cluster of etcd, with this prefix.
+    #[error("the namespace has an import from the etcd cluster {0:x}, of the prefix {1:?}")]
+    OtherImport(u64, Bytes),
+    /// No import runs in the namespace.
+    #[error("no import is running in the namespace: none has begun, or it has ended")]
+    NotImporting,
+    /// The source has not stopped changing.
+    #[error("etcd still has clients: {0}")]
+    StillChanging(String),
+    /// This run has lost the import's lock, or the rows are not as it has written them.
+    #[error("another program has interfered with the copy, or this one was paused")]
+    Disturbed,
+    /// A request to the cluster has failed.
+    #[error(transparent)]
+    Cluster(#[from] catena_client::Error),
+}

@@ -1,0 +1,241 @@
+//! The keys of the source, in pages that are cheap for it.
+//!
+//! etcd has no limit on the bytes of a response, and counts all keys of a range whatever its limit
+//! is. Pages that all reach to the last key would thus take quadratic time. So each request names
+//! only the keys that share a prefix with its start, and the length of that prefix adapts.
+
+use bytes::Bytes;
+use catena_proto::limits::VALUE_BYTES_MAX;
+use catena_proto::range::{KeyRange, key_after, printable};
+
+use super::error::{ImportError, Result};
+use super::source::{RESPONSE_BYTES_MAX, Source};
+use crate::index::Index;
+use crate::limits::KEY_BYTES_MAX;
+use crate::wire::kv_client::KvClient;
+use crate::wire::{KeyValue, RangeRequest, RangeResponse, key_and_end};
+
+/// The size of a page to aim for.
+pub(super) const PAGE_BYTES: usize = 2 << 20;
+/// Maximum keys in a page whose values are unknown, and in one whose values are mostly known.
+const UNKNOWN_KEYS_MAX: usize = 64;
+pub(super) const KNOWN_KEYS_MAX: usize = 1024;
+/// The number of keys in a range above which the next request is narrower.
+const COUNTED_KEYS_MAX: i64 = 4096;
+/// The most that a row adds to a value.
+const ROW_OVERHEAD_BYTES: usize = 64;
+
+/// The size of the keys that were read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Size {
+    /// The number of keys.
+    pub keys: u64,
+    /// The bytes of the keys and values.
+    pub bytes: u64,
+    index_bytes: u64,
+}
+
+impl Size {
+    /// Counts a key, unless it does not fit into a row.
+    pub(super) fn add(&mut self, kv: &KeyValue) -> Result<()> {
+        let value_bytes_max = VALUE_BYTES_MAX - ROW_OVERHEAD_BYTES;
+        for (part, bytes, max) in [
+            ("key", kv.key.len(), KEY_BYTES_MAX),
+            ("value of", kv.value.len(), value_bytes_max),
+        ] {
+            if bytes > max {
+                let key = printable(&kv.key[..kv.key.len().min(128)]);
+                let why = format!("the {part} {key} has {bytes} bytes; at most {max} are allowed");
+                return Err(ImportError::TooLarge(why));
+            }
+        }
+        self.keys += 1;
+        self.bytes += (kv.key.len() + kv.value.len()) as u64;
+        self.index_bytes += Index::bytes_of_key(&kv.key, kv.lease != 0) as u64;
+        Ok(())
+    }
+
+    /// Checks that a listener with this limit has room left for a history.
+    pub(super) const fn check_index(&self, index_bytes_max: u64) -> Result<()> {
+        let bytes_max = index_bytes_max / 4 * 3;
+        if self.index_bytes > bytes_max {
+            return Err(ImportError::IndexTooLarge(bytes_max));
+        }
+        Ok(())
+    }
+}
+
+/// Some keys in ascending order. They are all that the source has before `end`, since the last page.
+pub(super) struct Page {
+    pub(super) kvs: Vec<KeyValue>,
+    pub(super) end: Option<Bytes>,
+}
+
+/// The position of a pass over a range.
+pub(super) struct Pages {
+    /// The keys that have not been read; `None` after the last page.
+    rest: Option<KeyRange>,
+    /// 0 to read each page at the revision that is then current.
+    revision: i64,
+    /// The length of the prefix that the keys of the next request share.
+    shared_bytes: usize,
+    /// The bytes by which that prefix shrinks if it has no further keys.
+    widening: usize,
+    /// The number of keys that fills a page, if they are like those of the last.
+    limit: usize,
+}
+
+impl Pages {
+    pub(super) const fn new(keys: KeyRange, revision: i64) -> Self {
+        Self {
+            rest: Some(keys),
+            revision,
+            shared_bytes: 0,
+            widening: 1,
+            limit: 1,
+        }
+    }
+
+    /// Reads the next page. The next `known_keys` keys are expected to fit into one.
+    pub(super) async fn next(
+        &mut self,
+        source: &Source,
+        known_keys: usize,
+    ) -> Result<Option<Page>> {
+        let Some(range) = self.range() else {
+            return Ok(None);
+        };
+        let read = |limit: usize| {
+            let (key, range_end) = key_and_end(range.clone());
+            let request = RangeRequest {
+                key,
+                range_end,
+                limit: limit as i64,
+                revision: self.revision,
+                ..RangeRequest::default()
+            };
+            source.call(request, |channel, request| async {
+                let client = KvClient::new(channel);
+                let mut client = client.max_decoding_message_size(RESPONSE_BYTES_MAX);
+                client.range(request).await
+            })
+        };
+        let response = match read(self.limit.max(known_keys)).await {
+            // The source may have gained large values among the known ones.
+            Err(ImportError::SourceFailed(_) | ImportError::SourceUnavailable(_))
+                if known_keys > self.limit =>
+            {
+                read(1).await?
+            }
+            response => response?,
+        };
+        source.check(response.header)?;
+        let keys = || response.kvs.iter().map(|kv| &kv.key);
+        let is_in_order = keys().is_sorted_by(|first, second| first < second);
+        let is_stuck = response.more && response.kvs.is_empty();
+        if is_stuck || !is_in_order || !keys().all(|key| range.contains(key)) {
+            let why = "a range has other keys than were requested";
+            return Err(ImportError::SourceFailed(why.into()));
+        }
+        Ok(Some(self.advance(range, response)))
+    }
+
+    fn range(&self) -> Option<KeyRange> {
+        let rest = self.rest.as_ref()?;
+        let shared = rest.start.slice(..self.shared_bytes.min(rest.start.len()));
+        rest.overlap(&KeyRange::prefix(shared))
+    }
+
+    fn advance(&mut self, range: KeyRange, response: RangeResponse) -> Page {
+        let (kvs, mut end) = (response.kvs, range.end);
+        if let (Some(first), Some(last)) = (kvs.first(), kvs.last()) {
+            let bytes: usize = kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+            self.limit = (kvs.len() * PAGE_BYTES / bytes.max(1)).clamp(1, UNKNOWN_KEYS_MAX);
+            self.widening = 1;
+            if response.more {
+                end = Some(key_after(&last.key));
+            }
+            if response.more && response.count > COUNTED_KEYS_MAX {
+                let pairs = first.key.iter().zip(&last.key);
+                let common = pairs.take_while(|(first, last)| first == last).count();
+                self.shared_bytes = self.shared_bytes.max(common);
+            }
+        }
+        if !response.more {
+            self.shared_bytes = self.shared_bytes.saturating_sub(self.widening);
+            self.widening *= 2;
+        }
+        let rest = self.rest.take().zip(end.clone());
+        let rest = rest.map(|(rest, start)| KeyRange { start, ..rest });
+        self.rest = rest.filter(|rest| !rest.is_empty());
+        Page { kvs, end }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Returns the keys that a pass reads, its requests, and the keys that the source counts for it.
+    fn read_all(keys: &[Bytes], prefix: &[u8]) -> (Vec<Bytes>, usize, usize) {
+        let mut pages = Pages::new(KeyRange::prefix(prefix.to_vec().into()), 0);
+        let (mut read, mut requests, mut counted) = (Vec::new(), 0, 0);
+        while let Some(range) = pages.range() {
+            let rest = &keys[keys.partition_point(|key| *key < range.start)..];
+            let found = &rest[..rest.partition_point(|key| range.contains(key))];
+            let kv = |key: &Bytes| KeyValue {
+                key: key.clone(),
+                ..KeyValue::default()
+            };
+            let response = RangeResponse {
+                header: None,
+                kvs: found.iter().take(pages.limit).map(kv).collect(),
+                more: found.len() > pages.limit,
+                count: found.len() as i64,
+            };
+            let page = pages.advance(range, response);
+            read.extend(page.kvs.into_iter().map(|kv| kv.key));
+            (requests, counted) = (requests + 1, counted + found.len());
+        }
+        (read, requests, counted)
+    }
+
+    #[test]
+    fn the_source_counts_each_key_a_bounded_number_of_times() {
+        const KEYS: u64 = 300_000;
+        let shapes: [fn(u64) -> String; 3] = [
+            |no| format!("/registry/pods/default/{no:08}"),
+            |no| format!("/registry/{}/ns-{}/web-{no}", no % 30, no % 997),
+            |no| format!("{:016x}", no.wrapping_mul(0x9e37_79b9_7f4a_7c15)),
+        ];
+        for shape in shapes {
+            let keys = Vec::from_iter(BTreeSet::from_iter((0..KEYS).map(shape).map(Bytes::from)));
+            let (read, requests, counted) = read_all(&keys, b"");
+            assert!(read == keys);
+            // Pages that reach to the last key would count each 2,300 times.
+            assert!(counted < 100 * keys.len(), "{}", counted / keys.len());
+            assert!(requests < 2 * keys.len() / UNKNOWN_KEYS_MAX, "{requests}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(8))]
+
+        #[test]
+        fn a_pass_reads_exactly_the_keys_of_its_prefix(
+            keys in prop::collection::btree_set(
+                prop::collection::vec(prop::sample::select(vec![0, 1, 254, 255]), 1..12),
+                20_000,
+            ),
+            prefix in prop::sample::select(vec![&[][..], &[0], &[254], &[255], &[255, 255]]),
+        ) {
+            let keys = Vec::from_iter(keys.into_iter().map(Bytes::from));
+            let wanted = keys.iter().filter(|key| key.starts_with(prefix));
+            prop_assert!(read_all(&keys, prefix).0.iter().eq(wanted));
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! The connection to the etcd that is copied: its endpoints, its token and the retries. The import
+//! only reads from it.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use catena_client::internal::quiet_channel;
+use catena_client::{Channel, Connector};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::metadata::{AsciiMetadataValue, MetadataValue};
+use tonic::{Code, Request, Response, Status};
+
+use super::error::{ImportError, Result};
+use crate::error::Error;
+use crate::wire::auth_client::AuthClient;
+use crate::wire::cluster_client::ClusterClient;
+use crate::wire::kv_client::KvClient;
+use crate::wire::{AuthenticateRequest, MemberListRequest, RangeRequest, ResponseHeader};
+
+/// The time for which a call is repeated, as a multiple of its time limit. It outlasts an election.
+const PATIENCE_FACTOR: u32 = 4;
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Maximum size of a response. It holds the largest page of the largest values.
+pub(super) const RESPONSE_BYTES_MAX: usize = 272 << 20;
+
+/// A cluster of etcd.
+#[derive(Debug)]
+pub struct Source {
+    members: Vec<(String, Channel)>,
+    /// The number of times that a member has failed. It selects the next one.
+    failures: AtomicUsize,
+    login: Option<AuthenticateRequest>,
+    token: Mutex<Option<AsciiMetadataValue>>,
+    /// The time limit of one attempt.
+    pub(super) timeout: Duration,
+    cluster_id: OnceLock<u64>,
+    /// A key that the user may read, or at least the first of those to copy.
+    probe: RangeRequest,
+}
+
+/// Returns true if `status` is this error of etcd, whose clients know errors by their texts.
+fn is(status: &Status, error: &Error) -> bool {
+    status.message() == error.to_string()
+}
+
+fn describe(address: &str, status: &Status) -> String {
+    let mut cause: &dyn std::error::Error = status;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    if cause.is::<Status>() {
+        format!("{address}: {}", status.message())
+    } else {
+        format!("{address}: {cause}")
+    }
+}
+
+impl Source {
+    /// Connects to the first of `addresses` that responds, as the user of `login` if there is one.
+    ///
+    /// # Errors
+    /// None responds, or the user may not read the keys with `prefix`.
+    pub async fn connect(
+        connector: &Connector,
+        addresses: &[String],
+        login: Option<(String, String)>,
+        prefix: &[u8],
+        timeout: Duration,
+    ) -> Result<Self> {
+        let member = |address: &String| Ok((address.clone(), quiet_channel(connector, address)?));
+        let key = if prefix.is_empty() { &[0] } else { prefix };
+        let source = Self {
+            members: addresses.iter().map(member).collect::<Result<_>>()?,
+            failures: AtomicUsize::new(0),
+            login: login.map(|(name, password)| AuthenticateRequest { name, password }),
+            token: Mutex::default(),
+            timeout,
+            cluster_id: OnceLock::new(),
+            probe: RangeRequest {
+                key: key.to_vec().into(),
+                count_only: true,
+                ..RangeRequest::default()
+            },
+        };
+        source.revision().await?;
+        Ok(source)
+    }
+
+    pub(super) fn cluster_id(&self) -> u64 {
+        self.cluster_id.get().copied().unwrap_or_default()
+    }
+
+    /// Reads the current revision, linearizably.
+    ///
+    /// # Errors
+    /// The source does not respond.
+    pub async fn revision(&self) -> Result<i64> {
+        let range = |channel, request| async { KvClient::new(channel).range(request).await };
+        self.check(self.call(self.probe.clone(), range).await?.header)
+    }
+
+    /// Returns the URLs at which the members accept clients. Each must be closed to them.
+    ///
+    /// # Errors
+    /// The source does not respond.
+    pub async fn client_urls(&self) -> Result<Vec<String>> {
+        let list =
+            |channel, request| async { ClusterClient::new(channel).member_list(request).await };
+        let members = self.call(MemberListRequest::default(), list).await?.members;
+        let urls = members.into_iter().flat_map(|member| member.client_ur_ls);
+        Ok(urls.collect())
+    }
+
+    /// Returns the revision of a response, if it is from the same cluster as the first.
+    pub(super) fn check(&self, header: Option<ResponseHeader>) -> Result<i64> {
+        let missing = || ImportError::SourceFailed("a response has no header".into());
+        let header = header.ok_or_else(missing)?;
+        if *self.cluster_id.get_or_init(|| header.cluster_id) != header.cluster_id {
+            return Err(ImportError::MixedSources);
+        }
+        Ok(header.revision)
+    }
+
+    /// Makes the next call use another member.
+    pub(super) fn try_next_member(&self) {
+        self.failures.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Sends a request until a member responds, and logs in when that is needed.
+    pub(super) async fn call<Q: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
+        &self,
+        message: Q,
+        send: impl Fn(Channel, Request<Q>) -> F,
+    ) -> Result<R> {
+        let deadline = Instant::now() + self.timeout * PATIENCE_FACTOR;
+        let mut has_logged_in = false;
+        loop {
+            let failures = self.failures.load(Ordering::Relaxed);
+            let (address, channel) = &self.members[failures % self.members.len()];
+            let attempt = async {
+                let mut request = Request::new(message.clone());
+                // A member that is cut off then fails, instead of leaving a watch silent.
+                let metadata = request.metadata_mut();
+                metadata.insert("hasleader", MetadataValue::from_static("true"));
+                if let Some(token) = self.token(channel, &mut has_logged_in).await? {
+                    metadata.insert("token", token);
+                }
+                send(channel.clone(), request).await
+            };
+            let status = match timeout(self.timeout, attempt).await {
+                Ok(Ok(response)) => return Ok(response.into_inner()),
+                Ok(Err(status)) => status,
+                Err(_) => Status::unavailable(format!("no response within {:?}", self.timeout)),
+            };
+            let why = describe(address, &status);
+            match status.code() {
+                Code::OutOfRange if is(&status, &Error::Compacted) => {
+                    return Err(ImportError::Compacted);
+                }
+                // A token ends with time, and with any change of etcd's users.
+                Code::Unauthenticated | Code::InvalidArgument
+                    if self.login.is_some() && !has_logged_in =>
+                {
+                    *self.token.lock() = None;
+                    continue;
+                }
+                Code::Unauthenticated | Code::InvalidArgument | Code::PermissionDenied => {
+                    return Err(ImportError::SourceDenied(why));
+                }
+                Code::OutOfRange | Code::FailedPrecondition | Code::Unimplemented => {
+                    return Err(ImportError::SourceFailed(why));
+                }
+                _ => {}
+            }
+            // Concurrent calls that fail together must move on by one member, and not by several.
+            self.failures.fetch_max(failures + 1, Ordering::Relaxed);
+            let is_wrong = self.cluster_id.get().is_none() && failures + 1 >= self.members.len();
+            if is_wrong || Instant::now() >= deadline {
+                return Err(ImportError::SourceUnavailable(why));
+            }
+            has_logged_in = false;
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn token(
+        &self,
+        channel: &Channel,
+        has_logged_in: &mut bool,
+    ) -> Result<Option<AsciiMetadataValue>, Status> {
+        let known = self.token.lock().clone();
+        let (None, Some(login)) = (&known, &self.login) else {
+            return Ok(known.filter(|token| !token.is_empty()));
+        };
+        *has_logged_in = true;
+        let token = match AuthClient::new(channel.clone())
+            .authenticate(login.clone())
+            .await
+        {
+            Err(status) if is(&status, &Error::AuthenticationOff) => String::new(),
+            response => response?.into_inner().token,
+        };
+        let token = AsciiMetadataValue::try_from(token);
+        let mut token = token.map_err(|_| Status::unauthenticated("the token is not text"))?;
+        token.set_sensitive(true);
+        *self.token.lock() = Some(token.clone());
+        Ok(Some(token).filter(|token| !token.is_empty()))
+    }
+}

@@ -1,0 +1,316 @@
+//! `catena import-etcd`: moves a running etcd into a namespace. `catena-etcd` makes the copy, and
+//! this module orders the steps, and reports them.
+
+#![allow(clippy::disallowed_methods, reason = "runtime: progress by the clock")]
+
+mod args;
+mod cluster_checks;
+mod report;
+mod users;
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use catena_client::admin::restore::raise_versions_in;
+use catena_client::{Client, Options, Seq};
+use catena_daemon::clock::wall_ms;
+use catena_etcd::internal::import::{
+    Import, ImportError, Imported, Progress, Source, Stage, Target,
+};
+use catena_proto::internal::VERSION_MARGIN;
+
+pub(super) use self::args::Args;
+use self::report::ProgressDisplay;
+use self::users::{NewUsers, read_passwords};
+use super::admin::cluster;
+use super::admin::version_floor::VersionFloor;
+use crate::cli::Global;
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::output::{Output, warn};
+
+const NAME: &str = "import-etcd";
+/// The longest wait for the listeners to load their index.
+const LOAD_WAIT_MAX: Duration = Duration::from_mins(10);
+
+/// One run of the command.
+struct Run<'a> {
+    args: &'a Args,
+    global: &'a Global,
+    client: &'a Client,
+    target: Target,
+}
+
+/// Runs `catena import-etcd`.
+pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
+    if !args.cancel {
+        args.addresses()?;
+    }
+    let options = Options {
+        timeout: global.timeout,
+        connect_timeout: global.timeout,
+        ..Options::default()
+    };
+    let client = global.connect(options).await?;
+    let run = Run {
+        args: &args,
+        global,
+        client: &client,
+        target: Target::new(client.clone(), &args.namespace),
+    };
+    let result = Box::pin(run.step(output)).await;
+    client.close().await;
+    result
+}
+
+impl Run<'_> {
+    async fn step(&self, output: &mut Output) -> Result<(), Failure> {
+        let args = self.args;
+        let stage = self.target.stage().await.map_err(failure)?;
+        match stage {
+            Stage::Importing if args.cancel => {
+                let canceled = self.target.cancel().await;
+                canceled.map_err(|error| unfinished(failure(error)))?;
+                report::canceled(output)
+            }
+            Stage::Finished(imported) if args.check => self.check(&imported, output).await,
+            _ if args.check => Err(Failure::new(
+                Exit::NotFound,
+                "not_found",
+                NAME,
+                "no import has finished in the namespace",
+                "check --namespace, or run --finish first",
+            )),
+            Stage::Finished(imported) if args.finish => self.confirm(&imported, output).await,
+            Stage::Importing => {
+                let prefix = self.target.prefix().await.map_err(failure)?;
+                self.import(Some(prefix), output).await
+            }
+            _ if args.cancel || args.finish => Err(failure(ImportError::NotImporting)),
+            _ if self.target.is_empty().await.map_err(failure)? => self.import(None, output).await,
+            _ => Err(failure(ImportError::NotEmpty)),
+        }
+    }
+
+    async fn connect(&self, prefix: &[u8]) -> Result<Source, Failure> {
+        let (args, timeout) = (self.args, self.global.timeout);
+        let (connector, addresses) = (args.connector()?, args.addresses()?);
+        let source = Source::connect(&connector, &addresses, args.login()?, prefix, timeout);
+        source.await.map_err(failure)
+    }
+
+    /// Begins an import, or resumes the one of the prefix `running`.
+    async fn import(&self, running: Option<Bytes>, output: &mut Output) -> Result<(), Failure> {
+        let (args, global, is_json) = (self.args, self.global, output.is_json());
+        let (passwords, is_new) = (read_passwords(args)?, running.is_none());
+        let prefix = args.prefix.clone().map(Bytes::from).or(running);
+        let prefix = prefix.unwrap_or_default();
+        let (source, view) = tokio::try_join!(self.connect(&prefix), cluster::poll(global))?;
+        cluster_checks::check_ready(&view, &args.namespace)?;
+        let index_bytes_max = cluster_checks::index_bytes_max(&view);
+        let users = NewUsers::plan((args, global), &source, view.masters_client(), passwords);
+        let users = users.await?;
+        let mut display = ProgressDisplay::new(is_json);
+        let mut import = Import {
+            source: &source,
+            target: &self.target,
+            prefix,
+            report: &mut |progress| display.show(progress),
+        };
+        if args.dry_run {
+            let size = import.measure(index_bytes_max).await.map_err(failure)?;
+            cluster_checks::check_quotas(&view, &self.target.range().start, size)?;
+            if let Some(users) = users {
+                users.add(args, global, is_json).await?;
+            }
+            let urls = source.client_urls().await.map_err(failure)?;
+            drop(display);
+            return report::size(output, size, &urls);
+        }
+        let revision = source.revision().await.map_err(failure)?;
+        let floor = VersionFloor::above(Seq::new(revision.cast_unsigned()), wall_ms());
+        if is_new {
+            let size = import.measure(index_bytes_max).await.map_err(failure)?;
+            cluster_checks::check_quotas(&view, &self.target.range().start, size)?;
+            // A raise to the first position changes nothing, and fails unless the user is an admin.
+            let range = self.target.range();
+            let probe = raise_versions_in(self.client, &range, Seq::new(1));
+            probe.await.map_err(|error| Failure::write(NAME, &error))?;
+        }
+        let began = Instant::now();
+        let position = import.begin(args.follow).await.map_err(failure)?;
+        let copying = async {
+            if position.get() < revision.cast_unsigned() + VERSION_MARGIN / 2 {
+                let raised = floor.raise(self.client, &self.target.range()).await;
+                raised.map_err(|error| Failure::write(NAME, &error))?;
+                floor
+                    .length_warning()
+                    .into_iter()
+                    .for_each(|text| warn(text, is_json));
+            }
+            if let Some(users) = users {
+                users.add(args, global, is_json).await?;
+            }
+            if args.follow {
+                return import.follow().await.map_err(failure);
+            }
+            if !args.finish {
+                import.copy().await.map_err(failure)?;
+            }
+            let finished = import.finish(args.quiet_time, index_bytes_max).await;
+            finished.map_err(failure)
+        };
+        let imported = Box::pin(copying).await.map_err(unfinished)?;
+        display.show(Progress::Loading(imported.keys));
+        // The listeners read the rows that this run has read.
+        if !self
+            .target
+            .wait_until_served(global.timeout + began.elapsed().min(LOAD_WAIT_MAX))
+            .await
+        {
+            warn(
+                "no node serves the namespace yet: see the nodes' logs",
+                is_json,
+            );
+        }
+        drop(display);
+        report::finished(output, &imported)
+    }
+
+    /// Repeats the result of the last step, whose outcome may have been unknown.
+    async fn confirm(&self, imported: &Imported, output: &mut Output) -> Result<(), Failure> {
+        let source = self.connect(&imported.prefix).await?;
+        let prefix = self.args.prefix.as_ref().map(String::as_bytes);
+        let checked = imported.check_source(&source, prefix.unwrap_or(&imported.prefix));
+        checked.map_err(failure)?;
+        let mut is_outdated = false;
+        let stop_at_first = |_| {
+            is_outdated = true;
+            false
+        };
+        let searched = imported.later_writes(&source, stop_at_first).await;
+        if is_outdated || matches!(searched, Err(ImportError::Compacted)) {
+            let why =
+                "the namespace has an import that finished earlier, and etcd has changed since";
+            let help = "--check lists the changes; to copy etcd again, empty the namespace first";
+            return Err(Failure::new(
+                Exit::ConditionFailed,
+                "source_changed",
+                NAME,
+                why,
+                help,
+            ));
+        }
+        searched.map_err(failure)?;
+        report::finished(output, imported)
+    }
+
+    async fn check(&self, imported: &Imported, output: &mut Output) -> Result<(), Failure> {
+        let source = self.connect(&imported.prefix).await?;
+        let (mut writes, mut printed) = (0, Ok(()));
+        let print = |write| {
+            writes += 1;
+            printed = report::later_write(output, &write);
+            printed.is_ok()
+        };
+        let later = imported
+            .later_writes(&source, print)
+            .await
+            .map_err(failure)?;
+        let printed = printed.and_then(|()| report::checked(output, &later, writes));
+        if writes == 0 && later.renewed_leases.is_empty() {
+            return printed;
+        }
+        // A closed stdout must not hide this failure.
+        let _ = output.flush();
+        let help = "Catena has none of these changes: move those clients, and repeat the writes \
+                    that matter";
+        let why = "clients have used etcd since the import";
+        Err(Failure::new(
+            Exit::ConditionFailed,
+            "source_changed",
+            NAME,
+            why,
+            help,
+        ))
+    }
+}
+
+/// Adjusts a failure after the namespace was closed. Other statuses promise that nothing has changed.
+fn unfinished(failure: Failure) -> Failure {
+    let next = "the import is incomplete: repeat the command to resume, or pass --cancel";
+    let help = match &*failure.help {
+        "" => next.to_owned(),
+        help => format!("{help}; {next}"),
+    };
+    Failure {
+        status: Exit::Unknown as u8,
+        help,
+        retryable: false,
+        ..failure
+    }
+}
+
+fn failure(error: ImportError) -> Failure {
+    let (exit, code, help) = match &error {
+        ImportError::Cluster(error) => return Failure::write(NAME, error),
+        ImportError::SourceUnavailable(_) => (
+            Exit::Unavailable,
+            "source_unavailable",
+            "check the addresses, --timeout, and that --etcd-ca-file and --etcd-cert-file are given \
+             exactly if etcd uses TLS",
+        ),
+        ImportError::SourceDenied(_) => (
+            Exit::Denied,
+            "source_refused",
+            "check --etcd-user and --etcd-password-file, or --etcd-cert-file; the user must be able \
+             to read all keys of --prefix",
+        ),
+        ImportError::SourceFailed(_) | ImportError::MixedSources => (
+            Exit::Failed,
+            "source_refused",
+            "give the client addresses of one healthy cluster of etcd 3.4 or later",
+        ),
+        ImportError::Compacted => (
+            Exit::ConditionFailed,
+            "source_changed",
+            "cut every client off from etcd, and turn off its automatic compaction",
+        ),
+        ImportError::StillChanging(_) => (
+            Exit::ConditionFailed,
+            "source_changed",
+            "cut every client off from etcd before the last step; --follow keeps the copy current \
+             until then",
+        ),
+        ImportError::TooLarge(_) => (
+            Exit::Failed,
+            "too_large",
+            "delete that key in etcd, or leave it out with --prefix",
+        ),
+        ImportError::IndexTooLarge(_) => (
+            Exit::Failed,
+            "too_large",
+            "raise `memory_budget` on every node, or copy fewer keys with --prefix",
+        ),
+        ImportError::NotEmpty => (
+            Exit::Failed,
+            "not_empty",
+            "pass another --namespace, or delete its keys and revoke its leases with etcdctl",
+        ),
+        ImportError::OtherImport(..) => (
+            Exit::Failed,
+            "other_import",
+            "pass that cluster and prefix; --cancel removes an import that has not finished",
+        ),
+        ImportError::NotImporting => (
+            Exit::NotFound,
+            "not_found",
+            "check --namespace; a run without --finish or --cancel begins an import",
+        ),
+        ImportError::Disturbed => (
+            Exit::Unavailable,
+            "disturbed",
+            "stop other programs that write to the namespace, and see `catena status`",
+        ),
+    };
+    Failure::new(exit, code, NAME, error.to_string(), help)
+}

@@ -1,0 +1,88 @@
+//! Imports that are refused before they change anything, and one that is canceled.
+
+use rustix::process::Signal;
+use tonic::Code;
+
+use super::{RealEtcd, failed, small_cluster};
+use crate::etcd::port::Port;
+use crate::etcd::requests::{delete, get, grant};
+use crate::harness::{Cluster, signal};
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_import_refuses_what_does_not_fit_and_can_be_canceled() {
+    let (Some(etcd), Some(other)) = (RealEtcd::start(), RealEtcd::start()) else {
+        return;
+    };
+    let (old, cluster) = (etcd.port(), small_cluster());
+    let new = Port::of(&cluster, 1).await;
+    old.fill_sized("app/", 10, 10, 0).await;
+    old.put(&"long".repeat(1001), "").await;
+    assert!(failed(etcd.import(&cluster, ""), 1, "too_large").contains("4004 bytes"));
+    failed(etcd.import(&cluster, "--finish"), 3, "not_found");
+    failed(etcd.import(&cluster, "--check"), 3, "not_found");
+    assert!(failed(etcd.import(&cluster, "--namespace k8s"), 3, "not_found").contains("k8s"));
+    assert_eq!(cluster.run(&["scan"]).ended(0).text(), "");
+    new.put("used", "1").await;
+    failed(etcd.import(&cluster, "--prefix app/"), 1, "not_empty");
+    new.ok(delete("used")).await;
+
+    let mut follower = etcd.follow(&cluster, "--prefix app/");
+    let code = new.once_refused(grant(1, 60), "import-etcd").await;
+    assert_eq!(code, Code::Unavailable);
+    failed(etcd.import(&cluster, "--prefix other/"), 1, "other_import");
+    failed(other.import(&cluster, "--finish"), 1, "other_import");
+    cluster.run(&["import-etcd", "--cancel"]).ended(0);
+    assert_eq!(follower.wait_exit(), Some(6));
+    assert_eq!(new.once_served(get("*")).await.count, 0);
+    new.put("used", "2").await;
+    new.ok(delete("used")).await;
+
+    // A follower that is killed leaves an import that any later run resumes.
+    let mut follower = etcd.follow(&cluster, "--prefix app/");
+    signal(follower.pid(), Signal::KILL);
+    follower.wait_exit();
+    old.ok(delete("app/00003")).await;
+    assert_eq!(etcd.import(&cluster, "").ended(0).json()["keys"], 9);
+    assert_eq!(new.once_served(get("*")).await.count, 9);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_import_that_has_filled_its_quota_can_be_canceled() {
+    let Some(etcd) = RealEtcd::start() else {
+        return;
+    };
+    let (old, cluster) = (etcd.port(), small_cluster());
+    old.fill_sized("key/", 20, 100_000, 0).await;
+    let mut follower = etcd.follow(&cluster, "");
+    signal(follower.pid(), Signal::KILL);
+    follower.wait_exit();
+    let quota = ["quota", "set", "etcd/default/", "--bytes", "1MiB"];
+    cluster.run(&quota).ended(0);
+    let put = || cluster.run(&["put", "etcd/default/k/x", "1", "--timeout", "1s"]);
+    catena_testkit::wait_until("the quota is full", || {
+        put().stderr.contains("quota exceeded")
+    });
+    cluster.run(&["import-etcd", "--cancel"]).ended(0);
+    assert!(failed(etcd.import(&cluster, ""), 1, "too_large").contains("quota"));
+    let new = Port::of(&cluster, 1).await;
+    assert_eq!(new.once_served(get("*")).await.count, 0);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_import_refuses_keys_whose_index_exceeds_a_node() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
+    let Some(etcd) = RealEtcd::start() else {
+        return;
+    };
+    let cluster = Cluster::start(&["--nodes", "1", "--memory-budget", "64MiB"]);
+    etcd.port()
+        .fill_sized(&"k".repeat(3900), 13_000, 4000, 0)
+        .await;
+    assert!(failed(etcd.import(&cluster, ""), 1, "too_large").contains("index"));
+    assert_eq!(cluster.run(&["scan"]).ended(0).text(), "");
+}

@@ -1,0 +1,157 @@
+//! Imports from an etcd that has clients.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use catena_client::admin::restore::{RestoredRow, load_in, session_of};
+use catena_client::{Cause, Client, Error, Options, Seq};
+use catena_etcd::internal::wire::CompactionRequest;
+use catena_testkit::eventually;
+use rustix::process::Signal;
+use tokio::task::block_in_place;
+
+use super::{RealEtcd, contents, failed, small_cluster};
+use crate::etcd::port::{Port, revision};
+use crate::etcd::requests::{delete, grant, put_leased, time_to_live};
+use crate::harness::{Cluster, signal};
+
+/// Runs `work` while `client` is repeated.
+async fn beside<T>(client: impl AsyncFn(u64), work: impl FnOnce() -> T + Send) -> T
+where
+    T: Send,
+{
+    let (is_done, runtime) = (AtomicBool::new(false), tokio::runtime::Handle::current());
+    block_in_place(|| {
+        std::thread::scope(|scope| {
+            let working = scope.spawn(|| {
+                let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
+                is_done.store(true, Ordering::Relaxed);
+                result.expect("the work has not failed")
+            });
+            for round in (0..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                runtime.block_on(client(round));
+            }
+            working.join().expect("the work has not failed")
+        })
+    })
+}
+
+/// Waits until the follower has copied `key`, or its deletion.
+async fn wait_copied(cluster: &Cluster, key: &str, exists: bool) {
+    let row = format!("etcd/default/k/{key}");
+    let is_copied = async || (cluster.run(&["get", &row]).status == 0) == exists;
+    eventually(&format!("{key} is copied"), is_copied).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_follower_outlasts_compactions_and_the_last_step_needs_a_quiet_source() {
+    let Some(etcd) = RealEtcd::start_3_5(&[]) else {
+        return;
+    };
+    let (old, cluster) = (etcd.port(), small_cluster());
+    old.fill_sized("key/", 2000, 100, 0).await;
+    old.ok(grant(7, 3600)).await;
+    old.ok(put_leased("lock", 7)).await;
+    let write = async |round: u64| {
+        old.put(&format!("key/{:05}", round * 37 % 3000), "new")
+            .await;
+        let deleted = old
+            .ok(delete(&format!("key/{:05}", round * 91 % 3000)))
+            .await;
+        let (revision, physical) = (revision(deleted.header), false);
+        if round.is_multiple_of(20) {
+            old.ok(CompactionRequest { revision, physical }).await;
+        }
+    };
+    let mut follower = beside(write, || etcd.follow(&cluster, "")).await;
+
+    // The follower misses more changes than the source keeps.
+    signal(follower.pid(), Signal::STOP);
+    old.fill_sized("missed/", 24, 1 << 20, 0).await;
+    old.ok(delete("missed/*")).await;
+    write(0).await;
+    signal(follower.pid(), Signal::CONT);
+    old.put("marker", "").await;
+    wait_copied(&cluster, "marker", true).await;
+    old.ok(delete("marker")).await;
+    wait_copied(&cluster, "marker", false).await;
+
+    let finish = |flags: &str| etcd.import(&cluster, &format!("--finish {flags}"));
+    let take_lock = async |_| {
+        old.put("brief", "").await;
+        old.ok(delete("brief")).await;
+    };
+    let refusal = failed(beside(take_lock, || finish("")).await, 6, "source_changed");
+    assert!(refusal.contains("brief"), "{refusal}");
+    let renew = async |_| assert_eq!(old.renew(7).await, Ok(3600));
+    let refusal = failed(beside(renew, || finish("")).await, 6, "source_changed");
+    assert!(refusal.contains("renewed"), "{refusal}");
+
+    // The last step repairs whatever differs.
+    for row in ["etcd/default/k/lock", "etcd/default/k/stray"] {
+        cluster.run(&["put", row, "foreign"]).ended(0);
+    }
+    let expected = contents(&old, "*").await;
+    finish("").ended(0);
+    assert_eq!(follower.wait_exit(), Some(0));
+    let new = Port::of(&cluster, 1).await;
+    assert!(contents(&new, "*").await == expected);
+    assert!(new.ok(time_to_live(7)).await.ttl > old.ok(time_to_live(7)).await.ttl);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_lease_that_runs_out_during_the_last_step_ends_in_the_copy_too() {
+    let Some(etcd) = RealEtcd::start() else {
+        return;
+    };
+    let (old, cluster) = (etcd.port(), small_cluster());
+    let _follower = etcd.follow(&cluster, "--prefix app/");
+    old.ok(grant(7, 4)).await;
+    old.ok(put_leased("app/lock", 7)).await;
+    // Other applications stay on the source.
+    let other = async |round: u64| {
+        old.ok(grant(100 + round.cast_signed(), 60)).await;
+        old.put("other", "").await;
+    };
+    let finished = beside(other, || etcd.import(&cluster, "--finish --quiet-time 5s")).await;
+    assert_eq!(finished.ended(0).json()["keys"], 1);
+    assert_eq!(old.count("app/*").await, 0);
+    let new = Port::of(&cluster, 1).await;
+    assert_eq!(new.renew(7).await, Ok(0));
+    new.wait_gone("app/lock").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_load_of_a_run_that_has_lost_the_lock_takes_no_effect_after_the_import() {
+    let Some(etcd) = RealEtcd::start() else {
+        return;
+    };
+    let cluster = small_cluster();
+    let _follower = etcd.follow(&cluster, "");
+    // This client stands for a run that was paused with a load on its way.
+    let late = Client::connect(cluster.ready().endpoints.clone(), Options::default()).await;
+    let (late, name) = (
+        late.expect("connected"),
+        "etcd/default/import/session".into(),
+    );
+    late.put("other", "")
+        .await
+        .expect("a write opens a session");
+    let session = session_of(&late, &name).expect("a session");
+    let recorded = late.put(name, session.get().to_be_bytes().to_vec()).await;
+    recorded.expect("a write");
+    etcd.import(&cluster, "--finish").ended(0);
+    let row = RestoredRow {
+        key: "etcd/default/k/deleted".into(),
+        value: "old".into(),
+        version: Seq::new(1),
+        ttl: None,
+    };
+    let loaded = load_in(&late, &[row], Some(session)).await;
+    assert!(
+        matches!(loaded, Err(Error::Failed(Cause::SessionLost(_)))),
+        "{loaded:?}"
+    );
+}
