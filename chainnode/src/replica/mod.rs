@@ -219,7 +219,10 @@ impl Replica {
             Input::ReadOnly(full) => self.shortages.set_disk_full(full),
             Input::LogFull(full) => self.shortages.set_log_full(full),
             Input::ReserveSpent(spent) => self.shortages.set_reserve_spent(spent),
-            Input::Quota(input) => self.on_quota(input),
+            Input::Quota(input) => {
+                self.allowances.on_input(input, self.log.last());
+                self.transactions.keep_room(&mut self.allowances);
+            }
             Input::Settings(settings) => self.settings = settings,
             Input::Room(budget) => self.memory = budget,
             Input::Level(level) => self.level = level,

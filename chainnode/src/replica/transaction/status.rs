@@ -9,6 +9,7 @@ use catena_proto::internal::transaction::{LockMode, Prepare};
 use catena_proto::time::Mono;
 
 use super::Transactions;
+use crate::quota::Allowances;
 use crate::replica::mutant::ActiveMutant;
 use crate::replica::{Mutant, Replica};
 
@@ -46,10 +47,14 @@ pub(crate) struct TransactionStatus {
 }
 
 impl Transactions {
-    /// Returns the prepares for which the log has no resolve.
-    pub(in crate::replica) fn open_prepares(&self) -> impl Iterator<Item = &Prepare> {
+    /// Sets room aside for each prepare that has no resolve in the log, also of an earlier head.
+    pub(in crate::replica) fn keep_room(&self, allowances: &mut Allowances) {
         let open = self.table.prepares().filter(|seq| self.table.is_open(*seq));
-        open.filter_map(|seq| self.table.prepare_at(seq))
+        for prepare in open.filter_map(|seq| self.table.prepare_at(seq)) {
+            for effect in prepare.effects.iter().flatten() {
+                allowances.on_prepared(effect);
+            }
+        }
     }
 }
 

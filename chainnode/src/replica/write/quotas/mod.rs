@@ -12,23 +12,13 @@ use catena_proto::op::Command;
 use super::growth::{KnownRows, Proposal};
 use super::preread::PrereadRows;
 use super::space_need::new_markers;
-use crate::quota::{Allowances, Excess, Growth, QuotaInput, Restriction};
+use crate::quota::{Allowances, Excess, Growth, Restriction};
 use crate::replica::writer::Writer;
 use crate::replica::{Refusal, Replica};
 
 impl Replica {
     pub(crate) const fn allowances(&self) -> &Allowances {
         &self.allowances
-    }
-
-    pub(in crate::replica) fn on_quota(&mut self, input: QuotaInput) {
-        self.allowances.on_input(input, self.log.last());
-        // A prepare keeps its room for as long as it is open, also under a later head.
-        for prepare in self.transactions.open_prepares() {
-            for effect in prepare.effects.iter().flatten() {
-                self.allowances.on_prepared(effect);
-            }
-        }
     }
 
     /// Returns true if a quota would refuse `command`, unless the rows that it replaces are read.

@@ -30,8 +30,8 @@ fn grant(world: &mut World, limit: Limit, bytes: u64) {
         weights: Arc::default(),
     };
     // A head uses no first grant that rests on an outdated reading.
-    let head = world.replicas(1).into_values().next().expect("a replica");
-    let (shard, applied) = (world.shard(), head.last());
+    let shard = world.shard();
+    let applied = world.replicas(1)[&shard].last();
     let keys = KeyRange::prefix(limit.prefix.clone());
     let mut part = Allowances::default().part(&limit, keys, applied..applied, &reading);
     part.is_head = true;
@@ -224,11 +224,11 @@ fn a_prepare_keeps_its_room_until_it_is_resolved() {
         bytes: 1000,
         policy: Policy::Refuse,
     };
-    let shard = *world.replicas(1).keys().next().expect("a replica");
+    let shard = *world.replicas(1).keys().next_back().expect("a replica");
     world.select_shard(shard);
     world.step(1, Input::Quota(QuotaInput::Limits(vec![limit.clone()])));
     grant(world, limit, 0);
-    let head = world.replicas(1).into_values().next().expect("a replica");
+    let head = world.replicas(1)[&shard];
     assert!(head.allowances().has_ample_room(0, 300));
     assert!(!head.allowances().has_ample_room(0, 600));
 }
