@@ -176,6 +176,7 @@ impl Connection {
             self.authorize();
             self.has_hit_rate = false;
             let arrived = Instant::now();
+            self.pipeline.arrived = Some(arrived);
             while !self.is_closing {
                 // A client without credentials must not make the node buffer large commands.
                 let limits = if self.is_denied() {
@@ -203,10 +204,10 @@ impl Connection {
                 }
                 // More would not fit into one commit, and would only hold memory.
                 if self.pending.len() >= GROUP_OPS_MAX || self.pending_bytes >= GROUP_BYTES_MAX {
-                    self.execute_pending().await?;
+                    Box::pin(self.execute_pending()).await?;
                 }
             }
-            self.execute_pending().await?;
+            self.run_pending().await?;
             // Later commands may have been sent after a `SCRIPT FLUSH` on another connection.
             self.recent_script = None;
             self.session.publish(self.multi.is_open());
@@ -243,7 +244,14 @@ impl Connection {
 
     /// Takes the user's current store, which also notices a revocation.
     fn authorize(&mut self) {
-        self.executor = self.access.store().map(|store| {
+        let store = self.access.store();
+        // All connections share the reference counts that a new executor changes.
+        if let (Ok(store), Ok(executor)) = (&store, &self.executor)
+            && store.party(self.session.id()) == executor.party
+        {
+            return;
+        }
+        self.executor = store.map(|store| {
             let party = store.party(self.session.id());
             self.wire.assign(party);
             Executor {
@@ -420,7 +428,14 @@ impl Connection {
         self.wire.send(&reply, self.session.protocol);
     }
 
+    /// Runs the pending units, and checks the user again for the command that follows.
     async fn execute_pending(&mut self) -> io::Result<()> {
+        self.run_pending().await?;
+        self.authorize();
+        Ok(())
+    }
+
+    async fn run_pending(&mut self) -> io::Result<()> {
         if self.may_publish || self.session.tracker.is_some() {
             Box::pin(self.prepare_feed()).await;
         }
@@ -449,15 +464,15 @@ impl Connection {
                 unexecuted.for_each(|unit| *unit = Unit::Ready(self.resources.over_rate()));
                 continue;
             }
-            // A pipeline may run for long after it has arrived.
-            self.authorize();
-            let Some(next) = self.pending.front_mut() else {
+            if self.pending.is_empty() {
                 self.pending_bytes = 0;
                 if let Some(tracker) = &mut self.session.tracker {
                     Box::pin(tracker.after_run()).await;
                 }
                 return Ok(());
-            };
+            }
+            // A pipeline may run for long after it has arrived.
+            self.authorize();
             match &self.executor {
                 Ok(executor) => {
                     let replies = executor.run(&mut self.pending, &mut self.pipeline).await;
@@ -467,7 +482,7 @@ impl Connection {
                         self.wire.send(&reply, self.session.protocol);
                     }
                 }
-                Err(why) => *next = Unit::Ready(why.clone().into()),
+                Err(why) => self.pending[0] = Unit::Ready(why.clone().into()),
             }
             has_waited = !self.pending.is_empty();
         }

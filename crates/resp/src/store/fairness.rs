@@ -3,10 +3,14 @@
 //! A command does not show how much it will read or compute. So that work is measured, and charged
 //! with the connection's next command of the same kind, which is likely to cost as much.
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use catena_shares::internal::{REQUEST_COST, Slot};
+use futures::future::poll_immediate;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::Executor;
 use super::queues::Worker;
@@ -18,6 +22,9 @@ use crate::transaction::Unit;
 const ROW_COST: usize = REQUEST_COST / 8;
 /// The assumed cost of a connection's first pass over a database.
 const FIRST_PASS_COST: usize = 512 * REQUEST_COST;
+/// The cost and the time up to which a connection's commands are counted together.
+const DEFERRED_COST_MAX: usize = 16 * REQUEST_COST;
+const DEFERRED_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// The commands whose costs predict each other.
 #[derive(Clone, Copy, Debug)]
@@ -55,28 +62,61 @@ impl Meter {
     }
 }
 
-/// The measured cost of a connection's last command of each [`Kind`].
+/// The costs of one connection.
 #[derive(Debug)]
-pub(super) struct Costs([usize; Kind::Pass as usize + 1]);
+pub(super) struct Costs {
+    /// The measured cost of the last command of each [`Kind`].
+    last: [usize; Kind::Pass as usize + 1],
+    /// The cost that the throttle has not counted yet, and the time until which it may grow.
+    deferred: Option<(usize, Instant)>,
+}
 
 impl Default for Costs {
     fn default() -> Self {
-        Self([0, 0, 0, 0, FIRST_PASS_COST])
+        Self {
+            last: [0, 0, 0, 0, FIRST_PASS_COST],
+            deferred: None,
+        }
     }
 }
 
 impl Costs {
     /// Waits until commands may run whose arguments have this `cost`. Returns `None` at the time
     /// limit.
-    pub(super) async fn begin(&self, executor: &Executor, kind: Kind, cost: usize) -> Option<Slot> {
-        let (throttle, cost) = (&executor.resources.throttle, cost + self.0[kind as usize]);
-        throttle
-            .enter_within(executor.party, cost, RETRY_TIMEOUT)
-            .await
+    pub(super) async fn begin(
+        &mut self,
+        executor: &Executor,
+        (kind, cost): (Kind, usize),
+        arrived: Option<Instant>,
+    ) -> Option<Slot> {
+        let Some(cost) = self.defer(cost + self.last[kind as usize], arrived) else {
+            return Some(Slot::default());
+        };
+        let throttle = &executor.resources.throttle;
+        let mut entering = pin!(throttle.enter_within(executor.party, cost, RETRY_TIMEOUT));
+        let Some(slot) = poll_immediate(entering.as_mut()).await else {
+            return entering.await;
+        };
+        self.deferred = arrived.map(|arrived| (0, arrived + DEFERRED_TIME_MAX));
+        slot
+    }
+
+    /// Returns the cost to count now, if any. All connections share the throttle's lock, so one that
+    /// has just passed without a wait counts its next small commands together.
+    fn defer(&mut self, cost: usize, arrived: Option<Instant>) -> Option<usize> {
+        let Some((earlier, until)) = self.deferred.take() else {
+            return Some(cost);
+        };
+        let cost = earlier + cost;
+        if cost > DEFERRED_COST_MAX || arrived.is_none_or(|arrived| arrived >= until) {
+            return Some(cost);
+        }
+        self.deferred = Some((cost, until));
+        None
     }
 
     pub(super) fn end(&mut self, executor: &Executor, kind: Kind) {
-        self.0[kind as usize] = executor.meter.take();
+        self.last[kind as usize] = executor.meter.take();
     }
 }
 
@@ -98,4 +138,24 @@ pub(super) fn classify(units: &[Unit], reads_max: Option<usize>) -> (Kind, usize
 /// Returns the cost of the arguments of `units`.
 pub(super) fn cost_of(units: &[Unit]) -> usize {
     units.iter().map(|unit| REQUEST_COST + unit.bytes()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deferred_cost_is_counted_soon_and_in_full() {
+        let now = Instant::now();
+        let deferring = || Costs {
+            deferred: Some((0, now + DEFERRED_TIME_MAX)),
+            ..Costs::default()
+        };
+        let (mut costs, half) = (deferring(), DEFERRED_COST_MAX / 2);
+        let counted = [half, half, 1, 1].map(|cost| costs.defer(cost, Some(now)));
+        assert_eq!(counted, [None, None, Some(2 * half + 1), Some(1)]);
+        let mut costs = deferring();
+        let counted = [now, now + DEFERRED_TIME_MAX].map(|at| costs.defer(1, Some(at)));
+        assert_eq!(counted, [None, Some(2)]);
+    }
 }

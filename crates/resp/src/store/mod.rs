@@ -250,6 +250,8 @@ pub(crate) struct Pipeline {
     window: Window,
     costs: Costs,
     outage: Option<Box<Outage>>,
+    /// The time at which the latest commands were read.
+    pub(crate) arrived: Option<Instant>,
     /// True if more input has arrived after the last parsed command.
     pub(crate) has_more: bool,
     /// The time for which the next command has waited for its user's limits.
@@ -287,7 +289,7 @@ impl Pipeline {
         {
             return Err(Failure::EarlierTimeout.reply(&executor.resources.counters));
         }
-        let slot = self.costs.begin(executor, kind, REQUEST_COST).await;
+        let slot = self.costs.begin(executor, (kind, REQUEST_COST), None).await;
         let _slot = slot.ok_or_else(|| Failure::OverShare.reply(&executor.resources.counters))?;
         let began = Instant::now();
         let outcome = scan.await;
@@ -353,13 +355,18 @@ impl Executor {
         pipeline: &mut Pipeline,
     ) -> Vec<Reply> {
         let start = pipeline.take_start();
-        let Pipeline { window, costs, .. } = pipeline;
+        let Pipeline {
+            window,
+            costs,
+            arrived,
+            ..
+        } = pipeline;
         let run = &mut units.make_contiguous()[..count];
         let is_read = run.iter().all(Unit::is_read);
         let (kind, cost) = fairness::classify(run, is_read.then_some(window.len()));
         // Both waits count against the time limit of a write, which its client must not send again.
         let write_since = (!is_read).then(start);
-        let Some(_slot) = costs.begin(self, kind, cost).await else {
+        let Some(_slot) = costs.begin(self, (kind, cost), *arrived).await else {
             let refuse = |unit| self.fail(&unit, &Failure::OverShare);
             return units.drain(..count).map(refuse).collect();
         };
