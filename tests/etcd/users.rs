@@ -123,6 +123,11 @@ async fn manage(secure: &Secure, root: &Port) {
     .await;
     assert_eq!(root.ok(AuthUserListRequest {}).await.users, ["root", "web"]);
     assert_eq!(root.ok(AuthRoleListRequest {}).await.roles, ["app", "root"]);
+    let itself = AuthUserDeleteRequest {
+        name: "root".into(),
+    };
+    root.refuses(itself, Code::InvalidArgument, "invalid auth management")
+        .await;
     root.ok(AuthEnableRequest {}).await;
     root.refuses(AuthDisableRequest {}, REFUSED, "cannot switch")
         .await;
@@ -141,6 +146,9 @@ async fn a_root_manages_the_users_of_its_namespace_and_they_log_in_without_maste
     let admin = secure.with_token(&secure.admin("user add ops --role admin"));
     let anonymous = Port::at(secure.addr, &secure.anonymous);
     admin.once_served(add_user("root", "top")).await;
+    admin
+        .refuses(AuthEnableRequest {}, REFUSED, "does not have root role")
+        .await;
     admin.ok(grant_role("root", "root")).await;
     let root_token = token(&anonymous, "root", "top").await;
     let root = secure.with_token(&root_token);
@@ -241,6 +249,7 @@ async fn passwords_need_tls_unless_the_operator_allows_plaintext() {
     redis
         .call(&["AUTH", "other", "two words"])
         .expect_error("WRONGPASS");
+    assert_eq!(redis.call(&["AUTH", "", "two words"]), Value::ok());
     assert_eq!(redis.call(&["AUTH", "two words"]), Value::ok());
     assert_eq!(redis.run("SET k 1"), Value::ok());
     let plain = Port::at(secure.addr, &Credentials::default());

@@ -71,6 +71,11 @@ pub(crate) enum Error {
     RoleExists,
     #[error("etcdserver: role name not found")]
     NoRole,
+    /// etcdctl's `auth enable` then grants that role.
+    #[error("etcdserver: root user does not have root role")]
+    RootLacksRole,
+    #[error("etcdserver: invalid auth management")]
+    RemovesRoot,
     #[error("etcdserver: role name is empty")]
     EmptyRole,
     #[error("etcdserver: role is not granted to the user")]
@@ -140,6 +145,7 @@ impl Error {
             | Self::NoCredentials
             | Self::AuthenticationFailed
             | Self::EmptyRole
+            | Self::RemovesRoot
             | Self::NoPermission
             | Self::NotAPrefix
             | Self::KeyTooLarge(_)
@@ -161,6 +167,7 @@ impl Error {
             | Self::RoleExists
             | Self::NoRole
             | Self::RoleNotGranted
+            | Self::RootLacksRole
             | Self::NotGranted
             | Self::Refused(_) => Code::FailedPrecondition,
             Self::NoLeader

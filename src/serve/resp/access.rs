@@ -49,7 +49,7 @@ impl UserAccess {
 
 impl Access for UserAccess {
     fn authenticate(&mut self, user: Option<&[u8]>, password: &[u8]) -> Result<(), Denied> {
-        let authenticated = self.login.authenticate(user, password);
+        let authenticated = self.login.authenticate(named(user), password);
         authenticated.map_err(|refusal| denied("WRONGPASS", &refusal))
     }
 
@@ -59,7 +59,7 @@ impl Access for UserAccess {
         password: &[u8],
     ) -> BoxFuture<'static, Result<Option<String>, Denied>> {
         // A password that has arrived in plaintext must be refused without a check.
-        let user = String::from_utf8_lossy(user.unwrap_or(b"default"))
+        let user = String::from_utf8_lossy(named(user).unwrap_or(b"default"))
             .parse()
             .ok();
         let user = user.filter(|_| self.login.caller().is_tls());
@@ -137,6 +137,11 @@ impl Access for UserAccess {
     fn is_admin(&self) -> bool {
         self.has_role(Rights::is_admin)
     }
+}
+
+/// redis-cli sends an empty name for `redis://:PASSWORD@HOST`.
+fn named(user: Option<&[u8]>) -> Option<&[u8]> {
+    user.filter(|name| !name.is_empty())
 }
 
 /// Returns the reply for a refusal. `code` is the one for missing or invalid credentials.

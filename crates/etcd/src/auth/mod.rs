@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_proto::access::{Identity, Name};
 use catena_proto::internal::accounts::{
-    AccountChange, AccountError, EtcdChange, EtcdUsers, Password,
+    AccountChange, AccountError, ETCD_ROOT, EtcdChange, EtcdUsers, Password,
 };
 use tokio::time::timeout;
 
@@ -131,6 +131,10 @@ impl AuthCall<'_> {
                                config of every node, as docs/operations/security.md describes";
                     return Err(Error::Refused(why.into()));
                 }
+                let root = users.user(&user(ETCD_ROOT)?);
+                if is_enabled && root.is_ok_and(|root| !users.roles_of(&root).contains(ETCD_ROOT)) {
+                    return Err(Error::RootLacksRole);
+                }
                 encoded(&wire::AuthChangeResponse { header })
             }
             AuthMethod::UserList => {
@@ -247,11 +251,21 @@ impl AuthCall<'_> {
 
     async fn make(&self, change: EtcdChange) -> Result<()> {
         self.check_manager()?;
+        let actor = self.account.identity.clone();
+        let actor = actor.ok_or(Error::PermissionDenied)?;
+        let is_root = |name: &Name| name.as_str() == ETCD_ROOT;
+        let removes_root = match &change {
+            EtcdChange::RemoveUser(name) | EtcdChange::RemoveRole(name) => is_root(name),
+            EtcdChange::RevokeRole(user, role) => is_root(user) && is_root(role),
+            _ => false,
+        };
+        // As in etcd, a namespace's managers cannot lock themselves out.
+        if removes_root && !EtcdUsers::new(&self.account.table, self.namespace).is_admin(&actor) {
+            return Err(Error::RemovesRoot);
+        }
         let change = AccountChange::Etcd(self.namespace.into(), change);
         // The masters decide again. This trial gives etcd's errors, and keeps mistakes from them.
         change.applied_to(&self.account.table, 0)?;
-        let actor = self.account.identity.clone();
-        let actor = actor.ok_or(Error::PermissionDenied)?;
         let changed = self.account.changer.change(change, actor).await;
         changed.map_err(|error| match error {
             ChangeError::Refused(why) => Error::Refused(why),

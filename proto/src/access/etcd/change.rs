@@ -169,7 +169,7 @@ impl Editor<'_> {
         let mut users = self.view.table.users.iter();
         if users.any(|(name, user)| user.roles.contains(&role) && !self.view.has_user(name)) {
             return Err(AccountError::Refused(format!(
-                "the role {name} is also in use outside this namespace: change it with `catena role`"
+                "the role {name} is also in use outside this namespace: ask an admin to change it"
             )));
         }
         let owners = &mut self.next.accounts.etcd_roles;
