@@ -16,8 +16,8 @@ const HEADING: &str = "Options for etcd";
 /// Arguments of `catena import-etcd`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Keys keep their revisions and versions, and leases their IDs. Users and roles come along, and history
-does not. The command only reads from etcd, and needs an admin's credentials for Catena.
+Keys keep their revisions and versions, and leases their IDs. Users and roles come along, and
+history does not. The command only reads from etcd, and needs an admin's credentials for Catena.
 
 The namespace must be empty, and serves no clients until the import has finished. The last step
 proves that both sides are equal and that etcd has stopped changing, or fails. So cut every client

@@ -72,6 +72,7 @@ impl Run<'_> {
                 canceled.map_err(|error| unfinished(failure(error)))?;
                 report::canceled(output)
             }
+            Stage::Finished(_) if args.cancel => Err(failure(ImportError::Finished)),
             Stage::Finished(imported) if args.check => self.check(&imported, output).await,
             _ if args.check => Err(Failure::new(
                 Exit::NotFound,
@@ -107,8 +108,17 @@ impl Run<'_> {
         let (source, view) = tokio::try_join!(self.connect(&prefix), cluster::poll(global))?;
         cluster_checks::check_ready(&view, &args.namespace)?;
         let index_bytes_max = cluster_checks::index_bytes_max(&view);
-        let users = NewUsers::plan((args, global), &source, view.masters_client(), passwords);
+        let users = NewUsers::plan(
+            (args, global),
+            &source,
+            view.masters_client(),
+            passwords,
+            is_new,
+        );
         let users = users.await?;
+        if let Some(users) = users.as_ref().filter(|_| is_new) {
+            users.check_passwords(&source, is_json).await;
+        }
         let mut display = ProgressDisplay::new(is_json);
         let mut import = Import {
             source: &source,
@@ -117,6 +127,12 @@ impl Run<'_> {
             report: &mut |progress| display.show(progress),
         };
         if args.dry_run {
+            if !is_new {
+                warn(
+                    "the namespace has an import that has not finished, and refuses clients",
+                    is_json,
+                );
+            }
             let size = import.measure(index_bytes_max).await.map_err(failure)?;
             cluster_checks::check_quotas(&view, &self.target.range().start, size)?;
             if let Some(users) = users {
@@ -273,7 +289,7 @@ fn failure(error: ImportError) -> Failure {
         ImportError::Compacted => (
             Exit::ConditionFailed,
             "source_changed",
-            "cut every client off from etcd, and turn off its automatic compaction",
+            "keep every client cut off from etcd, and run --check before its automatic compaction",
         ),
         ImportError::StillChanging(_) => (
             Exit::ConditionFailed,
@@ -305,6 +321,11 @@ fn failure(error: ImportError) -> Failure {
             Exit::NotFound,
             "not_found",
             "check --namespace; a run without --finish or --cancel begins an import",
+        ),
+        ImportError::Finished => (
+            Exit::Failed,
+            "refused",
+            "do not let clients back into etcd while others may be using Catena",
         ),
         ImportError::Disturbed => (
             Exit::Unavailable,

@@ -75,11 +75,23 @@ fn print(output: &mut Output, line: &serde_json::Value, text: &str) -> Result<()
 }
 
 pub(super) fn size(output: &mut Output, size: Size, urls: &[String]) -> Result<(), Failure> {
-    let line =
-        json!({"dry_run": true, "keys": size.keys, "bytes": size.bytes, "client_urls": urls});
+    let (leases, shortest_ttl_s) = size.leases;
+    let line = json!({
+        "dry_run": true,
+        "keys": size.keys,
+        "bytes": size.bytes,
+        "leases": leases,
+        "shortest_ttl_s": shortest_ttl_s,
+        "client_urls": urls,
+    });
     let (keys, bytes) = (format_keys(size.keys), format_bytes(size.bytes));
     let urls = printable(urls.join(",").as_bytes());
-    let text = format!("would import {keys} with {bytes}; etcd's clients may be using {urls}");
+    let mut text = format!("would import {keys} with {bytes}\netcd's clients may be using {urls}");
+    if let Some(ttl) = shortest_ttl_s {
+        text += &format!(
+            "\nthe shortest lease of {leases} has a TTL of {ttl} s: keep the pause well below that"
+        );
+    }
     print(output, &line, &text)
 }
 
@@ -102,7 +114,8 @@ pub(super) fn finished(output: &mut Output, imported: &Imported) -> Result<(), F
 }
 
 pub(super) fn canceled(output: &mut Output) -> Result<(), Failure> {
-    let text = "canceled the import; the namespace is empty, and the users that it added remain";
+    let text =
+        "canceled the import; the namespace is empty, and any users that it has added remain";
     print(output, &json!({"canceled": true}), text)
 }
 

@@ -72,7 +72,8 @@ impl NewUsers {
         (args, global): (&Args, &Global),
         source: &Source,
         masters: Masters,
-        passwords: BTreeMap<String, String>,
+        mut passwords: BTreeMap<String, String>,
+        is_new: bool,
     ) -> Result<Option<Self>, Failure> {
         if args.users == Users::None {
             return Ok(None);
@@ -85,6 +86,8 @@ impl NewUsers {
             },
             error => failure(error),
         })?;
+        // A user who was deleted meanwhile must not prolong the pause of the last step.
+        passwords.retain(|name, _| is_new || users.has_user(name));
         if let Some(name) = passwords.keys().find(|name| !users.has_user(name)) {
             let why = format!("--passwords-file has the user {name}, and etcd does not");
             return Err(Failure::usage(NAME, why, "correct or remove that line"));
@@ -108,8 +111,7 @@ impl NewUsers {
             let (named, more) = plan.left_out.split_at(plan.left_out.len().min(NAMED_MAX));
             let more = (!more.is_empty()).then(|| format!("; and {} more", more.len()));
             let why = named.join("; ") + &more.unwrap_or_default();
-            let help = "Catena grants rights on prefixes: change these in etcd, or pass --users \
-                        partial to leave them out";
+            let help = "change these in etcd, or pass --users partial to leave them out";
             return Err(refused(format!("cannot express {why}"), help));
         }
         Ok(Some(Self {
@@ -119,13 +121,27 @@ impl NewUsers {
         }))
     }
 
-    /// Adds the users and roles, unless the run is dry, and names those that need attention.
+    /// Names each password that the source refuses. Clients that have the old one would be locked out.
+    pub(super) async fn check_passwords(&self, source: &Source, is_json: bool) {
+        for (name, password) in &self.passwords {
+            if source.refuses_password(name, password).await {
+                warn(
+                    &format!("etcd refuses the password that --passwords-file has for {name}"),
+                    is_json,
+                );
+            }
+        }
+    }
+
+    /// Adds the users and roles, and names those that need attention.
     pub(super) async fn add(
         mut self,
         args: &Args,
         global: &Global,
         is_json: bool,
     ) -> Result<(), Failure> {
+        // A follower adds none, because they may still change in etcd, and are never changed here.
+        let is_dry = args.dry_run || args.follow;
         let failed = |error| Failure::write(NAME, &error);
         let (mut newest, mut added) = (None, Vec::new());
         for mut change in self.plan.changes {
@@ -135,7 +151,7 @@ impl NewUsers {
                 }
                 added.push((name.clone(), stored.is_some()));
             }
-            if !args.dry_run {
+            if !is_dry {
                 let change = AccountChange::Etcd(args.namespace.clone(), change);
                 let changed = change_account(&self.masters, &change, global.timeout).await;
                 newest = Some(changed.map_err(failed)?);
@@ -157,6 +173,16 @@ impl NewUsers {
         for entry in &self.plan.different {
             warnings.push(format!(
                 "{entry} exists with other rights than in etcd, and is unchanged"
+            ));
+        }
+        for user in &self.plan.surplus {
+            warnings.push(format!(
+                "the namespace has the user {user}, and etcd does not"
+            ));
+        }
+        for user in self.passwords.keys() {
+            warnings.push(format!(
+                "the user {user} is not added, so its line in --passwords-file is not used"
             ));
         }
         for (name, has_password) in added {

@@ -17,7 +17,7 @@ pub enum ImportError {
     #[error("etcd has failed: {0}")]
     SourceFailed(String),
     /// The source has compacted a revision that was still needed.
-    #[error("etcd has had later writes, and has compacted the revision that was being read")]
+    #[error("etcd has changed, and has compacted the revisions that show how")]
     Compacted,
     /// The source's endpoints belong to several clusters.
     #[error("the endpoints of etcd belong to different clusters")]
@@ -31,14 +31,17 @@ pub enum ImportError {
     )]
     IndexTooLarge(u64),
     /// The namespace has keys or leases.
-    #[error("the namespace is not empty")]
+    #[error("the namespace is not empty: it has keys or leases")]
     NotEmpty,
     /// The namespace has an import from this cluster of etcd, with this prefix.
-    #[error("the namespace has an import from the etcd cluster {0:x}, of the prefix {1:?}")]
+    #[error("the namespace has an import from the etcd cluster {0:x}, of the prefix \"{prefix}\"", prefix = .1.escape_ascii())]
     OtherImport(u64, Bytes),
     /// No import runs in the namespace.
     #[error("no import is running in the namespace: none has begun, or it has ended")]
     NotImporting,
+    /// The import cannot be canceled any more.
+    #[error("the import has finished, and the namespace serves clients")]
+    Finished,
     /// The source has not stopped changing.
     #[error("etcd still has clients: {0}")]
     StillChanging(String),

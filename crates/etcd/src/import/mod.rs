@@ -91,8 +91,12 @@ impl Import<'_> {
     /// A key or a value is too large for Catena, or the index for `index_bytes_max`.
     pub async fn measure(&mut self, index_bytes_max: u64) -> Result<Size> {
         // A user who may not read the leases must learn that before the clients are cut off.
-        leases::Leases::read(self.source).await?;
+        let leases = leases::Leases::read(self.source).await?.by_id;
         let (mut pages, mut size) = (Pages::new(self.keys(), 0), Size::default());
+        size.leases = (
+            leases.len() as u64,
+            leases.values().map(|times| times.granted).min(),
+        );
         while let Some(page) = pages.next(self.source, 0).await? {
             page.kvs.iter().try_for_each(|kv| size.add(kv))?;
             size.check_index(index_bytes_max)?;

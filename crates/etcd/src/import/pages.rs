@@ -32,6 +32,8 @@ pub struct Size {
     pub keys: u64,
     /// The bytes of the keys and values.
     pub bytes: u64,
+    /// The number of leases, and the shortest TTL in seconds. Only a measurement has them.
+    pub leases: (u64, Option<i64>),
     index_bytes: u64,
 }
 
@@ -223,17 +225,17 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(8))]
+        #![proptest_config(ProptestConfig { max_shrink_iters: 0, ..ProptestConfig::with_cases(8) })]
 
         #[test]
         fn a_pass_reads_exactly_the_keys_of_its_prefix(
-            keys in prop::collection::btree_set(
+            keys in prop::collection::vec(
                 prop::collection::vec(prop::sample::select(vec![0, 1, 254, 255]), 1..12),
                 20_000,
             ),
             prefix in prop::sample::select(vec![&[][..], &[0], &[254], &[255], &[255, 255]]),
         ) {
-            let keys = Vec::from_iter(keys.into_iter().map(Bytes::from));
+            let keys = Vec::from_iter(BTreeSet::from_iter(keys.into_iter().map(Bytes::from)));
             let wanted = keys.iter().filter(|key| key.starts_with(prefix));
             prop_assert!(read_all(&keys, prefix).0.iter().eq(wanted));
         }

@@ -113,6 +113,17 @@ impl Source {
         Ok(urls.collect())
     }
 
+    /// Returns true if the source checks passwords, and refuses this one.
+    pub async fn refuses_password(&self, name: &str, password: &str) -> bool {
+        let (name, password) = (name.to_owned(), password.to_owned());
+        let (_, channel) =
+            &self.members[self.failures.load(Ordering::Relaxed) % self.members.len()];
+        let mut client = AuthClient::new(channel.clone());
+        let login = client.authenticate(AuthenticateRequest { name, password });
+        let result = timeout(self.timeout, login).await;
+        matches!(result, Ok(Err(status)) if is(&status, &Error::AuthenticationFailed))
+    }
+
     /// Returns the revision of a response, if it is from the same cluster as the first.
     pub(super) fn check(&self, header: Option<ResponseHeader>) -> Result<i64> {
         let missing = || ImportError::SourceFailed("a response has no header".into());

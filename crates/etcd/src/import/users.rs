@@ -32,6 +32,8 @@ pub struct UserPlan {
     pub left_out: Vec<String>,
     /// A description of each user and role that exists, and differs from the source's.
     pub different: Vec<String>,
+    /// The users of the namespace that the source lacks.
+    pub surplus: Vec<String>,
     /// The users who exist, and have no password.
     pub without_password: BTreeSet<Name>,
 }
@@ -78,6 +80,12 @@ impl SourceUsers {
     #[must_use]
     pub fn plan(&self, mut table: AccessTable, namespace: &str) -> UserPlan {
         let mut plan = UserPlan::default();
+        let existing = EtcdUsers::new(&table, namespace).users().into_iter();
+        plan.surplus.extend(
+            existing
+                .filter(|user| !self.has_user(user))
+                .map(str::to_owned),
+        );
         for (role, permissions) in &self.roles {
             let Some(name) = plan.name("role", role) else {
                 continue;

@@ -38,6 +38,7 @@ async fn keys_keep_their_revisions_and_leases() {
 
     let dry = etcd.import(&cluster, "--dry-run").ended(0).json();
     assert_eq!((&dry["keys"], new.count("*").await), (&313.into(), 0));
+    assert_eq!([&dry["leases"], &dry["shortest_ttl_s"]], [3, 600]);
     let result = etcd.import(&cluster, "").ended(0).json();
     assert_eq!(
         [&result["keys"], &result["leases"], &result["revision"]],
@@ -73,7 +74,7 @@ async fn keys_keep_their_revisions_and_leases() {
     // A repeated last step succeeds, and a second import does not.
     assert_eq!(etcd.import(&cluster, "--finish").ended(0).json(), result);
     failed(etcd.import(&cluster, ""), 1, "not_empty");
-    failed(etcd.import(&cluster, "--cancel"), 3, "not_found");
+    failed(etcd.import(&cluster, "--cancel"), 1, "refused");
     assert_eq!(
         etcd.import(&cluster, "--check").ended(0).json()["writes"],
         0

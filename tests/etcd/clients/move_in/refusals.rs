@@ -53,7 +53,10 @@ async fn an_import_that_has_filled_its_quota_can_be_canceled() {
     let Some(etcd) = RealEtcd::start() else {
         return;
     };
-    let (old, cluster) = (etcd.port(), small_cluster());
+    let (old, cluster) = (
+        etcd.port(),
+        Cluster::start(&["--masters", "1", "--nodes", "1"]),
+    );
     old.fill_sized("key/", 20, 100_000, 0).await;
     let mut follower = etcd.follow(&cluster, "");
     signal(follower.pid(), Signal::KILL);

@@ -31,6 +31,7 @@ fn an_import_brings_users_and_changes_none_that_exist() {
         "user add web:old",
         "user add shop:old",
         "user add idle:old",
+        "user add fired:old",
         "user grant-role root root",
         "user grant-role web app",
         "user grant-role shop app",
@@ -45,7 +46,7 @@ fn an_import_brings_users_and_changes_none_that_exist() {
     let dir = etcd.dir.path();
     write(dir, "root.password", "top\n");
     write(dir, "web.password", "old");
-    write(dir, "users.txt", "root:top\nweb:a:b\nshop:own\n");
+    write(dir, "users.txt", "root:top\nweb:a:b\nshop:own\nfired:old\n");
     let import = |user: &str, flags: &str| {
         let tls = format!("--etcd-ca-file {certs}/ca.pem --passwords-file users.txt");
         let login = format!("--etcd-user {user} --etcd-password-file {user}.password");
@@ -68,7 +69,20 @@ fn an_import_brings_users_and_changes_none_that_exist() {
     assert_eq!(follower.wait_exit(), Some(0));
     admin(&cluster, "del --prefix etcd/default/ --yes").ended(0);
 
-    let warnings = import("root", "--users partial").ended(0).stderr;
+    // The users are those of the last step.
+    let flags = format!("--etcd-ca-file {certs}/ca.pem --passwords-file users.txt --users partial");
+    let follower = etcd.follow(
+        &cluster,
+        &format!("{flags} --etcd-user root --etcd-password-file root.password"),
+    );
+    let is_refused = |user| {
+        follower
+            .log()
+            .contains(&format!("--passwords-file has for {user}"))
+    };
+    assert_eq!([is_refused("web"), is_refused("root")], [true, false]);
+    root.run("user delete fired");
+    let warnings = import("root", "--users partial --finish").ended(0).stderr;
     for part in [
         "/single",
         "user idle has no password",
