@@ -241,7 +241,7 @@ async fn passwords_need_tls_unless_the_operator_allows_plaintext() {
     program.env("CATENA_PLAINTEXT_PASSWORDS", "true");
     let mut secure = Secure::start_with(program);
     secure.add_user("default", "--read-write resp/0/ --read-write @");
-    set_password(&secure.cluster, "default", "two words\n");
+    set_password(&secure.cluster, "default", "two words\r\n \r\n");
 
     let mut redis = Connection::open(secure.cluster.resp_addr(1));
     redis.run("SET k 1").expect_error("NOAUTH");

@@ -9,7 +9,7 @@ use catena_security::internal::hash_password;
 use super::change::{Request, WaitFlags};
 use super::name;
 use crate::cli::exit::Failure;
-use crate::cli::output::Output;
+use crate::cli::output::{Output, warn};
 use crate::cli::{Global, arguments};
 
 /// Arguments of `catena user password`.
@@ -42,7 +42,12 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     let what = format!("user password {user}");
     let mut password = None;
     if let Some(path) = &args.password_file {
-        password = Some(hash(&what, read(&what, path)?).await?);
+        let text = read(&what, path)?;
+        if text.trim() != text {
+            let warning = "the white space at the start or end of the line is part of the password";
+            warn(warning, output.is_json());
+        }
+        password = Some(hash(&what, text).await?);
     }
     let (change, wait) = (AccountChange::SetPassword(user, password), args.wait);
     Request { what, change, wait }.run(global, output).await
@@ -64,11 +69,13 @@ pub(crate) fn read_text(what: &str, path: &Path) -> Result<String, Failure> {
 /// Returns the password in a file. Spaces are a part of it, and line ends are not.
 pub(crate) fn read(what: &str, path: &Path) -> Result<String, Failure> {
     let text = read_text(what, path)?;
-    let password = text.trim_matches(['\r', '\n']);
-    if password.is_empty() || password.contains(['\r', '\n']) {
+    let mut lines = text
+        .split(['\r', '\n'])
+        .filter(|line| !line.trim().is_empty());
+    let (Some(password), None) = (lines.next(), lines.next()) else {
         let why = format!("{} does not have exactly one line", path.display());
         return Err(Failure::usage(what, why, "put only the password into it"));
-    }
+    };
     Ok(password.to_owned())
 }
 
