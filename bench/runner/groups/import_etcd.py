@@ -1,7 +1,7 @@
 """The pause of writes while `catena import-etcd` moves three etcd members into three nodes.
 
-A client writes to etcd at a fixed rate while the import copies and follows. The pause lasts from the
-end of that client until every listener has acknowledged a put. The run fails if a key is missing.
+A client writes to etcd at a fixed rate while the import copies and follows. The pause lasts from
+the end of that client until every listener has acknowledged a put. A missing key fails the run.
 
 examples:
   bench/run import-etcd target/release/catena --etcd etcd
