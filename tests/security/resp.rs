@@ -414,7 +414,7 @@ fn the_other_modes_refuse_no_command() {
                 .expect_error("ERR this port requires");
         } else {
             let refusal = plaintext.call(&["AUTH", &token]);
-            refusal.expect_error("WRONGPASS a token is accepted only over TLS");
+            refusal.expect_error("WRONGPASS a password is accepted only over TLS");
             assert_eq!(plaintext.run("SET b 1"), Value::ok(), "{tls}");
         }
         let anonymous = cluster.redis(node, &cluster.anonymous());
