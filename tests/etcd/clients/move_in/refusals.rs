@@ -82,9 +82,9 @@ async fn an_import_refuses_keys_whose_index_exceeds_a_node() {
     let Some(etcd) = RealEtcd::start() else {
         return;
     };
-    let cluster = Cluster::start(&["--nodes", "1", "--memory-budget", "64MiB"]);
+    let cluster = Cluster::start(&["--nodes", "1", "--memory-budget", "128MiB"]);
     etcd.port()
-        .fill_sized(&"k".repeat(3900), 13_000, 4000, 0)
+        .fill_sized(&"k".repeat(3900), 26_000, 4000, 0)
         .await;
     assert!(failed(etcd.import(&cluster, ""), 1, "too_large").contains("index"));
     assert_eq!(cluster.run(&["scan"]).ended(0).text(), "");
