@@ -255,9 +255,18 @@ fn line(kind: u8, text: &[u8], out: &mut BytesMut) {
 }
 
 fn bulk(value: &[u8], out: &mut BytesMut) {
+    encode_bulk_header(value.len(), out);
+    // Growing the buffer for the last two bytes would copy the value again.
+    out.reserve(value.len() + 2);
+    out.put_slice(value);
+    out.put_slice(b"\r\n");
+}
+
+/// Writes the start of a bulk string of `length` bytes.
+pub(crate) fn encode_bulk_header(mut length: usize, out: &mut BytesMut) {
     // The formatter of `header` would cost more than copying a small value.
     let mut head = *b"$00000000000000000000\r\n";
-    let (mut start, mut length) = (head.len() - 2, value.len());
+    let mut start = head.len() - 2;
     loop {
         start -= 1;
         (head[start], length) = (b'0' + (length % 10) as u8, length / 10);
@@ -267,6 +276,4 @@ fn bulk(value: &[u8], out: &mut BytesMut) {
     }
     head[start - 1] = b'$';
     out.put_slice(&head[start - 1..]);
-    out.put_slice(value);
-    out.put_slice(b"\r\n");
 }

@@ -20,6 +20,7 @@
 
 mod entry;
 mod index;
+mod large;
 mod ring;
 mod shard;
 #[cfg(test)]
@@ -27,13 +28,13 @@ mod tests;
 
 use std::hash::BuildHasher;
 use std::num::NonZero;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use foldhash::quality::RandomState;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use self::index::Hash;
+use self::large::LargeValues;
 use self::shard::Shard;
 use super::prefetch::prefetch;
 use super::{RowChange, StoredRow};
@@ -51,13 +52,25 @@ const SHARD_BYTES_MIN: usize = 8 << 20;
 const ROWS_AT_ONCE: usize = 32;
 /// Bytes that are prefetched from the start of an entry, whose length is not known yet.
 const PREFETCHED_BYTES: usize = 128;
+/// The part of the cache that large values may take is its size divided by this.
+const LARGE_DIVISOR: usize = 4;
+/// The granularity with which they take it, because each change locks all shards.
+const LARGE_STEP_BYTES: u64 = 1 << 20;
 
 /// A cache of decoded rows with a bounded size.
 pub(super) struct RowCache {
     hasher: RandomState,
     /// The independently locked parts of the cache. Their number is a power of two.
     shards: Box<[ShardLock]>,
-    lent_bytes: AtomicU64,
+    large: LargeValues,
+    lent: Mutex<Lent>,
+}
+
+/// The memory that the rings leave to others, in bytes.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Lent {
+    store_bytes: u64,
+    large_bytes: u64,
 }
 
 /// The alignment keeps the locks of two shards out of one CPU cache line.
@@ -76,7 +89,8 @@ impl RowCache {
         Self {
             shards: (0..shards).map(shard).collect(),
             hasher,
-            lent_bytes: AtomicU64::new(0),
+            large: LargeValues::new(bytes / LARGE_DIVISOR),
+            lent: Mutex::default(),
         }
     }
 
@@ -107,12 +121,17 @@ impl RowCache {
                 .index
                 .find_to_read(hash)
                 .and_then(|at| shard.ring.at(at));
-            if let Some(row) = held.and_then(|held| entry::decode(held, key, copy)) {
+            let large = || self.large.get(key);
+            if let Some(row) = held.and_then(|held| entry::decode(held, key, copy, large)) {
                 return Ok(row);
             }
             shard.changes(hash)
         };
         let row = read()?;
+        if let Some(row) = row.as_ref().filter(|row| entry::is_large(row)) {
+            self.admit_large(hash, changes, key, row);
+            return Ok(Some(row.clone()));
+        }
         let is_admitted = {
             let shard = lock.read();
             shard.has_room_for(key, row.as_ref()) || shard.index.note_miss(hash)
@@ -124,6 +143,29 @@ impl RowCache {
             }
         }
         Ok(row)
+    }
+
+    /// Caches a large row at its second miss, even if there is free space, because that costs a copy.
+    #[cold]
+    fn admit_large(&self, hash: Hash, changes: u32, key: &[u8], row: &StoredRow) {
+        let lock = self.shard(hash);
+        if !self.large.accepts(&row.value) || !lock.read().index.note_miss(hash) {
+            return;
+        }
+        let value = Bytes::copy_from_slice(&row.value);
+        let mut shard = lock.write();
+        if shard.changes(hash) == changes {
+            self.large.insert(key, value);
+            shard.put(hash, key, Some(row));
+        }
+        drop(shard);
+        self.lend_to_large_values();
+    }
+
+    fn lend_to_large_values(&self) {
+        self.change_lent(|lent| {
+            lent.large_bytes = self.large.bytes().next_multiple_of(LARGE_STEP_BYTES);
+        });
     }
 
     /// Prefetches the entries of keys that are about to be read.
@@ -173,14 +215,23 @@ impl RowCache {
             let _freed_without_the_lock = shard.ring.clear();
             drop(shard);
         }
+        self.large.clear();
+        self.lend_to_large_values();
     }
 
-    /// Leaves `bytes` of the cache's memory to the store, in place of the previous amount. Calls
-    /// must not overlap.
+    /// Leaves `bytes` of the cache's memory to the store, in place of the previous amount.
     pub(super) fn lend(&self, bytes: u64) {
-        if self.lent_bytes.swap(bytes, Ordering::Relaxed) == bytes {
+        self.change_lent(|lent| lent.store_bytes = bytes);
+    }
+
+    fn change_lent(&self, change: impl FnOnce(&mut Lent)) {
+        let mut lent = self.lent.lock();
+        let before = *lent;
+        change(&mut lent);
+        if *lent == before {
             return;
         }
+        let bytes = lent.store_bytes + lent.large_bytes;
         let share = (usize::try_from(bytes).unwrap_or(usize::MAX)).div_ceil(self.shards.len());
         for ShardLock(lock) in &self.shards {
             let _freed_without_the_lock = lock.write().ring.lend(share);

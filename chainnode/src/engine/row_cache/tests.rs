@@ -175,17 +175,70 @@ fn the_size_is_bounded_also_after_lending_memory() {
 }
 
 #[test]
-fn a_large_value_is_cached_by_a_read_and_a_huge_one_never() {
+fn a_long_value_is_cached_by_a_read() {
     let cache = RowCache::new(64 << 20);
-    let of = |bytes: usize| {
-        let value = Bytes::from(vec![7; bytes]);
-        row(1).map(|row| StoredRow { value, ..row })
-    };
     write(&cache, b"key", row(1));
-    write(&cache, b"key", of(WRITTEN_BYTES_MAX + 1));
-    assert_eq!(read(&cache, of(1 << 16)), of(1 << 16));
-    assert_eq!(read(&cache, of(60_000)), of(60_000));
-    assert_eq!(read(&cache, row(2)), of(60_000));
+    write(&cache, b"key", filled(7, WRITTEN_BYTES_MAX + 1));
+    assert_eq!(read(&cache, filled(7, 60_000)), filled(7, 60_000));
+    assert_eq!(read(&cache, row(2)), filled(7, 60_000));
+}
+
+fn filled(byte: u8, bytes: usize) -> Option<StoredRow> {
+    let value = Bytes::from(vec![byte; bytes]);
+    row(1).map(|row| StoredRow { value, ..row })
+}
+
+#[test]
+fn a_large_value_is_shared_after_two_reads_and_until_its_row_changes() {
+    let changes: [fn(&RowCache); 4] = [
+        |cache| write(cache, b"key", filled(2, 1 << 20)),
+        |cache| cache.invalidate(b"key"),
+        |cache| cache.clear(),
+        |cache| cache.large.clear(),
+    ];
+    for (change, bytes) in changes.into_iter().zip([65_535, 65_536, 100_000, 4 << 20]) {
+        let cache = RowCache::new(64 << 20);
+        read(&cache, filled(1, bytes));
+        assert!(!holds(&cache, b"key"));
+        read(&cache, filled(1, bytes));
+        let [first, second] = [(); 2].map(|()| read(&cache, None).expect("it is cached"));
+        assert_eq!(first.value.as_ptr(), second.value.as_ptr());
+        assert!(Some(first) == filled(1, bytes));
+        change(&cache);
+        assert!(!holds(&cache, b"key"));
+        for _ in 0..3 {
+            assert!(read(&cache, filled(2, bytes)) == filled(2, bytes));
+        }
+    }
+}
+
+#[test]
+fn a_large_value_that_changes_during_its_read_is_not_cached() {
+    let cache = RowCache::new(64 << 20);
+    read(&cache, filled(1, 1 << 20));
+    let overtaken = || {
+        write(&cache, b"key", filled(2, 1 << 20));
+        Ok::<_, ()>(filled(1, 1 << 20))
+    };
+    cache.get(b"key", overtaken).expect("the read succeeds");
+    assert!(!holds(&cache, b"key"));
+}
+
+#[test]
+fn large_values_take_their_memory_from_the_small_rows() {
+    const BYTES: usize = 16 << 20;
+    let cache = RowCache::new(BYTES as u64);
+    for no in 0..8000_u32 {
+        write(&cache, &no.to_le_bytes(), filled(1, 4000));
+    }
+    for key in (0..100_u8).flat_map(|no| [[no]; 2]) {
+        cache
+            .get(&key, || Ok::<_, ()>(filled(2, 500_000)))
+            .expect("the read succeeds");
+    }
+    let large_bytes = cache.large.bytes() as usize;
+    assert!((BYTES / 8..=BYTES / 4).contains(&large_bytes));
+    assert!(bytes_of(&cache) + large_bytes <= BYTES);
 }
 
 #[test]

@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout};
 use crate::feed::Mailbox;
 use crate::limits::{OUTPUT_BYTES_MAX, OUTPUT_PROGRESS_TIMEOUT, PROGRESS_TIMEOUT};
 use crate::memory::{Budget, Charge};
-use crate::reply::{Protocol, Reply, encode_push};
+use crate::reply::{Protocol, Reply, encode_bulk_header, encode_push};
 
 /// The size of the input buffer at rest.
 const BUFFER_BYTES_MIN: usize = 2 << 10;
@@ -31,6 +31,9 @@ const BUFFER_BYTES_MIN: usize = 2 << 10;
 const INPUT_BYTES_MAX: usize = 64 << 10;
 /// The size at which encoded replies are set aside, so that no buffer is moved as it grows.
 const CHUNK_BYTES: usize = 64 << 10;
+/// The size from which a value is sent from its own buffer. A copy would need new pages from the
+/// kernel. A smaller value could keep a buffer of many times its size alive.
+const SHARED_BYTES_MIN: usize = 512 << 10;
 /// Bytes that count as progress. A client cannot keep its memory by trickling fewer.
 const PROGRESS_BYTES_MIN: usize = 64 << 10;
 /// Time for which input is discarded before a close. Unread input would reset the connection, and
@@ -115,10 +118,23 @@ impl Wire {
     }
 
     pub(super) fn send(&mut self, reply: &Reply, protocol: Protocol) {
-        let before = self.output.len();
-        reply.encode(protocol, &mut self.output);
-        self.uncharged_bytes += self.output.len() - before;
+        let before = self.unsent_bytes();
+        match reply {
+            Reply::Bulk(value) if value.len() >= SHARED_BYTES_MIN => self.send_shared(value),
+            _ => reply.encode(protocol, &mut self.output),
+        }
+        self.uncharged_bytes += self.unsent_bytes() - before;
         self.set_aside();
+    }
+
+    #[cold]
+    fn send_shared(&mut self, value: &Bytes) {
+        encode_bulk_header(value.len(), &mut self.output);
+        // This buffer is small, and the next replies can use the rest of it.
+        let header = self.output.split().freeze();
+        self.add_chunk(header);
+        self.add_chunk(value.clone());
+        self.output.extend_from_slice(b"\r\n");
     }
 
     pub(super) fn send_push(&mut self, items: &[Reply], protocol: Protocol) {
@@ -128,11 +144,15 @@ impl Wire {
 
     fn set_aside(&mut self) {
         if self.output.len() >= CHUNK_BYTES {
-            self.chunk_bytes += self.output.len();
-            self.chunks
-                .push_back(std::mem::take(&mut self.output).freeze());
-            self.output_charge.set(self.unsent_bytes());
+            let chunk = std::mem::take(&mut self.output).freeze();
+            self.add_chunk(chunk);
         }
+    }
+
+    fn add_chunk(&mut self, chunk: Bytes) {
+        self.chunk_bytes += chunk.len();
+        self.chunks.push_back(chunk);
+        self.output_charge.set(self.unsent_bytes());
     }
 
     /// Returns true if enough replies are unsent to write them before the next read.
