@@ -158,6 +158,10 @@ impl Imported {
     ) -> Result<LaterWrites> {
         self.check_source(source, &self.prefix)?;
         let revision = source.revision().await?;
+        // Another etcd can have the same ID, and would seem to have had no writes.
+        if revision < self.revision {
+            return Err(ImportError::OtherImport(self.source, self.prefix.clone()));
+        }
         let passed = unix_seconds() - self.finished_at_s;
         let leases = Leases::read(source).await?;
         let keys = KeyRange::prefix(self.prefix.clone());

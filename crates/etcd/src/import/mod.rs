@@ -90,6 +90,7 @@ impl Import<'_> {
     /// # Errors
     /// A key or a value is too large for Catena, or the index for `index_bytes_max`.
     pub async fn measure(&mut self, index_bytes_max: u64) -> Result<Size> {
+        self.source.check_members().await?;
         // A user who may not read the leases must learn that before the clients are cut off.
         let leases = leases::Leases::read(self.source).await?.by_id;
         let (mut pages, mut size) = (Pages::new(self.keys(), 0), Size::default());

@@ -2,11 +2,12 @@
 //! only reads from it.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use catena_client::internal::quiet_channel;
 use catena_client::{Channel, Connector};
+use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::{AsciiMetadataValue, MetadataValue};
@@ -36,6 +37,8 @@ pub struct Source {
     /// The time limit of one attempt.
     pub(super) timeout: Duration,
     cluster_id: OnceLock<u64>,
+    /// The highest current revision that a member has reported.
+    revision: AtomicI64,
     /// A key that the user may read, or at least the first of those to copy.
     probe: RangeRequest,
 }
@@ -78,6 +81,7 @@ impl Source {
             token: Mutex::default(),
             timeout,
             cluster_id: OnceLock::new(),
+            revision: AtomicI64::new(0),
             probe: RangeRequest {
                 key: key.to_vec().into(),
                 count_only: true,
@@ -98,7 +102,41 @@ impl Source {
     /// The source does not respond.
     pub async fn revision(&self) -> Result<i64> {
         let range = |channel, request| async { KvClient::new(channel).range(request).await };
-        self.check(self.call(self.probe.clone(), range).await?.header)
+        let lowest = self.revision.load(Ordering::Relaxed);
+        self.check_current(self.call(self.probe.clone(), range).await?.header, lowest)
+    }
+
+    /// Checks that the members which respond belong to one cluster. Clusters with the same flags have
+    /// the same ID, but only within one does no read get a lower revision than an earlier one.
+    pub(super) async fn check_members(&self) -> Result<()> {
+        let read = async |(_, channel): &(String, Channel)| {
+            let mut request = Request::new(self.probe.clone());
+            if let Some(token) = self.token(channel, &mut false).await.ok()? {
+                request.metadata_mut().insert("token", token);
+            }
+            let response = KvClient::new(channel.clone()).range(request).await;
+            Some(response.ok()?.into_inner().header)
+        };
+        for _ in 0..2 {
+            let lowest = self.revision.load(Ordering::Relaxed);
+            let reads = self
+                .members
+                .iter()
+                .map(|member| timeout(self.timeout, read(member)));
+            for header in join_all(reads).await.into_iter().flatten().flatten() {
+                self.check_current(header, lowest)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the revision of a linearizable read that began after one had returned `lowest`.
+    fn check_current(&self, header: Option<ResponseHeader>, lowest: i64) -> Result<i64> {
+        let revision = self.check(header)?;
+        self.revision.fetch_max(revision, Ordering::Relaxed);
+        (revision >= lowest)
+            .then_some(revision)
+            .ok_or(ImportError::MixedSources)
     }
 
     /// Returns the URLs at which the members accept clients. Each must be closed to them.

@@ -48,7 +48,7 @@ impl RealEtcd {
         let has_tls = flags.iter().any(|flag| flag.starts_with("--cert-file"));
         let (scheme, probes) = (if has_tls { "https" } else { "http" }, ports::free());
         let mut etcd = isolated(program);
-        etcd.current_dir(dir.path()).args(flags).args([
+        etcd.current_dir(dir.path()).args([
             format!("--listen-client-urls={scheme}://{addr}"),
             format!("--advertise-client-urls={scheme}://{addr}"),
             format!("--listen-metrics-urls=http://{probes}"),
@@ -56,6 +56,8 @@ impl RealEtcd {
             format!("--initial-advertise-peer-urls=http://{peer}"),
             format!("--initial-cluster=default=http://{peer}"),
         ]);
+        // They come last, and so replace the others.
+        etcd.args(flags);
         let daemon = Daemon::start(&mut etcd, dir.path().join("etcd.log"));
         wait_until("etcd serves", || {
             http::get(&probes.to_string(), "/health").status == 200

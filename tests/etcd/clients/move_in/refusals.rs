@@ -1,5 +1,6 @@
 //! Imports that are refused before they change anything, and one that is canceled.
 
+use catena_testkit::ports;
 use rustix::process::Signal;
 use tonic::Code;
 
@@ -45,6 +46,38 @@ async fn an_import_refuses_what_does_not_fit_and_can_be_canceled() {
     old.ok(delete("app/00003")).await;
     assert_eq!(etcd.import(&cluster, "").ended(0).json()["keys"], 9);
     assert_eq!(new.once_served(get("*")).await.count, 9);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn two_etcds_with_one_cluster_id_are_told_apart() {
+    // The ID is a hash of these flags. A single member never dials that port.
+    let peer = format!("http://{}", ports::free());
+    let flags = [
+        &*format!("--initial-advertise-peer-urls={peer}"),
+        &*format!("--initial-cluster=default={peer}"),
+    ];
+    let (Some(etcd), Some(twin)) = (RealEtcd::start_3_5(&flags), RealEtcd::start_3_5(&flags))
+    else {
+        return;
+    };
+    let cluster = Cluster::start(&["--masters", "1", "--nodes", "1"]);
+    etcd.port().put("key", "1").await;
+    let id = async |etcd: &RealEtcd| {
+        etcd.port()
+            .ok(get("key"))
+            .await
+            .header
+            .map(|it| it.cluster_id)
+    };
+    assert_eq!(id(&etcd).await, id(&twin).await);
+
+    for (first, second) in [(etcd.addr, twin.addr), (twin.addr, etcd.addr)] {
+        let mixed = cluster.run(&["import-etcd", &format!("{first},{second}"), "--output=json"]);
+        assert!(failed(mixed, 1, "source_refused").contains("different clusters"));
+    }
+    etcd.import(&cluster, "").ended(0);
+    failed(twin.import(&cluster, "--check"), 1, "other_import");
 }
 
 #[tokio::test]
