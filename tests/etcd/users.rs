@@ -8,7 +8,8 @@ use catena_etcd::internal::wire::{
     AuthUserGrantRoleRequest, AuthUserListRequest, AuthUserRevokeRoleRequest, MemberListRequest,
     Permission,
 };
-use catena_testkit::http;
+use catena_testkit::require::skips_long_check;
+use catena_testkit::{http, wait_until};
 use serde_json::json;
 use tonic::Code;
 
@@ -232,6 +233,81 @@ async fn a_root_manages_the_users_of_its_namespace_and_they_log_in_without_maste
     assert_eq!(root.ok(AuthUserListRequest {}).await.users, ["root", "web"]);
     root.refuses(add_role("late"), Code::Unavailable, "masters")
         .await;
+}
+
+/// Returns an admin's port and that of `root`, whose password is "top".
+async fn with_root(secure: &Secure) -> (Port, Port) {
+    let admin = secure.with_token(&secure.admin("user add ops --role admin"));
+    admin.once_served(add_user("root", "top")).await;
+    admin.ok(grant_role("root", "root")).await;
+    let anonymous = Port::at(secure.addr, &secure.anonymous);
+    let root = secure.with_token(&token(&anonymous, "root", "top").await);
+    (admin, root)
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_masters_limit_the_changes_of_a_root_but_no_removal() {
+    if skips_long_check() {
+        return;
+    }
+    let secure = Secure::start();
+    let (admin, root) = with_root(&secure).await;
+    root.ok(add_role("app")).await;
+    let mut changes = 1;
+    while root
+        .call(permit("app", changes % 2, "/app/*"))
+        .await
+        .is_ok()
+    {
+        changes += 1;
+        // The limit allows one more change in each minute.
+        assert!(changes < 1030);
+    }
+    assert!(changes >= 1000, "{changes}");
+    root.once_refused(permit("app", 2, "/app/*"), "too many changes")
+        .await;
+    admin.ok(add_role("other")).await;
+    root.ok(AuthRoleDeleteRequest { role: "app".into() }).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_restore_brings_back_passwords_and_the_users_of_a_namespace() {
+    let store = tempfile::tempdir().expect("a temporary directory");
+    let store = store.path().to_str().expect("UTF-8");
+    let mut program = catena();
+    program.env("CATENA_BACKUP_STORE", store);
+    program.env("CATENA_BACKUP_INTERVAL", "200ms");
+    let source = Secure::start_with(program);
+    let (_, root) = with_root(&source).await;
+    root.ok(add_user("web", "old")).await;
+    root.ok(change_password("web", "new")).await;
+    root.put("key", "1").await;
+    let now_ms = catena_daemon::clock::wall_ms();
+    wait_until("the backup has all changes", || {
+        let listed = source.admin(&format!("backup list {store} --output json"));
+        let last = listed
+            .lines()
+            .last()
+            .and_then(|line| serde_json::from_str(line).ok());
+        let last: serde_json::Value = last.unwrap_or_default();
+        let mut windows = last["restorable"].as_array().into_iter().flatten();
+        // Users are backed up one round later than keys.
+        windows.any(|window| window["to_ms"].as_u64() > Some(now_ms + 1000))
+    });
+    drop(source);
+
+    let target = Secure::start();
+    target.admin(&format!("backup restore {store}"));
+    let anonymous = Port::at(target.addr, &target.anonymous);
+    token(&anonymous, "web", "new").await;
+    anonymous
+        .once_refused(login("web", "old"), "authentication failed")
+        .await;
+    let root = target.with_token(&token(&anonymous, "root", "top").await);
+    assert_eq!(root.once_served(get("key")).await.count, 1);
+    assert_eq!(root.ok(AuthUserListRequest {}).await.users, ["root", "web"]);
 }
 
 #[tokio::test]

@@ -18,15 +18,19 @@ use crate::commands::admin::access::password;
 /// The most users and permissions that an error names.
 const NAMED_MAX: usize = 20;
 
+/// The password of each user, by the user's name.
+type Passwords = BTreeMap<String, String>;
+
 /// The users and roles that a run adds.
 pub(super) struct NewUsers {
     plan: UserPlan,
-    passwords: BTreeMap<String, String>,
+    passwords: Passwords,
     masters: Masters,
 }
 
-/// Parses the lines `NAME:PASSWORD`. An error quotes no line, which might be a password.
-fn parse_passwords(text: &str) -> Result<BTreeMap<String, String>, String> {
+/// Parses the lines `NAME:PASSWORD`. The error is a message that quotes no line, because the line
+/// might be a password.
+fn parse_passwords(text: &str) -> Result<Passwords, String> {
     let mut passwords = BTreeMap::new();
     for (line, text) in (1..).zip(text.lines()) {
         if text.trim().is_empty() || text.trim_start().starts_with('#') {
@@ -48,7 +52,8 @@ fn parse_passwords(text: &str) -> Result<BTreeMap<String, String>, String> {
     Ok(passwords)
 }
 
-pub(super) fn read_passwords(args: &Args) -> Result<BTreeMap<String, String>, Failure> {
+/// Reads the file of `--passwords-file`. Without that flag, no user has a password.
+pub(super) fn read_passwords(args: &Args) -> Result<Passwords, Failure> {
     let Some(path) = &args.passwords_file else {
         return Ok(BTreeMap::new());
     };
@@ -72,7 +77,7 @@ impl NewUsers {
         (args, global): (&Args, &Global),
         source: &Source,
         masters: Masters,
-        mut passwords: BTreeMap<String, String>,
+        mut passwords: Passwords,
         is_new: bool,
     ) -> Result<Option<Self>, Failure> {
         if args.users == Users::None {

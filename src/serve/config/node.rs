@@ -63,7 +63,7 @@ pub(crate) struct NodeFlags {
     etcd: EtcdFlags,
     /// Let Redis and etcd clients connect and send passwords without TLS, as behind a service mesh;
     /// anyone on the way can then read them [default: false]
-    #[arg(long, env = "CATENA_PLAINTEXT_PASSWORDS", value_name = "BOOL", value_parser = boolean,
+    #[arg(long, env = "CATENA_PLAINTEXT_PASSWORDS", value_name = "BOOL", value_parser = parse_bool,
           num_args = 0..=1, default_missing_value = "true")]
     plaintext_passwords: Option<bool>,
     /// Failure domain, such as a rack or availability zone; chains are spread over zones [default:
@@ -133,7 +133,8 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStartup, Failure> {
     let resp_listen = listen_key("resp_listen", flags.resp_listen, file.resp_listen)?;
     check_distinct(&common, resp_listen, etcd.as_ref().map(|etcd| etcd.listen))?;
     let (flag, in_file) = (flags.plaintext_passwords, file.plaintext_passwords);
-    let plaintext_passwords = key("plaintext_passwords", flag, in_file, boolean)?.unwrap_or(false);
+    let plaintext_passwords =
+        key("plaintext_passwords", flag, in_file, parse_bool)?.unwrap_or(false);
     if plaintext_passwords && common.security.tls < TlsMode::Dial {
         let why = "this node has no users, because nodes and masters exchange them only over TLS";
         let help = "set `tls` to \"require\" and `auth` to \"enforce\"; Redis and etcd clients \
@@ -187,7 +188,8 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStartup, Failure> {
     })
 }
 
-fn boolean(text: &str) -> Result<bool, String> {
+/// Parses `true` or `false` in any case. The error is the message for the user.
+fn parse_bool(text: &str) -> Result<bool, String> {
     let parsed = text.trim().to_ascii_lowercase().parse();
     parsed.map_err(|_| format!("`{text}` is neither true nor false"))
 }
