@@ -1,7 +1,7 @@
 //! Large Redis collections, and their rows as a native client sees them.
 
 use bytes::Bytes;
-use catena_client::{Client, ScanRange, ScanRow};
+use catena_client::{Batch, Client, Expect, ScanRange, ScanRow};
 use catena_composite::internal::REGISTRY_PREFIX;
 use catena_resp::internal::seal_of;
 use catena_testkit::wait_until;
@@ -84,6 +84,19 @@ impl Clients {
         self.runtime
             .block_on(self.native.delete(key))
             .expect("a delete");
+    }
+
+    /// Puts or deletes an element row, as only a program can that knows their format.
+    pub(crate) fn forge(&self, row: Bytes, value: Option<&'static str>) {
+        let element = seal_of(&self.native).element(&row).expect("an element row");
+        let batch = Batch::new().expect(row.slice_ref(element.prefix), Expect::Absent);
+        let batch = match value {
+            Some(value) => batch.put(row, value),
+            None => batch.delete(row),
+        };
+        self.runtime
+            .block_on(self.native.batch(batch))
+            .expect("a batch");
     }
 
     /// Waits until only these keys of database 0 have element rows and registry entries, each of

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::{Batch, BatchOutcome, ScanRange};
+use catena_client::{Batch, BatchOutcome, Expect, ScanRange};
 use catena_composite::internal::{Extent, Generation, REGISTRY_PREFIX, Seal};
 use catena_proto::wire::DeleteRangeRequest;
-use catena_resp::internal::{Build, seal_of};
+use catena_resp::internal::{Build, Importer, Part, PartKind, seal_of};
 use catena_testkit::require::skips_long_check;
 use catena_testkit::wait_until;
 
@@ -184,6 +184,64 @@ fn no_range_delete_takes_the_rows_of_a_header_that_it_has_passed() {
 
 #[test]
 #[ignore = "slow"]
+fn a_native_client_cannot_delete_an_element_by_accident() {
+    let cluster = Cluster::start_with_resp(1);
+    let clients = &mut Clients::of(&cluster);
+    clients.push("list", "item");
+    let (native, rows) = (clients.native.clone(), clients.rows("resp/0/list\0"));
+    let (element, ttl) = (|| rows[0].key.clone(), Duration::from_millis(1));
+    let guarded = Batch::new().expect(element(), Expect::Present);
+    for result in clients.runtime.block_on(async {
+        [
+            native.delete(element()).await.map(drop),
+            native.put(element(), "other").await.map(drop),
+            native.set_ttl(element(), Some(ttl)).await.map(drop),
+            native.batch(guarded.delete(element())).await.map(drop),
+        ]
+    }) {
+        let error = result.expect_err("the row is protected").to_string();
+        assert!(error.contains("element of a Redis collection"), "{error}");
+    }
+
+    // An SDK before 0.6 deletes a range like this.
+    let delete_range = |clients: &Clients, prefix: &'static str| {
+        let keys = clients.rows(prefix).into_iter().map(|row| row.key);
+        let batch = native.batch(keys.fold(Batch::new(), Batch::delete));
+        clients.runtime.block_on(batch).expect("a reply");
+    };
+    delete_range(clients, "resp/0/list\0");
+    clients.put(&b"resp/0/list\0\xff\xff"[..], "");
+    delete_range(clients, "resp/0/list\0");
+    assert_eq!(clients.rows("resp/0/list\0").len(), ITEMS);
+    delete_range(clients, REGISTRY_PREFIX);
+    clients.assert_list("list", "item");
+    delete_range(clients, "resp/0/");
+    assert_eq!(clients.run("EXISTS list").integer(), 0);
+    clients.wait_generations(&[]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_import_replaces_the_score_of_a_member_that_comes_again() {
+    let cluster = Cluster::start_with_resp(1);
+    let clients = &mut Clients::of(&cluster);
+    let scores = |score: &'static str| {
+        let words = (0..ITEMS).flat_map(|member| [score.into(), member.to_string().into()]);
+        let (kind, words) = (PartKind::Scores, words.collect());
+        vec![Part { kind, words }]
+    };
+    let importer = Importer::new(clients.native.clone());
+    clients.runtime.block_on(async {
+        let mut import = importer.begin("resp/0/set".into());
+        import.add(scores("1")).await.expect("staged");
+        import.finish(scores("2"), None).await.expect("imported");
+    });
+    assert_eq!(clients.run("ZRANGE set 0 -1").items().len(), ITEMS);
+    assert_eq!(clients.rows("resp/0/set").len(), 1 + 2 * ITEMS);
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_flush_beside_writers_leaves_no_header_without_its_elements() {
     if skips_long_check() {
         return;
@@ -230,6 +288,7 @@ fn one_deleted_collection_among_many_is_found() {
             let key = Bytes::from(format!("resp/0/{part:03}:{no:03}"));
             let prefix = seal.element_prefix(&key, Generation(1));
             batch = batch
+                .expect(key.clone(), Expect::Absent)
                 .put([REGISTRY_PREFIX.as_bytes(), &prefix].concat(), "")
                 .put([&prefix[..], b"a"].concat(), "")
                 .put(key.clone(), seal.header(&key, Some(Generation(1)), &body));

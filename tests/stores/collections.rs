@@ -38,10 +38,8 @@ fn fill(clients: &mut Clients) {
         ("resp/channels/news", Generation::EVENTS),
         ("resp/2/dead", Generation(7)),
     ] {
-        clients.put(
-            [&seal.element_prefix(key.as_bytes(), generation)[..], b"1"].concat(),
-            "",
-        );
+        let row = [&seal.element_prefix(key.as_bytes(), generation)[..], b"1"].concat();
+        clients.forge(row.into(), Some(""));
     }
 }
 
@@ -90,7 +88,7 @@ fn an_export_carries_collections_to_another_cluster_unless_they_are_incomplete()
     assert_copied(&target);
 
     clients.run("DEL timed");
-    clients.delete(clients.rows("resp/0/list")[1].key.clone());
+    clients.forge(clients.rows("resp/0/list")[1].key.clone(), None);
     let incomplete = export().ended(1);
     for stderr in [
         &incomplete.stderr,
@@ -198,7 +196,7 @@ fn every_kind_of_restore_brings_back_a_collection_that_spans_shards() {
     assert_copied(&other);
 
     // A restore that meets an incomplete collection stops as an interrupted one does.
-    clients.delete(clients.rows("resp/0/timed")[1].key.clone());
+    clients.forge(clients.rows("resp/0/timed")[1].key.clone(), None);
     wait_restorable(&store, instant());
     backup(None, &store, "restore", &["--dry-run"]).ended(1);
     let stderr = backup(None, &store, "verify", &[]).ended(1).stderr;

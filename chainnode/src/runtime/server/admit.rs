@@ -15,7 +15,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use catena_composite::internal::{DATABASE_ROWS, Generation, Seal};
+use catena_composite::internal::Seal;
 use catena_proto::access::{Action, Identity, SessionOwner};
 use catena_proto::batch::{Batch, Change, ChangeOp};
 use catena_proto::call::{
@@ -25,14 +25,14 @@ use catena_proto::call::{
 use catena_proto::config::KeyRange;
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::limits::DELETE_RANGE_KEYS_MAX;
-use catena_proto::op::{Command, RequestId, WriteOp};
+use catena_proto::op::{Command, RequestId};
 use catena_proto::watch::WatchCall;
 use catena_security::internal::client_number;
 use catena_security::{AuthMode, Caller, Permissions, Security};
 use catena_shares::internal::{Party, Source};
 use tonic::metadata::MetadataMap;
 
-use super::{ServerContext, rate_cost};
+use super::{ServerContext, collection_rows, rate_cost};
 use crate::runtime::quota::users::UserRate;
 
 /// Distinguishes the number of a pipe from that of a gRPC connection.
@@ -177,12 +177,15 @@ impl ServerContext {
     fn decide<T: Parsed>(
         &self,
         sender: &Sender,
-        request: T,
+        mut request: T,
         check_grants: impl Fn(Action<'_>) -> Verdict,
     ) -> Result<Admitted<T>, Refusal> {
+        if let Some(command) = request.command_mut() {
+            collection_rows::spare_swept_rows(command, || self.seal());
+        }
         let verdict = request.each_action(|action| match action {
             Action::Command(command) => {
-                check_grants(action).and_then(|()| self.check_notifications(sender, command))
+                check_grants(action).and_then(|()| self.check_collection_rows(sender, command))
             }
             _ => check_grants(action),
         });
@@ -190,31 +193,21 @@ impl ServerContext {
         Ok(Admitted(request))
     }
 
-    /// Refuses a client's own write of a row that Redis subscribers take for keyspace
-    /// notifications. The key's grant covers that row, because a listener writes it as the user.
-    fn check_notifications(&self, sender: &Sender, command: &Command) -> Verdict {
-        let is_notification = |key: &Bytes| {
-            DATABASE_ROWS.contains(key)
-                && Seal::new(self.identity.cluster.to_bytes())
-                    .element(key)
-                    .is_some_and(|row| row.generation == Generation::EVENTS)
-        };
-        let has_one = |batch: &Batch| {
-            let mut changes = batch.changes.iter().chain(&batch.otherwise);
-            changes.any(|change| change.op != ChangeOp::Delete && is_notification(&change.key))
-        };
+    fn seal(&self) -> Seal {
+        Seal::new(self.identity.cluster.to_bytes())
+    }
+
+    /// Refuses a client's own write of a row behind a Redis key. The key's grant covers those rows,
+    /// because a listener writes them as the user.
+    fn check_collection_rows(&self, sender: &Sender, command: &Command) -> Verdict {
+        let touched = collection_rows::touched_by(command, || self.seal());
+        if touched.stray_element {
+            let why = "the row is an element of a Redis collection: change it with a Redis command, \
+                       or delete the collection's key";
+            return Err(Refusal::new(Reason::Invalid, why));
+        }
         // A node forwards only what it has admitted, or what its listener has written.
-        let is_forged = !sender.caller.is_forwarded()
-            && match command {
-                Command::Write { key, op } => *op != WriteOp::Delete && is_notification(key),
-                Command::Batch(batch) => has_one(batch),
-                Command::Transaction(transaction) => has_one(&transaction.batch),
-                Command::Turn(_)
-                | Command::RaiseVersions(_)
-                | Command::LoadRows(_)
-                | Command::OpenSession
-                | Command::CloseSession(_) => false,
-            };
+        let is_forged = touched.notification && !sender.caller.is_forwarded();
         // In the other modes, a listener's anonymous clients look like native ones.
         if is_forged && self.security.auth() == AuthMode::Enforce {
             let why = "only a node may write the row of a Redis key's notifications: leave it out";
@@ -426,6 +419,11 @@ pub(crate) trait Parsed {
     fn stale_mut(&mut self) -> Option<&mut StaleBound> {
         None
     }
+
+    /// Returns the command of a write.
+    fn command_mut(&mut self) -> Option<&mut Command> {
+        None
+    }
 }
 
 /// A client's report, for the audit log, that it has run commands like `command` on `range`.
@@ -457,6 +455,13 @@ impl Parsed for CallBody {
             Self::Get { stale, .. } => stale.as_mut(),
             Self::Scan(scan) => scan.stale.as_mut(),
             Self::Command { .. } => None,
+        }
+    }
+
+    fn command_mut(&mut self) -> Option<&mut Command> {
+        match self {
+            Self::Command { command, .. } => Some(command),
+            Self::Get { .. } | Self::Scan(_) => None,
         }
     }
 }
@@ -509,6 +514,10 @@ impl Parsed for DeleteRangeCall {
 impl Parsed for Command {
     fn each_action(&self, check: impl Fn(Action<'_>) -> Verdict) -> Verdict {
         check(Action::Command(self))
+    }
+
+    fn command_mut(&mut self) -> Option<&mut Command> {
+        Some(self)
     }
 }
 

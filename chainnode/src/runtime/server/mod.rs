@@ -10,6 +10,7 @@ mod admit;
 mod audit;
 pub(crate) mod budget;
 pub(crate) mod bulk;
+mod collection_rows;
 pub(crate) mod forward;
 pub(crate) mod listener;
 pub(crate) mod measured;

@@ -92,6 +92,13 @@ impl Build {
         commits.try_all(std::future::ready).await
     }
 
+    /// Deletes an element row again. Returns false if the fence has expired.
+    pub(crate) async fn unstage(&self, client: &Client, row: Bytes) -> Result<bool, Error> {
+        let batch = Batch::new().expect(self.fence.clone(), Expect::Present);
+        self.commit(client, batch.delete(row), Reserve::Freeing)
+            .await
+    }
+
     /// Renews the fence. Returns false if it has expired.
     pub(crate) async fn renew(&self, client: &Client) -> Result<bool, Error> {
         let batch = self.put_fence().expect(self.fence.clone(), Expect::Present);

@@ -69,8 +69,11 @@ impl Registered {
         while let Some(rows) = scan.next_page().await?
             && let Some(last) = rows.last()
         {
+            // Nodes accept the deletion of elements only with a condition on the fence or header.
             let mut batch = delete_all(Batch::new(), &rows);
-            if client.locate(&self.key).map(|header| header.shard) != Some(last.shard) {
+            if client.locate(&self.key).map(|header| header.shard) == Some(last.shard) {
+                batch = batch.expect(self.prefix.clone(), Expect::Absent);
+            } else {
                 // The condition decides nothing, but involves the header's shard. A restore that
                 // includes this batch then also includes the end of the header (T13).
                 batch = batch.expect(self.key.clone(), Expect::Absent);

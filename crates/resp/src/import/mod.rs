@@ -278,7 +278,7 @@ impl Import<'_> {
                     rows.push((key, value))
                 }
                 // A member has come again with another score.
-                _ => drop(client.delete(key).await?),
+                _ => check_fence(build.unstage(client, key).await?)?,
             }
         }
         self.staged_at = Instant::now();
