@@ -146,3 +146,27 @@ fn evictions_are_announced_and_a_dead_nodes_subscribers_stop_counting() {
         client.run("PUBLISH news 2") == Value::Integer(0)
     });
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_node_that_cannot_read_the_setting_still_causes_notifications() {
+    let flags = ["--nodes", "3", "--replicas", "1", "--split-keys", "resp/a"];
+    let mut cluster = Cluster::start(&flags);
+    let [up, down] = [1, 2].map(|shard| cluster.with_role(shard, "solo"));
+    let spare = 6 - up - down;
+    let mut subscriber = Connection::open_when_serving(cluster.resp_addr(up));
+    assert_eq!(
+        subscriber.run("CONFIG SET notify-keyspace-events El"),
+        Value::ok()
+    );
+    subscriber.run("PSUBSCRIBE __keyevent@0__:*");
+    cluster.kill(down);
+    cluster.kill(spare);
+    cluster.restart(spare);
+    let mut writer = Connection::open(cluster.resp_addr(spare));
+    wait_until("the node serves", || {
+        writer.run("SET string 1") == Value::ok()
+    });
+    assert_eq!(writer.run("LPUSH list a").integer(), 1);
+    assert_message(&mut subscriber, "__keyevent@0__:lpush", "list");
+}

@@ -11,7 +11,6 @@ use super::Connection;
 use crate::commands::Outcome;
 use crate::commands::config::{self, Config, Maxmemory, MaxmemoryChange};
 use crate::reply::Reply;
-use crate::transaction::events::Audience;
 
 impl Connection {
     pub(super) async fn config(&mut self, args: &[Bytes]) -> Outcome {

@@ -28,7 +28,7 @@ use crate::info::DATABASE_ROWS;
 use crate::limits::REPLY_BYTES_MAX;
 use crate::reply::{ErrorKind, Protocol, Reply};
 use crate::sentinel::View;
-use crate::transaction::events::{Audience, CHANNEL_BYTES_MAX};
+use crate::transaction::events::CHANNEL_BYTES_MAX;
 
 /// Maximum length of a pattern. Matching takes up to its product with the length of the channel.
 const PATTERN_BYTES_MAX: usize = 512;

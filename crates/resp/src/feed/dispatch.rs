@@ -14,7 +14,7 @@ use crate::commands::Topic;
 use crate::commands::messaging::{KEYEVENT, KEYSPACE, channel_row};
 use crate::keyspace::{database_of, key_of};
 use crate::store::now_us;
-use crate::transaction::events::{Audience, Class, MessageRow, Notification};
+use crate::transaction::events::{Class, MessageRow, Notification};
 
 /// The most changes that are compared with the tracked prefixes in one step.
 const STEP_ROWS_MAX: usize = 256;
@@ -83,8 +83,8 @@ impl Feed {
                 (Some(element), KeyChange::Put(value))
                     if element.generation == Generation::EVENTS =>
                 {
-                    notifications
-                        .extend(Notification::parse(element.key, value).unwrap_or_default());
+                    let events = Notification::parse(element.key, value, self.flags());
+                    notifications.extend(events.unwrap_or_default());
                 }
                 (Some(_), _) => {}
             }

@@ -183,8 +183,12 @@ impl Feed {
 }
 
 impl Audience for Feed {
-    fn flags(&self) -> Flags {
-        self.setting.flags()
+    fn recorded_flags(&self) -> Flags {
+        // Without the setting, the nodes that deliver the events must choose among all of them.
+        if !self.setting.is_known() && self.has_level() {
+            return Flags::ALL;
+        }
+        self.flags()
     }
 
     fn subscribers(&self, topic: Topic, channel: &[u8]) -> u64 {

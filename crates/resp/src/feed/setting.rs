@@ -48,6 +48,11 @@ impl Setting {
         Flags(self.flags.load(Ordering::Relaxed))
     }
 
+    /// Returns true once the row has been read.
+    pub(super) fn is_known(&self) -> bool {
+        self.valid_until_ms.load(Ordering::Acquire) > 0
+    }
+
     /// Replaces the value, unless a read that began later has done so.
     pub(super) fn adopt(&self, flags: Flags, valid_until: Instant) {
         let _adopting = self.adopting.lock();
@@ -64,6 +69,11 @@ impl Setting {
 }
 
 impl Feed {
+    /// Returns the value of `notify-keyspace-events`.
+    pub(crate) fn flags(&self) -> Flags {
+        self.setting.flags()
+    }
+
     /// Waits until the setting is valid at `now`. A busy listener reads it ahead, and never waits.
     pub(crate) async fn refresh_setting(self: &Arc<Self>, now: Instant) {
         let valid_until = self.setting.valid_until();
@@ -125,7 +135,7 @@ impl Feed {
             return Ok(());
         }
         self.refresh_setting(Instant::now()).await;
-        if !self.flags().enables(Class::Evicted) {
+        if !self.recorded_flags().enables(Class::Evicted) {
             return Ok(());
         }
         let (client, seal) = (self.store.client().await?, self.store.seal());
@@ -135,7 +145,7 @@ impl Feed {
         for rows in rows.chunk_by(|left, right| client.locate(left) == client.locate(right)) {
             let events = rows
                 .iter()
-                .filter_map(|row| Notification::row(seal, row, &[(0, "evicted")]));
+                .filter_map(|row| Notification::row(seal, row, &[(0, Class::Evicted, "evicted")]));
             let put = |batch: Batch, (key, value)| batch.put_with_ttl(key, value, ROW_TTL);
             let batch = events.fold(Batch::new(), put);
             client.batch(use_reserve(batch, Reserve::Growing)).await?;

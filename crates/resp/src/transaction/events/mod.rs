@@ -38,8 +38,8 @@ pub(crate) type Patterns = Arc<[(Bytes, u64)]>;
 
 /// The listener's knowledge about those who receive events.
 pub(crate) trait Audience: Debug + Send + Sync {
-    /// Returns the value of `notify-keyspace-events`.
-    fn flags(&self) -> Flags;
+    /// Returns the classes of events for which a commit gets rows.
+    fn recorded_flags(&self) -> Flags;
     /// Returns the number of subscriptions in the cluster that name a channel.
     fn subscribers(&self, topic: Topic, channel: &[u8]) -> u64;
     /// Returns the patterns, which may take long to match.
@@ -56,8 +56,8 @@ pub(crate) struct Events(Vec<Event>);
 enum Event {
     /// A message, and its channel with [`MESSAGE_PREFIX`].
     Message(Bytes, Topic, Bytes),
-    /// The row of a key, and the name of its event.
-    Notification(Bytes, &'static str),
+    /// The row of a key, and the class and name of its event.
+    Notification(Bytes, Class, &'static str),
 }
 
 /// Returns true if `row` carries the notifications of a key.
@@ -71,7 +71,9 @@ impl Buffer<'_> {
     pub(crate) fn notify(&mut self, class: Class, event: &'static str, key: &Bytes) {
         if self.notifies(class) {
             self.count_work(EVENT_WORK_BYTES + key.len());
-            self.events.0.push(Event::Notification(key.clone(), event));
+            self.events
+                .0
+                .push(Event::Notification(key.clone(), class, event));
         }
     }
 
@@ -102,7 +104,7 @@ impl Buffer<'_> {
 
     fn notifies(&self, class: Class) -> bool {
         let audience = self.context.audience.as_ref();
-        audience.is_some_and(|audience| audience.flags().enables(class))
+        audience.is_some_and(|audience| audience.recorded_flags().enables(class))
     }
 
     /// Adds the rows of all events to `commit`.
@@ -117,8 +119,8 @@ impl Buffer<'_> {
         let mut keys: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (ordinal, event) in (0..).zip(events) {
             match event {
-                Event::Notification(row, name) => {
-                    keys.entry(row).or_default().push((ordinal, name))
+                Event::Notification(row, class, name) => {
+                    keys.entry(row).or_default().push((ordinal, class, name))
                 }
                 Event::Message(row, topic, payload) => {
                     let channel = row.slice(MESSAGE_PREFIX.len()..);
@@ -163,7 +165,7 @@ impl Buffer<'_> {
             // The commit removes this row before its head does, so no watch reports an expiry.
             let has_expired = self.rows.has_expired(key);
             if for_expired && has_expired {
-                events.push(Event::Notification(key.clone(), "expired"));
+                events.push(Event::Notification(key.clone(), Class::Expired, "expired"));
             }
             let is_set = !matches!(entry.write, None | Some(Write::Delete));
             if !for_new || !is_set || seal.element(key).is_some() {
@@ -172,7 +174,7 @@ impl Buffer<'_> {
             if !self.rows.has_read(key) {
                 self.needs.rows.insert(key.clone());
             } else if has_expired || self.rows.get(key).is_none() {
-                events.push(Event::Notification(key.clone(), "new"));
+                events.push(Event::Notification(key.clone(), Class::New, "new"));
             }
         }
         events

@@ -38,6 +38,9 @@ pub(crate) enum Class {
 pub(crate) struct Flags(pub(crate) u16);
 
 impl Flags {
+    /// Every class of events.
+    pub(crate) const ALL: Self = Self(ALL | (1 << Class::New as u16) | KEYEVENT);
+
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         text.iter().try_fold(Self(0), |flags, letter| match letter {
             b'A' => Some(Self(flags.0 | ALL)),
@@ -58,7 +61,11 @@ impl Flags {
     }
 
     pub(crate) const fn enables(self, class: Class) -> bool {
-        self.has_channels() && self.0 & (1 << class as u16) != 0
+        self.enables_number(class as u8)
+    }
+
+    const fn enables_number(self, class: u8) -> bool {
+        self.has_channels() && class <= Class::New as u8 && self.0 & (1 << class) != 0
     }
 }
 
@@ -86,26 +93,35 @@ pub(crate) struct Notification {
 }
 
 impl Notification {
-    /// Returns the row with the ordinals and names of a key's events, unless the key is too long.
-    pub(crate) fn row(seal: Seal, key: &[u8], events: &[(u32, &str)]) -> Option<(Bytes, Bytes)> {
+    /// Returns the row with the ordinals, classes and names of a key's events, unless the key is too long.
+    pub(crate) fn row(
+        seal: Seal,
+        key: &[u8],
+        events: &[(u32, Class, &str)],
+    ) -> Option<(Bytes, Bytes)> {
         let mut value = Vec::new();
-        for (ordinal, name) in events {
+        for (ordinal, class, name) in events {
             value.put_u32(*ordinal);
+            value.put_u8(*class as u8);
             put_field(&mut value, name.as_bytes());
         }
         let row = [&seal.element_prefix(key, Generation::EVENTS)[..], b"n"].concat();
         (row.len() <= KEY_BYTES_MAX).then(|| (row.into(), value.into()))
     }
 
-    /// Returns the events in a row behind `key`, or `None` if it is malformed.
-    pub(crate) fn parse(key: &[u8], mut value: &[u8]) -> Option<Vec<Self>> {
+    /// Returns the events in a row behind `key` that `flags` enable, or `None` if it is malformed.
+    pub(crate) fn parse(key: &[u8], mut value: &[u8], flags: Flags) -> Option<Vec<Self>> {
         let (row, mut events) = (Bytes::copy_from_slice(key), Vec::new());
         while !value.is_empty() {
-            events.push(Self {
-                ordinal: value.try_get_u32().ok()?,
-                row: row.clone(),
-                event: take_field(&mut value)?,
-            });
+            let (ordinal, class) = (value.try_get_u32().ok()?, value.try_get_u8().ok()?);
+            let (row, event) = (row.clone(), take_field(&mut value)?);
+            if flags.enables_number(class) {
+                events.push(Self {
+                    ordinal,
+                    row,
+                    event,
+                });
+            }
         }
         Some(events)
     }

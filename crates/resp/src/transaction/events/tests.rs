@@ -65,12 +65,15 @@ fn other_rows_under_the_prefix_are_not_messages() {
 
 #[test]
 fn a_notification_is_read_back_from_its_row() {
+    let events = [(4, Class::Generic, "del"), (5, Class::List, "lpush")];
     let (row, value) =
-        Notification::row(Seal::default(), b"resp/0/k", &[(4, "del")]).expect("a short key");
+        Notification::row(Seal::default(), b"resp/0/k", &events).expect("a short key");
     assert!(is_notification_row(Seal::default(), &row));
-    let events = Notification::parse(b"resp/0/k", &value).expect("complete");
-    assert_eq!((events[0].ordinal, &events[0].event[..]), (4, &b"del"[..]));
-    assert_eq!(Notification::parse(b"resp/0/k", &value[1..]), None);
+    let flags = Flags::parse(b"Eg").expect("valid");
+    let events = Notification::parse(b"resp/0/k", &value, flags).expect("complete");
+    let events = Vec::from_iter(events.iter().map(|each| (each.ordinal, &each.event[..])));
+    assert_eq!(events, [(4, &b"del"[..])]);
+    assert_eq!(Notification::parse(b"resp/0/k", &value[1..], flags), None);
 }
 
 #[test]
