@@ -1165,6 +1165,9 @@ pub struct Batch {
     /// Lets the batch use the bounded reserve of a full quota or disk. Nodes before 0.6 ignore it.
     #[prost(enumeration = "Reserve", tag = "8")]
     pub reserve: i32,
+    /// With RESERVE_TAKING, the bytes that the client must be able to write afterwards.
+    #[prost(uint64, tag = "9")]
+    pub follow_up_bytes: u64,
 }
 impl ::prost::Name for Batch {
     const NAME: &'static str = "Batch";
@@ -2322,6 +2325,9 @@ pub enum Reserve {
     Growing = 1,
     /// The batch adds no data overall, although it may in one of its shards.
     Freeing = 2,
+    /// Like RESERVE_FREEING, for a batch that removes data which its client will write again, as a
+    /// worker does that pops a job and records it. A full disk must have room for that write too.
+    Taking = 3,
 }
 impl Reserve {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2333,6 +2339,7 @@ impl Reserve {
             Self::Unspecified => "RESERVE_UNSPECIFIED",
             Self::Growing => "RESERVE_GROWING",
             Self::Freeing => "RESERVE_FREEING",
+            Self::Taking => "RESERVE_TAKING",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2341,6 +2348,7 @@ impl Reserve {
             "RESERVE_UNSPECIFIED" => Some(Self::Unspecified),
             "RESERVE_GROWING" => Some(Self::Growing),
             "RESERVE_FREEING" => Some(Self::Freeing),
+            "RESERVE_TAKING" => Some(Self::Taking),
             _ => None,
         }
     }
@@ -7338,6 +7346,9 @@ pub struct Shortage {
     /// True if the member still has room for markers. Releases before 0.5 neither send nor read it.
     #[prost(bool, tag = "3")]
     pub accepts_markers: bool,
+    /// The bytes of records for which the member's reserve has room. Releases before 0.6 omit it.
+    #[prost(uint64, optional, tag = "4")]
+    pub reserve_room_bytes: ::core::option::Option<u64>,
 }
 impl ::prost::Name for Shortage {
     const NAME: &'static str = "Shortage";

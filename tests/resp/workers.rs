@@ -1,9 +1,5 @@
 //! The writes that follow a pop, over a quota and in an outage, and the pops of closed connections.
 
-use std::iter::from_fn;
-use std::sync::mpsc::channel;
-use std::time::Duration;
-
 use catena_testkit::require::skips_long_check;
 use catena_testkit::wait_until;
 use rustix::process::Signal;
@@ -98,7 +94,7 @@ fn pops_wait_while_the_results_of_their_jobs_would_not_fit() {
 
 #[test]
 #[ignore = "slow"]
-fn the_record_of_a_job_waits_for_room_on_a_full_disk() {
+fn a_pop_on_a_full_disk_waits_until_its_job_can_be_recorded() {
     if skips_long_check() {
         return;
     }
@@ -111,23 +107,21 @@ fn the_record_of_a_job_waits_for_room_on_a_full_disk() {
     for _ in 0..count {
         popper.call(&["LPUSH", "jobs", &job]).integer();
     }
+    recorder.run("SADD _kombu.binding.jobs jobs").integer();
     let foreign = fill(&cluster);
-    let (recorded, records) = channel();
-    std::thread::scope(|scope| {
-        // No job is acknowledged, and together they exceed the reserve.
-        scope.spawn(move || {
-            for no in 0..count {
-                assert_eq!(popper.run("BRPOP jobs 0"), Value::bulks(&["jobs", &job]));
-                let reply = exec(&mut recorder, &[&format!("HSET unacked {no} {job}")]);
-                assert_eq!(reply, Value::Array(vec![Value::Integer(1)]), "job {no}");
-                recorded.send(()).expect("the test is running");
-            }
-        });
-        // Other writes give up after 15 s.
-        let early = from_fn(|| records.recv_timeout(Duration::from_secs(18)).ok()).count();
-        assert!(early < count, "the reserve was never spent");
-        foreign.set_len(0).expect("truncated");
-    });
+    let mut waits = 0;
+    // No job is acknowledged, and together they exceed the reserve.
+    for no in 0..count {
+        if popper.run("BRPOP jobs 0.001").is_nil() {
+            waits += 1;
+            foreign.set_len(0).expect("truncated");
+            assert_eq!(popper.run("BRPOP jobs 0"), Value::bulks(&["jobs", &job]));
+        }
+        // Unlike a block, this command does not wait for room.
+        let reply = recorder.run(&format!("HSETNX unacked {no} {job}"));
+        assert_eq!(reply, Value::Integer(1), "job {no}");
+    }
+    assert!(waits > 0, "the reserve was never spent");
 }
 
 #[test]

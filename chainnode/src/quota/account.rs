@@ -318,7 +318,7 @@ impl Account {
             Reserve::Growing => (1, self.bytes, growth.bytes),
             // Another shard may have freed as much as this one has added since its report, and a
             // row of any size must be able to move.
-            Reserve::Freeing => (2, self.bytes.min(reported_bytes), 1),
+            Reserve::Freeing | Reserve::Taking(_) => (2, self.bytes.min(reported_bytes), 1),
         };
         let used_bytes_max = terms
             .margin_from_bytes

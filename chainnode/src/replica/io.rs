@@ -218,6 +218,9 @@ pub enum Input {
     /// True if the node needs its remaining disk space for flushes and compactions. While the disk
     /// is full, the head then refuses markers too (D1).
     ReserveSpent(bool),
+    /// Like [`Self::ReserveSpent`], with the bytes of records after which the reserve is spent.
+    #[doc(hidden)]
+    ReserveRoom(u64),
     /// The quotas or their use have changed.
     #[doc(hidden)]
     Quota(QuotaInput),

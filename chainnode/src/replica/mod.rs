@@ -218,7 +218,11 @@ impl Replica {
             Input::LogTrimmed { start } => self.log.trimmed(start),
             Input::ReadOnly(full) => self.shortages.set_disk_full(full),
             Input::LogFull(full) => self.shortages.set_log_full(full),
-            Input::ReserveSpent(spent) => self.shortages.set_reserve_spent(spent),
+            Input::ReserveSpent(spent) => {
+                self.shortages
+                    .set_reserve_room(if spent { 0 } else { u64::MAX })
+            }
+            Input::ReserveRoom(bytes) => self.shortages.set_reserve_room(bytes),
             Input::Quota(input) => {
                 self.allowances.on_input(input, self.log.last());
                 self.transactions.keep_room(&mut self.allowances);

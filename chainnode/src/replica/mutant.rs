@@ -241,6 +241,8 @@ catena_proto::named! {
         RenewalGrowsRow = "renewal-grows-row",
         /// D1: a batch that claims to free space adds rows without the reserve.
         FreeingCreatesRows = "freeing-creates-rows",
+        /// D1: markers use the part of the reserve that is kept for the records of popped jobs.
+        ReserveNotKept = "reserve-not-kept",
     }
 }
 

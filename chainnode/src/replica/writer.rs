@@ -38,6 +38,8 @@ pub(super) struct Writer<'a> {
     /// Set if the head is below its floor, and its lease lets it read (F2).
     pub(super) read_point: Option<ReadPoint>,
     pub(super) shortage: Option<Shortage>,
+    /// The size of the records after `commit`, without `batch`. It is 0 without a `shortage`.
+    pub(super) uncommitted_bytes: usize,
     pub(super) eviction: Eviction,
     pub(super) full_value_max: usize,
     pub(super) has_unlogged_split: bool,
@@ -67,6 +69,7 @@ impl Replica {
     ) {
         let floor_refusal = self.floor_refusal();
         let may_read = floor_refusal.is_some() && self.read_view().admit(now).is_ok();
+        let shortage = self.shortage();
         let mut writer = Writer {
             batch: self.begin_batch(self.clock.at(now)),
             tenure: self.tenure(),
@@ -77,7 +80,8 @@ impl Replica {
             refusal: self.write_refusal(),
             floor_refusal,
             read_point: may_read.then(|| self.read_point()),
-            shortage: self.shortage(),
+            shortage,
+            uncommitted_bytes: shortage.map_or(0, |_| self.log.bytes_after(self.commit())),
             eviction: self.eviction(),
             full_value_max: self.full_value_max(),
             has_unlogged_split: self.has_unlogged_split(),

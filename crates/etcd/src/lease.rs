@@ -21,7 +21,9 @@ use crate::call::Call;
 use crate::config::Mutant;
 use crate::error::{Error, Result};
 use crate::index::{Key, Record};
-use crate::limits::{LEASE_TTL_MAX, LEASE_TTL_MIN, VISITS_PER_LOCK, WRITE_TIMEOUT};
+use crate::limits::{
+    LEASE_TTL_MAX, LEASE_TTL_MIN, SMALL_PARTS_PER_REVISION, VISITS_PER_LOCK, WRITE_TIMEOUT,
+};
 use crate::rows::{Name, Rows, scan_of};
 use crate::store::{Changes, Commit, Disk, Footprint, Outcome, Store, foreign_row};
 use crate::wire::{
@@ -166,7 +168,7 @@ pub(crate) async fn finish(store: &Store, id: i64) -> Result<Option<i64>> {
     let mut contender = Contender::new(Instant::now());
     // The time that the next attempt will need, if it must take a turn.
     let mut wanted = None;
-    let mut disk = Disk::Free;
+    let (mut disk, mut parts_per_revision) = (Disk::Free, 1);
     while Instant::now() < deadline {
         let (mut turn, mut gate) = (None, None);
         if let Some(work) = wanted.take() {
@@ -195,9 +197,11 @@ pub(crate) async fn finish(store: &Store, id: i64) -> Result<Option<i64>> {
         });
         let mut charge = store.namespace.writes.charge(Party::NODE);
         // The part is built twice, so that its records are not held during the wait for memory.
-        let bytes = Part::of(store, id, disk)?.footprint.bytes;
+        let bytes = Part::of(store, id, disk, parts_per_revision)?
+            .footprint
+            .bytes;
         charge.add(bytes).await?;
-        let part = Part::of(store, id, disk)?;
+        let part = Part::of(store, id, disk, parts_per_revision)?;
         // Like a deletion of a range, a large part requires that no key at all has changed (K7).
         // So does one on a full disk, where any two deletions conflict and must take turns.
         let is_large = !part.footprint.has_room_for_conditions()
@@ -227,6 +231,13 @@ pub(crate) async fn finish(store: &Store, id: i64) -> Result<Option<i64>> {
             disk = Disk::Full;
             continue;
         }
+        if committed == Err(Error::NoSpace)
+            && !part.footprint.fits_times(SMALL_PARTS_PER_REVISION)
+            && parts_per_revision == 1
+        {
+            parts_per_revision = SMALL_PARTS_PER_REVISION;
+            continue;
+        }
         match committed? {
             Commit::Done(revision) if part.is_last => {
                 store.namespace.counters.leases_ended.inc();
@@ -250,7 +261,7 @@ struct Part {
 }
 
 impl Part {
-    fn of(store: &Store, id: i64, disk: Disk) -> Result<Self> {
+    fn of(store: &Store, id: i64, disk: Disk, parts_per_revision: usize) -> Result<Self> {
         let index = store.index()?;
         let mut part = Self {
             records: Vec::new(),
@@ -261,7 +272,7 @@ impl Part {
         for (key, record) in index.attached(id, &[]) {
             let mut larger = part.footprint;
             larger.add_deletion(key, record.value_bytes);
-            if !larger.fits() {
+            if !part.records.is_empty() && !larger.fits_times(parts_per_revision) {
                 part.is_last = false;
                 break;
             }

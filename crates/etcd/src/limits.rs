@@ -21,6 +21,9 @@ pub(crate) const TXN_PARTS_MAX: usize = 8192;
 pub const REVISION_KEYS_MAX: usize = 20_000;
 /// Maximum bytes of one revision, which must fit into a batch of 8 MiB.
 pub(crate) const REVISION_BYTES_MAX: usize = 7680 << 10;
+/// The factor by which the parts of a large deletion shrink once the reserve of a full disk has
+/// refused one. They then fit the smallest reserve.
+pub(crate) const SMALL_PARTS_PER_REVISION: usize = 32;
 /// Maximum bytes of deleted values that a revision moves itself (K17). Beyond that, reading and
 /// logging them would hold back the other writers for longer than a second step takes.
 pub(crate) const DELETED_BYTES_INLINE_MAX: usize = 2 << 20;

@@ -24,6 +24,8 @@ pub(crate) enum ErrorKind {
     Rejected,
     /// A quota has refused the command's data.
     OverQuota,
+    /// A full disk has refused the command's data.
+    DiskFull,
     /// A shard or a key was unavailable, and the command was not executed.
     Unavailable,
     /// This node lacked the capacity, and the command was not executed.
@@ -42,7 +44,7 @@ impl ErrorKind {
 
     /// Returns true if the command was not executed, and may succeed later.
     pub(crate) const fn is_retryable(self) -> bool {
-        matches!(self, Self::Unavailable | Self::NodeBusy)
+        matches!(self, Self::DiskFull | Self::Unavailable | Self::NodeBusy)
     }
 }
 

@@ -289,6 +289,7 @@ pub const SCHEDULES: &[Schedule] = &[
     schedule!(HistoryOfAnyOrigin, "history-of-any-origin", "H1"),
     schedule!(RenewalGrowsRow, "renewal-grows-row", "D1"),
     schedule!(FreeingCreatesRows, "freeing-creates-rows", "D1"),
+    schedule!(ReserveNotKept, "reserve-not-kept", "D1"),
     schedule!(
         Master(MasterMutant::UnwitnessedExclusion),
         "unwitnessed-exclusion",

@@ -55,6 +55,7 @@ impl From<Batch> for wire::Batch {
             turns: Vec::new(),
             no_wait: false,
             reserve: wire::Reserve::Unspecified.into(),
+            follow_up_bytes: 0,
         }
     }
 }
@@ -95,11 +96,16 @@ impl From<Transaction> for wire::Batch {
         batch.across_shards = !queueing.within_one_shard;
         batch.turns = queueing.turns.into_iter().map(Into::into).collect();
         batch.no_wait = queueing.no_wait;
-        batch.set_reserve(match queueing.reserve {
+        let reserve = match queueing.reserve {
             None => wire::Reserve::Unspecified,
             Some(Reserve::Growing) => wire::Reserve::Growing,
             Some(Reserve::Freeing) => wire::Reserve::Freeing,
-        });
+            Some(Reserve::Taking(bytes)) => {
+                batch.follow_up_bytes = bytes;
+                wire::Reserve::Taking
+            }
+        };
+        batch.set_reserve(reserve);
         batch
     }
 }
@@ -159,6 +165,7 @@ fn queueing(from: &mut wire::Batch) -> Result<Option<Box<Queueing>>, ParseError>
             wire::Reserve::Unspecified => None,
             wire::Reserve::Growing => Some(Reserve::Growing),
             wire::Reserve::Freeing => Some(Reserve::Freeing),
+            wire::Reserve::Taking => Some(Reserve::Taking(from.follow_up_bytes)),
         },
         ..Queueing::default()
     })))

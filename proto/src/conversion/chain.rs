@@ -112,6 +112,7 @@ impl From<Message> for wire::ShardMessage {
                     node_id: shortage.node.get(),
                     log_full: shortage.log_full,
                     accepts_markers: shortage.accepts_markers,
+                    reserve_room_bytes: Some(shortage.reserve_room_bytes),
                 }),
                 is_withholding: commit.is_withholding,
             }),
@@ -190,6 +191,10 @@ impl TryFrom<wire::ShardMessage> for Message {
                     node: NodeId::new(shortage.node_id),
                     log_full: shortage.log_full,
                     accepts_markers: shortage.accepts_markers,
+                    // An older member reports only whether it has any room.
+                    reserve_room_bytes: shortage
+                        .reserve_room_bytes
+                        .unwrap_or(u64::MAX * u64::from(shortage.accepts_markers)),
                 }),
                 is_withholding: commit.is_withholding,
             }),

@@ -242,4 +242,7 @@ pub enum Reserve {
     Growing,
     /// The batch adds no data overall, or only the record of a deletion.
     Freeing,
+    /// Like [`Self::Freeing`], if a full disk also has room for a later write of this many bytes.
+    /// The batch removes data that is lost unless its client can write it again.
+    Taking(u64),
 }

@@ -219,6 +219,9 @@ pub struct Shortage {
     pub log_full: bool,
     /// True if the member still has room for the small rows that mark a deletion.
     pub accepts_markers: bool,
+    /// The bytes of records for which the member's reserve has room.
+    #[doc(hidden)]
+    pub reserve_room_bytes: u64,
 }
 
 /// A request for the next chunk of a state transfer.

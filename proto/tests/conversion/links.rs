@@ -66,6 +66,7 @@ fn message() -> impl Strategy<Value = Message> {
                     node: NodeId::new(other.no.get()),
                     log_full: other.lease_ms % 2 == 0,
                     accepts_markers: other.lease_ms % 3 == 0,
+                    reserve_room_bytes: other.no.get(),
                 }),
                 is_withholding: received < durable,
             }),

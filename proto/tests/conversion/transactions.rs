@@ -175,7 +175,7 @@ fn turns_round_trip_and_bad_ones_name_their_field() {
                 token,
             }],
             no_wait: true,
-            reserve: Some(Reserve::Freeing),
+            reserve: Some(Reserve::Taking(7)),
             ..Queueing::default()
         })),
         ..Transaction::default()

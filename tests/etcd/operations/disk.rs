@@ -18,7 +18,7 @@ use super::{LEASE, Seen, assert_lease_lives, assert_writable, rows};
 use crate::etcd::locks::{Waiting, campaign, grant_all, lock, unlock};
 use crate::etcd::port::{COMPACTED, Port, address, revision};
 use crate::etcd::requests::{
-    compact, delete, get, get_at, put, put_leased, time_to_live, txn, watch,
+    compact, delete, get, get_at, grant, put, put_leased, time_to_live, txn, watch,
 };
 use crate::harness::Cluster;
 use crate::harness::small_disk::{DISK_BYTES, fill, on_a_small_disk};
@@ -231,6 +231,36 @@ async fn markers_are_bounded_by_the_disk_also_after_a_restart() {
     delete_markers(&client, batches).await;
     eventually("there is room for markers again", async || {
         client.batch(markers(batches)).await.is_ok()
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_large_batch_of_markers_is_refused_and_a_large_lease_ends_in_parts() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
+    let Some((cluster, _disk)) = on_a_small_disk() else {
+        return;
+    };
+    let (client, port) = (connect(&cluster).await, Port::of(&cluster, 1).await);
+    port.once_served(grant(LEASE, 600)).await;
+    // These keys compress well, so they need far less room than their records.
+    port.fill_sized(&"k".repeat(1000), 6000, 10, LEASE).await;
+    let _foreign = fill(&cluster);
+    eventually("the keys are flushed, and markers have room", async || {
+        client.batch(markers(70)).await.is_ok()
+    })
+    .await;
+    let large = (1..70).flat_map(marker_keys);
+    let large = large.fold(markers(0), |batch, key| batch.put(key, ""));
+    let refusal = client.batch(large).await.expect_err("it has 7 MB");
+    assert!(refusal.to_string().contains("is full"), "{refusal}");
+
+    let _ = port.call(LeaseRevokeRequest { id: LEASE }).await;
+    eventually("keys of the lease are deleted", async || {
+        port.count("k*").await < 6000
     })
     .await;
 }

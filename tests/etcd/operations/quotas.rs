@@ -121,6 +121,14 @@ async fn the_margin_of_a_full_namespace_is_bounded_and_no_other_has_the_alarm() 
     }
     assert!((30..50).contains(&updates), "{updates}");
     port.once_refused(grow(updates), NO_SPACE).await;
+    // Updates that grow a little fill the rest of it, and renewals still pass.
+    let mut bytes = 1000;
+    while port.call(put(&lease(99), vec![1; bytes])).await.is_ok() {
+        bytes += 1000;
+    }
+    for _ in 0..3 {
+        port.put(&lease(0), &"2".repeat(100_000)).await;
+    }
     port.put("compact_rev_key", "10000000000001").await;
     let deleted = port.ok(delete("*")).await;
     port.ok(compact(revision(deleted.header))).await;

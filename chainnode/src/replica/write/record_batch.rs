@@ -36,6 +36,11 @@ impl RecordBatch {
         self.builder.reserve(bytes.min(limits::GROUP_BYTES_TARGET));
     }
 
+    /// Returns the size of the records.
+    pub(super) fn bytes(&self) -> usize {
+        self.builder.len() + self.groups.iter().map(Group::weight).sum::<usize>()
+    }
+
     /// Adds a record, and returns its position.
     #[inline]
     pub(super) fn push(&mut self, record: &Record, payload: Option<TransactionPayload<'_>>) -> Seq {

@@ -4,8 +4,10 @@
 //! `Commit`. The head refuses what that member could not store, so the chain does not fill with
 //! records that cannot commit and that deletes would have to wait behind.
 //!
-//! Each member also reports whether its reserve has room (`space_need`). It measures that on its
+//! Each member also reports the room in its reserve (`space_need`). It measures that on its
 //! disk (`crate::space`), so the bound covers all its shards and outlives a restart or a new head.
+
+use std::cmp::Reverse;
 
 use catena_proto::ids::NodeId;
 use catena_proto::message::Shortage;
@@ -23,8 +25,9 @@ pub(in crate::replica) struct Shortages {
     disk_full: bool,
     /// True if this node's log has no space for any record.
     log_full: bool,
-    /// True if this node's remaining space is needed for flushes and compactions.
-    reserve_spent: bool,
+    /// The bytes of records after which this node needs its remaining space for flushes and
+    /// compactions, or `None` if the disk has not been measured.
+    reserve_room_bytes: Option<u64>,
     /// The successor's latest report. It outlives the link, so a member that restarts on a full
     /// disk does not return to a backlog of writes.
     downstream: Option<Shortage>,
@@ -39,8 +42,8 @@ impl Shortages {
         self.log_full = is_full;
     }
 
-    pub(in crate::replica) const fn set_reserve_spent(&mut self, is_spent: bool) {
-        self.reserve_spent = is_spent;
+    pub(in crate::replica) const fn set_reserve_room(&mut self, bytes: u64) {
+        self.reserve_room_bytes = Some(bytes);
     }
 
     pub(in crate::replica) const fn on_commit(&mut self, downstream: Option<Shortage>) {
@@ -55,13 +58,15 @@ impl Replica {
         let Shortages {
             disk_full,
             log_full,
-            reserve_spent,
+            reserve_room_bytes,
             ..
         } = self.shortages;
+        let reserve_room_bytes = reserve_room_bytes.unwrap_or(u64::MAX);
         (disk_full || log_full).then_some(Shortage {
             node: self.id.node,
             log_full,
-            accepts_markers: !reserve_spent,
+            accepts_markers: reserve_room_bytes > 0,
+            reserve_room_bytes,
         })
     }
 
@@ -71,7 +76,8 @@ impl Replica {
         let downstream = self.shortages.downstream.filter(|shortage| {
             self.is_downstream(shortage.node) && !self.has_mutant(Mutant::FullMemberIgnored)
         });
-        let severity = |shortage: Shortage| (shortage.log_full, !shortage.accepts_markers);
+        let severity =
+            |shortage: Shortage| (shortage.log_full, Reverse(shortage.reserve_room_bytes));
         match (self.own_shortage(), downstream) {
             (Some(own), Some(other)) if severity(other) > severity(own) => Some(other),
             (own, other) => own.or(other),
@@ -122,8 +128,11 @@ impl Writer<'_> {
         };
         let has_room = match need_of(proposal, &rows, self.mutant)? {
             SpaceNeed::Nothing => !self.mutant.is(Mutant::FullDiskRefusesDeletes),
-            SpaceNeed::Reserve => {
-                shortage.accepts_markers || self.mutant.is(Mutant::MarkersNotBounded)
+            SpaceNeed::Reserve(bytes) => {
+                // The member may not have counted the records that are on their way to it.
+                let logged_bytes = (self.uncommitted_bytes + self.batch.bytes()) as u64;
+                bytes.saturating_add(logged_bytes) <= shortage.reserve_room_bytes
+                    || self.mutant.is(Mutant::MarkersNotBounded)
             }
             SpaceNeed::Data => false,
         };

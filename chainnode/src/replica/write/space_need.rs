@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
+use catena_proto::internal::transaction::Transaction;
 use catena_proto::internal::turn::{Reserve, is_stamp};
 use catena_proto::op::{Command, Expect, WriteOp};
 
@@ -35,6 +36,11 @@ const FREE_OVERWRITES_MAX: usize = 2;
 /// The values that a freeing batch may write without the reserve, if it does not grow: the header of
 /// a queue, and a small job that moves.
 const FREEING_BYTES_MAX: u64 = 8 << 10;
+/// The last part of the reserve, which only freeing batches may use. Markers, growing batches
+/// and further pops therefore cannot take the room in which a worker records a job that it has popped.
+const KEPT_BYTES: u64 = 384 << 10;
+/// The bytes that a change takes in a record, beside its key and value.
+const CHANGE_BYTES: u64 = 8;
 
 /// The disk space that a command needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +48,8 @@ pub(super) enum SpaceNeed {
     /// The command only deletes rows, or replaces small ones.
     Nothing,
     /// A declared batch is a worker's step, or puts *markers*: small rows that stand for deletions.
-    Reserve,
+    /// It needs this many bytes of room in the reserve.
+    Reserve(u64),
     Data,
 }
 
@@ -57,10 +64,21 @@ pub(super) fn need_of(
         (Proposal::Command(Command::LoadRows(rows)), _) => !rows.is_empty(),
         _ => false,
     };
+    let whole = proposal.transaction();
+    let reserve_with = |kept_bytes: u64| {
+        let mut bytes = kept_bytes;
+        proposal.each_row(|key, row_bytes| {
+            bytes = bytes.saturating_add(row_bytes.max(key.len() as u64) + CHANGE_BYTES);
+        });
+        SpaceNeed::Reserve(bytes)
+    };
+    if let Some(Reserve::Taking(bytes)) = whole.and_then(Transaction::reserve) {
+        return Ok(reserve_with(bytes.saturating_add(KEPT_BYTES)));
+    }
     if !adds_data {
         return Ok(SpaceNeed::Nothing);
     }
-    let Some(whole) = proposal.transaction() else {
+    let Some(whole) = whole else {
         return Ok(SpaceNeed::Data);
     };
     let is_free = |sizes: Sizes| match sizes.growth_bytes() {
@@ -75,12 +93,14 @@ pub(super) fn need_of(
         Some(Reserve::Freeing) if rows.sizes_of(&whole.batch)?.into_iter().all(is_free) => {
             SpaceNeed::Nothing
         }
-        Some(_) => SpaceNeed::Reserve,
+        Some(Reserve::Growing) => reserve_with(KEPT_BYTES),
+        Some(_) => reserve_with(0),
         // Ordinary small writes must not use up the reserve.
         None if !whole.has_markers() => SpaceNeed::Data,
         None => match new_markers(&whole.batch) {
             Some(0) => SpaceNeed::Nothing,
-            Some(_) => SpaceNeed::Reserve,
+            Some(_) if mutant.is(Mutant::ReserveNotKept) => reserve_with(0),
+            Some(_) => reserve_with(KEPT_BYTES),
             None => SpaceNeed::Data,
         },
     })
@@ -233,12 +253,16 @@ mod tests {
     fn only_small_puts_in_a_declared_batch_are_markers() {
         let declared = [("flag", Expect::Absent)];
         let marker = marking(MARKER_BYTES_MAX, &declared);
-        assert_eq!(space_need(&marker), SpaceNeed::Reserve);
+        let bytes = KEPT_BYTES + 2 * CHANGE_BYTES + "kflag".len() as u64;
+        assert_eq!(
+            space_need(&marker),
+            SpaceNeed::Reserve(bytes + MARKER_BYTES_MAX as u64)
+        );
         let overwriting = marking(0, &[declared[0].clone(), ("k", Expect::Present)]);
         assert_eq!(space_need(&overwriting), SpaceNeed::Nothing);
         let stamp = ("k", Expect::Version(stamp_from(7)));
         let creating = marking(0, &[declared[0].clone(), stamp]);
-        assert_eq!(space_need(&creating), SpaceNeed::Reserve);
+        assert_eq!(space_need(&creating), SpaceNeed::Reserve(bytes));
         for other in [
             marking(MARKER_BYTES_MAX + 1, &declared),
             marking(0, &[]),

@@ -120,8 +120,8 @@ pub(crate) struct Driver {
     exchange: Exchange,
     /// True if a chain changed in this round, so that the set of peers may have changed.
     chains_changed: bool,
-    /// The state of the reserve that the replicas know.
-    is_reserve_spent: bool,
+    /// The room in the disk's reserve that the replicas know.
+    reserve_room_bytes: u64,
 }
 
 impl Drop for Driver {
@@ -168,7 +168,7 @@ impl Driver {
             round: Round::default(),
             exchange: Exchange::default(),
             chains_changed: false,
-            is_reserve_spent: false,
+            reserve_room_bytes: u64::MAX,
         }
     }
 
@@ -332,9 +332,9 @@ impl Driver {
 
     fn check_reserve(&mut self) {
         let backlog = &self.ctx.reads.storage.backlog;
-        let is_spent = self.ctx.space.is_reserve_spent(backlog);
-        if std::mem::replace(&mut self.is_reserve_spent, is_spent) != is_spent {
-            self.step_all(|| Input::ReserveSpent(is_spent));
+        let bytes = self.ctx.space.reserve_room_bytes(backlog);
+        if std::mem::replace(&mut self.reserve_room_bytes, bytes) != bytes {
+            self.step_all(|| Input::ReserveRoom(bytes));
         }
     }
 

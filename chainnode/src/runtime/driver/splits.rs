@@ -35,7 +35,7 @@ impl Host for Driver {
             Input::Room(self.memory_per_replica()),
             Input::Level(level),
             Input::Quota(QuotaInput::Limits(Limit::all_of(&config.quotas))),
-            Input::ReserveSpent(self.is_reserve_spent),
+            Input::ReserveRoom(self.reserve_room_bytes),
             Input::ReadOnly(space.level == SpaceLevel::Full),
             Input::LogFull(space.log_full),
         ] {

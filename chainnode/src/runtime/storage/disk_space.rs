@@ -92,10 +92,10 @@ impl SpaceState {
         self.latest.lock().1
     }
 
-    /// Returns true if markers have no room (D1). It counts the records since the last measurement,
-    /// because a client can write more than the entire reserve before the next.
-    pub(crate) fn is_reserve_spent(&self, backlog: &ApplyBacklog) -> bool {
-        backlog.added_bytes() >= self.reserve_spent_at.load(Ordering::SeqCst)
+    /// Returns the room in the reserve of a full disk (D1). It counts the records since the last
+    /// measurement, because a client can write more than the entire reserve before the next.
+    pub(crate) fn reserve_room_bytes(&self, backlog: &ApplyBacklog) -> u64 {
+        room_bytes(self.reserve_spent_at.load(Ordering::SeqCst), backlog)
     }
 
     /// Returns true if the log depends on prompt flushes and trims for its space.
@@ -200,10 +200,17 @@ impl SpaceMonitor {
     }
 }
 
+/// Rounds the room down by up to an eighth, so that the replicas are not told of every record.
+fn room_bytes(spent_at: u64, backlog: &ApplyBacklog) -> u64 {
+    let bytes = spent_at.saturating_sub(backlog.added_bytes());
+    let rounded_bits = bytes.checked_ilog2().unwrap_or(0).saturating_sub(3);
+    bytes >> rounded_bits << rounded_bits
+}
+
 fn publish_reserve(ctx: &MonitorContext, spent_at: u64) {
     let before = ctx.space.reserve_spent_at.swap(spent_at, Ordering::SeqCst);
-    let added_bytes = ctx.storage.backlog.added_bytes();
-    if (added_bytes >= before) != (added_bytes >= spent_at) {
+    let backlog = &ctx.storage.backlog;
+    if room_bytes(before, backlog) != room_bytes(spent_at, backlog) {
         ctx.inbox.push(Work::DiskSpace);
     }
 }

@@ -14,6 +14,9 @@ use crate::sim::cluster::world::World;
 const MARKER_BYTES: usize = 64;
 const RENEWAL_BYTES: usize = 512;
 const FREE_OVERWRITES_MAX: usize = 2;
+const KEPT_BYTES: u64 = 384 << 10;
+/// The size up to which a batch fits into a tight reserve.
+const SMALL_BATCH_BYTES: usize = 16 << 10;
 
 impl World {
     /// Returns the members' disk space shortages if node `head` must already know them all, because
@@ -104,10 +107,23 @@ impl World {
         let is_local = |command: &&Command| replica.is_some_and(|head| !head.spans_shards(command));
         let batch = self.requests.get(&request).filter(is_local);
         let markers = batch.and_then(batch_of).and_then(new_markers);
-        let has_reserve = self.requests.get(&request).and_then(reserve_of).is_some();
-        let refuses = |member: &Shortage| match markers {
-            Some(markers) => markers > 0 && !member.accepts_markers,
-            None => adds_data && !(has_reserve && member.accepts_markers),
+        let reserve = self.requests.get(&request).and_then(reserve_of);
+        // The oracle does not count bytes, on which the admission of these depends.
+        if matches!(reserve, Some(Reserve::Taking(_)))
+            || reserve.is_some()
+                && (self.requests.get(&request).and_then(batch_of))
+                    .is_some_and(|batch| batch.bytes() > SMALL_BATCH_BYTES)
+        {
+            return;
+        }
+        let refuses = |member: &Shortage| {
+            let has_only_kept_room = member.reserve_room_bytes <= KEPT_BYTES;
+            match (markers, reserve) {
+                (Some(markers), _) => markers > 0 && has_only_kept_room,
+                (None, Some(Reserve::Growing)) => adds_data && has_only_kept_room,
+                (None, Some(_)) => adds_data && member.reserve_room_bytes == 0,
+                (None, None) => adds_data,
+            }
         };
         // A request that waits for a lock or for other shards is admitted later.
         let status = replica.map(|replica| replica.transaction_status(self.clock(head)));

@@ -58,7 +58,7 @@ impl Host for NodeHost<'_> {
         self.0.pass_floor(shard, self.1);
         let node = self.0.node(self.1);
         let (space, is_log_full) = (node.space, node.device.reported_full);
-        self.step_replica(shard, Input::ReserveSpent(space == Space::Spent));
+        self.step_replica(shard, Input::ReserveRoom(space.reserve_room_bytes()));
         self.step_replica(shard, Input::ReadOnly(space != Space::Free));
         self.step_replica(shard, Input::LogFull(is_log_full));
     }

@@ -340,7 +340,7 @@ impl World {
         let node = self.node(n);
         node.space = space;
         node.device.fill(space != Space::Free);
-        self.each(|world| world.step(n, Input::ReserveSpent(space == Space::Spent)));
+        self.each(|world| world.step(n, Input::ReserveRoom(space.reserve_room_bytes())));
         self.each(|world| world.step(n, Input::ReadOnly(space != Space::Free)));
     }
 }

@@ -49,8 +49,20 @@ const STABILIZE_ROUNDS_MAX: usize = 10_000;
 pub(in crate::sim) enum Space {
     Free,
     Full,
-    /// The disk has no room for markers either.
+    /// The reserve has room only for batches that free space.
+    Tight,
+    /// The reserve has no room at all.
     Spent,
+}
+
+impl Space {
+    pub(in crate::sim) const fn reserve_room_bytes(self) -> u64 {
+        match self {
+            Self::Free | Self::Full => u64::MAX,
+            Self::Tight => 128 << 10,
+            Self::Spent => 0,
+        }
+    }
 }
 
 /// A simulated node.

@@ -51,7 +51,7 @@
 //! | `lie 1 lost\|misplaced` | acknowledges the next write, but loses or misplaces it |
 //! | `flip 1 SEED`, `wipe 1 SEED` | flips a written bit; zeroes a written sector |
 //! | `pause 1`, `resume 1` | stops a process (SIGSTOP); continues it |
-//! | `full 1 [spent]`, `room 1` | fills the disk, optionally without room for markers (D1); frees it |
+//! | `full 1 [tight\|spent]`, `room 1` | fills the disk, optionally with little or no reserve (D1); frees it |
 //! | `settings 1 LEASE_MS ROUND_MS` | changes the lease settings |
 //! | `partition 1-2`, `oneway 1->2`, `heal 1-2` | partitions or heals the network |
 //! | `tick MS` | advances time and fires timers |
@@ -311,6 +311,7 @@ fn processes(world: &mut World, words: &[&str]) -> Option<()> {
             world.each(|world| world.step(n, Input::Settings(settings)));
         }
         ["full", n] => world.fill(number(n)?, Space::Full),
+        ["full", n, "tight"] => world.fill(number(n)?, Space::Tight),
         ["full", n, "spent"] => world.fill(number(n)?, Space::Spent),
         ["room", n] => world.fill(number(n)?, Space::Free),
         ["empty", n] => world.empty_disk(number(n)?),

@@ -189,6 +189,11 @@ fn parse_transaction(words: &[&str]) -> Option<Transaction> {
                 queueing.get_or_insert_default().reserve = Some(reserve);
                 continue;
             }
+            ["taking", bytes] => {
+                let reserve = Reserve::Taking(bytes.parse().ok()?);
+                queueing.get_or_insert_default().reserve = Some(reserve);
+                continue;
+            }
             ["else"] => {
                 otherwise = true;
                 continue;

@@ -1,8 +1,10 @@
 //! Calls of `DeleteRange`. A range that exceeds one revision takes several (K7).
 
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::{Instant, sleep};
 
 use super::alone;
 use super::range::{ENTRY_BYTES, encoded_bytes};
@@ -10,6 +12,7 @@ use crate::budget::Charge;
 use crate::call::Call;
 use crate::error::{Error, Result};
 use crate::index::{HistoryPoint, Key, Record};
+use crate::limits::{SMALL_PARTS_PER_REVISION, WRITE_TIMEOUT};
 use crate::store::{Disk, Footprint};
 use crate::wire::request_op::Request;
 use crate::wire::response_op::Response;
@@ -17,6 +20,8 @@ use crate::wire::{DeleteRangeRequest, DeleteRangeResponse, span};
 
 /// Times that writers may double a part of the range before it is deleted.
 const OVERTAKEN_MAX: usize = 8;
+/// The pause after a part that a full disk has refused.
+const ROOM_PAUSE: Duration = Duration::from_millis(100);
 
 pub(crate) async fn delete_range(
     call: &Call,
@@ -24,13 +29,23 @@ pub(crate) async fn delete_range(
     charge: &mut Charge,
 ) -> Result<DeleteRangeResponse> {
     // Only a single revision is atomic, so parts are the last resort.
-    match at_once(call, request.clone(), charge).await {
-        Err(Error::RequestTooLarge) => {}
+    let parts_per_revision = match at_once(call, request.clone(), charge).await {
+        // Half a revision leaves room for keys that are written meanwhile.
+        Err(Error::RequestTooLarge) => 2,
+        Err(Error::NoSpace) => SMALL_PARTS_PER_REVISION,
         done => return done,
-    }
+    };
     *charge = call.charge();
     let mut total = DeleteRangeResponse::default();
-    match Box::pin(in_parts(call, request, charge, &mut total)).await {
+    match Box::pin(in_parts(
+        call,
+        request,
+        parts_per_revision,
+        charge,
+        &mut total,
+    ))
+    .await
+    {
         Ok(()) => Ok(total),
         // The error must not tell the client that nothing was deleted.
         Err(error) if total.deleted > 0 => Err(error.after_effect()),
@@ -54,6 +69,7 @@ async fn at_once(
 async fn in_parts(
     call: &Call,
     mut rest: DeleteRangeRequest,
+    mut parts_per_revision: usize,
     charge: &mut Charge,
     total: &mut DeleteRangeResponse,
 ) -> Result<()> {
@@ -64,9 +80,9 @@ async fn in_parts(
         0
     };
     charge.add(reserved).await?;
-    let mut overtaken = 0;
+    let (mut overtaken, mut progressed_at) = (0, Instant::now());
     loop {
-        let end = end_of_part(call, &rest).await?;
+        let end = end_of_part(call, &rest, parts_per_revision).await?;
         let part = DeleteRangeRequest {
             range_end: end.clone().unwrap_or_else(|| rest.range_end.clone()),
             ..rest.clone()
@@ -76,8 +92,18 @@ async fn in_parts(
                 overtaken += 1;
                 continue;
             }
+            Err(Error::NoSpace) if parts_per_revision < SMALL_PARTS_PER_REVISION => {
+                parts_per_revision = SMALL_PARTS_PER_REVISION;
+                continue;
+            }
+            // The markers of the earlier parts need less room once they are flushed.
+            Err(Error::NoSpace) if total.deleted > 0 && progressed_at.elapsed() < WRITE_TIMEOUT => {
+                sleep(ROOM_PAUSE).await;
+                continue;
+            }
             response => response?,
         };
+        progressed_at = Instant::now();
         total.header = response.header;
         total.deleted += response.deleted;
         let kvs = response.prev_kvs.iter();
@@ -94,12 +120,16 @@ async fn in_parts(
     }
 }
 
-/// Returns the first key beyond half a revision, which leaves room for keys written meanwhile.
-async fn end_of_part(call: &Call, rest: &DeleteRangeRequest) -> Result<Option<Bytes>> {
+/// Returns the first key beyond the next part.
+async fn end_of_part(
+    call: &Call,
+    rest: &DeleteRangeRequest,
+    parts_per_revision: usize,
+) -> Result<Option<Bytes>> {
     let mut footprint = Footprint::new(&call.store.namespace, Disk::Free);
     let mut end = None;
     let visit = |key: &Key, record: &Record| {
-        if !footprint.fits_times(2) {
+        if !footprint.fits_times(parts_per_revision) {
             end = Some(Bytes::copy_from_slice(key));
             return ControlFlow::Break(());
         }

@@ -123,6 +123,7 @@ async fn decide<'r>(
         attempt.changes.gate = gate;
         let decided = attempt.run(request).await;
         let (has_puts, is_upkeep) = (attempt.changes.has_puts(), attempt.changes.is_upkeep());
+        let is_renewal = attempt.changes.is_renewal();
         // Only puts are refused, because deletions are how a user makes room.
         let is_full = decided.is_ok() && has_puts && (disk == Disk::Full || store.is_full()?);
         let path = match (decided, revision) {
@@ -194,7 +195,11 @@ async fn decide<'r>(
             }
             Err(Error::NoSpace) if is_upkeep && disk.has_margin(store) => disk = Disk::Margin,
             Err(Error::NoSpace) if is_upkeep && disk == Disk::Margin => {
-                Box::pin(store.free_margin()).await?;
+                match Box::pin(store.free_margin()).await? {
+                    true => {}
+                    false if is_renewal => disk = Disk::SecondMargin,
+                    false => return Err(Error::NoSpace),
+                }
             }
             step => step?,
         }

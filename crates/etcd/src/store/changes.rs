@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::internal::Turn;
-use catena_client::internal::declare_markers;
+use catena_client::internal::{Reserve, Turn, declare_markers, use_reserve};
 use catena_client::{Batch, Expect};
 
 use super::gate::Gate;
-use super::margin::is_upkeep_key;
+use super::margin::{is_upkeep_key, keeps_size};
 use super::{Entry, Footprint, Outcome, Store, version_of};
 use crate::budget::Charge;
 use crate::config::Mutant;
@@ -30,6 +29,8 @@ pub(crate) enum Disk {
     /// An update that keeps a lock or leads to a compaction was refused, and asks for the margin of
     /// a quota.
     Margin,
+    /// Live data has filled that margin, and an update that does not grow asks for the second.
+    SecondMargin,
 }
 
 impl Disk {
@@ -61,6 +62,8 @@ pub(crate) struct Changes<'a> {
     has_puts: bool,
     /// True if the last put has replaced the value of a key that may use the margin of a quota.
     updates_upkeep_key: bool,
+    /// True if the last put has a value that is hardly longer than the old one.
+    keeps_size: bool,
     /// The gate that holds back the other writers until these changes end.
     pub(crate) gate: Option<Gate>,
 }
@@ -89,6 +92,7 @@ impl<'a> Changes<'a> {
             leases: Vec::new(),
             has_puts: false,
             updates_upkeep_key: false,
+            keeps_size: false,
             gate: None,
         }
     }
@@ -109,6 +113,11 @@ impl<'a> Changes<'a> {
     /// Returns true if the changes may pass as [`Disk::Margin`].
     pub(crate) const fn is_upkeep(&self) -> bool {
         self.updates_upkeep_key && self.count() == 1
+    }
+
+    /// Returns true if the changes may pass as [`Disk::SecondMargin`].
+    pub(crate) const fn is_renewal(&self) -> bool {
+        self.is_upkeep() && self.keeps_size
     }
 
     pub(crate) fn leases(&self) -> &[i64] {
@@ -175,6 +184,7 @@ impl<'a> Changes<'a> {
             position,
             ..Record::default()
         };
+        self.keeps_size = old.is_some_and(|old| keeps_size(&old.value, &value));
         let row = self.store.rows().key(key);
         self.with(|batch| batch.put(row, encode_value(&record, value)));
         self.has_puts = true;
@@ -249,13 +259,17 @@ impl<'a> Changes<'a> {
         let is_declared = match self.disk {
             Disk::Free => false,
             Disk::Full => true,
-            Disk::Margin => self.is_upkeep(),
+            Disk::Margin | Disk::SecondMargin => self.is_upkeep(),
         };
         assert!(
             self.disk != Disk::Full || !self.has_puts,
             "K21: a full disk gets no new value"
         );
+        let is_in_second_margin = self.disk == Disk::SecondMargin && self.is_renewal();
         let mut batch = self.batch;
+        if is_in_second_margin {
+            batch = use_reserve(batch, Reserve::Freeing);
+        }
         let is_revision = self.footprint.keys > 0 || self.required_revision.is_some();
         let (mut deferred_condition, mut gate_condition) = (None, None);
         if is_revision {

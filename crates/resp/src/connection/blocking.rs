@@ -97,18 +97,19 @@ impl Waiting {
             Reply::Null => {}
             // As in Redis, a key that gets another type does not end the wait.
             _ if has_blocked && is_plain_pop && reply == wrong_type() => {}
-            // Workers exit on an error, so they wait for the end of an outage instead.
+            // Workers exit on an error, so they wait for room instead. The rows of deleted
+            // collections free it only later.
+            Reply::Error(_, ErrorKind::OverQuota | ErrorKind::DiskFull) => {
+                self.waiter.on_failed();
+                self.retry_at = Some(Instant::now() + ROOM_POLL_INTERVAL);
+                self.at_timeout = Some(Reply::NullArray);
+                return None;
+            }
+            // Likewise, they wait for the end of an outage.
             _ if reply.is_retryable() => {
                 self.waiter.on_failed();
                 self.retry_at = Some(Instant::now() + RETRY_DELAY);
                 self.at_timeout.get_or_insert(reply);
-                return None;
-            }
-            // Likewise, a move waits for room. The rows of deleted collections free it only later.
-            Reply::Error(_, ErrorKind::OverQuota) => {
-                self.waiter.on_failed();
-                self.retry_at = Some(Instant::now() + ROOM_POLL_INTERVAL);
-                self.at_timeout = Some(Reply::NullArray);
                 return None;
             }
             _ => return Some(reply),

@@ -42,6 +42,12 @@ pub(super) enum Role {
     Other,
 }
 
+impl Role {
+    pub(super) const REGISTRATION: Self = Self::Bookkeeping {
+        is_registration: true,
+    };
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Write {
     pub(super) role: Role,
@@ -161,9 +167,7 @@ mod tests {
         is_blocking_pop: true,
     };
 
-    const REGISTRATION: Role = Role::Bookkeeping {
-        is_registration: true,
-    };
+    const REGISTRATION: Role = Role::REGISTRATION;
 
     const fn write(role: Role, bytes: u64) -> Write {
         Write { role, bytes }

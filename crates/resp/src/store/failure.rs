@@ -182,6 +182,7 @@ impl Failure {
         match self {
             Self::Sdk(Error::Unknown(_)) => ErrorKind::Unknown,
             Self::Sdk(error) if error.exceeded_quota().is_some() => ErrorKind::OverQuota,
+            Self::Sdk(Error::Failed(Cause::ReadOnly(_))) => ErrorKind::DiskFull,
             Self::Sdk(error) if error.is_unavailable() => ErrorKind::Unavailable,
             Self::Contended | Self::Blocked | Self::Torn(_) | Self::EarlierTimeout => {
                 ErrorKind::Unavailable

@@ -40,7 +40,10 @@ pub(super) struct Outage {
 pub(super) fn has_timed_out(reply: &Reply, began: Instant) -> bool {
     matches!(
         reply,
-        Reply::Error(_, ErrorKind::Unavailable | ErrorKind::Unknown)
+        Reply::Error(
+            _,
+            ErrorKind::DiskFull | ErrorKind::Unavailable | ErrorKind::Unknown
+        )
     ) && began.elapsed() >= MEMORY
 }
 

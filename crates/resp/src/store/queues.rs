@@ -37,6 +37,42 @@ pub(super) struct Queue {
     pub(super) pool: Pool,
     /// The time at which a blocking pop last took an element.
     pub(super) popped_at: Option<Instant>,
+    /// True once a worker has tried to register that records its jobs after a plain pop.
+    pub(super) has_recorder: bool,
+    pub(super) unrecorded: Unrecorded,
+}
+
+/// The size of the popped jobs that have no record yet. A job is forgotten after one or two
+/// [`FOLLOW_UP_WINDOW`]s, because its worker may write none, or write it through another node.
+#[derive(Debug, Default)]
+pub(super) struct Unrecorded {
+    /// The start of the current window.
+    since: Option<Instant>,
+    earlier_bytes: u64,
+    current_bytes: u64,
+}
+
+impl Unrecorded {
+    pub(super) fn bytes(&mut self, now: Instant) -> u64 {
+        let age = now.saturating_duration_since(*self.since.get_or_insert(now));
+        if age >= FOLLOW_UP_WINDOW {
+            let ended_bytes = std::mem::take(&mut self.current_bytes);
+            self.earlier_bytes = ended_bytes * u64::from(age < 2 * FOLLOW_UP_WINDOW);
+            self.since = Some(now);
+        }
+        self.earlier_bytes + self.current_bytes
+    }
+
+    pub(super) fn on_pop(&mut self, now: Instant, job_bytes: u64) {
+        self.bytes(now);
+        self.current_bytes += job_bytes;
+    }
+
+    pub(super) fn on_record(&mut self, bytes: u64) {
+        let earlier_bytes = bytes.min(self.earlier_bytes);
+        self.earlier_bytes -= earlier_bytes;
+        self.current_bytes = self.current_bytes.saturating_sub(bytes - earlier_bytes);
+    }
 }
 
 /// The state of one user.
@@ -93,5 +129,24 @@ impl Executor {
         let probe = Batch::new().put_with_ttl([&prefix[..], b"probe"].concat(), "", ROW_TTL);
         client.batch(use_reserve(probe, Reserve::Growing)).await?;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_counts_until_its_record_and_for_at_most_two_windows() {
+        let (mut jobs, start) = (Unrecorded::default(), Instant::now());
+        jobs.on_pop(start, 100);
+        jobs.on_pop(start + FOLLOW_UP_WINDOW, 20);
+        jobs.on_record(30);
+        assert_eq!(jobs.bytes(start + FOLLOW_UP_WINDOW), 90);
+        for window in 2..10 {
+            jobs.on_pop(start + window * FOLLOW_UP_WINDOW, 20);
+        }
+        assert_eq!(jobs.bytes(start + 9 * FOLLOW_UP_WINDOW), 40);
+        assert_eq!(jobs.bytes(start + 11 * FOLLOW_UP_WINDOW), 0);
     }
 }

@@ -260,7 +260,14 @@ fn crash(world: &Cluster, rng: &mut Rng, n: u64) -> String {
 /// Draws a change of a node's lease duration and round interval, or fills or frees its disk.
 pub(super) fn setting(n: u64, rng: &mut Rng) -> (Fault, String) {
     match rng.below(4) {
-        0 if rng.one_in(2) => (Fault::FullDisk, format!("full {n} spent")),
+        0 if rng.one_in(2) => {
+            let reserve = if n.is_multiple_of(2) {
+                "tight"
+            } else {
+                "spent"
+            };
+            (Fault::FullDisk, format!("full {n} {reserve}"))
+        }
         0 => (Fault::FullDisk, format!("full {n}")),
         1 => (Fault::FullDisk, format!("room {n}")),
         _ => {

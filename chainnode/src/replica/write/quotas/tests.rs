@@ -202,6 +202,54 @@ fn a_pop_passes_a_full_quota_on_a_disk_whose_reserve_is_spent() {
 }
 
 #[test]
+fn a_batch_gets_only_the_room_that_the_reserve_has() {
+    let large = |kind| format!("{kind} + put q/a {}", "0".repeat(600 << 10));
+    for (request, room_kib, expected) in [
+        (large("freeing"), 590, false),
+        (large("freeing"), 610, true),
+        (large("growing"), 610, false),
+        (large("growing"), 1000, true),
+        ("taking 500000 + del p/z".into(), 850, false),
+        ("taking 500000 + del p/z".into(), 900, true),
+    ] {
+        let world = &mut with_full_prefix();
+        execute(world, "full 1").expect("a valid command");
+        world.step(1, Input::ReserveRoom(room_kib << 10));
+        execute(world, &format!("at 1 transaction {request}")).expect("a valid command");
+        let is_refused = matches!(
+            world.replies.last(),
+            Some((_, Err(Refusal::ReadOnly { .. })))
+        );
+        assert_eq!(!is_refused, expected, "{room_kib} KiB: {request:.50}");
+    }
+}
+
+#[test]
+fn uncommitted_records_count_against_the_reserve() {
+    let world = &mut World::default();
+    for line in [
+        "nodes 1,2",
+        "chain 1,2",
+        "full 2 tight",
+        "stabilize",
+        "pause 2",
+    ] {
+        execute(world, line).expect("a valid command");
+    }
+    for (key, refusals) in [("a", 0), ("b", 1)] {
+        let value = "0".repeat(100 << 10);
+        execute(
+            world,
+            &format!("at 1 transaction freeing + put {key} {value}"),
+        )
+        .expect("valid");
+        let is_refusal =
+            |reply: &&(_, Result<_, _>)| matches!(reply.1, Err(Refusal::ReadOnly { .. }));
+        assert_eq!(world.replies.iter().filter(is_refusal).count(), refusals);
+    }
+}
+
+#[test]
 fn a_prepare_keeps_its_room_until_it_is_resolved() {
     let world = &mut World::default();
     let transaction = format!("at 2 transaction put a 1 + put x/a {:0600}", 0);

@@ -350,6 +350,7 @@ impl<'a> Transaction<'a> {
         // A run stops early at the limits of a group, and its batch covers only the units that ran.
         self.count = run.replies.len();
         self.loader.charge(run.bytes)?;
+        self.note_recorders(&run.space);
         // All rows were current at one time during the command, so a commit would prove nothing
         // more.
         if run.commit.changes.is_empty() && run.commit.is_snapshot {
@@ -394,7 +395,7 @@ impl<'a> Transaction<'a> {
         self.executor.meter.add_rows(run.commit.ops(), run.bytes);
         self.wrote = std::mem::take(&mut run.wrote);
         self.space = std::mem::take(&mut run.space);
-        self.reserve = self.common_reserve(self.room);
+        self.reserve = self.choose_reserve();
         let builds = if run.commit.plan.generations.is_empty() {
             Vec::new()
         } else {

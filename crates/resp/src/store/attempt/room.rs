@@ -10,7 +10,7 @@ use super::step::Room;
 use crate::store::Meter;
 use crate::store::credit::{Credit, Margin, Role, Write};
 use crate::store::failure::Failure;
-use crate::transaction::{Unit, Wrote};
+use crate::transaction::{Space, Unit, Wrote};
 
 impl Room {
     const fn margin(self) -> Margin {
@@ -41,7 +41,7 @@ impl Transaction<'_> {
             is_registration: unit.registers(),
         };
         let role = match self.wrote[at] {
-            Wrote::Step(Reserve::Freeing) => Role::Freeing {
+            Wrote::Step(Reserve::Freeing | Reserve::Taking(_)) => Role::Freeing {
                 is_blocking_pop: matches!(unit, Unit::Call(call) if call.may_block()),
             },
             Wrote::Step(Reserve::Growing) => Role::Growing {
@@ -76,13 +76,59 @@ impl Transaction<'_> {
     }
 
     /// Returns the reserve that all writers of the last run may use in `room`, if there is one.
-    pub(super) fn common_reserve(&self, room: Room) -> Option<Reserve> {
+    fn common_reserve(&self, room: Room) -> Option<Reserve> {
         if room == Room::Ordinary {
             return None;
         }
         let mut reserves = self.claims(room).into_iter().map(|(_, reserve)| reserve);
         let first = reserves.next()?;
         first.filter(|_| reserves.all(|other| other == first))
+    }
+
+    /// Returns the size of the job that a unit has taken, if it exists only in the unit's reply now.
+    fn job_bytes(&self, at: usize) -> Option<u64> {
+        let is_plain_pop = matches!(&self.units[at], Unit::Call(call) if call.is_plain_pop());
+        is_plain_pop.then(|| self.space[at].growth.unsigned_abs())
+    }
+
+    /// Notices the workers that record their jobs. Their registration may change nothing, or fail.
+    pub(super) fn note_recorders(&self, space: &[Space]) {
+        for (unit, space) in self.units.iter().zip(space) {
+            if space.shape.is_bookkeeping(unit) && unit.registers() {
+                self.executor
+                    .store
+                    .0
+                    .queues
+                    .of(unit.first_row())
+                    .has_recorder = true;
+            }
+        }
+    }
+
+    /// Returns the reserve for the last run's batch. If it pops jobs that their workers will record, a
+    /// full disk must have room for those records too.
+    pub(super) fn choose_reserve(&self) -> Option<Reserve> {
+        let common = self.common_reserve(self.room);
+        let jobs = self.writers().filter_map(|(at, _)| self.job_bytes(at));
+        let Some(job_bytes) = jobs.reduce(|sum, bytes| sum + bytes) else {
+            return common;
+        };
+        // A full disk refuses the other batches anyway, unless they have asked for a reserve.
+        let adds_nothing = |(at, _): (usize, _)| {
+            matches!(
+                self.wrote[at],
+                Wrote::Changes | Wrote::Step(Reserve::Freeing)
+            )
+        };
+        let may_pass = common == Some(Reserve::Freeing) || self.writers().all(adds_nothing);
+        let queues = &self.executor.store.0.queues;
+        let mut queue = queues.of(self.units.iter().find_map(Unit::first_row));
+        if queue.has_recorder && may_pass {
+            return Some(Reserve::Taking(
+                job_bytes + queue.unrecorded.bytes(Instant::now()),
+            ));
+        }
+        common
     }
 
     /// Returns the reserve that the last run's batch asks for.
@@ -144,10 +190,15 @@ impl Transaction<'_> {
 
     /// Charges and credits the writers of a batch that has committed.
     pub(super) fn settle(&self) {
+        let has_used_margin = self.reserve.is_some() && self.room != Room::Ordinary;
         for (at, meter) in self.writers() {
             let write = self.write_of(at);
             let is_step = matches!(self.wrote[at], Wrote::Step(_));
-            if !is_step && self.reserve.is_none() {
+            if write.role == Role::REGISTRATION {
+                let mut queue = self.executor.store.0.queues.of(self.units[at].first_row());
+                queue.unrecorded.on_record(write.bytes);
+            }
+            if !is_step && !has_used_margin {
                 if matches!(write.role, Role::Bookkeeping { .. }) && self.space[at].growth > 0 {
                     meter.worker.lock().credit.on_ordinary_room();
                 }
@@ -155,7 +206,7 @@ impl Transaction<'_> {
             }
             let mut queue = self.executor.store.0.queues.of(self.units[at].first_row());
             let mut worker = meter.worker.lock();
-            if self.reserve.is_some() {
+            if has_used_margin {
                 let margin = self.room.margin();
                 worker.credit.pay(&mut queue.pool, write, margin);
             }
@@ -163,7 +214,11 @@ impl Transaction<'_> {
                 worker.credit.on_step(&mut queue.pool, write);
             }
             if matches!(&self.units[at], Unit::Call(call) if call.may_block()) {
-                (worker.has_popped, queue.popped_at) = (true, Some(Instant::now()));
+                let now = Instant::now();
+                (worker.has_popped, queue.popped_at) = (true, Some(now));
+                queue
+                    .unrecorded
+                    .on_pop(now, self.job_bytes(at).unwrap_or(0));
             }
         }
     }
