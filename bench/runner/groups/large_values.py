@@ -1,4 +1,4 @@
-"""Redis GETs of a few large values through one listener of three, against Valkey.
+"""Redis GETs of a few large values through the listeners, against Valkey.
 
 The values are random, and fit into the row cache.
 
