@@ -163,10 +163,8 @@ fn a_node_that_cannot_read_the_setting_still_causes_notifications() {
     cluster.kill(down);
     cluster.kill(spare);
     cluster.restart(spare);
-    let mut writer = Connection::open(cluster.resp_addr(spare));
-    wait_until("the node serves", || {
-        writer.run("SET string 1") == Value::ok()
-    });
+    let mut writer = Connection::open_when_serving(cluster.resp_addr(spare));
+    assert_eq!(writer.run("SET string 1"), Value::ok());
     assert_eq!(writer.run("LPUSH list a").integer(), 1);
     assert_message(&mut subscriber, "__keyevent@0__:lpush", "list");
 }
