@@ -190,17 +190,19 @@ fn a_native_client_cannot_delete_an_element_by_accident() {
     clients.push("list", "item");
     let (native, rows) = (clients.native.clone(), clients.rows("resp/0/list\0"));
     let (element, ttl) = (|| rows[0].key.clone(), Duration::from_millis(1));
+    let header = clients.rows("resp/0/list").remove(0);
     let guarded = Batch::new().expect(element(), Expect::Present);
     for result in clients.runtime.block_on(async {
         [
             native.delete(element()).await.map(drop),
+            native.put(header.key, header.value).await.map(drop),
             native.put(element(), "other").await.map(drop),
             native.set_ttl(element(), Some(ttl)).await.map(drop),
             native.batch(guarded.delete(element())).await.map(drop),
         ]
     }) {
         let error = result.expect_err("the row is protected").to_string();
-        assert!(error.contains("element of a Redis collection"), "{error}");
+        assert!(error.contains("part of a Redis collection"), "{error}");
     }
 
     // An SDK before 0.6 deletes a range like this.

@@ -201,8 +201,8 @@ impl ServerContext {
     /// because a listener writes them as the user.
     fn check_collection_rows(&self, sender: &Sender, command: &Command) -> Verdict {
         let touched = collection_rows::touched_by(command, || self.seal());
-        if touched.stray_element {
-            let why = "the row is an element of a Redis collection: change it with a Redis command, \
+        if touched.stray_part {
+            let why = "the row is a part of a Redis collection: change it with a Redis command, \
                        or delete the collection's key";
             return Err(Refusal::new(Reason::Invalid, why));
         }

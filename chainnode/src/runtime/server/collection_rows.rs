@@ -1,12 +1,13 @@
 //! The protection of the rows behind a Redis key from native writes.
 //!
 //! A native scan shows the element rows of a collection, so a program may delete them like other
-//! keys. The collection would then lack elements, and a lookup of one could not notice that.
+//! keys. The collection would then lack elements, and a lookup of one could not notice that. The
+//! same happens if a program puts an earlier header back.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use catena_composite::internal::{DATABASE_ROWS, ElementRow, Generation, Seal};
+use catena_composite::internal::{DATABASE_ROWS, Generation, Seal, may_be_header};
 use catena_proto::batch::{Batch, ChangeOp, Condition};
 use catena_proto::internal::transaction::batch_of;
 use catena_proto::op::{Command, Expect, WriteOp};
@@ -16,37 +17,72 @@ use catena_proto::op::{Command, Expect, WriteOp};
 pub(super) struct Touched {
     /// It puts a row that subscribers take for keyspace notifications.
     pub(super) notification: bool,
-    /// It changes an element without a condition on its header or on its generation's fence. Every
-    /// writer that knows collections has one.
-    pub(super) stray_element: bool,
+    /// It changes an element, or puts a header that has element rows, without a condition on that
+    /// header or on its generation's fence. Every writer that knows collections has one.
+    pub(super) stray_part: bool,
+}
+
+/// The new contents of a row.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Written<'a> {
+    Deletion,
+    Value(&'a Bytes),
+    /// A change that depends on the old row.
+    Derived,
 }
 
 pub(super) fn touched_by(command: &Command, seal: impl Fn() -> Seal) -> Touched {
     let (mut touched, batch) = (Touched::default(), batch_of(command));
     let mut conditions: Option<BTreeSet<&[u8]>> = None;
-    let mut is_guarded = |row: ElementRow<'_>| {
+    let mut has_condition = |key: &[u8]| {
         let keys = conditions.get_or_insert_with(|| {
             let conditions = batch.iter().flat_map(|batch| &batch.conditions);
             conditions.map(|condition| &condition.key[..]).collect()
         });
-        keys.contains(row.key) || keys.contains(row.prefix)
+        keys.contains(key)
     };
-    let mut visit = |key: &Bytes, is_delete: bool| {
-        let row = DATABASE_ROWS.contains(key).then(|| seal().element(key));
-        match row.flatten() {
-            Some(row) if row.generation == Generation::EVENTS => touched.notification |= !is_delete,
-            Some(row) => touched.stray_element |= !row.name.is_empty() && !is_guarded(row),
-            None => {}
+    let mut visit = |key: &Bytes, written: Written<'_>| {
+        if !DATABASE_ROWS.contains(key) {
+            return;
+        }
+        match (seal().element(key), written) {
+            (Some(row), _) if row.generation == Generation::EVENTS => {
+                touched.notification |= written != Written::Deletion;
+            }
+            (Some(row), _) => {
+                touched.stray_part |=
+                    !(row.name.is_empty() || has_condition(row.key) || has_condition(row.prefix));
+            }
+            (None, Written::Value(value)) if may_be_header(value) && !has_condition(key) => {
+                let generation = seal().open(key, value).and_then(|header| header.generation);
+                let fence = generation.map(|generation| seal().element_prefix(key, generation));
+                touched.stray_part |= fence.is_some_and(|fence| !has_condition(&fence));
+            }
+            (None, _) => {}
         }
     };
     if let Command::Write { key, op } = command {
-        visit(key, *op == WriteOp::Delete);
+        let written = match op {
+            WriteOp::Delete => Written::Deletion,
+            WriteOp::Put { value } | WriteOp::Cas { value, .. } => Written::Value(value),
+            WriteOp::Incr { .. } | WriteOp::Append { .. } => Written::Derived,
+        };
+        visit(key, written);
     }
     for change in batch
         .iter()
         .flat_map(|batch| batch.changes.iter().chain(&batch.otherwise))
     {
-        visit(&change.key, change.op == ChangeOp::Delete);
+        let written = match &change.op {
+            ChangeOp::Delete => Written::Deletion,
+            ChangeOp::Put { value, .. } | ChangeOp::PutKeepingTtl { value } => {
+                Written::Value(value)
+            }
+            ChangeOp::Incr { .. } | ChangeOp::Append { .. } | ChangeOp::SetTtl { .. } => {
+                Written::Derived
+            }
+        };
+        visit(&change.key, written);
     }
     touched
 }

@@ -99,8 +99,9 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     let consistent = copied?;
     let Exported { rows, bytes } = writer.finish(output)?;
     if let Some(why) = selection.collections.keep().describe() {
-        let help = "the export has all other keys; run it again, and if that does not help, rows \
-                    of these collections were changed by a native client: delete their keys";
+        let help = "the export has all other keys; run it again, with a range that does not end \
+                    among the rows of these collections. If that does not help, they are corrupt: \
+                    delete their keys";
         return Err(Failure::new(Exit::Failed, "damaged", what, why, help));
     }
     if file == "-" {
