@@ -195,10 +195,12 @@ async fn decide<'r>(
             }
             Err(Error::NoSpace) if is_upkeep && disk.has_margin(store) => disk = Disk::Margin,
             Err(Error::NoSpace) if is_upkeep && disk == Disk::Margin => {
-                match Box::pin(store.free_margin()).await? {
-                    true => {}
-                    false if is_renewal => disk = Disk::SecondMargin,
-                    false => return Err(Error::NoSpace),
+                let has_freed = Box::pin(store.free_margin()).await?;
+                if !has_freed && !is_renewal {
+                    return Err(Error::NoSpace);
+                }
+                if !has_freed {
+                    disk = Disk::SecondMargin;
                 }
             }
             step => step?,

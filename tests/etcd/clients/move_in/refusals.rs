@@ -68,7 +68,7 @@ async fn two_etcds_with_one_cluster_id_are_told_apart() {
             .ok(get("key"))
             .await
             .header
-            .map(|it| it.cluster_id)
+            .map(|header| header.cluster_id)
     };
     assert_eq!(id(&etcd).await, id(&twin).await);
 
