@@ -10,6 +10,7 @@ use catena_proto::range::KeyRange;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
+use crate::import::Witnesses;
 use crate::index::{LIVE, Record};
 
 /// The version of this format.
@@ -19,6 +20,8 @@ const ANCHOR: &[u8] = b"anchor";
 const DEFERRED: &[u8] = b"deferred";
 const GATE: &[u8] = b"gate";
 const REPLACED: &[u8] = b"h/";
+const CHECKPOINT: &[u8] = b"import/checkpoint";
+const LOADING: &[u8] = b"import/loading/";
 const IMPORT_LOCK: &[u8] = b"import/lock";
 const IMPORT_SESSION: &[u8] = b"import/session";
 const IMPORTED: &[u8] = b"import/result";
@@ -150,6 +153,17 @@ impl Rows {
         [&self.prefix[..], MEMBERS, node.as_bytes()].concat().into()
     }
 
+    /// Returns the row of a follower's checkpoint (K29). It is empty during the first copy.
+    pub(crate) fn checkpoint(&self) -> Bytes {
+        [&self.prefix[..], CHECKPOINT].concat().into()
+    }
+
+    /// Returns the row that a listener keeps until it has loaded the keys of an import (K30).
+    pub(crate) fn loading(&self, node: u64) -> Bytes {
+        let node = node.to_string();
+        [&self.prefix[..], LOADING, node.as_bytes()].concat().into()
+    }
+
     /// Returns the lock under which an import writes (K27).
     pub(crate) fn import_lock(&self) -> Bytes {
         [&self.prefix[..], IMPORT_LOCK].concat().into()
@@ -192,6 +206,10 @@ impl Rows {
 
     pub(crate) fn all_leases(&self) -> KeyRange {
         self.all(LEASES)
+    }
+
+    pub(crate) fn all_loading(&self) -> KeyRange {
+        self.all(LOADING)
     }
 
     pub(crate) fn all_members(&self) -> KeyRange {
@@ -428,6 +446,9 @@ pub(crate) struct Importing {
     pub(crate) prefix: Bytes,
     /// True if clients may have used the source during the import.
     pub(crate) has_followed: bool,
+    /// A random number, by which a run notices that its import was canceled and another has begun.
+    #[serde(default)]
+    pub(crate) id: u64,
 }
 
 impl Importing {
@@ -455,6 +476,8 @@ pub struct Imported {
     pub keys: u64,
     /// The number of leases.
     pub leases: u64,
+    #[serde(default)]
+    pub(crate) witnesses: Witnesses,
 }
 
 /// The contents of a listener's row below `members/`, as JSON.

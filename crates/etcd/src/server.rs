@@ -4,7 +4,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use catena_client::internal::Follower;
 use catena_client::{Client, Options};
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -15,10 +14,9 @@ use tonic::codegen::http::{Request, Response};
 use crate::access::Credentials;
 use crate::config::Config;
 use crate::error::{Error, Result};
-use crate::feed::{End, load};
+use crate::feed::{End, Preloaded, load, preload};
 use crate::limits::{CALLS_MAX, WAIT_TIMEOUT};
 use crate::namespace::Namespace;
-use crate::rows::Importing;
 use crate::store::Store;
 use crate::{http, upkeep};
 
@@ -164,12 +162,12 @@ impl Server {
     async fn keep_loaded(&self, client: &Client) {
         let namespace = &self.0.namespace;
         let name = &namespace.config.namespace;
-        let mut changed_at = 0;
+        let (mut changed_at, mut preloaded) = (0, None);
         let mut log_at = Instant::now() + FAILURE_GRACE;
         loop {
             let began = Instant::now();
             let mut pause = RETRY_MIN;
-            let end = match Box::pin(load(namespace, client, changed_at)).await {
+            let end = match Box::pin(load(namespace, client, changed_at, preloaded.take())).await {
                 Ok((store, mut feed)) => {
                     changed_at = 0;
                     let store = Arc::new(store);
@@ -196,7 +194,7 @@ impl Server {
                 }
             };
             if let End::Failed(Error::Importing) = end {
-                Box::pin(self.wait_for_import(client)).await;
+                preloaded = Box::pin(self.wait_for_import(client)).await;
                 // K25: the import's rows are no foreign writes, since it ends the history itself.
                 (changed_at, log_at) = (0, Instant::now() + FAILURE_GRACE);
                 continue;
@@ -222,7 +220,7 @@ impl Server {
     }
 
     /// Refuses all calls until the import has finished or is canceled.
-    async fn wait_for_import(&self, client: &Client) {
+    async fn wait_for_import(&self, client: &Client) -> Option<Preloaded> {
         let namespace = self.namespace();
         let name = &namespace.config.namespace;
         tracing::info!(
@@ -230,13 +228,15 @@ impl Server {
             "refusing etcd clients until `catena import-etcd` has finished"
         );
         self.enter(Phase::Refused(Error::Importing));
-        let mut state = Follower::new(client, &namespace.rows.state);
         loop {
-            match state.next().await {
-                Ok(Some(contents)) if Importing::decode(&contents).is_some() => {}
-                Ok(_) => return self.enter(Phase::Loading),
-                Err(_) => sleep(RETRY_MIN).await,
+            match preload(namespace, client).await {
+                Ok(preloaded) => {
+                    self.enter(Phase::Loading);
+                    return preloaded;
+                }
+                Err(end) => tracing::debug!(name, why = %end, "cannot load the import's keys yet"),
             }
+            sleep(RETRY_MIN).await;
         }
     }
 

@@ -177,10 +177,14 @@ impl Run<'_> {
         };
         let imported = Box::pin(copying).await.map_err(unfinished)?;
         display.show(Progress::Loading(imported.keys));
-        // The listeners read the rows that this run has read.
+        // The listeners read the rows that this run has read, unless they have begun earlier.
+        let load_time = match self.target.is_loading().await {
+            Ok(true) => LOAD_WAIT_MAX,
+            _ => began.elapsed().min(LOAD_WAIT_MAX),
+        };
         if !self
             .target
-            .wait_until_served(global.timeout + began.elapsed().min(LOAD_WAIT_MAX))
+            .wait_until_served(global.timeout + load_time)
             .await
         {
             warn(
@@ -316,6 +320,11 @@ fn failure(error: ImportError) -> Failure {
             Exit::Failed,
             "other_import",
             "pass that cluster and prefix; --cancel removes an import that has not finished",
+        ),
+        ImportError::OtherHistory => (
+            Exit::Failed,
+            "other_import",
+            "pass the addresses of that etcd; --cancel removes an import that has not finished",
         ),
         ImportError::NotImporting => (
             Exit::NotFound,

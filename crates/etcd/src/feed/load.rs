@@ -15,7 +15,7 @@ use catena_proto::range::printable;
 use futures::{StreamExt, TryStreamExt};
 use tokio::time::{Instant, sleep};
 
-use super::{End, Feed, parse};
+use super::{End, Feed, Preloaded, parse};
 use crate::error::Error;
 use crate::index::{FIRST_REVISION, Index, Key};
 use crate::limits::LEASE_TTL_MIN;
@@ -60,21 +60,38 @@ pub(crate) async fn load(
     namespace: &Arc<Namespace>,
     client: &Client,
     changed_at: i64,
+    preloaded: Option<Preloaded>,
 ) -> Result<(Store, Feed), End> {
+    let has_keys = preloaded.is_some();
+    let Preloaded {
+        feed,
+        index,
+        newest,
+    } = match preloaded {
+        Some(preloaded) => {
+            tracing::info!("using the etcd keys that were loaded during the import");
+            preloaded
+        }
+        // K3: the feed starts before the scans, so that no change falls between them.
+        None => Preloaded {
+            feed: Feed::open(client, &namespace.rows).await?,
+            index: Index::default(),
+            newest: 0,
+        },
+    };
     let mut loader = Loader {
         client,
         rows: &namespace.rows,
-        // K3: the feed starts before the scans, so that no change falls between them.
-        feed: Feed::open(client, &namespace.rows).await?,
-        index: Index::default(),
+        feed,
+        index,
         purged: Vec::new(),
         moved: Vec::new(),
         ended_leases: BTreeSet::new(),
-        newest: 0,
+        newest,
         reported_at: Instant::now(),
     };
     let is_raised = loader.check().await?;
-    loader.scan_all().await?;
+    loader.scan_all(has_keys).await?;
     let mut summary = loader.summary().await?;
     let needs_reset = loader.needs_reset(&summary, changed_at, is_raised);
     let mut is_unanchored = false;
@@ -176,11 +193,14 @@ impl Loader<'_> {
         })
     }
 
-    async fn scan_all(&mut self) -> Result<(), End> {
+    /// Scans the rows of values and leases, but not the keys if the index `has_keys` already.
+    async fn scan_all(&mut self, has_keys: bool) -> Result<(), End> {
         let rows = self.rows;
+        let keys = (!has_keys).then(|| rows.all_keys());
         // A tombstone is deleted together with its key's row. In the other order, the scans could
         // find the row and miss the tombstone.
-        for range in [rows.all_replaced(), rows.all_keys(), rows.all_leases()] {
+        let ranges = [Some(rows.all_replaced()), keys, Some(rows.all_leases())];
+        for range in ranges.into_iter().flatten() {
             let mut scan = self.client.scan(scan_of(range));
             let mut failures = 0;
             loop {

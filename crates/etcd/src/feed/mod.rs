@@ -2,6 +2,7 @@
 
 mod commit;
 mod load;
+mod preload;
 
 use std::sync::atomic::Ordering;
 
@@ -12,6 +13,7 @@ use catena_proto::range::printable;
 
 use self::commit::Commit;
 pub(crate) use self::load::load;
+pub(crate) use self::preload::{Preloaded, preload};
 use crate::error::Error;
 use crate::rows::Rows;
 use crate::store::{Store, revision_of};
@@ -31,6 +33,8 @@ pub(crate) enum End {
 #[derive(Debug)]
 pub(crate) struct Feed {
     watch: Watch,
+    /// Events that the watch has returned, and that come next.
+    unread: Vec<WatchEvent>,
     /// The position of the start, or of the last event.
     position: i64,
     /// The shard's recovery epoch. A later one ends the watch.
@@ -51,12 +55,16 @@ impl Feed {
             position: revision_of(start.seq),
             recovered: start.recovered.unwrap_or(Epoch::ZERO),
             watch,
+            unread: Vec::new(),
         })
     }
 
     /// Returns the next events, or none about once a second. It is cancel-safe.
     async fn next(&mut self) -> Result<Vec<WatchEvent>, catena_client::Error> {
-        let events = self.watch.next().await?;
+        let mut events = std::mem::take(&mut self.unread);
+        if events.is_empty() {
+            events = self.watch.next().await?;
+        }
         if let Some(last) = events.last() {
             self.position = revision_of(last.seq);
         }

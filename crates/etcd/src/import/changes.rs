@@ -4,7 +4,7 @@
 //! reports do not: some releases send them ahead of events. A watch of only the prefix is the
 //! fallback for a user who may read no more.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,7 +37,6 @@ pub struct LaterWrite {
 
 pub(super) struct Changes<'a> {
     source: &'a Source,
-    keys: KeyRange,
     watches_all_keys: bool,
     with_previous: bool,
     /// The last revision whose events have all been returned.
@@ -48,15 +47,9 @@ pub(super) struct Changes<'a> {
 }
 
 impl<'a> Changes<'a> {
-    pub(super) fn after(
-        source: &'a Source,
-        keys: KeyRange,
-        revision: i64,
-        with_previous: bool,
-    ) -> Self {
+    pub(super) fn after(source: &'a Source, revision: i64, with_previous: bool) -> Self {
         Self {
             source,
-            keys,
             watches_all_keys: true,
             with_previous,
             revision,
@@ -110,23 +103,32 @@ impl<'a> Changes<'a> {
             return Err(ImportError::Compacted);
         }
         self.received_at = Instant::now();
-        let revisions = response.events.iter().filter_map(|event| event.kv.as_ref());
-        if let Some(last) = revisions.map(|kv| kv.mod_revision).max() {
+        let kvs = response.events.iter().filter_map(|event| event.kv.as_ref());
+        let mut last = self.revision;
+        for revision in kvs.map(|kv| kv.mod_revision) {
+            // Those releases also drop deletions if a compaction reaches a watch that is behind.
+            if self.watches_all_keys && revision > last + 1 {
+                return Err(ImportError::Compacted);
+            }
+            last = last.max(revision);
+        }
+        if last > self.revision {
             self.revision = last - i64::from(response.fragment);
         }
-        let is_copied = |event: &Event| event.kv.iter().any(|kv| self.keys.contains(&kv.key));
+        let is_copied =
+            |event: &Event| event.kv.iter().any(|kv| self.source.keys.contains(&kv.key));
         response.events.retain(is_copied);
         Ok(Some(response.events))
     }
 
-    async fn open(&mut self) -> Result<()> {
+    pub(super) async fn open(&mut self) -> Result<()> {
         loop {
             // A watch with a token that has ended is refused like one without the right.
             self.source.revision().await?;
             let (key, range_end) = key_and_end(if self.watches_all_keys {
                 KeyRange::all()
             } else {
-                self.keys.clone()
+                self.source.keys.clone()
             });
             let request_union = Some(RequestUnion::CreateRequest(WatchCreateRequest {
                 key,
@@ -142,46 +144,59 @@ impl<'a> Changes<'a> {
                 return Err(ImportError::Compacted);
             }
             if !first.canceled {
-                self.source.check(first.header)?;
+                // Before 3.4.34 and 3.5.16, a watch may start at the compacted revision, and then
+                // lacks its deletions.
+                if self.source.check(first.header)? > self.revision {
+                    self.source.check_uncompacted(self.revision).await?;
+                }
                 (self.responses, self.received_at) = (Some(responses), Instant::now());
                 return Ok(());
             }
-            if !std::mem::take(&mut self.watches_all_keys) || self.keys == KeyRange::all() {
+            if !std::mem::take(&mut self.watches_all_keys) || self.source.keys == KeyRange::all() {
                 return Err(ImportError::SourceDenied(first.cancel_reason));
             }
         }
     }
 
+    /// Returns the next events up to the revision `end`, or `None` after the last. Later events
+    /// are lost.
+    pub(super) async fn next_until(&mut self, end: i64) -> Result<Option<Vec<Event>>> {
+        let (before, began) = (self.revision, Instant::now());
+        while self.revision < end {
+            let is_open = self.responses.is_some();
+            let mut events = match self.next(Instant::now() + CAUGHT_UP_AFTER).await? {
+                None if is_open && !self.watches_all_keys => break,
+                events => events.unwrap_or_default(),
+            };
+            if self.revision > before || !events.is_empty() {
+                events.retain(|event| event.kv.iter().any(|kv| kv.mod_revision <= end));
+                return Ok(Some(events));
+            }
+            if began.elapsed() > 2 * self.source.timeout {
+                let why = format!("its watch does not reach the revision {end}");
+                return Err(ImportError::SourceUnavailable(why));
+            }
+        }
+        Ok(None)
+    }
+
     /// Gives `found` each change up to the revision `end`, until it returns false. The deletion of a
-    /// key whose lease is not among `leases` is an expiry, and is only counted.
+    /// key whose lease is not among `leases` is an expiry. Returns their number for each lease.
     pub(super) async fn find_writes(
         &mut self,
         end: i64,
         leases: &BTreeSet<i64>,
         mut found: impl FnMut(LaterWrite) -> bool,
-    ) -> Result<u64> {
-        let (mut expired, mut advanced_at) = (0, Instant::now());
-        while self.revision < end {
-            let (before, is_open) = (self.revision, self.responses.is_some());
-            let events = match self.next(Instant::now() + CAUGHT_UP_AFTER).await? {
-                None if is_open && !self.watches_all_keys => break,
-                events => events.unwrap_or_default(),
-            };
-            if self.revision > before || !events.is_empty() {
-                advanced_at = Instant::now();
-            } else if advanced_at.elapsed() > 2 * self.source.timeout {
-                let why = format!("its watch does not reach the revision {end}");
-                return Err(ImportError::SourceUnavailable(why));
-            }
+    ) -> Result<BTreeMap<i64, u64>> {
+        let mut expired = BTreeMap::new();
+        while let Some(events) = self.next_until(end).await? {
             for event in events {
                 let is_deletion = event.r#type() == EventType::Delete;
                 let lease = event.prev_kv.map_or(0, |kv| kv.lease);
-                let Some(kv) = event.kv.filter(|kv| kv.mod_revision <= end) else {
-                    continue;
-                };
+                let Some(kv) = event.kv else { continue };
                 let (key, revision) = (kv.key, kv.mod_revision);
                 if is_deletion && lease != 0 && !leases.contains(&lease) {
-                    expired += 1;
+                    *expired.entry(lease).or_default() += 1;
                 } else if !found(LaterWrite {
                     key,
                     revision,

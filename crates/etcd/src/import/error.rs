@@ -36,6 +36,9 @@ pub enum ImportError {
     /// The namespace has an import from this cluster of etcd, with this prefix.
     #[error("the namespace has an import from the etcd cluster {0:x}, of the prefix \"{prefix}\"", prefix = .1.escape_ascii())]
     OtherImport(u64, Bytes),
+    /// The source has the ID of the import's, but not its writes.
+    #[error("this etcd has the cluster ID of the one that was copied, but lacks its last writes")]
+    OtherHistory,
     /// No import runs in the namespace.
     #[error("no import is running in the namespace: none has begun, or it has ended")]
     NotImporting,

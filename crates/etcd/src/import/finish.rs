@@ -1,16 +1,19 @@
 //! The last step of an import (K28), and the search for writes that the source has had since.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use catena_client::Lock;
-use catena_proto::range::{KeyRange, printable};
+use catena_proto::range::printable;
 use tokio::time::{Instant, sleep_until};
 
 use super::changes::{Changes, LaterWrite};
+use super::checkpoint::{Audit, Checkpoint};
 use super::copy::{Compared, Mode};
 use super::error::{ImportError, Result};
-use super::leases::{Leases, Times};
-use super::pages::Pages;
+use super::leases::{Leases, Times, find_with_keys};
+use super::pages::{Pages, check_index};
+use super::writer::Writer;
 use super::{Import, Imported, Source, Stage};
 
 /// The allowance for rounding and for the clocks of two machines, in seconds.
@@ -31,12 +34,22 @@ pub struct LaterWrites {
     pub renewed_leases: Vec<i64>,
 }
 
+/// A copy that is equal to the source at one revision.
+struct Equal {
+    keys: u64,
+    index_bytes: u64,
+    /// The duration of a comparison of all keys, if the listeners have yet to read those.
+    unloaded: Duration,
+    /// The result of that comparison, unless a checkpoint has made it unnecessary.
+    compared: Option<Compared>,
+}
+
 fn unix_seconds() -> i64 {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     now.as_secs().cast_signed()
 }
 
-impl Import<'_> {
+impl<'a> Import<'a> {
     /// Proves that both sides are equal and that no client has used the source for `quiet_time`,
     /// copies the leases, and opens the namespace.
     ///
@@ -70,15 +83,16 @@ impl Import<'_> {
         let (source, target) = (self.source, self.target);
         let importing = target.check_importing().await?;
         let (revision, began) = (source.revision().await?, Instant::now());
-        let comparing = self.reconcile(Mode::Final(revision, lock));
-        let (leases, compared) = tokio::try_join!(Leases::read(source), comparing)?;
-        let grace = began.elapsed() * LOAD_TIME_FACTOR;
-        compared.size.check_index(index_bytes_max)?;
+        let mut writer = Writer::new(source, target);
+        writer.lock = Some(lock);
+        let comparing = self.make_equal(&mut writer, revision);
+        let (leases, equal) = tokio::try_join!(Leases::read(source), comparing)?;
+        let grace = began.elapsed().max(equal.unloaded) * LOAD_TIME_FACTOR;
+        check_index(equal.index_bytes, index_bytes_max)?;
         sleep_until(leases.ended + quiet_time).await;
 
         let current = source.revision().await?;
-        let (later, attached) = (Leases::read(source).await?, compared.leases());
-        let counts = |id| self.prefix.is_empty() || attached.contains(&id);
+        let later = Leases::read(source).await?;
         let mut change = None;
         let stop_at_first = |write: LaterWrite| {
             let verb = if write.is_deletion { "deleted" } else { "put" };
@@ -88,30 +102,116 @@ impl Import<'_> {
             ));
             false
         };
-        let mut changes = Changes::after(source, self.keys(), revision, true);
-        changes
-            .find_writes(current, &later.ids(), stop_at_first)
-            .await?;
-        if let Some(change) = change.or_else(|| leases.change_until(&later, counts)) {
+        let mut changes = Changes::after(source, revision, true);
+        let alive = later.ids();
+        let expired = changes.find_writes(current, &alive, stop_at_first).await?;
+        let mut attached = BTreeSet::from_iter(expired.into_keys());
+        attached.extend(equal.compared.iter().flat_map(Compared::leases));
+        if change.is_none() {
+            let is_complete = equal.compared.is_some();
+            let found = self.lease_change(&leases, &later, &attached, is_complete);
+            change = found.await?;
+        }
+        if let Some(change) = change {
             return Err(ImportError::StillChanging(change));
         }
-        if !changes.watches_all_keys() {
+        if let Some(compared) = equal.compared.filter(|_| !changes.watches_all_keys()) {
             self.check_unchanged(&compared, current, &later).await?;
         }
 
         // A lease that has run out meanwhile gets no timer, and so ends in the copy too.
-        let written = later.write((target, lock), &attached, importing.has_followed, grace);
+        let earlier = &leases.ids() | &attached;
+        let written = later.write((target, lock), &earlier, importing.has_followed, grace);
         written.await?;
+        // K29: another program may have changed rows meanwhile.
+        writer.write().await?;
         let imported = Imported {
             source: importing.source,
             prefix: importing.prefix,
             revision,
             finished_at_s: unix_seconds(),
-            keys: compared.size.keys,
+            keys: equal.keys,
+            witnesses: writer.seen.witnesses,
             leases: later.by_id.len() as u64,
         };
         target.open(lock, &imported).await?;
         Ok(imported)
+    }
+
+    /// Makes the copy equal to the source at `revision`, from a follower's checkpoint if possible.
+    async fn make_equal<'w>(&mut self, writer: &mut Writer<'w>, revision: i64) -> Result<Equal>
+    where
+        'a: 'w,
+    {
+        if let Some(checkpoint) = Checkpoint::read(self.target).await? {
+            match self.catch_up(writer, checkpoint, revision).await {
+                Ok(Some(equal)) => return Ok(equal),
+                Ok(None) | Err(ImportError::Compacted) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        writer.start_over(Audit::start(self.target, None).await?);
+        let compared = self.reconcile(writer, Mode::Final(revision)).await?;
+        Ok(Equal {
+            keys: compared.size.keys,
+            index_bytes: compared.size.index_bytes(),
+            unloaded: Duration::ZERO,
+            compared: Some(compared),
+        })
+    }
+
+    /// K29: compares only the keys that have changed on either side since `checkpoint`. Returns
+    /// `None` if the source cannot show that it has sent them all.
+    async fn catch_up<'w>(
+        &self,
+        writer: &mut Writer<'w>,
+        checkpoint: Checkpoint,
+        revision: i64,
+    ) -> Result<Option<Equal>>
+    where
+        'a: 'w,
+    {
+        let (source, target) = (self.source, self.target);
+        let mut changes = Changes::after(source, checkpoint.revision, false);
+        changes.open().await?;
+        let is_same_source = checkpoint.seen.witnesses.are_in(source).await? == Some(true);
+        if !is_same_source || !changes.watches_all_keys() || revision < checkpoint.revision {
+            return Ok(None);
+        }
+        let comparison = Duration::from_secs(checkpoint.comparison_s);
+        writer.seen = checkpoint.seen.clone();
+        writer.audit = Some(Audit::start(target, Some(checkpoint)).await?);
+        while let Some(events) = changes.next_until(revision).await? {
+            writer.add_events(events)?;
+            writer.write_if_due().await?;
+        }
+        writer.write().await?;
+        let (keys, is_loading) = tokio::try_join!(source.count(revision), target.is_loading())?;
+        Ok(Some(Equal {
+            keys,
+            index_bytes: writer.seen.index_bytes_of(keys),
+            unloaded: comparison * u32::from(is_loading),
+            compared: None,
+        }))
+    }
+
+    /// Describes a client's use of a lease between two readings. With a prefix, only the leases of
+    /// its keys count. `attached` has some of those, or all if it `is_complete`.
+    async fn lease_change(
+        &self,
+        before: &Leases,
+        later: &Leases,
+        attached: &BTreeSet<i64>,
+        is_complete: bool,
+    ) -> Result<Option<String>> {
+        let changes = before.changes_until(later);
+        let ids = || changes.keys().copied();
+        let mut found = ids().find(|id| self.prefix.is_empty() || attached.contains(id));
+        if found.is_none() && !is_complete {
+            found = find_with_keys(self.source, ids().collect()).await?;
+        }
+        let change = found.and_then(|id| changes.get_key_value(&id));
+        Ok(change.map(|(id, verb)| format!("the lease {id:016x} has just been {verb}")))
     }
 
     /// Reads the keys again, because a watch of only the prefix cannot prove that it has caught up.
@@ -121,7 +221,8 @@ impl Import<'_> {
         revision: i64,
         alive: &Leases,
     ) -> Result<()> {
-        let (mut pages, mut after) = (Pages::new(self.keys(), revision), Compared::default());
+        let mut pages = Pages::new(self.source.keys.clone(), revision);
+        let mut after = Compared::default();
         while let Some(page) = pages.next(self.source, 0).await? {
             page.kvs.iter().try_for_each(|kv| after.add(kv))?;
         }
@@ -159,14 +260,14 @@ impl Imported {
         self.check_source(source, &self.prefix)?;
         let revision = source.revision().await?;
         // Another etcd can have the same ID, and would seem to have had no writes.
-        if revision < self.revision {
-            return Err(ImportError::OtherImport(self.source, self.prefix.clone()));
+        if revision < self.revision || self.witnesses.are_in(source).await? == Some(false) {
+            return Err(ImportError::OtherHistory);
         }
         let passed = unix_seconds() - self.finished_at_s;
         let leases = Leases::read(source).await?;
-        let keys = KeyRange::prefix(self.prefix.clone());
-        let mut changes = Changes::after(source, keys, self.revision, true);
-        let expired_keys = changes.find_writes(revision, &leases.ids(), found).await?;
+        let mut changes = Changes::after(source, self.revision, true);
+        let expired = changes.find_writes(revision, &leases.ids(), found).await?;
+        let expired_keys = expired.values().sum();
         let is_renewed = |times: &Times| times.granted - times.remaining + CLOCK_SLACK_S < passed;
         let leases = leases.by_id.iter().filter(|_| self.prefix.is_empty());
         let renewed = leases.filter(|(_, times)| times.remaining > 0 && is_renewed(times));

@@ -14,7 +14,7 @@ use super::target::Target;
 use crate::lease::start_timer;
 use crate::limits::LEASE_TTL_MIN;
 use crate::wire::lease_client::LeaseClient;
-use crate::wire::{LeaseLeasesRequest, LeaseTimeToLiveRequest};
+use crate::wire::{LeaseLeasesRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse};
 
 /// Leases that are read at a time.
 const READS_AT_ONCE: usize = 64;
@@ -38,6 +38,27 @@ fn seconds_between(earlier: Instant, later: Instant) -> i64 {
     later.duration_since(earlier).as_secs().cast_signed()
 }
 
+/// Returns one of the leases `ids` that has a key to copy.
+pub(super) async fn find_with_keys(source: &Source, ids: Vec<i64>) -> Result<Option<i64>> {
+    let reads = futures::stream::iter(ids).map(|id| time_to_live(source, id, true));
+    let mut reads = reads.buffer_unordered(READS_AT_ONCE);
+    while let Some(lease) = reads.try_next().await? {
+        if lease.keys.iter().any(|key| source.keys.contains(key)) {
+            return Ok(Some(lease.id));
+        }
+    }
+    Ok(None)
+}
+
+async fn time_to_live(source: &Source, id: i64, keys: bool) -> Result<LeaseTimeToLiveResponse> {
+    let request = LeaseTimeToLiveRequest { id, keys };
+    let lease = source.call(request, |channel, request| async {
+        let mut client = LeaseClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        client.lease_time_to_live(request).await
+    });
+    lease.await
+}
+
 impl Leases {
     pub(super) async fn read(source: &Source) -> Result<Self> {
         let began = Instant::now();
@@ -49,11 +70,7 @@ impl Leases {
         let list = list.await?;
         source.check(list.header)?;
         let read = |id| async move {
-            let request = LeaseTimeToLiveRequest { id, keys: false };
-            let lease = source.call(request, |channel, request| async {
-                LeaseClient::new(channel).lease_time_to_live(request).await
-            });
-            let lease = lease.await?;
+            let lease = time_to_live(source, id, false).await?;
             let (granted, remaining) = (lease.granted_ttl, lease.ttl.max(0));
             Ok((granted > 0).then_some((id, Times { granted, remaining })))
         };
@@ -74,16 +91,13 @@ impl Leases {
         self.by_id.keys().copied().collect()
     }
 
-    /// Describes a lease that a client must have used between this reading and a `later` one.
-    pub(super) fn change_until(
-        &self,
-        later: &Self,
-        counts: impl Fn(i64) -> bool,
-    ) -> Option<String> {
+    /// Returns the leases that a client must have used between this reading and a `later` one, each
+    /// with the verb for that.
+    pub(super) fn changes_until(&self, later: &Self) -> BTreeMap<i64, &'static str> {
         let least = seconds_between(self.ended, later.began);
         let most = seconds_between(self.began, later.ended) + 1;
         let ids = self.by_id.keys().chain(later.by_id.keys());
-        ids.filter(|id| counts(**id)).find_map(|id| {
+        let changes = ids.filter_map(|id| {
             let verb = match (self.by_id.get(id), later.by_id.get(id)) {
                 (None, _) => "granted",
                 (Some(before), None) if before.remaining > most => "revoked",
@@ -94,22 +108,24 @@ impl Leases {
                 }
                 _ => return None,
             };
-            Some(format!("the lease {id:016x} has just been {verb}"))
-        })
+            Some((*id, verb))
+        });
+        changes.collect()
     }
 
     /// Replaces the namespace's leases with these, each with its full TTL or with what remains of it,
-    /// and with `grace` more. A lease of `attached` that is not among them gets no timer, and ends with its keys (K12).
+    /// and with `grace` more. A lease of `earlier` that is not among them gets no timer, and ends
+    /// with its keys (K12).
     pub(super) async fn write(
         &self,
         (target, lock): (&Target, &Lock),
-        attached: &BTreeSet<i64>,
+        earlier: &BTreeSet<i64>,
         has_full_ttl: bool,
         grace: Duration,
     ) -> Result<()> {
         let rows = &target.rows;
         target.clear(&lock.guard(), rows.all_leases()).await?;
-        let ids = Vec::from_iter(&self.ids() | attached);
+        let ids = Vec::from_iter(&self.ids() | earlier);
         for ids in ids.chunks(BATCH_OPS_MAX / 2 - 1) {
             let (mut batch, passed) = (lock.guard(), seconds_between(self.ended, Instant::now()));
             for &id in ids {
@@ -170,12 +186,7 @@ mod tests {
             (None, Some(59), Some("granted")),
         ] {
             let (before, after) = (reading(0, before), reading(3, after));
-            let change = before.change_until(&after, |_| true);
-            assert_eq!(
-                change.as_ref().and_then(|text| text.rsplit(' ').next()),
-                verb
-            );
-            assert_eq!(before.change_until(&after, |_| false), None);
+            assert_eq!(before.changes_until(&after).remove(&7), verb);
         }
     }
 }

@@ -1,15 +1,15 @@
-//! The copy of a running etcd into a namespace, with its revisions and leases (K25 to K28).
+//! The copy of a running etcd into a namespace, with its revisions and leases (K25 to K30).
 //!
 //! ```text
-//! source ─▶ pages ──▶ copy: writes what differs ─▶ target ─▶ SDK
-//!        └▶ changes ─┘
+//! source ─▶ pages ─▶ copy: finds what differs ─▶ writer ─▶ target ─▶ SDK
+//!        └▶ changes ────────────────────────────▶ writer ◀─ checkpoint: watches the namespace
 //! ```
 //!
-//! The same comparison makes the first copy, resumes an interrupted one, catches up after a
-//! compaction of the source, and proves at the end that both sides are equal. So an import records
-//! no progress. This module runs in the command line, and never in a listener.
+//! The same comparison makes the first copy, resumes an interrupted one, and catches up after a
+//! compaction of the source. This module runs in the command line, and never in a listener.
 
 mod changes;
+mod checkpoint;
 mod copy;
 mod error;
 mod finish;
@@ -18,24 +18,28 @@ mod pages;
 mod source;
 mod target;
 mod users;
+mod witnesses;
+mod writer;
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use catena_client::{Client, Seq};
-use catena_proto::range::KeyRange;
 use tokio::time::Instant;
 
 use self::changes::Changes;
 pub use self::changes::LaterWrite;
+use self::checkpoint::{Audit, Checkpoint};
 pub use self::error::ImportError;
 use self::error::Result;
 pub use self::finish::LaterWrites;
-use self::pages::Pages;
 pub use self::pages::Size;
+use self::pages::{Pages, check_index};
 pub use self::source::Source;
 pub use self::target::{Stage, Target};
 pub use self::users::{SourceUsers, UserPlan};
+pub(crate) use self::witnesses::Witnesses;
+use self::writer::Writer;
 pub use crate::rows::Imported;
 use crate::rows::Importing;
 
@@ -51,7 +55,7 @@ pub enum Progress {
     Measuring(u64),
     /// This many keys have been copied, or found equal.
     Copying(u64),
-    /// The copy is complete up to a revision.
+    /// The copy is complete up to a revision, and the listeners have loaded it.
     Following {
         /// The last revision that is known to be copied.
         revision: i64,
@@ -81,28 +85,29 @@ impl Import<'_> {
         &self.target.client
     }
 
-    fn keys(&self) -> KeyRange {
-        KeyRange::prefix(self.prefix.clone())
-    }
-
     /// Reads all keys of the source, and returns their size.
     ///
     /// # Errors
     /// A key or a value is too large for Catena, or the index for `index_bytes_max`.
     pub async fn measure(&mut self, index_bytes_max: u64) -> Result<Size> {
-        self.source.check_members().await?;
+        let mut witnesses = Witnesses::default();
+        self.source.check_members(&witnesses).await?;
         // A user who may not read the leases must learn that before the clients are cut off.
         let leases = leases::Leases::read(self.source).await?.by_id;
-        let (mut pages, mut size) = (Pages::new(self.keys(), 0), Size::default());
+        let (mut pages, mut size) = (Pages::new(self.source.keys.clone(), 0), Size::default());
         size.leases = (
             leases.len() as u64,
             leases.values().map(|times| times.granted).min(),
         );
         while let Some(page) = pages.next(self.source, 0).await? {
-            page.kvs.iter().try_for_each(|kv| size.add(kv))?;
-            size.check_index(index_bytes_max)?;
+            for kv in &page.kvs {
+                size.add(kv)?;
+                witnesses.add(kv);
+            }
+            check_index(size.index_bytes(), index_bytes_max)?;
             (self.report)(Progress::Measuring(size.keys));
         }
+        self.source.check_members(&witnesses).await?;
         Ok(size)
     }
 
@@ -116,7 +121,14 @@ impl Import<'_> {
             source: self.source.cluster_id(),
             prefix: self.prefix.clone(),
             has_followed: follows,
+            id: getrandom::u64().unwrap_or_default(),
         };
+        if let Some(checkpoint) = Checkpoint::read(self.target).await?
+            && self.target.check_importing().await?.source == importing.source
+            && checkpoint.seen.witnesses.are_in(self.source).await? == Some(false)
+        {
+            return Err(ImportError::OtherHistory);
+        }
         self.target.begin(importing).await
     }
 
@@ -125,7 +137,13 @@ impl Import<'_> {
     /// # Errors
     /// [`ImportError`]. Another run continues the import.
     pub async fn copy(&mut self) -> Result<()> {
-        self.reconcile(copy::Mode::Once).await.map(drop)
+        // From a checkpoint, the last step would read each key alone that this pass writes.
+        if Checkpoint::read(self.target).await?.is_some() {
+            self.client().delete(self.target.rows.checkpoint()).await?;
+        }
+        let mut writer = Writer::new(self.source, self.target);
+        let compared = self.reconcile(&mut writer, copy::Mode::Once).await;
+        compared.map(drop)
     }
 
     /// Keeps the copy current, until another run has finished the import.
@@ -145,21 +163,31 @@ impl Import<'_> {
     }
 
     async fn follow_one_watch(&mut self) -> Result<std::convert::Infallible> {
-        // K26: the watch begins before the pages, so that no change falls between them.
-        let revision = self.source.revision().await?;
-        let mut changes = Changes::after(self.source, self.keys(), revision, false);
-        self.reconcile(copy::Mode::Beside(&mut changes)).await?;
+        let (source, target, began) = (self.source, self.target, Instant::now());
+        // K26, K29: both watches begin before the pages, so that no change falls between them.
+        let mut changes = Changes::after(source, source.revision().await?, false);
+        let mut writer = Writer::new(source, target);
+        writer.start_over(Audit::start(target, None).await?);
+        let mode = copy::Mode::Beside(&mut changes);
+        let keys = self.reconcile(&mut writer, mode).await?.size.keys;
+        let comparison = began.elapsed();
+        // The first call makes a checkpoint, and the second stores it.
+        for _ in 0..2 {
+            writer.advance(changes.revision(), comparison).await?;
+        }
         loop {
-            self.target.check_importing().await?;
-            let lag = changes.lag(self.source.revision().await?);
-            let revision = changes.revision();
-            (self.report)(Progress::Following { revision, lag });
+            target.check_importing().await?;
+            let (lag, revision) = (changes.lag(source.revision().await?), changes.revision());
+            (self.report)(if target.is_loading().await? {
+                Progress::Loading(keys)
+            } else {
+                Progress::Following { revision, lag }
+            });
             let measure_at = Instant::now() + LAG_INTERVAL;
             while Instant::now() < measure_at {
-                let mut pending = copy::Pending::new(self.target);
                 let write_at = Instant::now() + GATHER_TIME;
-                pending.gather(&mut changes, write_at).await?;
-                pending.write(None).await?;
+                writer.gather(&mut changes, write_at).await?;
+                writer.advance(changes.revision(), comparison).await?;
             }
         }
     }

@@ -9,10 +9,9 @@ use catena_proto::limits::VALUE_BYTES_MAX;
 use catena_proto::range::{KeyRange, key_after, printable};
 
 use super::error::{ImportError, Result};
-use super::source::{RESPONSE_BYTES_MAX, Source};
+use super::source::Source;
 use crate::index::Index;
 use crate::limits::KEY_BYTES_MAX;
-use crate::wire::kv_client::KvClient;
 use crate::wire::{KeyValue, RangeRequest, RangeResponse, key_and_end};
 
 /// The size of a page to aim for.
@@ -57,14 +56,18 @@ impl Size {
         Ok(())
     }
 
-    /// Checks that a listener with this limit has room left for a history.
-    pub(super) const fn check_index(&self, index_bytes_max: u64) -> Result<()> {
-        let bytes_max = index_bytes_max / 4 * 3;
-        if self.index_bytes > bytes_max {
-            return Err(ImportError::IndexTooLarge(bytes_max));
-        }
-        Ok(())
+    pub(super) const fn index_bytes(&self) -> u64 {
+        self.index_bytes
     }
+}
+
+/// Checks that a listener with the limit `index_bytes_max` has room left for a history.
+pub(super) const fn check_index(index_bytes: u64, index_bytes_max: u64) -> Result<()> {
+    let bytes_max = index_bytes_max / 4 * 3;
+    if index_bytes > bytes_max {
+        return Err(ImportError::IndexTooLarge(bytes_max));
+    }
+    Ok(())
 }
 
 /// Some keys in ascending order. They are all that the source has before `end`, since the last page.
@@ -109,17 +112,12 @@ impl Pages {
         };
         let read = |limit: usize| {
             let (key, range_end) = key_and_end(range.clone());
-            let request = RangeRequest {
+            source.range(RangeRequest {
                 key,
                 range_end,
                 limit: limit as i64,
                 revision: self.revision,
                 ..RangeRequest::default()
-            };
-            source.call(request, |channel, request| async {
-                let client = KvClient::new(channel);
-                let mut client = client.max_decoding_message_size(RESPONSE_BYTES_MAX);
-                client.range(request).await
             })
         };
         let response = match read(self.limit.max(known_keys)).await {
@@ -131,7 +129,6 @@ impl Pages {
             }
             response => response?,
         };
-        source.check(response.header)?;
         let keys = || response.kvs.iter().map(|kv| &kv.key);
         let is_in_order = keys().is_sorted_by(|first, second| first < second);
         let is_stuck = response.more && response.kvs.is_empty();

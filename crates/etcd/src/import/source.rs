@@ -5,8 +5,10 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use catena_client::internal::quiet_channel;
 use catena_client::{Channel, Connector};
+use catena_proto::range::KeyRange;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -14,11 +16,15 @@ use tonic::metadata::{AsciiMetadataValue, MetadataValue};
 use tonic::{Code, Request, Response, Status};
 
 use super::error::{ImportError, Result};
+use super::witnesses::Witnesses;
 use crate::error::Error;
 use crate::wire::auth_client::AuthClient;
 use crate::wire::cluster_client::ClusterClient;
 use crate::wire::kv_client::KvClient;
-use crate::wire::{AuthenticateRequest, MemberListRequest, RangeRequest, ResponseHeader};
+use crate::wire::{
+    AuthenticateRequest, KeyValue, MemberListRequest, RangeRequest, RangeResponse, ResponseHeader,
+    key_and_end,
+};
 
 /// The time for which a call is repeated, as a multiple of its time limit. It outlasts an election.
 const PATIENCE_FACTOR: u32 = 4;
@@ -39,6 +45,8 @@ pub struct Source {
     cluster_id: OnceLock<u64>,
     /// The highest current revision that a member has reported.
     revision: AtomicI64,
+    /// The keys to copy.
+    pub(super) keys: KeyRange,
     /// A key that the user may read, or at least the first of those to copy.
     probe: RangeRequest,
 }
@@ -73,23 +81,35 @@ impl Source {
         timeout: Duration,
     ) -> Result<Self> {
         let member = |address: &String| Ok((address.clone(), quiet_channel(connector, address)?));
+        let members = addresses.iter().map(member).collect::<Result<_>>()?;
+        let login = login.map(|(name, password)| AuthenticateRequest { name, password });
+        let source = Self::new(members, login, prefix, timeout);
+        source.revision().await?;
+        Ok(source)
+    }
+
+    fn new(
+        members: Vec<(String, Channel)>,
+        login: Option<AuthenticateRequest>,
+        prefix: &[u8],
+        timeout: Duration,
+    ) -> Self {
         let key = if prefix.is_empty() { &[0] } else { prefix };
-        let source = Self {
-            members: addresses.iter().map(member).collect::<Result<_>>()?,
+        Self {
+            members,
             failures: AtomicUsize::new(0),
-            login: login.map(|(name, password)| AuthenticateRequest { name, password }),
+            login,
             token: Mutex::default(),
             timeout,
             cluster_id: OnceLock::new(),
             revision: AtomicI64::new(0),
+            keys: KeyRange::prefix(Bytes::copy_from_slice(prefix)),
             probe: RangeRequest {
                 key: key.to_vec().into(),
                 count_only: true,
                 ..RangeRequest::default()
             },
-        };
-        source.revision().await?;
-        Ok(source)
+        }
     }
 
     pub(super) fn cluster_id(&self) -> u64 {
@@ -101,31 +121,69 @@ impl Source {
     /// # Errors
     /// The source does not respond.
     pub async fn revision(&self) -> Result<i64> {
-        let range = |channel, request| async { KvClient::new(channel).range(request).await };
         let lowest = self.revision.load(Ordering::Relaxed);
-        self.check_current(self.call(self.probe.clone(), range).await?.header, lowest)
+        self.check_current(self.range(self.probe.clone()).await?.header, lowest)
+    }
+
+    pub(super) async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
+        let response = self.call(request, |channel, request| async {
+            let mut client = KvClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+            client.range(request).await
+        });
+        let response = response.await?;
+        self.check(response.header)?;
+        Ok(response)
+    }
+
+    /// Reads a key at `revision`, or at the current one if that is 0. Also returns the current one.
+    pub(super) async fn get(&self, key: Bytes, revision: i64) -> Result<(Option<KeyValue>, i64)> {
+        let request = RangeRequest {
+            key,
+            revision,
+            ..RangeRequest::default()
+        };
+        let mut response = self.range(request).await?;
+        Ok((response.kvs.pop(), self.check(response.header)?))
+    }
+
+    pub(super) async fn check_uncompacted(&self, revision: i64) -> Result<()> {
+        let probe = self.probe.clone();
+        self.range(RangeRequest { revision, ..probe })
+            .await
+            .map(drop)
+    }
+
+    /// Returns the number of the keys to copy. etcd reads no value for that.
+    pub(super) async fn count(&self, revision: i64) -> Result<u64> {
+        let (key, range_end) = key_and_end(self.keys.clone());
+        let request = RangeRequest {
+            key,
+            range_end,
+            revision,
+            count_only: true,
+            ..RangeRequest::default()
+        };
+        Ok(self.range(request).await?.count.cast_unsigned())
     }
 
     /// Checks that the members which respond belong to one cluster. Clusters with the same flags have
-    /// the same ID, but only within one does no read get a lower revision than an earlier one.
-    pub(super) async fn check_members(&self) -> Result<()> {
-        let read = async |(_, channel): &(String, Channel)| {
-            let mut request = Request::new(self.probe.clone());
-            if let Some(token) = self.token(channel, &mut false).await.ok()? {
-                request.metadata_mut().insert("token", token);
-            }
-            let response = KvClient::new(channel.clone()).range(request).await;
-            Some(response.ok()?.into_inner().header)
-        };
-        for _ in 0..2 {
+    /// the same ID, but only within one does no read get a lower revision than an earlier one, and
+    /// does every member have the `witnesses`.
+    pub(super) async fn check_members(&self, witnesses: &Witnesses) -> Result<()> {
+        let check = async |member: &(String, Channel)| {
+            let (members, login) = (vec![member.clone()], self.login.clone());
+            let member = Self::new(members, login, &self.keys.start, self.timeout);
             let lowest = self.revision.load(Ordering::Relaxed);
-            let reads = self
-                .members
-                .iter()
-                .map(|member| timeout(self.timeout, read(member)));
-            for header in join_all(reads).await.into_iter().flatten().flatten() {
-                self.check_current(header, lowest)?;
-            }
+            let header = member.range(self.probe.clone()).await?.header;
+            self.check_current(header, lowest)?;
+            let is_same = witnesses.are_in(&member).await? != Some(false);
+            is_same.then_some(()).ok_or(ImportError::MixedSources)
+        };
+        let checks = self.members.iter();
+        let checks = checks.map(|member| timeout(self.timeout, check(member)));
+        let mut results = join_all(checks).await.into_iter().flatten();
+        if results.any(|result| matches!(result, Err(ImportError::MixedSources))) {
+            return Err(ImportError::MixedSources);
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! The namespace of an import: its stage, its lock, and the batches that close and open it (K25).
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,6 +29,8 @@ const MEMBERS_POLL: Duration = Duration::from_millis(10);
 pub struct Target {
     pub(super) client: Client,
     pub(super) rows: Rows,
+    /// The ID of the import that this run has begun or joined.
+    joined: OnceLock<u64>,
 }
 
 /// The relation of a namespace to an import.
@@ -48,7 +51,11 @@ impl Target {
     #[must_use]
     pub fn new(client: Client, namespace: &str) -> Self {
         let rows = Rows::new(namespace);
-        Self { client, rows }
+        Self {
+            client,
+            rows,
+            joined: OnceLock::new(),
+        }
     }
 
     /// Returns the range of the namespace's rows.
@@ -122,9 +129,24 @@ impl Target {
         for range in [rows.all_keys(), rows.all_leases()] {
             self.clear(&lock.guard(), range).await?;
         }
-        let own = [&rows.anchor, &rows.deferred, &rows.state];
+        self.clear(&lock.guard(), rows.all_loading()).await?;
+        let own = [
+            &rows.anchor,
+            &rows.checkpoint(),
+            &rows.deferred,
+            &rows.state,
+        ];
         self.delete(&lock.guard(), own.into_iter().cloned()).await?;
         Ok(lock.release().await.map(drop)?)
+    }
+
+    /// Returns true if a listener has yet to load the copy (K30).
+    ///
+    /// # Errors
+    /// Those of a scan.
+    pub async fn is_loading(&self) -> Result<bool> {
+        let notices = scan_of(self.rows.all_loading()).keys_only().limited(1);
+        Ok(self.client.scan(notices).next().await?.is_some())
     }
 
     /// Waits until a listener serves the namespace after the import. Returns false after `limit`.
@@ -159,7 +181,9 @@ impl Target {
     }
 
     pub(super) async fn check_importing(&self) -> Result<Importing> {
-        self.importing().await?.ok_or(ImportError::NotImporting)
+        let is_own = |running: &Importing| self.joined.get().is_none_or(|id| *id == running.id);
+        let running = self.importing().await?.filter(is_own);
+        running.ok_or(ImportError::NotImporting)
     }
 
     fn lock_request(&self) -> LockRequest {
@@ -238,6 +262,7 @@ impl Target {
                 return Err(ImportError::OtherImport(running.source, running.prefix));
             }
             importing.has_followed |= running.has_followed;
+            importing.id = running.id;
         } else {
             // Every change of a key puts this row, so the namespace is still empty at the commit.
             let revision = self.client.get(rows.revision.clone()).await?;
@@ -252,6 +277,7 @@ impl Target {
         }
         let batch = batch.put(rows.state.clone(), importing.encode());
         let position = self.commit(batch).await?;
+        self.joined.get_or_init(|| importing.id);
         self.clear(&lock.guard(), rows.all_replaced()).await?;
         Ok(position)
     }
@@ -275,6 +301,7 @@ impl Target {
         let record = serde_json::to_vec(imported).unwrap_or_default();
         let batch = lock.guard().put(rows.state.clone(), state.encode());
         let batch = batch.put(rows.revision.clone(), Bytes::new());
+        let batch = batch.delete(rows.checkpoint());
         self.commit(batch.put(rows.imported(), record))
             .await
             .map(drop)

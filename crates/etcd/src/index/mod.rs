@@ -198,6 +198,22 @@ impl Index {
         key
     }
 
+    /// Removes a key that an import has changed, while the index is being loaded.
+    pub(crate) fn remove(&mut self, key: &[u8]) {
+        let Some((key, history)) = self.keys.remove_entry(key) else {
+            return;
+        };
+        self.totals.key_bytes -= key.len();
+        for record in history.iter() {
+            self.totals.records -= 1;
+            self.totals.stored_bytes -= key.len() + record.value_bytes as usize;
+        }
+        if let Some(live) = history.live() {
+            self.totals.live_keys -= 1;
+            self.attached.remove(&(live.lease, key));
+        }
+    }
+
     /// Ends the loading: derives the order of events from the records.
     pub(crate) fn finish(&mut self, revision: i64, compaction: Compaction) {
         self.revision = revision;

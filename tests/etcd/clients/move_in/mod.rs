@@ -25,6 +25,7 @@ use crate::security::client::Credentials;
 pub(super) struct RealEtcd {
     _daemon: Daemon,
     pub(super) addr: SocketAddr,
+    probes: SocketAddr,
     dir: tempfile::TempDir,
 }
 
@@ -65,12 +66,21 @@ impl RealEtcd {
         Self {
             _daemon: daemon,
             addr,
+            probes,
             dir,
         }
     }
 
     fn port(&self) -> Port {
         Port::at(self.addr, &Credentials::default())
+    }
+
+    /// Returns the bytes that etcd has sent to its clients.
+    fn sent_bytes(&self) -> f64 {
+        let metrics = http::get(&self.probes.to_string(), "/metrics").body;
+        let name = "etcd_network_client_grpc_sent_bytes_total ";
+        let value = metrics.lines().find_map(|line| line.strip_prefix(name));
+        value.and_then(|text| text.parse().ok()).expect(name)
     }
 
     fn path(&self, name: &str) -> PathBuf {

@@ -72,11 +72,22 @@ async fn two_etcds_with_one_cluster_id_are_told_apart() {
     };
     assert_eq!(id(&etcd).await, id(&twin).await);
 
-    for (first, second) in [(etcd.addr, twin.addr), (twin.addr, etcd.addr)] {
-        let mixed = cluster.run(&["import-etcd", &format!("{first},{second}"), "--output=json"]);
-        assert!(failed(mixed, 1, "source_refused").contains("different clusters"));
-    }
-    etcd.import(&cluster, "").ended(0);
+    let refuses_both_together = || {
+        for (first, second) in [(etcd.addr, twin.addr), (twin.addr, etcd.addr)] {
+            let both = format!("{first},{second}");
+            let mixed = cluster.run(&["import-etcd", &both, "--output=json"]);
+            assert!(failed(mixed, 1, "source_refused").contains("different clusters"));
+        }
+    };
+    refuses_both_together();
+    // Now they also have the same revision and the same keys.
+    twin.port().put("key", "2").await;
+    refuses_both_together();
+    let _follower = etcd.follow(&cluster, "");
+    failed(twin.import(&cluster, "--finish"), 1, "other_import");
+    etcd.import(&cluster, "--finish").ended(0);
+    failed(twin.import(&cluster, "--check"), 1, "other_import");
+    twin.port().put("key", "1").await;
     failed(twin.import(&cluster, "--check"), 1, "other_import");
 }
 

@@ -101,12 +101,103 @@ async fn a_follower_outlasts_compactions_and_the_last_step_needs_a_quiet_source(
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
+async fn the_last_step_reads_only_what_has_changed_since_the_checkpoint() {
+    for is_compacted in [false, true] {
+        let Some(etcd) = RealEtcd::start_3_5(&[]) else {
+            return;
+        };
+        let (old, cluster) = (etcd.port(), small_cluster());
+        old.fill_sized("key/", 120, 50_000, 0).await;
+        old.ok(grant(7, 3600)).await;
+        for key in ["kept", "released"] {
+            old.ok(put_leased(key, 7)).await;
+        }
+        let mut follower = etcd.follow(&cluster, "");
+        // The follower repairs what another program changes.
+        cluster.run(&["del", "etcd/default/k/key/00001"]).ended(0);
+        wait_copied(&cluster, "key/00001", true).await;
+        signal(follower.pid(), Signal::KILL);
+        follower.wait_exit();
+
+        cluster.run(&["del", "etcd/default/k/key/00002"]).ended(0);
+        for row in ["etcd/default/k/key/00003", "etcd/default/k/stray"] {
+            cluster.run(&["put", row, "foreign"]).ended(0);
+        }
+        old.put("released", "").await;
+        old.ok(put_leased("taken", 7)).await;
+        let revision = revision(old.ok(delete("key/00004")).await.header);
+        if is_compacted {
+            let physical = true;
+            old.ok(CompactionRequest { revision, physical }).await;
+        }
+        let before = etcd.sent_bytes();
+        let result = etcd.import(&cluster, "--finish").ended(0).json();
+        assert_eq!([&result["keys"], &result["revision"]], [122, revision]);
+        assert_eq!(etcd.sent_bytes() - before > 4e6, is_compacted);
+        let expected = contents(&old, "*").await;
+        for node in [1, 2] {
+            let new = Port::of(&cluster, node).await;
+            assert!(contents(&new, "*").await == expected);
+            assert_eq!(new.ok(time_to_live(7)).await.keys, ["kept", "taken"]);
+            assert_eq!(cluster.gauge(node, "catena_etcd_keys") as u64, 122);
+            cluster.wait_logged(node, "loaded during the import");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn nothing_escapes_the_last_step_at_the_edges_of_its_checkpoint() {
+    let Some(etcd) = RealEtcd::start() else {
+        return;
+    };
+    let (old, cluster) = (etcd.port(), small_cluster());
+    for key in ["a/other", "b/deleted", "b/kept"] {
+        old.put(key, "").await;
+    }
+    // The follower of a canceled import must not write into the next one.
+    let mut canceled = etcd.follow(&cluster, "--prefix a/");
+    signal(canceled.pid(), Signal::STOP);
+    cluster.run(&["import-etcd", "--cancel"]).ended(0);
+    let mut follower = etcd.follow(&cluster, "--prefix b/");
+    signal(canceled.pid(), Signal::CONT);
+    assert_eq!(canceled.wait_exit(), Some(6));
+    signal(follower.pid(), Signal::KILL);
+    follower.wait_exit();
+
+    // This etcd accepts a watch from the compacted revision, and leaves out its deletion.
+    let revision = revision(old.ok(delete("b/deleted")).await.header);
+    let physical = true;
+    old.ok(CompactionRequest { revision, physical }).await;
+    old.put("b/later", "").await;
+    let interfere = async |round| {
+        if round == 0 {
+            wait_copied(&cluster, "b/later", true).await;
+            cluster.run(&["del", "etcd/default/k/b/kept"]).ended(0);
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    };
+    let finish = || etcd.import(&cluster, "--finish --quiet-time 5s");
+    beside(interfere, finish).await.ended(0);
+    let new = Port::of(&cluster, 1).await;
+    assert_eq!(contents(&new, "*").await, contents(&old, "b/*").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_lease_that_runs_out_during_the_last_step_ends_in_the_copy_too() {
     let Some(etcd) = RealEtcd::start() else {
         return;
     };
     let (old, cluster) = (etcd.port(), small_cluster());
     let _follower = etcd.follow(&cluster, "--prefix app/");
+    old.ok(grant(8, 3600)).await;
+    old.ok(put_leased("app/renewed", 8)).await;
+    let renew = async |_| assert_eq!(old.renew(8).await, Ok(3600));
+    let refused = beside(renew, || etcd.import(&cluster, "--finish")).await;
+    assert!(failed(refused, 6, "source_changed").contains("renewed"));
+    old.ok(delete("app/renewed")).await;
+
     old.ok(grant(7, 4)).await;
     old.ok(put_leased("app/lock", 7)).await;
     // Other applications stay on the source.
