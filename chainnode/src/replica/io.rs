@@ -221,6 +221,9 @@ pub enum Input {
     /// Like [`Self::ReserveSpent`], with the bytes of records after which the reserve is spent.
     #[doc(hidden)]
     ReserveRoom(u64),
+    /// The bytes that this node's other heads have in flight to full disks (D1).
+    #[doc(hidden)]
+    OtherShardsInFlight(usize),
     /// The quotas or their use have changed.
     #[doc(hidden)]
     Quota(QuotaInput),

@@ -120,6 +120,7 @@ pub(crate) use self::transaction::give_up_at;
 pub(crate) use self::transaction::io::{RowRead, Rows, TransactionInput, TransactionOutput};
 pub use self::write::append_delta::{AppendDeltas, MissingBase, apply_delta};
 pub(crate) use self::write::backlog::Backlog;
+pub(crate) use self::write::in_flight::InFlight;
 pub use self::write::preread::PrereadRows;
 pub use self::write::refusal::Refusal;
 #[doc(hidden)]
@@ -223,6 +224,7 @@ impl Replica {
                     .set_reserve_room(if spent { 0 } else { u64::MAX })
             }
             Input::ReserveRoom(bytes) => self.shortages.set_reserve_room(bytes),
+            Input::OtherShardsInFlight(bytes) => self.shortages.other_shards_bytes = bytes,
             Input::Quota(input) => {
                 self.allowances.on_input(input, self.log.last());
                 self.transactions.keep_room(&mut self.allowances);

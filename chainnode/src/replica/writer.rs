@@ -38,7 +38,8 @@ pub(super) struct Writer<'a> {
     /// Set if the head is below its floor, and its lease lets it read (F2).
     pub(super) read_point: Option<ReadPoint>,
     pub(super) shortage: Option<Shortage>,
-    /// The size of the records after `commit`, without `batch`. It is 0 without a `shortage`.
+    /// The size of the records after `commit`, without `batch`, and of those of this node's other
+    /// heads. It is 0 without a `shortage`.
     pub(super) uncommitted_bytes: usize,
     pub(super) eviction: Eviction,
     pub(super) full_value_max: usize,
@@ -81,7 +82,9 @@ impl Replica {
             floor_refusal,
             read_point: may_read.then(|| self.read_point()),
             shortage,
-            uncommitted_bytes: shortage.map_or(0, |_| self.log.bytes_after(self.commit())),
+            uncommitted_bytes: shortage.map_or(0, |_| {
+                self.log.bytes_after(self.commit()) + self.shortages.other_shards_bytes
+            }),
             eviction: self.eviction(),
             full_value_max: self.full_value_max(),
             has_unlogged_split: self.has_unlogged_split(),

@@ -29,6 +29,11 @@ const RESERVE_STEP_BYTES: u64 = 4 << 20;
 /// The part of the reserve that markers may use (rule D1), once there is no free space. The
 /// reserve has it twice, because deleting a marker writes a tombstone of about the same size.
 const MARKERS_BYTES: u64 = 4 << 20;
+/// The bytes that each of several head nodes may have in flight to a full disk. A head cannot know
+/// what the others admit, so that much of the room is set aside for each of them.
+const HEAD_BYTES_MAX: u64 = 1 << 20;
+/// The most that the reserve grows for further heads, as a divisor of the disk's size.
+const HEADS_PART_DIVISOR: u64 = 32;
 /// Disk space that is left free for small files when the reserve is refilled.
 const SLACK_BYTES: u64 = 1 << 20;
 /// Time for which an oversized reserve is kept, because the engine's headroom rises and falls with
@@ -96,6 +101,8 @@ pub(crate) struct Sample {
     /// True if the latest flush, creation of a spare segment or growth of the reserve found no
     /// space. Under a quota this is the only sign of a full disk, since `free_bytes` stays high.
     pub(crate) allocation_failed: bool,
+    /// The number of nodes that are heads of this node's chains, less one.
+    pub(crate) further_heads: u64,
 }
 
 /// The policy's decisions, valid until the next step.
@@ -107,6 +114,8 @@ pub(crate) struct Plan {
     /// The bytes of further records after which the reserve is *spent*: the engine then needs all
     /// that is left of it and of the free space.
     pub(crate) reserve_room_bytes: u64,
+    /// The most of that room that is offered to a head at a time.
+    pub(crate) head_bytes_max: u64,
     /// Size that the reserve file should have now.
     pub(crate) reserve_bytes: u64,
     /// True if the engine has garbage to compact. It then gets its headroom from the reserve if
@@ -128,6 +137,7 @@ impl Plan {
         level: SpaceLevel::Ok,
         log_full: false,
         reserve_room_bytes: u64::MAX,
+        head_bytes_max: u64::MAX,
         reserve_bytes: 0,
         is_compacting: false,
         log_retained_bytes: u64::MAX,
@@ -193,8 +203,11 @@ impl SpacePolicy {
         if sample.free_bytes >= AMPLE_FREE_BYTES {
             headroom = least_headroom;
         }
-        let reserve =
-            engine_part(headroom).next_multiple_of(RESERVE_STEP_BYTES) + 2 * MARKERS_BYTES;
+        let heads_part =
+            (sample.further_heads * MARKERS_BYTES).min(sample.total_bytes / HEADS_PART_DIVISOR);
+        let reserve = engine_part(headroom).next_multiple_of(RESERVE_STEP_BYTES)
+            + 2 * MARKERS_BYTES
+            + heads_part;
         // Free space once the reserve is complete: lending the reserve does not change it.
         let usable = sample
             .free_bytes
@@ -244,10 +257,14 @@ impl SpacePolicy {
         let spare = self
             .available_bytes(sample)
             .saturating_sub(needed + unflushed);
+        let head_bytes = (heads_part / 7 * 3).checked_div(sample.further_heads);
+        let head_bytes = head_bytes.map(|bytes| bytes.min(HEAD_BYTES_MAX));
+        let set_aside = sample.further_heads * head_bytes.unwrap_or(0);
         Plan {
             level: self.level,
             log_full,
-            reserve_room_bytes: spare / 7 * 3,
+            reserve_room_bytes: (spare / 7 * 3).saturating_sub(set_aside),
+            head_bytes_max: head_bytes.unwrap_or(u64::MAX),
             reserve_bytes: self.reserve_bytes(now, sample, reserve, headroom),
             is_compacting: self.loan.is_some(),
             log_retained_bytes: if sample.allocation_failed {

@@ -207,6 +207,23 @@ fn the_markers_of_a_small_state_leave_the_space_to_delete_them_flushed_or_not() 
 }
 
 #[test]
+fn the_heads_together_are_offered_no_more_than_the_reserve_holds() {
+    for (heads, total_mib) in [(1, 400), (3, 400), (7, 400), (50, 10_000)] {
+        let mut model = Model::new(None);
+        (model.disk.state_bytes, model.disk.headroom_bytes) = (0, 0);
+        (model.disk.further_heads, model.disk.total_bytes) = (heads - 1, total_mib * MIB);
+        model.with_free_mib(total_mib);
+        model.after_seconds(11);
+        let plan = model.with_free_mib(0);
+        assert!(plan.reserve_room_bytes.min(plan.head_bytes_max) >= 800 << 10);
+        // The others have used their offers, and their records arrive after one has spent the room.
+        let together = plan.reserve_room_bytes + (heads - 1).saturating_mul(plan.head_bytes_max);
+        model.disk.further_heads = 0;
+        assert!(together <= model.after_seconds(0).reserve_room_bytes);
+    }
+}
+
+#[test]
 fn there_is_room_for_markers_however_the_disk_has_become_full() {
     // Another program takes all of a large disk between two measurements.
     let mut model = Model::new(None);

@@ -7,6 +7,7 @@ pub(super) mod batch;
 pub(super) mod decide;
 pub(super) mod growth;
 pub(super) mod head;
+pub(super) mod in_flight;
 mod maintenance;
 pub(super) mod preread;
 mod quotas;

@@ -4,8 +4,8 @@
 //! `Commit`. The head refuses what that member could not store, so the chain does not fill with
 //! records that cannot commit and that deletes would have to wait behind.
 //!
-//! Each member also reports the room in its reserve (`space_need`). It measures that on its
-//! disk (`crate::space`), so the bound covers all its shards and outlives a restart or a new head.
+//! Each member also reports the head node's share of the room in its reserve (`space_need`). It
+//! measures that on its disk (`crate::space`), so the bound outlives a restart or a new head.
 
 use std::cmp::Reverse;
 
@@ -31,6 +31,8 @@ pub(in crate::replica) struct Shortages {
     /// The successor's latest report. It outlives the link, so a member that restarts on a full
     /// disk does not return to a backlog of writes.
     downstream: Option<Shortage>,
+    /// The bytes that this node's other heads have in flight to full disks.
+    pub(in crate::replica) other_shards_bytes: usize,
 }
 
 impl Shortages {

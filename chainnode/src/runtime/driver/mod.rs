@@ -47,8 +47,8 @@ use self::window::WriteWindow;
 use crate::control::restore_fence::RestoreFence;
 use crate::repair::{TransferSlots, Urgency};
 use crate::replica::{
-    Apply, Event, Handover, Host, Input, Outputs, Recovered, Replica, Reply, StagedCopy, Startup,
-    Timer,
+    Apply, Event, Handover, Host, InFlight, Input, Outputs, Recovered, Replica, Reply, StagedCopy,
+    Startup, Timer,
 };
 use crate::runtime::base::clock::{self, ReusableTimer};
 use crate::runtime::base::identity::NodeIdentity;
@@ -122,6 +122,7 @@ pub(crate) struct Driver {
     chains_changed: bool,
     /// The room in the disk's reserve that the replicas know.
     reserve_room_bytes: u64,
+    in_flight: InFlight,
 }
 
 impl Drop for Driver {
@@ -169,6 +170,7 @@ impl Driver {
             exchange: Exchange::default(),
             chains_changed: false,
             reserve_room_bytes: u64::MAX,
+            in_flight: InFlight::default(),
         }
     }
 
@@ -386,7 +388,11 @@ impl Driver {
             };
             let (before, last) = (mark(&replica), replica.last());
             let wall_ms = self.ctx.timestamps_records.then(clock::wall_ms);
+            if let Some(news) = self.in_flight.before_step(&replica) {
+                replica.step_timestamped(clock::now(), wall_ms, news, &mut self.round.out);
+            }
             replica.step_timestamped(clock::now(), wall_ms, input, &mut self.round.out);
+            self.in_flight.after_step(&replica);
             recency.on_logged(&replica, &self.round.out.persist);
             if let Some(chain) = replica.newest_config()
                 && chain.recovered != shard.recovered()

@@ -1,6 +1,7 @@
 //! The disk space monitor: measures the disk, steps the policy (`crate::space`) and publishes its
 //! plan to the driver, the log thread and the apply thread. It decides nothing itself.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -51,6 +52,8 @@ pub(crate) struct SpaceState {
     pub(crate) level_since_ms: AtomicU64,
     /// The value of [`ApplyBacklog::added_bytes`] from which the reserve is spent.
     reserve_spent_at: AtomicU64,
+    /// See [`Plan::head_bytes_max`].
+    head_bytes_max: AtomicU64,
     pub(crate) log: Mutex<LogSpace>,
     /// The size of the history that was copied from peers.
     pub(crate) history_bytes: AtomicU64,
@@ -72,6 +75,7 @@ impl Default for SpaceState {
             latest: Mutex::new((DiskSpace::default(), Plan::UNLIMITED)),
             level_since_ms: AtomicU64::new(0),
             reserve_spent_at: AtomicU64::new(u64::MAX),
+            head_bytes_max: AtomicU64::new(u64::MAX),
             log: Mutex::default(),
             history_bytes: AtomicU64::new(0),
             history_bytes_max: AtomicU64::new(u64::MAX),
@@ -92,10 +96,16 @@ impl SpaceState {
         self.latest.lock().1
     }
 
-    /// Returns the room in the reserve of a full disk (D1). It counts the records since the last
-    /// measurement, because a client can write more than the entire reserve before the next.
+    /// Returns each head node's share of the room in the reserve of a full disk (D1). It counts the
+    /// records since the last measurement, because a client can write more than the entire reserve
+    /// before the next.
     pub(crate) fn reserve_room_bytes(&self, backlog: &ApplyBacklog) -> u64 {
-        room_bytes(self.reserve_spent_at.load(Ordering::SeqCst), backlog)
+        let spent_at = self.reserve_spent_at.load(Ordering::SeqCst);
+        let bytes = spent_at.saturating_sub(backlog.added_bytes());
+        let share = bytes.min(self.head_bytes_max.load(Ordering::SeqCst));
+        // Rounded down by up to an eighth, so that the replicas are not told of every record.
+        let rounded_bits = share.checked_ilog2().unwrap_or(0).saturating_sub(3);
+        share >> rounded_bits << rounded_bits
     }
 
     /// Returns true if the log depends on prompt flushes and trims for its space.
@@ -155,6 +165,7 @@ impl SpaceMonitor {
         let allocation_failed = self.reserve_error.as_ref().is_some_and(is_full)
             || space.spare_failed.load(Ordering::Relaxed)
             || space.flush_failed.load(Ordering::Relaxed);
+        let further_heads = count_heads(ctx).saturating_sub(1);
         let resized = reserve.resize(|reserve_bytes| {
             // A file system that reports no size is full only when an allocation fails.
             let measured = reserve.file_system_bytes();
@@ -172,6 +183,7 @@ impl SpaceMonitor {
                 log_room_bytes: log.room_bytes,
                 log_stalled: space.log_stalled.load(Ordering::Relaxed),
                 allocation_failed,
+                further_heads,
             };
             let plan = self.policy.step(clock::now(), &sample);
             let history_bytes = space.history_bytes.load(Ordering::Relaxed);
@@ -182,7 +194,11 @@ impl SpaceMonitor {
                 with_history.saturating_sub(log.bytes)
             };
             space.history_bytes_max.store(spare, Ordering::Relaxed);
-            publish_reserve(ctx, applied_bytes.saturating_add(plan.reserve_room_bytes));
+            publish_reserve(
+                ctx,
+                applied_bytes.saturating_add(plan.reserve_room_bytes),
+                plan.head_bytes_max,
+            );
             publish(ctx, measured.unwrap_or_default(), plan);
             plan.reserve_bytes
         });
@@ -200,17 +216,20 @@ impl SpaceMonitor {
     }
 }
 
-/// Rounds the room down by up to an eighth, so that the replicas are not told of every record.
-fn room_bytes(spent_at: u64, backlog: &ApplyBacklog) -> u64 {
-    let bytes = spent_at.saturating_sub(backlog.added_bytes());
-    let rounded_bits = bytes.checked_ilog2().unwrap_or(0).saturating_sub(3);
-    bytes >> rounded_bits << rounded_bits
+/// Returns the number of nodes that admit writes to this one.
+fn count_heads(ctx: &MonitorContext) -> u64 {
+    let (config, me) = (ctx.topology.config(), ctx.identity.node);
+    let chains = config.chains.values().filter(|c| c.position(me).is_some());
+    let heads = chains.filter_map(|chain| Some(chain.members.first()?.node));
+    BTreeSet::from_iter(heads).len() as u64
 }
 
-fn publish_reserve(ctx: &MonitorContext, spent_at: u64) {
-    let before = ctx.space.reserve_spent_at.swap(spent_at, Ordering::SeqCst);
-    let backlog = &ctx.storage.backlog;
-    if room_bytes(before, backlog) != room_bytes(spent_at, backlog) {
+fn publish_reserve(ctx: &MonitorContext, spent_at: u64, head_bytes_max: u64) {
+    let (space, backlog) = (&ctx.space, &ctx.storage.backlog);
+    let before = space.reserve_room_bytes(backlog);
+    space.head_bytes_max.store(head_bytes_max, Ordering::SeqCst);
+    space.reserve_spent_at.store(spent_at, Ordering::SeqCst);
+    if space.reserve_room_bytes(backlog) != before {
         ctx.inbox.push(Work::DiskSpace);
     }
 }

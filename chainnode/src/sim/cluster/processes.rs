@@ -8,7 +8,7 @@ use catena_wal::Fault;
 use super::host::NodeHost;
 use super::world::{Space, World};
 use crate::node_log::LogContents;
-use crate::replica::{Host, Input, Meta, Recovered, StateProgress};
+use crate::replica::{Host, InFlight, Input, Meta, Recovered, StateProgress};
 use crate::sim::disk::log_device::{Corruption, LogDevice, SyncResult};
 use crate::sim::disk::replica::Disk;
 
@@ -137,6 +137,7 @@ impl World {
         self.each(|world| {
             let node = world.node(n);
             node.replica = None;
+            node.in_flight = InFlight::default();
             node.timers.clear();
             node.admitted = None;
             node.disk.crash();

@@ -20,8 +20,8 @@ use super::splits::Split;
 use super::transactions::Exchange;
 use crate::control::restore_fence::RestoreFence;
 use crate::replica::{
-    Apply, Event, Host, Input, MergeInput, Mutant, Outputs, Refusal, Replica, ReplicaSettings,
-    SessionLimits, Timer,
+    Apply, Event, Host, InFlight, Input, MergeInput, Mutant, Outputs, Refusal, Replica,
+    ReplicaSettings, SessionLimits, Timer,
 };
 use crate::sim::checks::floor::Copies;
 use crate::sim::checks::learners::LearnerHistory;
@@ -80,6 +80,7 @@ pub struct Node {
     pub(in crate::sim) engine_pace: EnginePace,
     pub(in crate::sim) is_up: bool,
     pub(in crate::sim) space: Space,
+    pub(in crate::sim) in_flight: InFlight,
     pub(in crate::sim) disk_id: DiskId,
     pub(in crate::sim) incarnation: u64,
     pub(in crate::sim) timers: BTreeMap<Timer, Mono>,
@@ -197,6 +198,7 @@ impl World {
             engine_pace: EnginePace::default(),
             is_up: false,
             space: Space::Free,
+            in_flight: InFlight::default(),
             disk_id: DiskId::new(u128::from(n) * 100),
             incarnation: n * 10,
             timers: BTreeMap::new(),
@@ -273,7 +275,11 @@ impl World {
         };
         let mut out = Outputs::default();
         let is_retry = matches!(input, Input::Timer(Timer::Retry));
+        if let Some(news) = node.in_flight.before_step(replica) {
+            replica.step(now, news, &mut out);
+        }
         replica.step(now, input, &mut out);
+        node.in_flight.after_step(replica);
         if is_retry {
             self.check_learner(n);
         }

@@ -225,27 +225,34 @@ fn a_batch_gets_only_the_room_that_the_reserve_has() {
 }
 
 #[test]
-fn uncommitted_records_count_against_the_reserve() {
-    let world = &mut World::default();
-    for line in [
-        "nodes 1,2",
-        "chain 1,2",
-        "full 2 tight",
-        "stabilize",
-        "pause 2",
+fn uncommitted_records_of_all_shards_count_against_the_reserve() {
+    for (second, chain, refusals) in [
+        ("at 1 transaction freeing + put b", "1,2", 1),
+        ("s2 at 1 transaction freeing + put x", "1,2", 1),
+        ("s2 at 1 transaction freeing + put x", "1,3", 0),
     ] {
-        execute(world, line).expect("a valid command");
-    }
-    for (key, refusals) in [("a", 0), ("b", 1)] {
+        let world = &mut World::default();
+        let mut refusals_after = |script: &str| {
+            for line in script.split("; ") {
+                execute(world, line).expect("a valid command");
+            }
+            let replies = world.replies.iter();
+            replies
+                .filter(|reply| matches!(reply.1, Err(Refusal::ReadOnly { .. })))
+                .count()
+        };
         let value = "0".repeat(100 << 10);
-        execute(
-            world,
-            &format!("at 1 transaction freeing + put {key} {value}"),
-        )
-        .expect("valid");
-        let is_refusal =
-            |reply: &&(_, Result<_, _>)| matches!(reply.1, Err(Refusal::ReadOnly { .. }));
-        assert_eq!(world.replies.iter().filter(is_refusal).count(), refusals);
+        refusals_after(&format!(
+            "shards m; nodes 1,2,3; chain 1,2; s2 chain {chain}"
+        ));
+        refusals_after("full 2 tight; full 3 tight; stabilize");
+        let first = format!("pause 2; at 1 transaction freeing + put a {value}");
+        assert_eq!(refusals_after(&first), 0);
+        assert_eq!(refusals_after(&format!("{second} {value}")), refusals);
+        assert_eq!(
+            refusals_after(&format!("resume 2; stabilize; {second} {value}")),
+            refusals
+        );
     }
 }
 
