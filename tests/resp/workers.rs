@@ -4,7 +4,7 @@ use catena_testkit::require::skips_long_check;
 use catena_testkit::wait_until;
 use rustix::process::Signal;
 
-use crate::harness::small_disk::{fill, on_a_small_disk};
+use crate::harness::small_disk::{fill, on_a_small_disk_with_masters};
 use crate::harness::wire::{Connection, Value};
 use crate::harness::{Cluster, signal};
 
@@ -95,12 +95,28 @@ fn pops_wait_while_the_results_of_their_jobs_would_not_fit() {
 #[test]
 #[ignore = "slow"]
 fn a_pop_on_a_full_disk_waits_until_its_job_can_be_recorded() {
+    pop_until_the_reserve_is_spent(&[]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_pop_on_another_node_waits_until_its_job_can_be_recorded() {
+    pop_until_the_reserve_is_spent(&["chain split 1 --at resp/0/u", "chain move 1 1 2"]);
+}
+
+fn pop_until_the_reserve_is_spent(changes: &[&str]) {
     if skips_long_check() {
         return;
     }
-    let Some((cluster, _disk)) = on_a_small_disk() else {
+    let Some((cluster, _disk)) =
+        on_a_small_disk_with_masters(if changes.is_empty() { "0" } else { "1" })
+    else {
         return;
     };
+    for change in changes {
+        let words = Vec::from_iter(change.split(' '));
+        wait_until(change, || cluster.run(&words).status == 0);
+    }
     let [mut popper, mut recorder] =
         [(); 2].map(|()| Connection::open_when_serving(cluster.resp_addr(1)));
     let (job, count) = ("j".repeat(100_000), 300);

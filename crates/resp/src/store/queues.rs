@@ -2,6 +2,7 @@
 //!
 //! It is a hint that exists only in memory. The heads bound the margins without it.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use bytes::Bytes;
 use catena_client::Batch;
 use catena_client::internal::{Reserve, use_reserve};
 use catena_composite::internal::Generation;
+use catena_proto::range::KeyRange;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
@@ -22,6 +24,9 @@ use crate::transaction::events::ROW_TTL;
 
 /// Time after a blocking pop in which a write on another connection may be the record of its job.
 const FOLLOW_UP_WINDOW: Duration = Duration::from_secs(5);
+
+/// The ranges of records that are known for a database. An application of Celery or RQ has one.
+const RECORD_RANGES_MAX: usize = 16;
 
 /// The state of one connection.
 #[derive(Debug, Default)]
@@ -39,7 +44,32 @@ pub(super) struct Queue {
     pub(super) popped_at: Option<Instant>,
     /// True once a worker has tried to register that records its jobs after a plain pop.
     pub(super) has_recorder: bool,
+    /// The rows in which those workers record them.
+    pub(super) records: VecDeque<KeyRange>,
+    /// The time at which a pop last asked for the routes of those rows.
+    routes_at: Option<Instant>,
     pub(super) unrecorded: Unrecorded,
+}
+
+impl Queue {
+    /// Returns true at most once in a [`FOLLOW_UP_WINDOW`].
+    pub(super) fn takes_turn_to_learn_routes(&mut self) -> bool {
+        let is_due = self
+            .routes_at
+            .is_none_or(|at| at.elapsed() >= FOLLOW_UP_WINDOW);
+        if is_due {
+            self.routes_at = Some(Instant::now());
+        }
+        is_due
+    }
+
+    pub(super) fn on_registration(&mut self, records: Option<KeyRange>) {
+        self.has_recorder = true;
+        if let Some(rows) = records.filter(|rows| !self.records.contains(rows)) {
+            self.records.truncate(RECORD_RANGES_MAX - 1);
+            self.records.push_front(rows);
+        }
+    }
 }
 
 /// The size of the popped jobs that have no record yet. A job is forgotten after one or two

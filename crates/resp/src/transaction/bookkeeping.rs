@@ -3,6 +3,8 @@
 //! Libraries send them on other connections than the pop, and even from other processes, so only
 //! their shape sets them apart from an enqueue or an entry of a cache.
 
+use catena_proto::range::KeyRange;
+
 use super::Unit;
 use crate::commands::Call;
 
@@ -12,6 +14,13 @@ const LOCK_BYTES_MAX: usize = 256;
 /// Parts of the keys and channels of Celery and RQ, whose workers exit unless they can register
 /// before their first pop. Nothing else sets such a write apart from an application's data.
 const REGISTRATION_NAMES: [&[u8]; 4] = [b"_kombu.", b"celery", b"unacked", b"rq:"];
+/// Those that begin a key, after the application's own prefix, with the start of the keys in which
+/// the same library records its jobs.
+const RECORD_NAMES: [(&[u8], &[u8]); 3] = [
+    (b"_kombu.", b"unacked"),
+    (b"unacked", b"unacked"),
+    (b"rq:", b"rq:"),
+];
 
 fn has_option(call: &Call, from: usize, option: &str) -> bool {
     let mut options = call.args().iter().skip(from);
@@ -65,6 +74,15 @@ impl Unit {
         self.first_row().is_some_and(|row| {
             let has = |name: &&[u8]| row.windows(name.len()).any(|part| part == *name);
             REGISTRATION_NAMES.iter().any(has)
+        })
+    }
+
+    /// Returns the rows in which the worker that registers with this unit will record its jobs.
+    pub(crate) fn record_rows(&self) -> Option<KeyRange> {
+        let row = self.first_row()?;
+        RECORD_NAMES.iter().find_map(|(name, records)| {
+            let at = row.windows(name.len()).position(|part| part == *name)?;
+            Some(KeyRange::prefix([&row[..at], records].concat().into()))
         })
     }
 

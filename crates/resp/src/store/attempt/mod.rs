@@ -4,6 +4,7 @@ mod commit;
 mod contention;
 mod pin;
 mod pops;
+mod records;
 mod room;
 mod run;
 mod stage;

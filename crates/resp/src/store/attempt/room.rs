@@ -95,12 +95,8 @@ impl Transaction<'_> {
     pub(super) fn note_recorders(&self, space: &[Space]) {
         for (unit, space) in self.units.iter().zip(space) {
             if space.shape.is_bookkeeping(unit) && unit.registers() {
-                self.executor
-                    .store
-                    .0
-                    .queues
-                    .of(unit.first_row())
-                    .has_recorder = true;
+                let mut queue = self.executor.store.0.queues.of(unit.first_row());
+                queue.on_registration(unit.record_rows());
             }
         }
     }

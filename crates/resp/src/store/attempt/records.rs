@@ -1,0 +1,71 @@
+//! The shards in which a worker will record the job that it pops.
+//!
+//! A head checks only the disks of its own chain. So a pop that needs room for its record also reads
+//! a key in other chains, until it has met every node that could store the record.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use catena_client::Client;
+use catena_proto::config::ChainConfig;
+use catena_proto::range::{KeyRange, key_after};
+use futures::future::join_all;
+use tokio::time::timeout;
+
+use super::Transaction;
+use crate::transaction::Unit;
+
+/// The time after which a pop goes on without another shard.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Transaction<'_> {
+    /// Returns the further keys that the batch of a pop must read. Usually there are none.
+    pub(super) async fn keys_beside_records(&self) -> Vec<Bytes> {
+        let Some(row) = self.units.iter().find_map(Unit::first_row) else {
+            return Vec::new();
+        };
+        let (client, queues) = (self.client, &self.executor.store.0.queues);
+        let mut ranges = Vec::from_iter(queues.of(Some(row)).records.iter().cloned());
+        ranges.retain(|range| !is_in_shard_of(client, row, range));
+        if ranges.is_empty() {
+            return Vec::new();
+        }
+        if queues.of(Some(row)).takes_turn_to_learn_routes() {
+            // Without them, the known routes must do.
+            let _ = timeout(LOOKUP_TIMEOUT, client.learn_all_routes()).await;
+        }
+        // A key that the user may not read, or whose shard is down, would make the pop fail.
+        let readable = async |key: Bytes| {
+            let read = timeout(LOOKUP_TIMEOUT, client.get(key.clone())).await;
+            matches!(read, Ok(Ok(_))).then_some(key)
+        };
+        let keys = keys_on_further_nodes(&client.chains(), row, &ranges);
+        let keys = join_all(keys.into_iter().map(readable)).await;
+        keys.into_iter().flatten().collect()
+    }
+}
+
+fn is_in_shard_of(client: &Client, row: &[u8], range: &KeyRange) -> bool {
+    let shard_of = |key: &[u8]| client.locate(key).map(|location| location.shard);
+    let shard = shard_of(row);
+    shard_of(&range.start) == shard && range.end.iter().all(|end| shard_of(end) == shard)
+}
+
+/// Returns a key of `ranges` in each chain that adds a node to those of the chain of `row`.
+fn keys_on_further_nodes(chains: &[ChainConfig], row: &[u8], ranges: &[KeyRange]) -> Vec<Bytes> {
+    let nodes_of = |chain: &ChainConfig| Vec::from_iter(chain.members.iter().map(|m| m.node));
+    let own = chains.iter().filter(|chain| chain.range.contains(row));
+    let mut nodes = BTreeSet::from_iter(own.flat_map(nodes_of));
+    let key_in = |chain: &ChainConfig| {
+        let shared = ranges
+            .iter()
+            .find_map(|range| range.overlap(&chain.range))?;
+        let known = nodes.len();
+        nodes.extend(nodes_of(chain));
+        // The first key may be one that workers write, for which the read would wait.
+        let unused = Some(key_after(&shared.start)).filter(|key| shared.contains(key));
+        (nodes.len() > known).then(|| unused.unwrap_or(shared.start))
+    };
+    chains.iter().filter_map(key_in).collect()
+}
