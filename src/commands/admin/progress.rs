@@ -6,6 +6,7 @@ use std::time::Duration;
 use catena_client::admin::ShardSizes;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
+use crate::cli::exit::Failure;
 use crate::cli::output::{format_bytes, note};
 
 /// A spinner with a message, shown only if stderr is a terminal. Dropping it clears the line.
@@ -24,6 +25,15 @@ impl Spinner {
     pub(super) fn update(&self, message: String) {
         self.0.set_message(message);
         self.0.tick();
+    }
+
+    /// Adds the last message to the failure of a wait. A script's log has no other trace of it.
+    pub(super) fn explain(&self, mut failure: Failure) -> Failure {
+        let message = self.0.message();
+        if !message.is_empty() {
+            failure.why = format!("{}: {message}", failure.why);
+        }
+        failure
     }
 
     /// Formats the estimated remaining time, given the completed fraction.

@@ -172,7 +172,9 @@ impl Args {
         };
         let done = monitor.wait_for_merge(line.shard, line.right_shard, on_progress);
         let status_command = format!("catena why chain/{}", line.shard);
-        let ended = wait_with_timeout(what, self.flags.wait_timeout, &status_command, done).await?;
+        let ended = wait_with_timeout(what, self.flags.wait_timeout, &status_command, done)
+            .await
+            .map_err(|failure| spinner.explain(failure))?;
         Ok(ended.map_or(MergeEnd::Canceled, |chain| MergeEnd::Merged(chain.into())))
     }
 }

@@ -128,7 +128,9 @@ impl Args {
             let done = monitor.wait_for_split(shard, child.shard_id, on_progress);
             let status_command = format!("catena why chain/{}", child.shard_id);
             let (lower, upper) =
-                wait_with_timeout(&what, flags.wait_timeout, &status_command, done).await?;
+                wait_with_timeout(&what, flags.wait_timeout, &status_command, done)
+                    .await
+                    .map_err(|failure| spinner.explain(failure))?;
             line.parent.update(&lower);
             line.child.update(&upper);
             line.in_force = true;

@@ -121,7 +121,9 @@ pub(crate) async fn run(
         let done = monitor.wait_for_masters(kind.goal(leader), |progress| {
             spinner.update(progress.message.clone())
         });
-        wait_with_timeout(&what, flags.wait_timeout, "catena master list", done).await?;
+        wait_with_timeout(&what, flags.wait_timeout, "catena master list", done)
+            .await
+            .map_err(|failure| spinner.explain(failure))?;
         line.in_force = true;
     }
     show(&line, output)

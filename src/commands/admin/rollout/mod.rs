@@ -106,8 +106,9 @@ async fn start(args: StartArgs, global: &Global, output: &mut Output) -> Result<
     let (monitor, spinner) = (cluster::monitor(global)?, Spinner::new());
     let done =
         monitor.wait_for_rollout(version, |progress| spinner.update(progress.message.clone()));
-    let rollout =
-        wait_with_timeout(&what, args.wait_timeout, "catena rollout status", done).await?;
+    let rollout = wait_with_timeout(&what, args.wait_timeout, "catena rollout status", done)
+        .await
+        .map_err(|failure| spinner.explain(failure))?;
     drop(spinner);
     let line = RolloutLine::of(&what, rollout, level)?;
     line.check(&what)?;
