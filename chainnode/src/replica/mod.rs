@@ -224,7 +224,7 @@ impl Replica {
                     .set_reserve_room(if spent { 0 } else { u64::MAX })
             }
             Input::ReserveRoom(bytes) => self.shortages.set_reserve_room(bytes),
-            Input::OtherShardsInFlight(bytes) => self.shortages.other_shards_bytes = bytes,
+            Input::OtherShardsInFlight(bytes) => self.shortages.set_other_shards_bytes(bytes),
             Input::Quota(input) => {
                 self.allowances.on_input(input, self.log.last());
                 self.transactions.keep_room(&mut self.allowances);

@@ -83,7 +83,7 @@ impl Replica {
             read_point: may_read.then(|| self.read_point()),
             shortage,
             uncommitted_bytes: shortage.map_or(0, |_| {
-                self.log.bytes_after(self.commit()) + self.shortages.other_shards_bytes
+                self.log.bytes_after(self.commit()) + self.shortages.other_shards_bytes()
             }),
             eviction: self.eviction(),
             full_value_max: self.full_value_max(),

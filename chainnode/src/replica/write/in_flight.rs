@@ -34,7 +34,7 @@ fn full_members(replica: &Replica) -> Vec<NodeId> {
 impl InFlight {
     /// Takes `replica` out of the sums. Returns the input that it needs before its next one, if any.
     pub(crate) fn before_step(&mut self, replica: &Replica) -> Option<Input> {
-        if self.by_shard.is_empty() && replica.shortages.other_shards_bytes == 0 {
+        if self.by_shard.is_empty() && replica.shortages.other_shards_bytes() == 0 {
             return None;
         }
         let (own_bytes, members) = self.by_shard.remove(&replica.id.shard).unwrap_or_default();
@@ -45,7 +45,8 @@ impl InFlight {
         let sums = full_members(replica).into_iter();
         let most = sums.filter_map(|node| self.by_member.get(&node)).max();
         let bytes = most.copied().unwrap_or(0);
-        (bytes != replica.shortages.other_shards_bytes).then_some(Input::OtherShardsInFlight(bytes))
+        (bytes != replica.shortages.other_shards_bytes())
+            .then_some(Input::OtherShardsInFlight(bytes))
     }
 
     /// Adds `replica` to the sums again.

@@ -32,7 +32,7 @@ pub(in crate::replica) struct Shortages {
     /// disk does not return to a backlog of writes.
     downstream: Option<Shortage>,
     /// The bytes that this node's other heads have in flight to full disks.
-    pub(in crate::replica) other_shards_bytes: usize,
+    other_shards_bytes: usize,
 }
 
 impl Shortages {
@@ -46,6 +46,14 @@ impl Shortages {
 
     pub(in crate::replica) const fn set_reserve_room(&mut self, bytes: u64) {
         self.reserve_room_bytes = Some(bytes);
+    }
+
+    pub(in crate::replica) const fn set_other_shards_bytes(&mut self, bytes: usize) {
+        self.other_shards_bytes = bytes;
+    }
+
+    pub(in crate::replica) const fn other_shards_bytes(&self) -> usize {
+        self.other_shards_bytes
     }
 
     pub(in crate::replica) const fn on_commit(&mut self, downstream: Option<Shortage>) {
