@@ -120,8 +120,14 @@ fn leases_writes_and_cached_reads_continue_while_engine_reads_are_blocked() {
 
     post_to_all(&cluster, "/debug/testing/release-reads");
     runtime.block_on(writes).expect("the task completes");
+    // On a slow machine the hold outlasts the first attempts. The client's budget then allows
+    // thousands of retries only beside new requests.
+    while !gets.is_finished() {
+        runtime.block_on(join_all((0..500).map(|_| client.get("cached"))));
+    }
     let (gets, stale) = runtime.block_on(gets).expect("the task completes");
-    assert!(gets.iter().all(|got| matches!(got, Ok(Some(_)))));
+    let failed = gets.iter().find(|got| !matches!(got, Ok(Some(_))));
+    assert!(failed.is_none(), "{failed:?}");
     assert!(stale.expect("a stale read").is_some());
     let row = runtime.block_on(scan).expect("the task completes");
     assert_eq!(row.expect("a page").expect("a row").value, "yes");
