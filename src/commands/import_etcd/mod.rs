@@ -259,6 +259,7 @@ impl Run<'_> {
 fn unfinished(failure: Failure) -> Failure {
     let next = "the import is incomplete: repeat the command to resume, or pass --cancel";
     let help = match &*failure.help {
+        _ if failure.code == "not_found" => "another run has canceled the import".to_owned(),
         "" => next.to_owned(),
         help => format!("{help}; {next}"),
     };

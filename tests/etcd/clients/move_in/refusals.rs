@@ -35,6 +35,7 @@ async fn an_import_refuses_what_does_not_fit_and_can_be_canceled() {
     failed(other.import(&cluster, "--finish"), 1, "other_import");
     cluster.run(&["import-etcd", "--cancel"]).ended(0);
     assert_eq!(follower.wait_exit(), Some(6));
+    assert!(follower.log().contains("has canceled the import"));
     assert_eq!(new.once_served(get("*")).await.count, 0);
     new.put("used", "2").await;
     new.ok(delete("used")).await;
