@@ -1,10 +1,11 @@
 //! Imports that are refused before they change anything, and one that is canceled.
 
+use catena_etcd::internal::wire::CompactionRequest;
 use catena_testkit::ports;
 use rustix::process::Signal;
 use tonic::Code;
 
-use super::{RealEtcd, failed, small_cluster};
+use super::{RealEtcd, contents, failed, small_cluster};
 use crate::etcd::port::Port;
 use crate::etcd::requests::{delete, get, grant};
 use crate::harness::{Cluster, signal};
@@ -49,17 +50,46 @@ async fn an_import_refuses_what_does_not_fit_and_can_be_canceled() {
     assert_eq!(new.once_served(get("*")).await.count, 9);
 }
 
-#[tokio::test]
-#[ignore = "slow"]
-async fn two_etcds_with_one_cluster_id_are_told_apart() {
+/// Starts two etcds with one cluster ID.
+fn twins() -> Option<(RealEtcd, RealEtcd)> {
     // The ID is a hash of these flags. A single member never dials that port.
     let peer = format!("http://{}", ports::free());
     let flags = [
         &*format!("--initial-advertise-peer-urls={peer}"),
         &*format!("--initial-cluster=default={peer}"),
     ];
-    let (Some(etcd), Some(twin)) = (RealEtcd::start_3_5(&flags), RealEtcd::start_3_5(&flags))
-    else {
+    RealEtcd::start_3_5(&flags).zip(RealEtcd::start_3_5(&flags))
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_checkpoint_is_not_used_for_an_etcd_that_cannot_be_recognized() {
+    let Some((etcd, twin)) = twins() else {
+        return;
+    };
+    let cluster = Cluster::start(&["--masters", "1", "--nodes", "1"]);
+    for (port, key) in [(etcd.port(), "app/a"), (twin.port(), "app/b")] {
+        for key in [key, "other", "other"] {
+            port.put(key, "").await;
+        }
+    }
+    // This erases the revision of the copied put, but not that of the checkpoint.
+    let (revision, physical) = (3, true);
+    twin.port()
+        .ok(CompactionRequest { revision, physical })
+        .await;
+    let mut follower = etcd.follow(&cluster, "--prefix app/");
+    signal(follower.pid(), Signal::KILL);
+    follower.wait_exit();
+    twin.import(&cluster, "--finish").ended(0);
+    let copied = contents(&Port::of(&cluster, 1).await, "*").await;
+    assert_eq!(copied, contents(&twin.port(), "app/*").await);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn two_etcds_with_one_cluster_id_are_told_apart() {
+    let Some((etcd, twin)) = twins() else {
         return;
     };
     let cluster = Cluster::start(&["--masters", "1", "--nodes", "1"]);

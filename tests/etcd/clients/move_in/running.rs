@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use catena_client::admin::restore::{RestoredRow, load_in, session_of};
-use catena_client::{Cause, Client, Error, Options, Seq};
+use catena_client::{Batch, Cause, Client, Error, Options, Seq};
 use catena_etcd::internal::wire::CompactionRequest;
 use catena_testkit::eventually;
 use rustix::process::Signal;
@@ -181,6 +181,34 @@ async fn nothing_escapes_the_last_step_at_the_edges_of_its_checkpoint() {
     beside(interfere, finish).await.ended(0);
     let new = Port::of(&cluster, 1).await;
     assert_eq!(contents(&new, "*").await, contents(&old, "b/*").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_follower_writes_again_what_it_does_not_read_back() {
+    let Some(etcd) = RealEtcd::start() else {
+        return;
+    };
+    let (old, cluster) = (etcd.port(), small_cluster());
+    old.fill_sized("key/", 30, 1 << 20, 0).await;
+    let client = Client::connect(cluster.ready().endpoints.clone(), Options::default()).await;
+    let client = client.expect("connected");
+    // These rows are being loaded. A load skips those that exist, and the audit those of its write.
+    let has_put = AtomicBool::new(false);
+    let interfere = async |_| {
+        let first = client.get("etcd/default/k/key/00000").await.expect("a get");
+        if first.is_some() && !has_put.load(Ordering::Relaxed) {
+            has_put.store(true, Ordering::Relaxed);
+            let names = (0..30).map(|no| format!("etcd/default/k/key/{no:05}"));
+            let batch = names.fold(Batch::new(), |batch, name| batch.put(name, "foreign"));
+            client.batch(batch).await.expect("a batch");
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(2)).await;
+    };
+    let _follower = beside(interfere, || etcd.follow(&cluster, "")).await;
+    assert!(has_put.into_inner());
+    etcd.import(&cluster, "--finish").ended(0);
+    assert!(contents(&Port::of(&cluster, 1).await, "*").await == contents(&old, "*").await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
