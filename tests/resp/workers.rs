@@ -69,6 +69,59 @@ fn workers_record_their_jobs_in_a_full_database_beside_producers() {
 
 #[test]
 #[ignore = "slow"]
+fn the_retry_of_a_job_waits_for_room_in_a_full_database() {
+    let body = "j".repeat(100_000);
+    let job =
+        |retries| format!(r#"{{"body": "{body}", "headers": {{"a": 1, "retries": {retries}}}}}"#);
+    let cluster = full_database(&job(0), 60);
+    let open = || Connection::open(cluster.resp_addr(1));
+    let (mut popper, mut child, retry) = (open(), open(), job(10));
+    child.call(&["LPUSH", "more", &job(0)]).expect_error("OOM");
+    // Together they exceed the first margin.
+    let retries = std::thread::spawn(move || {
+        for length in 1..=70 {
+            assert_eq!(child.call(&["LPUSH", "more", &retry]).integer(), length);
+        }
+    });
+    let mut fields = 0..;
+    wait_until("the first margin is full", || {
+        let field = format!("{:?}", fields.next());
+        let registration = ["HSET", "unacked", &field, &body[..20_000]];
+        retries.is_finished() || open().call(&registration).is_error("OOM")
+    });
+    for _ in 0..60 {
+        assert_eq!(popper.run("BRPOP jobs 0").items()[1].text(), job(0));
+    }
+    retries.join().expect("no retry is refused");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_pop_takes_no_job_while_the_shard_of_its_record_is_down() {
+    if skips_long_check() {
+        return;
+    }
+    let cluster = Cluster::start(&["--nodes", "2", "--replicas", "1", "--masters", "1"]);
+    for change in ["chain split 1 --at resp/0/u", "chain move 1 1 2"] {
+        let words = Vec::from_iter(change.split(' '));
+        wait_until(change, || cluster.run(&words).status == 0);
+    }
+    let [mut popper, mut other] =
+        [(); 2].map(|()| Connection::open_when_serving(cluster.resp_addr(2)));
+    other.run("SADD _kombu.binding.jobs jobs").integer();
+    other.run("LPUSH jobs first a").integer();
+    assert_eq!(popper.run("BRPOP jobs 0").items()[1].text(), "first");
+    signal(cluster.pid(1), Signal::STOP);
+    popper.send_raw(b"BRPOP jobs 0\n");
+    // This takes longer than an attempt of the pop.
+    other.run("GET unacked").expect_error("UNAVAILABLE");
+    assert_eq!(other.run("LPUSH jobs b").integer(), 2);
+    signal(cluster.pid(1), Signal::CONT);
+    assert_eq!(popper.read(), Value::bulks(&["jobs", "a"]));
+}
+
+#[test]
+#[ignore = "slow"]
 fn pops_wait_while_the_results_of_their_jobs_would_not_fit() {
     let (result, count) = ("r".repeat(200_000), 60);
     let cluster = full_database("id", count);

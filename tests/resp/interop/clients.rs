@@ -53,7 +53,7 @@ fn ioredis_node_redis_and_redlock_work_unchanged() {
 #[test]
 #[ignore = "slow"]
 fn celery_rq_sidekiq_bullmq_and_socket_io_work_unchanged() {
-    let cluster = LazyCell::new(|| Cluster::start_with_resp(3));
+    let cluster = LazyCell::new(|| Cluster::start(&["--nodes", "3", "--masters", "1"]));
     for (interpreter, script) in [
         (tools::python(), "use_celery.py"),
         (tools::python(), "use_rq.py"),

@@ -28,7 +28,7 @@ use crate::transaction::{Buffer, Context, Rows, Unit};
 /// Delay after an attempt that found its shard unavailable, or the node busy.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Interval at which a pop checks for room, while its job could not be recorded.
-const ROOM_POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const ROOM_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which a command tries to read its keys once, whatever its timeout is. A null reply
 /// before that could be wrong, and an error makes workers exit.
 const FIRST_READ_TIMEOUT: Duration = POP_TIMEOUT;

@@ -1,16 +1,17 @@
 //! Follow-ups: the commands with which a worker may be recording a job that it has popped.
 //!
 //! An error would lose that job, so they are retried for as long as a pop. A client may give up
-//! meanwhile and send its command again. So only repeatable commands qualify, and they stop when
-//! their connection closes.
+//! meanwhile and send its command again. So only repeatable commands and the retries of jobs
+//! qualify, and they stop when their connection closes.
 
 use std::io;
 
 use tokio::time::{Instant, sleep};
 
 use super::Connection;
-use super::blocking::RETRY_DELAY;
+use super::blocking::{RETRY_DELAY, ROOM_POLL_INTERVAL};
 use crate::limits::{POP_TIMEOUT, RETRY_TIMEOUT};
+use crate::reply::{ErrorKind, Reply};
 use crate::transaction::Unit;
 
 impl Connection {
@@ -34,15 +35,22 @@ impl Connection {
         let began = Instant::now();
         // A client may end its input and still wait for the reply.
         let reads_from = Some(began + RETRY_TIMEOUT);
-        // Such a block may hold the only copy of a job, so it waits for as long as its client does.
-        let is_record = matches!(unit, Unit::Exec(_)) && unit.registers();
+        let is_retry = unit.is_retry();
+        // These may hold the only copy of a job, so they wait for as long as their client does.
+        let holds_job = is_retry || matches!(unit, Unit::Exec(_)) && unit.registers();
         loop {
             let reply = self.attempt(&unit, None, None, reads_from).await;
-            if !reply.is_retryable() || (!is_record && began.elapsed() >= POP_TIMEOUT) {
-                self.end_long_command(reply);
-                return Ok(());
-            }
-            sleep(RETRY_DELAY).await;
+            let delay = match reply {
+                Reply::Error(_, ErrorKind::OverQuota) if is_retry => ROOM_POLL_INTERVAL,
+                _ if reply.is_retryable() && (holds_job || began.elapsed() < POP_TIMEOUT) => {
+                    RETRY_DELAY
+                }
+                _ => {
+                    self.end_long_command(reply);
+                    return Ok(());
+                }
+            };
+            sleep(delay).await;
         }
     }
 }

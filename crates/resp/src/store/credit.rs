@@ -36,6 +36,8 @@ pub(super) enum Role {
         /// True if a connection may write it before its first step.
         is_registration: bool,
     },
+    /// The push that returns a failed job to its queue, from any connection.
+    Retry,
     /// Any other new data, such as an enqueue.
     Data,
     /// A write that needs no margin, such as a delete.
@@ -83,6 +85,8 @@ impl Default for Credit {
 pub(super) struct Pool {
     /// The bytes for bookkeeping, which blocking pops have earned.
     bytes: u64,
+    /// The bytes for retries in the second margin, which all steps have freed.
+    retry_bytes: u64,
     /// The bytes that workers have added in the second margin, and not freed again.
     overdraft_bytes: u64,
 }
@@ -111,6 +115,12 @@ impl Credit {
         let (Write { role, bytes }, is_first) = (write, margin == Margin::First);
         match role {
             Role::Freeing { .. } => return Some(Reserve::Freeing),
+            Role::Retry if is_first => {}
+            Role::Retry => {
+                // It takes only what was freed, so it must not make pops wait.
+                pool.retry_bytes = pool.retry_bytes.checked_sub(bytes)?;
+                return Some(Reserve::Freeing);
+            }
             Role::Growing { acknowledges } if is_first || acknowledges => self.has_stepped = true,
             Role::Bookkeeping { .. } | Role::Data if bytes <= self.freed_bytes => {
                 self.freed_bytes -= bytes
@@ -140,6 +150,7 @@ impl Credit {
         if let Role::Freeing { is_blocking_pop } = role {
             self.freed_bytes = bytes;
             earn(&mut self.bytes, bytes);
+            earn(&mut pool.retry_bytes, bytes);
             pool.overdraft_bytes = pool.overdraft_bytes.saturating_sub(bytes);
             if is_blocking_pop {
                 earn(&mut pool.bytes, bytes + POP_BONUS_BYTES);
@@ -205,6 +216,18 @@ mod tests {
         credit.on_step(pool, write(POP, 9000));
         credit.on_step(pool, write(POP, 2048));
         assert_eq!(flood(&mut credit, pool, Role::Data, First), 2048);
+    }
+
+    #[test]
+    fn retries_take_only_freed_bytes_of_the_second_margin_and_none_of_a_record() {
+        let [mut popper, mut child, mut recorder] = [Credit::default(); 3];
+        let pool = &mut Pool::default();
+        assert_eq!(flood(&mut child, pool, Role::Retry, Second), 0);
+        popper.on_step(pool, write(POP, 200 << 10));
+        assert_eq!(flood(&mut child, pool, Role::Retry, Second), 200 << 10);
+        let record = write(REGISTRATION, 200 << 10);
+        assert!(recorder.pay(pool, record, Second).is_some());
+        assert!(!pool.is_overdrawn());
     }
 
     #[test]

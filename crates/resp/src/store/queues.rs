@@ -53,12 +53,10 @@ pub(super) struct Queue {
 
 impl Queue {
     /// Returns true at most once in a [`FOLLOW_UP_WINDOW`].
-    pub(super) fn takes_turn_to_learn_routes(&mut self) -> bool {
-        let is_due = self
-            .routes_at
-            .is_none_or(|at| at.elapsed() >= FOLLOW_UP_WINDOW);
+    pub(super) fn takes_turn_to_learn_routes(&mut self, now: Instant) -> bool {
+        let is_due = self.routes_at.is_none_or(|at| now >= at + FOLLOW_UP_WINDOW);
         if is_due {
-            self.routes_at = Some(Instant::now());
+            self.routes_at = Some(now);
         }
         is_due
     }
@@ -133,7 +131,8 @@ impl Executor {
             let popped_at = self.store.0.queues.of(unit.first_row()).popped_at;
             popped_at.is_some_and(|at| at.elapsed() < FOLLOW_UP_WINDOW)
         };
-        unit.is_repeatable() && (follows_pop() || self.meter.worker.lock().has_popped)
+        unit.is_retry()
+            || unit.is_repeatable() && (follows_pop() || self.meter.worker.lock().has_popped)
     }
 
     /// Returns true if a blocking pop of `row` must wait, because its job might not be recorded.
@@ -165,6 +164,14 @@ impl Executor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn routes_are_asked_for_once_in_a_window() {
+        let (mut queue, start) = (Queue::default(), Instant::now());
+        let turns = [0, 1, 2, 3, 4]
+            .map(|halves| queue.takes_turn_to_learn_routes(start + FOLLOW_UP_WINDOW / 2 * halves));
+        assert_eq!(turns, [true, false, true, false, true]);
+    }
 
     #[test]
     fn a_job_counts_until_its_record_and_for_at_most_two_windows() {

@@ -4,6 +4,7 @@
 //! their shape sets them apart from an enqueue or an entry of a cache.
 
 use catena_proto::range::KeyRange;
+use memchr::memmem;
 
 use super::Unit;
 use crate::commands::Call;
@@ -21,6 +22,11 @@ const RECORD_NAMES: [(&[u8], &[u8]); 3] = [
     (b"unacked", b"unacked"),
     (b"rq:", b"rq:"),
 ];
+
+/// The start of a Celery message, and its header that counts the earlier runs of the task. The
+/// task's own data cannot contain the header, because it is encoded or quoted.
+const CELERY_MESSAGE_START: &[u8] = br#"{"body": "#;
+const CELERY_RETRIES_HEADER: &[u8] = br#", "retries": "#;
 
 fn has_option(call: &Call, from: usize, option: &str) -> bool {
     let mut options = call.args().iter().skip(from);
@@ -69,6 +75,28 @@ impl Shape {
 }
 
 impl Unit {
+    /// Returns true for a blocking pop whose element then exists only in its reply.
+    pub(crate) fn is_plain_pop(&self) -> bool {
+        matches!(self, Self::Call(call) if call.is_plain_pop())
+    }
+
+    /// Returns true for the push with which Celery returns a failed task to its queue. Celery drops
+    /// the task if that fails.
+    pub(crate) fn is_retry(&self) -> bool {
+        let Self::Call(call) = self else {
+            return false;
+        };
+        let [_, _, message] = call.args() else {
+            return false;
+        };
+        message.starts_with(CELERY_MESSAGE_START)
+            && call.spec().name == "lpush"
+            && memmem::rfind(message, CELERY_RETRIES_HEADER).is_some_and(|at| {
+                let count = &message[at + CELERY_RETRIES_HEADER.len()..];
+                matches!(count, [b'1'..=b'9', ..])
+            })
+    }
+
     /// Returns true if the unit's first key is one in which a starting worker registers.
     pub(crate) fn registers(&self) -> bool {
         self.first_row().is_some_and(|row| {

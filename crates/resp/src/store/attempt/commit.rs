@@ -3,7 +3,7 @@
 use std::mem::take;
 
 use bytes::Bytes;
-use catena_client::internal::{Claim, Reserve, no_wait, retry_for, use_reserve};
+use catena_client::internal::{Claim, no_wait, retry_for, use_reserve};
 use catena_client::{Batch, BatchOutcome, Cause, Error, Expect, Seq};
 use catena_proto::batch::{Change, ChangeOp, Condition};
 use catena_proto::internal::turn::is_stamp;
@@ -53,11 +53,11 @@ impl Transaction<'_> {
         let mut batch = builds
             .iter()
             .fold(batch, |batch, build| build.finish(batch));
+        if self.takes_jobs() {
+            let keys = Box::pin(self.keys_beside_records()).await?;
+            batch = keys.into_iter().fold(batch, Batch::read);
+        }
         if let Some(reserve) = self.reserve() {
-            if let Reserve::Taking(_) = reserve {
-                let keys = Box::pin(self.keys_beside_records()).await;
-                batch = keys.into_iter().fold(batch, Batch::read);
-            }
             batch = use_reserve(batch, reserve);
         }
         let batch = match self.cancellations().next() {

@@ -7,42 +7,60 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::Client;
+use catena_client::{Cause, Client, Error};
 use catena_proto::config::ChainConfig;
 use catena_proto::range::{KeyRange, key_after};
-use futures::future::join_all;
-use tokio::time::timeout;
+use futures::future::try_join_all;
+use tokio::time::{Instant, timeout};
 
 use super::Transaction;
+use crate::store::failure::Failure;
 use crate::transaction::Unit;
 
-/// The time after which a pop goes on without another shard.
+/// The time after which a pop gives up on another shard, and is tried again.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Transaction<'_> {
     /// Returns the further keys that the batch of a pop must read. Usually there are none.
-    pub(super) async fn keys_beside_records(&self) -> Vec<Bytes> {
+    ///
+    /// # Errors
+    /// If one of their shards is down, or the group must first be reduced to its pops.
+    pub(super) async fn keys_beside_records(&self) -> Result<Vec<Bytes>, Failure> {
         let Some(row) = self.units.iter().find_map(Unit::first_row) else {
-            return Vec::new();
+            return Ok(Vec::new());
         };
         let (client, queues) = (self.client, &self.executor.store.0.queues);
         let mut ranges = Vec::from_iter(queues.of(Some(row)).records.iter().cloned());
         ranges.retain(|range| !is_in_shard_of(client, row, range));
         if ranges.is_empty() {
-            return Vec::new();
+            return Ok(Vec::new());
         }
-        if queues.of(Some(row)).takes_turn_to_learn_routes() {
+        let now = Instant::now();
+        if queues.of(Some(row)).takes_turn_to_learn_routes(now) {
             // Without them, the known routes must do.
             let _ = timeout(LOOKUP_TIMEOUT, client.learn_all_routes()).await;
         }
-        // A key that the user may not read, or whose shard is down, would make the pop fail.
-        let readable = async |key: Bytes| {
-            let read = timeout(LOOKUP_TIMEOUT, client.get(key.clone())).await;
-            matches!(read, Ok(Ok(_))).then_some(key)
-        };
         let keys = keys_on_further_nodes(&client.chains(), row, &ranges);
-        let keys = join_all(keys.into_iter().map(readable)).await;
-        keys.into_iter().flatten().collect()
+        // Other commands must neither depend on those shards, nor use the reserve of a pop.
+        if !keys.is_empty() && !self.units[..self.count].iter().all(Unit::is_plain_pop) {
+            return Err(Failure::CrossShard);
+        }
+        let keys = try_join_all(keys.into_iter().map(|key| readable(client, key))).await?;
+        Ok(keys.into_iter().flatten().collect())
+    }
+}
+
+/// Returns `key`, unless the user may not read it. If its shard is down, the pop fails here, because
+/// its batch would keep the queue locked meanwhile.
+async fn readable(client: &Client, key: Bytes) -> Result<Option<Bytes>, Failure> {
+    match timeout(LOOKUP_TIMEOUT, client.get(key.clone())).await {
+        Ok(Ok(_)) => Ok(Some(key)),
+        Ok(Err(error)) if !error.is_unavailable() => Ok(None),
+        Ok(Err(error)) => Err(error.into()),
+        Err(_) => {
+            let why = "the shard in which the job would be recorded does not respond";
+            Err(Error::Failed(Cause::Interrupted(why.into())).into())
+        }
     }
 }
 

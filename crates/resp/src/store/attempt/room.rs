@@ -47,6 +47,7 @@ impl Transaction<'_> {
             Wrote::Step(Reserve::Growing) => Role::Growing {
                 acknowledges: unit.acknowledges(),
             },
+            Wrote::Data(_) if unit.is_retry() => Role::Retry,
             Wrote::Data(_) if self.is_bookkeeping(at) => bookkeeping(),
             Wrote::Data(_) => Role::Data,
             // A disk needs room for a message or an overwrite too.
@@ -87,8 +88,14 @@ impl Transaction<'_> {
 
     /// Returns the size of the job that a unit has taken, if it exists only in the unit's reply now.
     fn job_bytes(&self, at: usize) -> Option<u64> {
-        let is_plain_pop = matches!(&self.units[at], Unit::Call(call) if call.is_plain_pop());
-        is_plain_pop.then(|| self.space[at].growth.unsigned_abs())
+        self.units[at]
+            .is_plain_pop()
+            .then(|| self.space[at].growth.unsigned_abs())
+    }
+
+    /// Returns true if the last run has taken a job that exists only in a reply now.
+    pub(super) fn takes_jobs(&self) -> bool {
+        self.writers().any(|(at, _)| self.units[at].is_plain_pop())
     }
 
     /// Notices the workers that record their jobs. Their registration may change nothing, or fail.
