@@ -95,20 +95,47 @@ fn the_retry_of_a_job_waits_for_room_in_a_full_database() {
     retries.join().expect("no retry is refused");
 }
 
+/// Returns a cluster with the queues on node 2, and Celery's records on node 1.
+fn records_on_another_node() -> Cluster {
+    let cluster = Cluster::start(&["--nodes", "2", "--replicas", "1", "--masters", "1"]);
+    for change in ["chain split 1 --at resp/0/u", "chain move 1 1 2"] {
+        let words = Vec::from_iter(change.split(' '));
+        wait_until(change, || cluster.run(&words).status == 0);
+    }
+    let mut worker = Connection::open_when_serving(cluster.resp_addr(2));
+    worker.run("SADD _kombu.binding.jobs jobs").integer();
+    cluster
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_pop_that_arrives_with_pushes_still_checks_the_shard_of_its_record() {
+    let cluster = records_on_another_node();
+    let open = || Connection::open(cluster.resp_addr(2));
+    let mut popper = open();
+    popper.run("LPUSH jobs first").integer();
+    popper.run("BRPOP jobs 0");
+    let (before, pops) = (cluster.gauge(1, "catena_reads_total"), 40);
+    std::thread::scope(|scope| {
+        for mut producer in [(); 8].map(|()| open()) {
+            scope.spawn(move || (0..pops).for_each(|_| _ = producer.run("LPUSH jobs a").integer()));
+        }
+        for _ in 0..pops {
+            assert_eq!(popper.run("BRPOP jobs 0"), Value::bulks(&["jobs", "a"]));
+        }
+    });
+    assert_eq!(popper.run("LLEN jobs").integer(), 7 * pops);
+    assert!(cluster.gauge(1, "catena_reads_total") - before >= pops as f64);
+}
+
 #[test]
 #[ignore = "slow"]
 fn a_pop_takes_no_job_while_the_shard_of_its_record_is_down() {
     if skips_long_check() {
         return;
     }
-    let cluster = Cluster::start(&["--nodes", "2", "--replicas", "1", "--masters", "1"]);
-    for change in ["chain split 1 --at resp/0/u", "chain move 1 1 2"] {
-        let words = Vec::from_iter(change.split(' '));
-        wait_until(change, || cluster.run(&words).status == 0);
-    }
-    let [mut popper, mut other] =
-        [(); 2].map(|()| Connection::open_when_serving(cluster.resp_addr(2)));
-    other.run("SADD _kombu.binding.jobs jobs").integer();
+    let cluster = records_on_another_node();
+    let [mut popper, mut other] = [(); 2].map(|()| Connection::open(cluster.resp_addr(2)));
     other.run("LPUSH jobs first a").integer();
     assert_eq!(popper.run("BRPOP jobs 0").items()[1].text(), "first");
     signal(cluster.pid(1), Signal::STOP);
