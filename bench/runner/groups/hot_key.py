@@ -1,7 +1,8 @@
 """One contended key on the Redis listener against Redis, under redis-benchmark.
 
-The connections use the head's listener, or are spread over three nodes. Redis has two replicas and
-`appendfsync always`, and gets the same client processes. `script` reads the key and writes it.
+The connections use the head's listener, or are spread over three nodes. Three client processes have
+them in either case, because one alone would be a tenth faster. Redis has two replicas and
+`appendfsync always`, and gets the same clients. `script` reads the key and writes it.
 
 examples:
   bench/run hot-key target/release/catena
@@ -65,7 +66,8 @@ def run(args: Namespace) -> Rows:
         for command, nodes in itertools.product(args.commands, [1, len(listeners)]):
             rates: dict[str, list[float]] = {system: [] for system in systems}
             for system in alternating(list(systems), args.rounds):
-                rates[system].append(rate(args, cluster, systems[system][:nodes], command))
+                ports = [systems[system][client % nodes] for client in range(len(listeners))]
+                rates[system].append(rate(args, cluster, ports, command))
                 note(f"{command} through {nodes} nodes, {system}: {rates[system][-1]:.0f} ops/s")
             medians = {f"{system}_ops_per_s": median(it) for system, it in rates.items()}
             yield {"command": command, "nodes": nodes, **medians, "ratio": ratios(*rates.values())}
