@@ -95,6 +95,25 @@ fn the_retry_of_a_job_waits_for_room_in_a_full_database() {
     retries.join().expect("no retry is refused");
 }
 
+#[test]
+#[ignore = "slow"]
+fn celerys_record_waits_for_room_if_no_pop_has_paid_for_it() {
+    let job = "j".repeat(100_000);
+    let cluster = full_database(&job, 1);
+    let [mut recorder, mut other] = [(); 2].map(|()| Connection::open(cluster.resp_addr(1)));
+    let record = format!("HSET unacked a {job}");
+    for line in ["MULTI", "ZADD unacked_index 1 a", &record] {
+        recorder.run(line);
+    }
+    let commands = || cluster.gauge(1, "catena_resp_commands_total");
+    let before = commands();
+    recorder.send_raw(b"EXEC\n");
+    wait_until("the block has arrived", || commands() > before);
+    other.run(&record).expect_error("OOM");
+    assert_eq!(other.run("CONFIG SET maxmemory 1gb"), Value::ok());
+    assert_eq!(recorder.read().items().len(), 2);
+}
+
 /// Returns a cluster with the queues on node 2, and Celery's records on node 1.
 fn records_on_another_node() -> Cluster {
     let cluster = Cluster::start(&["--nodes", "2", "--replicas", "1", "--masters", "1"]);
@@ -139,10 +158,16 @@ fn a_pop_takes_no_job_while_the_shard_of_its_record_is_down() {
     other.run("LPUSH jobs first a").integer();
     assert_eq!(popper.run("BRPOP jobs 0").items()[1].text(), "first");
     signal(cluster.pid(1), Signal::STOP);
-    popper.send_raw(b"BRPOP jobs 0\n");
-    // This takes longer than an attempt of the pop.
-    other.run("GET unacked").expect_error("UNAVAILABLE");
+    let mut poppers = [(); 16].map(|()| Connection::open(cluster.resp_addr(2)));
+    for popper in &mut poppers {
+        popper.send_raw(b"BRPOP jobs 2\n");
+    }
     assert_eq!(other.run("LPUSH jobs b").integer(), 2);
+    for popper in &mut poppers {
+        assert!(popper.read().is_nil());
+    }
+    popper.send_raw(b"BRPOP jobs 0\n");
+    assert_eq!(other.run("LPUSH jobs c").integer(), 3);
     signal(cluster.pid(1), Signal::CONT);
     assert_eq!(popper.read(), Value::bulks(&["jobs", "a"]));
 }

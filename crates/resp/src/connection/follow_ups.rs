@@ -35,14 +35,18 @@ impl Connection {
         let began = Instant::now();
         // A client may end its input and still wait for the reply.
         let reads_from = Some(began + RETRY_TIMEOUT);
-        let is_retry = unit.is_retry();
+        let holds_job = unit.holds_job();
         // These may hold the only copy of a job, so they wait for as long as their client does.
-        let holds_job = is_retry || matches!(unit, Unit::Exec(_)) && unit.registers();
+        let may_hold_job = holds_job || matches!(unit, Unit::Exec(_)) && unit.registers();
         loop {
             let reply = self.attempt(&unit, None, None, reads_from).await;
+            // Further input may hide the end of the connection.
+            let is_patient = may_hold_job && self.wire.input.is_empty();
             let delay = match reply {
-                Reply::Error(_, ErrorKind::OverQuota) if is_retry => ROOM_POLL_INTERVAL,
-                _ if reply.is_retryable() && (holds_job || began.elapsed() < POP_TIMEOUT) => {
+                Reply::Error(_, ErrorKind::OverQuota) if holds_job && is_patient => {
+                    ROOM_POLL_INTERVAL
+                }
+                _ if reply.is_retryable() && (is_patient || began.elapsed() < POP_TIMEOUT) => {
                     RETRY_DELAY
                 }
                 _ => {

@@ -150,7 +150,9 @@ impl Credit {
         if let Role::Freeing { is_blocking_pop } = role {
             self.freed_bytes = bytes;
             earn(&mut self.bytes, bytes);
-            earn(&mut pool.retry_bytes, bytes);
+            // A retry is a little longer than its job.
+            let bonus_bytes = if is_blocking_pop { POP_BONUS_BYTES } else { 0 };
+            earn(&mut pool.retry_bytes, bytes + bonus_bytes);
             pool.overdraft_bytes = pool.overdraft_bytes.saturating_sub(bytes);
             if is_blocking_pop {
                 earn(&mut pool.bytes, bytes + POP_BONUS_BYTES);
@@ -225,6 +227,7 @@ mod tests {
         assert_eq!(flood(&mut child, pool, Role::Retry, Second), 0);
         popper.on_step(pool, write(POP, 200 << 10));
         assert_eq!(flood(&mut child, pool, Role::Retry, Second), 200 << 10);
+        assert!(child.pay(pool, write(Role::Retry, 100), Second).is_some());
         let record = write(REGISTRATION, 200 << 10);
         assert!(recorder.pay(pool, record, Second).is_some());
         assert!(!pool.is_overdrawn());

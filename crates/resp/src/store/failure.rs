@@ -30,6 +30,8 @@ pub(super) enum Failure {
     Contended,
     /// A row is locked, or its shard is down, and other units must not wait with this one.
     Blocked,
+    /// The shard in which a popped job would be recorded is down.
+    SilentRecords,
     /// An earlier unit of the pipeline has timed out on the same rows or shard.
     EarlierTimeout,
     /// A script did not get all the rows that it discovers in time.
@@ -141,6 +143,7 @@ impl Failure {
                 across shards"
                 .into(),
             Self::NoMemory(_) => unavailable("this node has no memory for more large values"),
+            Self::SilentRecords => unavailable("the shard for the job's record does not respond"),
             Self::EarlierTimeout => unavailable(
                 "an earlier command of this pipeline has timed out on the same shard or keys",
             ),
@@ -184,9 +187,11 @@ impl Failure {
             Self::Sdk(error) if error.exceeded_quota().is_some() => ErrorKind::OverQuota,
             Self::Sdk(Error::Failed(Cause::ReadOnly(_))) => ErrorKind::DiskFull,
             Self::Sdk(error) if error.is_unavailable() => ErrorKind::Unavailable,
-            Self::Contended | Self::Blocked | Self::Torn(_) | Self::EarlierTimeout => {
-                ErrorKind::Unavailable
-            }
+            Self::Contended
+            | Self::Blocked
+            | Self::Torn(_)
+            | Self::EarlierTimeout
+            | Self::SilentRecords => ErrorKind::Unavailable,
             Self::NoMemory(_)
             | Self::SlowReads
             | Self::SlowCollection

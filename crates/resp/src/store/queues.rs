@@ -12,7 +12,7 @@ use catena_client::internal::{Reserve, use_reserve};
 use catena_composite::internal::Generation;
 use catena_proto::range::KeyRange;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::Executor;
 use super::credit::{Credit, Pool};
@@ -24,6 +24,9 @@ use crate::transaction::events::ROW_TTL;
 
 /// Time after a blocking pop in which a write on another connection may be the record of its job.
 const FOLLOW_UP_WINDOW: Duration = Duration::from_secs(5);
+
+/// The time after which the shard of a record counts as down.
+pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The ranges of records that are known for a database. An application of Celery or RQ has one.
 const RECORD_RANGES_MAX: usize = 16;
@@ -46,6 +49,8 @@ pub(super) struct Queue {
     pub(super) has_recorder: bool,
     /// The rows in which those workers record them.
     pub(super) records: VecDeque<KeyRange>,
+    /// A key among those rows whose shard has not responded. Pops wait until it does.
+    pub(super) silent_record: Option<Bytes>,
     /// The time at which a pop last asked for the routes of those rows.
     routes_at: Option<Instant>,
     pub(super) unrecorded: Unrecorded,
@@ -131,13 +136,20 @@ impl Executor {
             let popped_at = self.store.0.queues.of(unit.first_row()).popped_at;
             popped_at.is_some_and(|at| at.elapsed() < FOLLOW_UP_WINDOW)
         };
-        unit.is_retry()
+        unit.holds_job()
+            || unit.declares_queue()
             || unit.is_repeatable() && (follows_pop() || self.meter.worker.lock().has_popped)
     }
 
     /// Returns true if a blocking pop of `row` must wait, because its job might not be recorded.
     pub(crate) async fn lacks_room_for_job(&self, row: &Bytes) -> bool {
         let queues = &self.store.0.queues;
+        let silent_record = queues.of(Some(row)).silent_record.clone();
+        if let Some(key) = silent_record
+            && Box::pin(self.probe_record(row, key)).await.is_err()
+        {
+            return true;
+        }
         if !queues.of(Some(row)).pool.is_overdrawn() {
             return false;
         }
@@ -149,6 +161,23 @@ impl Executor {
             // The pop itself reports any other error.
             Err(failure) => failure.full_prefix().is_some(),
         }
+    }
+
+    /// Returns `key`, in whose shard the jobs of the queue `row` are recorded, unless the user may not
+    /// read it. Fails if that shard is down.
+    pub(super) async fn probe_record(
+        &self,
+        row: &Bytes,
+        key: Bytes,
+    ) -> Result<Option<Bytes>, Failure> {
+        let client = self.store.client().await?;
+        let result = match timeout(LOOKUP_TIMEOUT, client.get(key.clone())).await {
+            Ok(Ok(_)) => Ok(Some(key.clone())),
+            Ok(Err(error)) if !error.is_unavailable() => Ok(None),
+            Ok(Err(_)) | Err(_) => Err(Failure::SilentRecords),
+        };
+        self.store.0.queues.of(Some(row)).silent_record = result.is_err().then_some(key);
+        result
     }
 
     /// Writes a short-lived row behind `row`, which no command or subscriber sees.

@@ -4,10 +4,9 @@
 //! a key in other chains, until it has met every node that could store the record.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use bytes::Bytes;
-use catena_client::{Cause, Client, Error};
+use catena_client::Client;
 use catena_proto::config::ChainConfig;
 use catena_proto::range::{KeyRange, key_after};
 use futures::future::try_join_all;
@@ -15,10 +14,8 @@ use tokio::time::{Instant, timeout};
 
 use super::Transaction;
 use crate::store::failure::Failure;
+use crate::store::queues::LOOKUP_TIMEOUT;
 use crate::transaction::Unit;
-
-/// The time after which a pop gives up on another shard, and is tried again.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Transaction<'_> {
     /// Returns the further keys that the batch of a pop must read. Usually there are none.
@@ -45,22 +42,16 @@ impl Transaction<'_> {
         if !keys.is_empty() && !self.units[..self.count].iter().all(Unit::is_plain_pop) {
             return Err(Failure::CrossShard);
         }
-        let keys = try_join_all(keys.into_iter().map(|key| readable(client, key))).await?;
-        Ok(keys.into_iter().flatten().collect())
-    }
-}
-
-/// Returns `key`, unless the user may not read it. If its shard is down, the pop fails here, because
-/// its batch would keep the queue locked meanwhile.
-async fn readable(client: &Client, key: Bytes) -> Result<Option<Bytes>, Failure> {
-    match timeout(LOOKUP_TIMEOUT, client.get(key.clone())).await {
-        Ok(Ok(_)) => Ok(Some(key)),
-        Ok(Err(error)) if !error.is_unavailable() => Ok(None),
-        Ok(Err(error)) => Err(error.into()),
-        Err(_) => {
-            let why = "the shard in which the job would be recorded does not respond";
-            Err(Error::Failed(Cause::Interrupted(why.into())).into())
+        // Only the first pop waits for a shard in the queue's lane, where it delays the producers.
+        if !keys.is_empty() && queues.of(Some(row)).silent_record.is_some() {
+            return Err(Failure::SilentRecords);
         }
+        // A batch would keep the queue locked while it waits for a shard that is down.
+        let probes = keys
+            .into_iter()
+            .map(|key| self.executor.probe_record(row, key));
+        let keys = try_join_all(probes).await?;
+        Ok(keys.into_iter().flatten().collect())
     }
 }
 
