@@ -10,7 +10,11 @@ use crate::harness::{Cluster, signal};
 
 /// Returns a cluster whose database 0 is full, and has `count` copies of `job` in the list `jobs`.
 fn full_database(job: &str, count: usize) -> Cluster {
-    let cluster = Cluster::start(&["--nodes", "1", "--masters", "1"]);
+    full_database_on("1", job, count)
+}
+
+fn full_database_on(nodes: &str, job: &str, count: usize) -> Cluster {
+    let cluster = Cluster::start(&["--nodes", nodes, "--masters", "1"]);
     let mut producer = Connection::open_when_serving(cluster.resp_addr(1));
     for _ in 0..count {
         producer.call(&["LPUSH", "jobs", job]).integer();
@@ -112,6 +116,24 @@ fn celerys_record_waits_for_room_if_no_pop_has_paid_for_it() {
     other.run(&record).expect_error("OOM");
     assert_eq!(other.run("CONFIG SET maxmemory 1gb"), Value::ok());
     assert_eq!(recorder.read().items().len(), 2);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_failover_in_a_full_database_loses_neither_a_record_nor_a_retry() {
+    let cluster = full_database_on("3", "job", 1);
+    let (head, tail) = (cluster.with_role(1, "head"), cluster.with_role(1, "tail"));
+    let [mut recorder, mut child] = [(); 2].map(|()| Connection::open(cluster.resp_addr(tail)));
+    let retry = r#"{"body": "", "headers": {"a": 1, "retries": 1}}"#;
+    assert_eq!(child.call(&["LPUSH", "jobs", retry]).integer(), 2);
+    for line in ["MULTI", "ZADD unacked_index 1 a", "HSET unacked a job"] {
+        recorder.run(line);
+    }
+    signal(cluster.pid(head), Signal::STOP);
+    recorder.send_raw(b"EXEC\n");
+    assert_eq!(child.call(&["LPUSH", "jobs", retry]).integer(), 3);
+    assert_eq!(recorder.read(), Value::Array(vec![Value::Integer(1); 2]));
+    signal(cluster.pid(head), Signal::CONT);
 }
 
 /// Returns a cluster with the queues on node 2, and Celery's records on node 1.

@@ -1,7 +1,7 @@
 //! Follow-ups: the commands with which a worker may be recording a job that it has popped.
 //!
 //! An error would lose that job, so they are retried for as long as a pop. A client may give up
-//! meanwhile and send its command again. So only repeatable commands and the retries of jobs
+//! meanwhile and send its command again. So only repeatable commands and the output of jobs
 //! qualify, and they stop when their connection closes.
 
 use std::io;
@@ -46,6 +46,9 @@ impl Connection {
                 Reply::Error(_, ErrorKind::OverQuota) if holds_job && is_patient => {
                     ROOM_POLL_INTERVAL
                 }
+                // The client would drop the job, which is worse than a repetition. Over a quota, an
+                // ordinary failover has this outcome, because the new head refuses the batch.
+                Reply::Error(_, ErrorKind::Unknown) if is_patient => RETRY_DELAY,
                 _ if reply.is_retryable() && (is_patient || began.elapsed() < POP_TIMEOUT) => {
                     RETRY_DELAY
                 }

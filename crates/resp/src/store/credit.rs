@@ -36,8 +36,8 @@ pub(super) enum Role {
         /// True if a connection may write it before its first step.
         is_registration: bool,
     },
-    /// The push that returns a failed job to its queue, from any connection.
-    Retry,
+    /// What a running job writes on any connection: its retry, a further job or its result.
+    Output,
     /// Any other new data, such as an enqueue.
     Data,
     /// A write that needs no margin, such as a delete.
@@ -85,8 +85,8 @@ impl Default for Credit {
 pub(super) struct Pool {
     /// The bytes for bookkeeping, which blocking pops have earned.
     bytes: u64,
-    /// The bytes for retries in the second margin, which all steps have freed.
-    retry_bytes: u64,
+    /// The bytes for the output of jobs in the second margin, which all steps have freed.
+    output_bytes: u64,
     /// The bytes that workers have added in the second margin, and not freed again.
     overdraft_bytes: u64,
 }
@@ -115,10 +115,10 @@ impl Credit {
         let (Write { role, bytes }, is_first) = (write, margin == Margin::First);
         match role {
             Role::Freeing { .. } => return Some(Reserve::Freeing),
-            Role::Retry if is_first => {}
-            Role::Retry => {
+            Role::Output if is_first => {}
+            Role::Output => {
                 // It takes only what was freed, so it must not make pops wait.
-                pool.retry_bytes = pool.retry_bytes.checked_sub(bytes)?;
+                pool.output_bytes = pool.output_bytes.checked_sub(bytes)?;
                 return Some(Reserve::Freeing);
             }
             Role::Growing { acknowledges } if is_first || acknowledges => self.has_stepped = true,
@@ -152,7 +152,7 @@ impl Credit {
             earn(&mut self.bytes, bytes);
             // A retry is a little longer than its job.
             let bonus_bytes = if is_blocking_pop { POP_BONUS_BYTES } else { 0 };
-            earn(&mut pool.retry_bytes, bytes + bonus_bytes);
+            earn(&mut pool.output_bytes, bytes + bonus_bytes);
             pool.overdraft_bytes = pool.overdraft_bytes.saturating_sub(bytes);
             if is_blocking_pop {
                 earn(&mut pool.bytes, bytes + POP_BONUS_BYTES);
@@ -221,13 +221,13 @@ mod tests {
     }
 
     #[test]
-    fn retries_take_only_freed_bytes_of_the_second_margin_and_none_of_a_record() {
+    fn outputs_take_only_freed_bytes_of_the_second_margin_and_none_of_a_record() {
         let [mut popper, mut child, mut recorder] = [Credit::default(); 3];
         let pool = &mut Pool::default();
-        assert_eq!(flood(&mut child, pool, Role::Retry, Second), 0);
+        assert_eq!(flood(&mut child, pool, Role::Output, Second), 0);
         popper.on_step(pool, write(POP, 200 << 10));
-        assert_eq!(flood(&mut child, pool, Role::Retry, Second), 200 << 10);
-        assert!(child.pay(pool, write(Role::Retry, 100), Second).is_some());
+        assert_eq!(flood(&mut child, pool, Role::Output, Second), 200 << 10);
+        assert!(child.pay(pool, write(Role::Output, 100), Second).is_some());
         let record = write(REGISTRATION, 200 << 10);
         assert!(recorder.pay(pool, record, Second).is_some());
         assert!(!pool.is_overdrawn());

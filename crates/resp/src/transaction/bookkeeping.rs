@@ -3,9 +3,7 @@
 //! Libraries send them on other connections than the pop, and even from other processes, so only
 //! their shape sets them apart from an enqueue or an entry of a cache.
 
-use bytes::Bytes;
 use catena_proto::range::KeyRange;
-use memchr::memmem;
 
 use super::Unit;
 use crate::commands::Call;
@@ -24,10 +22,9 @@ const RECORD_NAMES: [(&[u8], &[u8]); 3] = [
     (b"rq:", b"rq:"),
 ];
 
-/// The start of a Celery message, and its header that counts the earlier runs of the task. The
-/// task's own data is encoded or quoted, and the application's headers come later.
-const CELERY_MESSAGE_START: &[u8] = br#"{"body": "#;
-const CELERY_RETRIES_HEADER: &[u8] = br#", "retries": "#;
+pub(super) fn contains(row: &[u8], name: &[u8]) -> bool {
+    row.windows(name.len()).any(|part| part == name)
+}
 
 fn has_option(call: &Call, from: usize, option: &str) -> bool {
     let mut options = call.args().iter().skip(from);
@@ -42,25 +39,15 @@ fn records(call: &Call) -> bool {
         "set" => {
             let bytes: usize = call.args().iter().map(|arg| arg.len()).sum();
             let has = |option| has_option(call, 3, option);
-            bytes <= LOCK_BYTES_MAX && has("nx") && (has("ex") || has("px"))
+            // RQ's scheduler checks in a script that its lock is free.
+            let is_lock = has("nx") || call.rows().any(|row| contains(row, b"rq:scheduler-lock:"));
+            bytes <= LOCK_BYTES_MAX && is_lock && (has("ex") || has("px"))
         }
         _ => false,
     }
 }
 
-fn pushes_retry(call: &Call) -> bool {
-    let [_, _, message] = call.args() else {
-        return false;
-    };
-    message.starts_with(CELERY_MESSAGE_START)
-        && call.spec().name == "lpush"
-        && memmem::find(message, CELERY_RETRIES_HEADER).is_some_and(|at| {
-            let count = &message[at + CELERY_RETRIES_HEADER.len()..];
-            matches!(count, [b'1'..=b'9', ..])
-        })
-}
-
-fn sets_ttl(call: &Call) -> bool {
+pub(super) fn sets_ttl(call: &Call) -> bool {
     matches!(call.spec().name, "expire" | "pexpire" | "persist")
 }
 
@@ -93,52 +80,10 @@ impl Unit {
         matches!(self, Self::Call(call) if call.is_plain_pop())
     }
 
-    /// Returns true for the push with which Celery returns a failed task to its queue. Celery drops
-    /// the task if that fails.
-    pub(crate) fn is_retry(&self) -> bool {
-        match self {
-            Self::Call(call) => pushes_retry(call),
-            // A queue that expires is renewed with each push.
-            Self::Exec(exec) => exec.units.split_first().is_some_and(|(push, rest)| {
-                let renews = |unit: &Self| matches!(unit, Self::Call(call) if sets_ttl(call));
-                push.is_retry() && rest.iter().all(renews)
-            }),
-            Self::Eval(_) | Self::Ready(_) => false,
-        }
-    }
-
-    /// Returns true for Celery's record of a job, or its retry. No producer sends them.
-    pub(crate) fn holds_job(&self) -> bool {
-        let is_record = matches!(self, Self::Exec(_))
-            && self
-                .first_row()
-                .is_some_and(|row| row.ends_with(b"unacked_index"));
-        is_record && self.is_repeatable() || self.is_retry()
-    }
-
-    /// Returns true for the commands with which Celery declares a queue. They precede the first
-    /// retry of each process, and can safely run twice.
-    pub(crate) fn declares_queue(&self) -> bool {
-        let is_binding = |row: &Bytes| memmem::find(row, b"_kombu.binding.").is_some();
-        match self {
-            Self::Call(call) => {
-                matches!(call.spec().name, "sadd" | "smembers") && call.rows().all(is_binding)
-            }
-            Self::Exec(exec) if exec.units.is_empty() => false,
-            Self::Exec(exec) => exec.units.iter().all(|unit| {
-                matches!(unit, Self::Call(call) if call.spec().name == "llen")
-                    || unit.declares_queue()
-            }),
-            Self::Eval(_) | Self::Ready(_) => false,
-        }
-    }
-
     /// Returns true if the unit's first key is one in which a starting worker registers.
     pub(crate) fn registers(&self) -> bool {
-        self.first_row().is_some_and(|row| {
-            let has = |name: &&[u8]| row.windows(name.len()).any(|part| part == *name);
-            REGISTRATION_NAMES.iter().any(has)
-        })
+        self.first_row()
+            .is_some_and(|row| REGISTRATION_NAMES.iter().any(|name| contains(row, name)))
     }
 
     /// Returns the rows in which the worker that registers with this unit will record its jobs.
@@ -182,45 +127,6 @@ mod tests {
     use super::super::{Exec, Rows};
     use super::*;
 
-    fn block(mut units: Vec<Unit>) -> Unit {
-        match units.len() {
-            1 => units.remove(0),
-            _ => Unit::Exec(Exec::new(units, Vec::new())),
-        }
-    }
-
-    #[test]
-    fn celery_is_recognized_by_its_own_header_and_keys() {
-        let push = |retries: u8, custom: u8| {
-            let message = format!(
-                r#"{{"body": "", "id": 1, "retries": {retries}, "own": {{"a": 1, "retries": {custom}}}}}"#
-            );
-            let args = vec!["lpush".into(), "q".into(), message.into()];
-            let spec = crate::commands::resolve(&args).expect("a command");
-            Unit::Call(Call::of_args(spec, args))
-        };
-        assert!(push(1, 0).holds_job() && !push(0, 1).holds_job());
-        assert!(block(vec![push(1, 0), unit("PEXPIRE q 9")]).holds_job());
-        assert!(!block(vec![push(1, 0), unit("SET k v")]).holds_job());
-        for (lines, holds_job, declares_queue) in [
-            (
-                "ZADD app:unacked_index 1 a;HSET app:unacked a job",
-                true,
-                false,
-            ),
-            ("ZADD unacked_index 1 a;INCR n", false, false),
-            ("ZADD rq:scheduled 1 a;HSET rq:job:a b c", false, false),
-            ("LLEN q;LLEN q3", false, true),
-            ("SMEMBERS _kombu.binding.q", false, true),
-            ("SADD _kombu.binding.q a;LPUSH q job", false, false),
-            ("SADD set a", false, false),
-        ] {
-            let whole = block(lines.split(';').map(unit).collect());
-            assert_eq!(whole.holds_job(), holds_job, "{lines}");
-            assert_eq!(whole.declares_queue(), declares_queue, "{lines}");
-        }
-    }
-
     #[test]
     fn enqueues_and_cache_entries_are_no_bookkeeping_and_increments_are_not_repeatable() {
         for (lines, is_bookkeeping, is_repeatable) in [
@@ -233,11 +139,16 @@ mod tests {
             ("HGETALL job", false, true),
             ("SADD queues q;LPUSH q job", false, false),
             ("HSET job a 1;XADD q * job 1", false, false),
+            ("SET rq:scheduler-lock:q v EX 60", true, false),
             ("SET k v EX 60", false, false),
             ("SET k v NX", false, false),
             ("SET k v;EXPIRE k 60", false, false),
         ] {
-            let whole = block(lines.split(';').map(unit).collect());
+            let mut units = Vec::from_iter(lines.split(';').map(unit));
+            let whole = match units.len() {
+                1 => units.remove(0),
+                _ => Unit::Exec(Exec::new(units, Vec::new())),
+            };
             let run = Driver::default().plan(Rows::default(), std::slice::from_ref(&whole));
             let shape = run.expect(lines).space[0].shape;
             assert_eq!(shape.is_bookkeeping(&whole), is_bookkeeping, "{lines}");

@@ -5,6 +5,7 @@
 
 mod bookkeeping;
 mod buffer;
+mod celery;
 mod commit;
 mod context;
 mod detached;

@@ -32,7 +32,7 @@ def total(numbers):
 @worker.task(name="fill", bind=True)
 def fill(task):
     if task.request.retries > 0:
-        return "retried"
+        return "r" * 100_000
     database = redis.Redis(port=int(sys.argv[2]), host="127.0.0.1", db=1)
     database.setrange("ballast", 2_000_000, "x")
     database.config_set("maxmemory", "1mb")
@@ -48,7 +48,8 @@ with start_worker(worker, perform_ping_check=False):
     parts = [producer.signature("double", [number]) for number in range(5)]
     result = chord(parts, producer.signature("total"), app=producer).delay()
     assert result.get(disable_sync_subtasks=False) == 20
-    assert producer.send_task("fill").get(timeout=60, disable_sync_subtasks=False) == "retried"
+    steps = (producer.signature("fill") | producer.signature("double")).delay()
+    assert steps.get(timeout=60, disable_sync_subtasks=False) == "r" * 200_000
     os.write(1, b"ok\n")
     # A graceful stop takes seconds, and has a time limit.
     os._exit(0)

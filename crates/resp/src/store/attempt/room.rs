@@ -47,7 +47,7 @@ impl Transaction<'_> {
             Wrote::Step(Reserve::Growing) => Role::Growing {
                 acknowledges: unit.acknowledges(),
             },
-            Wrote::Data(_) if unit.is_retry() => Role::Retry,
+            Wrote::Data(_) if unit.is_job_output() => Role::Output,
             Wrote::Data(_) if self.is_bookkeeping(at) => bookkeeping(),
             Wrote::Data(_) => Role::Data,
             // A disk needs room for a message or an overwrite too.

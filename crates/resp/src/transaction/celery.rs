@@ -1,0 +1,130 @@
+//! The commands of Celery's workers at whose failure Celery drops a job, a part of it, or its result.
+
+use bytes::Bytes;
+use memchr::memmem;
+
+use super::Unit;
+use super::bookkeeping::{contains, sets_ttl};
+use crate::commands::Call;
+
+const MESSAGE_START: &[u8] = br#"{"body": "#;
+
+/// Returns true for the push of a task that has run before, or that another task has started.
+fn pushes_from_job(call: &Call) -> bool {
+    let [_, _, message] = call.args() else {
+        return false;
+    };
+    // The task's own data is encoded or quoted, and the application's headers come later.
+    let header = |name: &[u8]| message.get(memmem::find(message, name)? + name.len());
+    message.starts_with(MESSAGE_START)
+        && call.spec().name == "lpush"
+        && (matches!(header(br#", "retries": "#), Some(b'1'..=b'9'))
+            || matches!(header(br#", "parent_id": "#), Some(b'"')))
+}
+
+fn stores_result(call: &Call) -> bool {
+    matches!(call.spec().name, "set" | "setex")
+        && call.rows().all(|row| contains(row, b"celery-task-meta-"))
+}
+
+impl Unit {
+    /// Returns true for the *output* of a running job: its retry, a task that it starts, such as the
+    /// next one of a chain, or its result.
+    pub(crate) fn is_job_output(&self) -> bool {
+        match self {
+            Self::Call(call) => pushes_from_job(call),
+            Self::Exec(exec) => match &exec.units[..] {
+                [Self::Call(set), Self::Call(publish)] if stores_result(set) => {
+                    publish.spec().is_publish()
+                }
+                // A queue that expires is renewed with each push.
+                [Self::Call(push), rest @ ..] if pushes_from_job(push) => rest
+                    .iter()
+                    .all(|unit| matches!(unit, Self::Call(call) if sets_ttl(call))),
+                _ => false,
+            },
+            Self::Eval(_) | Self::Ready(_) => false,
+        }
+    }
+
+    /// Returns true for Celery's record of a job, or a job's output. No producer sends them.
+    pub(crate) fn holds_job(&self) -> bool {
+        let is_record = matches!(self, Self::Exec(_))
+            && self
+                .first_row()
+                .is_some_and(|row| row.ends_with(b"unacked_index"));
+        is_record && self.is_repeatable() || self.is_job_output()
+    }
+
+    /// Returns true for the commands with which Celery declares a queue. They precede the first
+    /// push of each process, and can safely run twice.
+    pub(crate) fn declares_queue(&self) -> bool {
+        let is_binding = |row: &Bytes| contains(row, b"_kombu.binding.");
+        match self {
+            Self::Call(call) => {
+                matches!(call.spec().name, "sadd" | "smembers") && call.rows().all(is_binding)
+            }
+            Self::Exec(exec) if exec.units.is_empty() => false,
+            Self::Exec(exec) => exec.units.iter().all(|unit| {
+                matches!(unit, Self::Call(call) if call.spec().name == "llen")
+                    || unit.declares_queue()
+            }),
+            Self::Eval(_) | Self::Ready(_) => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Exec;
+    use super::super::driver::unit;
+    use super::*;
+    use crate::commands::resolve;
+
+    fn block(units: Vec<Unit>) -> Unit {
+        Unit::Exec(Exec::new(units, Vec::new()))
+    }
+
+    fn push(retries: u8, parent: &str) -> Unit {
+        let headers = format!(r#""id": 1, "retries": {retries}, "parent_id": {parent}"#);
+        let own = r#""own": {"a": 1, "retries": 1, "parent_id": "x"}"#;
+        let message = format!(r#"{{"body": "", "headers": {{{headers}, {own}}}}}"#);
+        let args = vec!["lpush".into(), "q".into(), message.into()];
+        Unit::Call(Call::of_args(resolve(&args).expect("a command"), args))
+    }
+
+    #[test]
+    fn a_push_from_a_job_is_recognized_by_celerys_own_headers() {
+        assert!(push(1, "null").holds_job() && push(0, r#""id""#).holds_job());
+        assert!(!push(0, "null").holds_job());
+        assert!(block(vec![push(1, "null"), unit("PEXPIRE q 9")]).holds_job());
+        assert!(!block(vec![push(1, "null"), unit("SET k v")]).holds_job());
+    }
+
+    #[test]
+    fn other_blocks_are_recognized_by_their_keys() {
+        for (lines, holds_job, declares_queue) in [
+            (
+                "ZADD app:unacked_index 1 a;HSET app:unacked a job",
+                true,
+                false,
+            ),
+            (
+                "SETEX celery-task-meta-a 9 v;PUBLISH celery-task-meta-a v",
+                true,
+                false,
+            ),
+            ("SETEX a 9 v;PUBLISH a v", false, false),
+            ("ZADD unacked_index 1 a;INCR n", false, false),
+            ("ZADD rq:scheduled 1 a;HSET rq:job:a b c", false, false),
+            ("LLEN q;LLEN q3", false, true),
+            ("SMEMBERS _kombu.binding.q", false, true),
+            ("SADD _kombu.binding.q a;LPUSH q job", false, false),
+            ("SADD set a", false, false),
+        ] {
+            let whole = block(lines.split(';').map(unit).collect());
+            assert_eq!(whole.holds_job(), holds_job, "{lines}");
+            assert_eq!(whole.declares_queue(), declares_queue, "{lines}");
+        }
+    }
+}
