@@ -22,38 +22,44 @@ fn pushes_from_job(call: &Call) -> bool {
             || matches!(header(br#", "parent_id": "#), Some(b'"')))
 }
 
-fn stores_result(call: &Call) -> bool {
-    matches!(call.spec().name, "set" | "setex")
-        && call.rows().all(|row| contains(row, b"celery-task-meta-"))
+/// Returns true for a row of Celery's result backend, which has the state of tasks and of chords.
+fn is_result(row: &Bytes) -> bool {
+    contains(row, b"celery-task-meta-") || contains(row, b"celery-taskset-meta-")
 }
 
 impl Unit {
-    /// Returns true for the *output* of a running job: its retry, a task that it starts, such as the
-    /// next one of a chain, or its result.
+    /// Returns true if the unit's data is the *output* of a running job: its retry, a task that it
+    /// starts, such as the next one of a chain, or its result.
     pub(crate) fn is_job_output(&self) -> bool {
-        match self {
-            Self::Call(call) => pushes_from_job(call),
-            Self::Exec(exec) => match &exec.units[..] {
-                [Self::Call(set), Self::Call(publish)] if stores_result(set) => {
-                    publish.spec().is_publish()
-                }
-                // A queue that expires is renewed with each push.
-                [Self::Call(push), rest @ ..] if pushes_from_job(push) => rest
-                    .iter()
-                    .all(|unit| matches!(unit, Self::Call(call) if sets_ttl(call))),
-                _ => false,
-            },
-            Self::Eval(_) | Self::Ready(_) => false,
-        }
+        self.first_row().is_some_and(is_result) || self.holds_output()
     }
 
-    /// Returns true for Celery's record of a job, or a job's output. No producer sends them.
+    /// Returns true for Celery's record of a job, or an output that may be written twice.
     pub(crate) fn holds_job(&self) -> bool {
-        let is_record = matches!(self, Self::Exec(_))
-            && self
-                .first_row()
-                .is_some_and(|row| row.ends_with(b"unacked_index"));
-        is_record && self.is_repeatable() || self.is_job_output()
+        let is_index = |row: &Bytes| row.ends_with(b"unacked_index");
+        let is_record = matches!(self, Self::Exec(_)) && self.first_row().is_some_and(is_index);
+        is_record && self.is_repeatable() || self.holds_output()
+    }
+
+    fn holds_output(&self) -> bool {
+        // These accompany a push or a result in its block.
+        let adds_nothing = |unit: &Self| {
+            matches!(unit, Self::Call(call) if sets_ttl(call) || call.spec().is_publish())
+                || unit.is_read()
+        };
+        match self {
+            Self::Call(call) => match call.spec().name {
+                "set" | "setex" | "zadd" => call.rows().all(is_result),
+                _ => pushes_from_job(call),
+            },
+            Self::Exec(exec) => exec
+                .units
+                .split_first()
+                .is_some_and(|(first, rest)| first.holds_output() && rest.iter().all(adds_nothing)),
+            // The scripts of a chord recognize a repetition.
+            Self::Eval(_) => self.first_row().is_some_and(is_result),
+            Self::Ready(_) => false,
+        }
     }
 
     /// Returns true for the commands with which Celery declares a queue. They precede the first
@@ -114,6 +120,8 @@ mod tests {
                 true,
                 false,
             ),
+            ("SET celery-taskset-meta-a.s 2", true, false),
+            ("INCR celery-taskset-meta-a.t", false, false),
             ("SETEX a 9 v;PUBLISH a v", false, false),
             ("ZADD unacked_index 1 a;INCR n", false, false),
             ("ZADD rq:scheduled 1 a;HSET rq:job:a b c", false, false),
