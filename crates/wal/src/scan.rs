@@ -259,9 +259,21 @@ impl<D: Disk> Scan<'_, D> {
 
 /// Returns the offset after the last nonzero byte, or `None` if there are only zeros from `at` on.
 fn end_of_garbage(bytes: &[u8], at: Position) -> Option<u32> {
-    let rest = bytes.get(at.offset as usize..)?;
-    let last = rest.iter().rposition(|byte| *byte != 0)?;
-    Some(at.offset + last as u32 + 1)
+    let (start, piece) = written_pieces(bytes, at).next_back()?;
+    let last = piece.iter().rposition(|byte| *byte != 0)?;
+    Some((start + last + 1) as u32)
+}
+
+/// Returns the pieces from `at` on that are not all zeros, with their offsets. Most of a new segment
+/// is zeros, and comparing a piece is far faster than looking at each byte.
+fn written_pieces(bytes: &[u8], at: Position) -> impl DoubleEndedIterator<Item = (usize, &[u8])> {
+    static ZEROS: [u8; 512 * ALIGN] = [0; 512 * ALIGN];
+    let from = at.offset as usize;
+    let pieces = bytes.get(from..).unwrap_or_default().chunks(ZEROS.len());
+    pieces
+        .enumerate()
+        .filter(|(_, piece)| **piece != ZEROS[..piece.len()])
+        .map(move |(number, piece)| (from + number * ZEROS.len(), piece))
 }
 
 const fn offset_after(at: Position, header: &Header) -> u32 {
@@ -269,7 +281,10 @@ const fn offset_after(at: Position, header: &Header) -> u32 {
 }
 
 fn read_all<D: Disk>(disk: &D, segment: Segment, bytes: &mut Vec<u8>) -> Result<(), LogError> {
-    bytes.resize(segment.bytes as usize, 0);
+    if bytes.len() != segment.bytes as usize {
+        // Unlike `resize`, this gets zeroed pages from the system, and need not fill them.
+        *bytes = vec![0; segment.bytes as usize];
+    }
     disk.read_at(&segment::name(segment.number), 0, bytes)
         .map_err(LogError::Broken)
 }
@@ -301,8 +316,8 @@ fn read(bytes: &[u8], log_id: u128, at: Position) -> Parsed<'_> {
 
 /// Returns the first valid header at or after `from` in this segment.
 fn next_header(bytes: &[u8], log_id: u128, from: Position) -> Option<(Position, Header)> {
-    (from.offset as usize..bytes.len())
-        .step_by(ALIGN)
+    written_pieces(bytes, from)
+        .flat_map(|(start, piece)| (start..start + piece.len()).step_by(ALIGN))
         .filter(|offset| frame::looks_like_header(&bytes[*offset..]))
         .find_map(|offset| {
             let at = Position {
