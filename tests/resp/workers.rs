@@ -129,9 +129,13 @@ fn a_failover_in_a_full_database_loses_neither_a_record_nor_a_retry() {
     for line in ["MULTI", "ZADD unacked_index 1 a", "HSET unacked a job"] {
         recorder.run(line);
     }
+    let mut sidekiq = Connection::open(cluster.resp_addr(tail));
+    assert_eq!(sidekiq.run("BRPOP jobs 0").items()[1].text(), "job");
     signal(cluster.pid(head), Signal::STOP);
     recorder.send_raw(b"EXEC\n");
-    assert_eq!(child.call(&["LPUSH", "jobs", retry]).integer(), 3);
+    sidekiq.send_raw(b"ZADD retry 1 job\n");
+    assert_eq!(child.call(&["LPUSH", "jobs", retry]).integer(), 2);
+    assert_eq!(sidekiq.read(), Value::Integer(1));
     assert_eq!(recorder.read(), Value::Array(vec![Value::Integer(1); 2]));
     signal(cluster.pid(head), Signal::CONT);
 }

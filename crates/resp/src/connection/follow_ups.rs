@@ -42,16 +42,16 @@ impl Connection {
             let reply = self.attempt(&unit, None, None, reads_from).await;
             // Further input may hide the end of the connection.
             let is_patient = may_hold_job && self.wire.input.is_empty();
+            let has_time = is_patient || began.elapsed() < POP_TIMEOUT;
             let delay = match reply {
                 Reply::Error(_, ErrorKind::OverQuota) if holds_job && is_patient => {
                     ROOM_POLL_INTERVAL
                 }
-                // The client would drop the job, which is worse than a repetition. Over a quota, an
-                // ordinary failover has this outcome, because the new head refuses the batch.
+                // The client would drop the job, which is worse than a repetition.
                 Reply::Error(_, ErrorKind::Unknown) if is_patient => RETRY_DELAY,
-                _ if reply.is_retryable() && (is_patient || began.elapsed() < POP_TIMEOUT) => {
-                    RETRY_DELAY
-                }
+                // Over a quota, any failover ends like this, before a margin has been asked for.
+                Reply::Error(_, ErrorKind::UnknownAndRefused) if has_time => RETRY_DELAY,
+                _ if reply.is_retryable() && has_time => RETRY_DELAY,
                 _ => {
                     self.end_long_command(reply);
                     return Ok(());

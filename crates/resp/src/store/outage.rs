@@ -42,7 +42,10 @@ pub(super) fn has_timed_out(reply: &Reply, began: Instant) -> bool {
         reply,
         Reply::Error(
             _,
-            ErrorKind::DiskFull | ErrorKind::Unavailable | ErrorKind::Unknown
+            ErrorKind::DiskFull
+                | ErrorKind::Unavailable
+                | ErrorKind::Unknown
+                | ErrorKind::UnknownAndRefused
         )
     ) && began.elapsed() >= MEMORY
 }
