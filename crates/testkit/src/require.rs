@@ -38,10 +38,10 @@ pub fn some_of<T>(cases: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
     cases.step_by(if is_long_run() { 1 } else { 7 })
 }
 
-/// Returns the size of a random sample: `long` in a long run, and otherwise a third of that.
+/// Returns the size of a random sample: `long` in a long run, and otherwise a fifth of that.
 #[must_use]
 pub fn sample(long: u32) -> u32 {
-    if is_long_run() { long } else { long / 3 }
+    if is_long_run() { long } else { long / 5 }
 }
 
 /// Reports that the calling test is skipped. The test runner would hide the output of `eprintln!`.

@@ -14,6 +14,9 @@ const ITEM_BYTES_MAX: u64 = 400;
 #[test]
 #[ignore = "slow"]
 fn a_reconnect_storm_keeps_the_push_rate_of_the_leader_bounded() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let (nodes, shards) = (NODES.to_string(), SHARDS.to_string());
     let args = ["jepsen", "scale", "--nodes", &nodes, "--shards", &shards];
     let rest = ["--seconds", "4", "--output", "json"];

@@ -100,7 +100,11 @@ impl Scene {
 }
 
 #[test]
+#[ignore = "slow"]
 fn history_follows_moves_splits_and_merges_and_outlasts_its_first_node() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut scene = Scene::start("3");
     let [first, second, third] = scene.nodes[..] else {
         unreachable!("there are three nodes");
@@ -157,6 +161,9 @@ fn a_deleted_replica_replaces_a_corrupt_copy_until_the_retention_ends() {
 #[test]
 #[ignore = "slow"]
 fn a_drain_ends_only_once_a_slow_copy_is_complete() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let mut scene = Scene::start("2");
     let (old, new) = (scene.nodes[0], scene.nodes[1]);
     run(

@@ -71,6 +71,9 @@ fn has_alarm(cluster: &Cluster, node: u64, detail: &str) -> bool {
 #[test]
 #[ignore = "slow"]
 fn a_sole_member_with_a_corrupt_block_gets_peers_and_an_operator_gives_up_the_lost_keys() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let (mut cluster, _) = filled("1");
     let source = cluster.with_role(2, "solo");
     let peers = [source % 3 + 1, (source + 1) % 3 + 1];

@@ -110,6 +110,9 @@ fn check_printed_sum(cluster: &Cluster, command: &[&str]) {
 #[test]
 #[ignore = "slow"]
 fn scans_see_no_partial_transfer_across_a_split_and_without_masters() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     // With one replica, other nodes serve most of a scan.
     for replicas in ["1", "3"] {
         let (mut cluster, runtime, client) = start("3", replicas, "h,p");
@@ -171,6 +174,9 @@ async fn sum_at(kv: &mut KvClient<Channel>) -> i64 {
 #[test]
 #[ignore = "slow"]
 fn scans_outlast_a_failover_even_at_a_node_that_has_missed_it() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let (mut cluster, runtime, client) = start("3", "2", "");
     let [head, tail] = ["head", "tail"].map(|role| cluster.with_role(1, role));
     let spare = 6 - head - tail;

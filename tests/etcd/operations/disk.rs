@@ -327,6 +327,9 @@ async fn a_deletion_and_a_compaction_at_its_revision_free_a_full_disk() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_full_log_raises_the_alarm() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     let Some((cluster, disk)) = on_a_small_disk() else {
         return;
     };

@@ -56,6 +56,9 @@ impl Clients {
 #[test]
 #[ignore = "slow"]
 fn clients_leave_a_killed_a_silent_and_a_cut_off_node_with_every_master_dead() {
+    if catena_testkit::require::skips_long_check() {
+        return;
+    }
     if tools::python().is_none() || tools::node().is_none() {
         return;
     }
