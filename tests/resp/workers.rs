@@ -118,6 +118,27 @@ fn celerys_record_waits_for_room_if_no_pop_has_paid_for_it() {
     assert_eq!(recorder.read().items().len(), 2);
 }
 
+/// The listener reads only so far ahead, and would not see the end of such a connection.
+#[test]
+#[ignore = "slow"]
+fn a_record_stops_waiting_once_its_client_sends_more() {
+    let job = "j".repeat(100_000);
+    let cluster = full_database(&job, 1);
+    let mut recorder = Connection::open(cluster.resp_addr(1));
+    for line in [
+        "MULTI",
+        "ZADD unacked_index 1 a",
+        &format!("HSET unacked a {job}"),
+    ] {
+        recorder.run(line);
+    }
+    let commands = || cluster.gauge(1, "catena_resp_commands_total");
+    let before = commands();
+    recorder.send_raw(b"EXEC\n");
+    wait_until("the block has arrived", || commands() > before);
+    recorder.run("PING").expect_error("OOM");
+}
+
 #[test]
 #[ignore = "slow"]
 fn a_failover_in_a_full_database_loses_neither_a_record_nor_a_retry() {
