@@ -36,7 +36,7 @@ pub(super) enum Role {
         /// True if a connection may write it before its first step.
         is_registration: bool,
     },
-    /// What a running job writes on any connection: its retry, a further job or its result.
+    /// A write of a running job, on any connection: its retry, a further job or its result.
     Output,
     /// Any other new data, such as an enqueue.
     Data,
