@@ -270,7 +270,8 @@ impl<'a> Calls<'a> {
 impl Iterator for Calls<'_> {
     type Item = FrameItem<Call>;
 
-    #[inline]
+    // A call is large, and would be copied out of each function.
+    #[inline(always)]
     fn next(&mut self) -> Option<FrameItem<Call>> {
         let request = self.requests.next()?;
         Some(match parse_fast(self.frame, Fields(request)) {
@@ -286,7 +287,7 @@ impl Iterator for Calls<'_> {
 
 impl ExactSizeIterator for Calls<'_> {}
 
-#[inline]
+#[inline(always)]
 fn parse_fast(frame: &Bytes, mut fields: Fields<'_>) -> Option<Call> {
     let (id, shard) = (fields.number(ID)?, fields.number(SHARD)?);
     let epoch = fields.number(EPOCH)?;
