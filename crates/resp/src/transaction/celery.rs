@@ -1,13 +1,16 @@
 //! The commands of Celery's workers at whose failure Celery drops a job, a part of it, or its result.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use memchr::memmem;
+use memchr::{memchr, memmem};
 
 use super::Unit;
 use super::bookkeeping::{contains, sets_ttl};
 use crate::commands::Call;
 
 const MESSAGE_START: &[u8] = br#"{"body": "#;
+/// The Base64 of `{"task`. The body of protocol 2 is an array.
+const OBJECT_START: &[u8] = b"eyJ0YXNr";
 
 /// Returns true for the push of a task that has run before, or that another task has started.
 fn pushes_from_job(call: &Call) -> bool {
@@ -19,7 +22,17 @@ fn pushes_from_job(call: &Call) -> bool {
     message.starts_with(MESSAGE_START)
         && call.spec().name == "lpush"
         && (matches!(header(br#", "retries": "#), Some(b'1'..=b'9'))
-            || matches!(header(br#", "parent_id": "#), Some(b'"')))
+            || matches!(header(br#", "parent_id": "#), Some(b'"'))
+            || retries_in_body(message).is_some_and(|retries| retries > 0))
+}
+
+/// Returns the count of retries in a message of Celery's protocol 1, which has no such header.
+fn retries_in_body(message: &[u8]) -> Option<u64> {
+    let encoded = message.strip_prefix(MESSAGE_START)?.strip_prefix(b"\"")?;
+    let encoded = encoded.starts_with(OBJECT_START).then_some(encoded)?;
+    let body = BASE64_STANDARD.decode(&encoded[..memchr(b'"', encoded)?]);
+    let fields: serde_json::Value = serde_json::from_slice(&body.ok()?).ok()?;
+    fields.get("retries")?.as_u64()
 }
 
 /// Returns true for a row of Celery's result backend, which has the state of tasks and of chords.
@@ -34,7 +47,7 @@ impl Unit {
         self.first_row().is_some_and(is_result) || self.holds_output()
     }
 
-    /// Returns true for Celery's record of a job, or an output that may be written twice.
+    /// Returns true for Celery's record of a job, or an output that can wait for room.
     pub(crate) fn holds_job(&self) -> bool {
         let is_index = |row: &Bytes| row.ends_with(b"unacked_index");
         let is_record = matches!(self, Self::Exec(_)) && self.first_row().is_some_and(is_index);
@@ -105,6 +118,21 @@ mod tests {
         assert!(!push(0, "null").holds_job());
         assert!(block(vec![push(1, "null"), unit("PEXPIRE q 9")]).holds_job());
         assert!(!block(vec![push(1, "null"), unit("SET k v")]).holds_job());
+    }
+
+    #[test]
+    fn a_retry_of_protocol_1_is_recognized_by_its_body() {
+        let holds_job = |body: &str| {
+            let body = BASE64_STANDARD.encode(body);
+            let message = format!(r#"{{"body": "{body}", "headers": {{}}}}"#);
+            let args = vec!["lpush".into(), "q".into(), message.into()];
+            Unit::Call(Call::of_args(resolve(&args).expect("a command"), args)).holds_job()
+        };
+        assert!(holds_job(r#"{"task": "t", "kwargs": {}, "retries": 2}"#));
+        assert!(!holds_job(
+            r#"{"task": "t", "kwargs": {"a": 1, "retries": 2}, "retries": 0}"#
+        ));
+        assert!(!holds_job(r#"{"task": "t", "retries": 2"#));
     }
 
     #[test]
