@@ -45,6 +45,8 @@ pub struct Batch {
     pub(crate) inner: batch::Batch,
     /// The time for which it is retried, instead of the client's timeout.
     timeout: Option<Duration>,
+    /// The further time for which the client tries to settle an unknown outcome.
+    patience: Duration,
     /// True if further changes go to the `otherwise` branch.
     otherwise: bool,
     /// The ranges of [`Batch::if_no_other_keys`].
@@ -267,6 +269,14 @@ pub const fn retry_for(mut batch: Batch, timeout: Duration) -> Batch {
     batch
 }
 
+/// Makes the client withdraw a batch whose outcome is unknown at its timeout (E3), for up to
+/// `patience`. The batch itself is not sent again.
+#[must_use]
+pub const fn settle_for(mut batch: Batch, patience: Duration) -> Batch {
+    batch.patience = patience;
+    batch
+}
+
 impl Client {
     /// Executes a batch atomically. A failed condition is not an error; see [`BatchOutcome`].
     ///
@@ -276,14 +286,14 @@ impl Client {
     /// [`Cause::CrossShard`] with [`Batch::within_one_shard`], and below protocol level 4.
     pub async fn batch(&self, batch: Batch) -> Result<BatchResponse, Error> {
         let has_else = !batch.inner.otherwise.is_empty();
-        let (reads, timeout) = (batch.inner.reads.clone(), batch.timeout);
+        let (reads, timeout, patience) = (batch.inner.reads.clone(), batch.timeout, batch.patience);
         let WriteResponse {
             shard,
             outcome,
             found,
         } = self
             .shared()
-            .command(batch.into_command()?, timeout)
+            .command(batch.into_command()?, timeout, patience)
             .await?;
         let has_position = outcome
             .version()

@@ -136,6 +136,11 @@ impl Operation {
         self.began + self.timeout
     }
 
+    /// Moves the operation's deadline.
+    pub(crate) fn prolong(&mut self, by: Duration) {
+        self.timeout += by;
+    }
+
     /// Returns the number of failed attempts.
     pub(crate) const fn attempts(&self) -> usize {
         self.attempts.count()

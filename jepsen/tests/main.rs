@@ -12,3 +12,4 @@ mod mutants;
 mod ownership;
 mod simulation;
 mod testbed;
+mod withdrawal;

@@ -5501,6 +5501,8 @@ pub enum PartRefusal {
     Overloaded = 2,
     ReadsTooLarge = 3,
     TooLarge = 4,
+    /// An append would break the header of a Redis collection.
+    Sealed = 5,
 }
 impl PartRefusal {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -5514,6 +5516,7 @@ impl PartRefusal {
             Self::Overloaded => "PART_REFUSAL_OVERLOADED",
             Self::ReadsTooLarge => "PART_REFUSAL_READS_TOO_LARGE",
             Self::TooLarge => "PART_REFUSAL_TOO_LARGE",
+            Self::Sealed => "PART_REFUSAL_SEALED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -5524,6 +5527,7 @@ impl PartRefusal {
             "PART_REFUSAL_OVERLOADED" => Some(Self::Overloaded),
             "PART_REFUSAL_READS_TOO_LARGE" => Some(Self::ReadsTooLarge),
             "PART_REFUSAL_TOO_LARGE" => Some(Self::TooLarge),
+            "PART_REFUSAL_SEALED" => Some(Self::Sealed),
             _ => None,
         }
     }

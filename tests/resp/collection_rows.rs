@@ -184,6 +184,54 @@ fn no_range_delete_takes_the_rows_of_a_header_that_it_has_passed() {
 
 #[test]
 #[ignore = "slow"]
+fn a_native_append_does_not_destroy_a_collection() {
+    let cluster = Cluster::start(&["--nodes", "1", "--masters", "1", "--split-keys", "b"]);
+    let clients = &mut Clients::of(&cluster);
+    let native = clients.native.clone();
+    let refuses = |clients: &Clients, row: &'static str| {
+        let append = || Batch::new().put("a", "other shard").append(row, "x");
+        for result in clients.runtime.block_on(async {
+            [
+                native.append(row, "x").await.map(drop),
+                native.batch(Batch::new().append(row, "x")).await.map(drop),
+                native.batch(append()).await.map(drop),
+            ]
+        }) {
+            let error = result.expect_err("the header is protected").to_string();
+            assert!(error.contains("key of a Redis collection"), "{error}");
+        }
+    };
+    clients.push("large", "item");
+    refuses(clients, "resp/0/large");
+    // This header is longer than a value that is logged in full, so its new TTL is a delta.
+    cluster.json(&["settings", "set", "append_whole_bytes=64", "--at-once"]);
+    clients.run(&format!("HSET small a {0} b {0} c {0}", "v".repeat(60)));
+    refuses(clients, "resp/0/small");
+    let ttl = Some(Duration::from_secs(600));
+    let expiring = native.set_ttl("resp/0/small", ttl);
+    clients.runtime.block_on(expiring).expect("a reply");
+    refuses(clients, "resp/0/small");
+    assert_eq!(clients.run("HLEN small").integer(), 3);
+    assert_eq!(clients.run("LLEN large").integer(), ITEMS as i64);
+    assert_eq!(clients.rows("a").len(), 0);
+
+    // Under another key, the same bytes are a string.
+    let header = clients.rows("resp/0/small").remove(0).value;
+    for value in [header, Bytes::from(vec![b'v'; 100_000])] {
+        clients.put(&b"resp/0/string"[..], value.clone());
+        for _ in 0..2 {
+            let appending = native.append("resp/0/string", "x");
+            clients.runtime.block_on(appending).expect("a string");
+        }
+        assert_eq!(
+            clients.run("STRLEN string").integer(),
+            value.len() as i64 + 2
+        );
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_native_client_cannot_delete_an_element_by_accident() {
     let cluster = Cluster::start_with_resp(1);
     let clients = &mut Clients::of(&cluster);

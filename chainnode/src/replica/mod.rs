@@ -47,6 +47,7 @@ mod transaction;
 mod write;
 mod writer;
 
+use catena_composite::internal::Seal;
 use catena_proto::config::{ChainConfig, Member, Role};
 use catena_proto::ids::{DiskId, Epoch, LogTime, NodeId, Seq};
 use catena_proto::level::Level;
@@ -136,6 +137,7 @@ pub struct Replica {
     settings: ReplicaSettings,
     memory: MemoryBudget,
     level: Level,
+    seal: Seal,
     timers: Timers,
 
     config: InForce,

@@ -79,6 +79,8 @@ catena_proto::named! {
         EvictedSessionWrites = "evicted-session-writes",
         /// E2: a caller can use and close the session of another owner.
         OwnerIgnored = "owner-ignored",
+        /// E3: the outcome of a withdrawal is not stored in its slot.
+        WithdrawalForgotten = "withdrawal-forgotten",
         /// V1: a raise is acknowledged at once if an uncommitted skip has reached its floor.
         RaiseTrustsUncommitted = "raise-trusts-uncommitted",
         /// V2: a restored row replaces an existing one.

@@ -3,6 +3,7 @@
 //! `write`, `session` and `transaction` add their methods to [`Writer`]. None of them can change
 //! the log, the metadata, the epoch or a link, so the facts that it copies hold for the whole step.
 
+use catena_composite::internal::Seal;
 use catena_proto::ids::{Seq, ShardId};
 use catena_proto::level::Level;
 use catena_proto::message::Shortage;
@@ -49,6 +50,7 @@ pub(super) struct Writer<'a> {
     pub(super) config: &'a InForce,
     pub(super) memory: MemoryBudget,
     pub(super) level: Level,
+    pub(super) seal: Seal,
     pub(super) mutant: ActiveMutant,
     pub(super) sessions: &'a mut Sessions,
     pub(super) overlay: &'a mut Overlay,
@@ -93,6 +95,7 @@ impl Replica {
             config: &self.config,
             memory: self.memory,
             level: self.level,
+            seal: self.seal,
             mutant: self.mutant,
             sessions: &mut self.sessions,
             overlay: &mut self.overlay,

@@ -23,6 +23,7 @@ use crate::call::request::Consistency;
 use crate::call::response::Value;
 use crate::call::unary::{invalid_response, waiting_permit};
 use crate::call::validate::{check_command, check_key};
+use crate::call::withdraw::Abandoned;
 use crate::context::{ClientContext, Operation, Step, Target};
 use crate::error::detail::NO_ROUTE;
 use crate::limits::{
@@ -157,14 +158,16 @@ impl ClientContext {
         key: Bytes,
         op: WriteOp,
     ) -> impl Future<Output = Result<WriteResponse, Error>> {
-        self.command(Command::Write { key, op }, None)
+        self.command(Command::Write { key, op }, None, Duration::ZERO)
     }
 
-    /// Executes a command at the head of its shard, within `timeout` or else the client's.
+    /// Executes a command at the head of its shard, within `timeout` or else the client's. It then
+    /// tries to settle an unknown outcome for `patience`.
     pub(crate) async fn command(
         &self,
         command: Command,
         timeout: Option<Duration>,
+        patience: Duration,
     ) -> Result<WriteResponse, Error> {
         let command = &command;
         let (key, weight) = check_command(command)?;
@@ -183,13 +186,17 @@ impl ClientContext {
         let mut unary = reads || weight > PIPE_REQUEST_BYTES_MAX;
         let follows = self.topology.unpositioned_count();
         let mut waiting = None;
-        loop {
+        let error = loop {
             let chain = self.topology.chain_for(key);
             let node = chain.as_deref().and_then(|chain| self.writer(chain, &op));
             let (Some(chain), Some(node)) = (&chain, node) else {
-                self.handle_missing_route(&mut op, key, chain.as_deref())
-                    .await?;
-                continue;
+                match self
+                    .handle_missing_route(&mut op, key, chain.as_deref())
+                    .await
+                {
+                    Ok(_) => continue,
+                    Err(error) => break error,
+                }
             };
             let mut now = op.now();
             if kind == Kind::Session && request_id.is_none() {
@@ -246,9 +253,13 @@ impl ClientContext {
                 AttemptError::Refused(refusal) if refusal.reason == Reason::Deadline
             );
             declined_to_wait(command, &op, &failure).map_or(Ok(()), Err)?;
-            let step = self
+            let step = match self
                 .handle_failure(&mut op, failure, key, chain, node.id())
-                .await?;
+                .await
+            {
+                Ok(step) => step,
+                Err(error) => break error,
+            };
             unary |= step == Step::Unary;
             if is_blocked && is_unary_attempt {
                 waiting = Box::pin(waiting_permit(node, op.deadline())).await;
@@ -260,12 +271,24 @@ impl ClientContext {
                 chain.writes.on_served();
                 chain.sessions.lost(request_id.request.session);
             }
-        }
+        };
+        // The slot stays taken, because its next request would replace the outcome.
+        let Some(request) = request_id.as_ref().map(|id| id.request) else {
+            return Err(error);
+        };
+        let write = Abandoned {
+            command,
+            key,
+            request,
+            follows,
+            error,
+        };
+        Box::pin(self.withdraw(&mut op, write, patience)).await
     }
 
     /// Records the state that the outcome of a command on `key` has shown, for `Seen` reads. The
     /// command began after `follows` results without a position.
-    fn observe_outcome(
+    pub(super) fn observe_outcome(
         &self,
         chain: &ChainHandle,
         (command, key): (&Command, &Bytes),
@@ -468,7 +491,10 @@ fn declined_to_wait(command: &Command, op: &Operation, failure: &AttemptError) -
 }
 
 /// Converts a response on the pipe to the result of a write in `shard`.
-fn written(shard: ShardId, response: CallResponse) -> Result<WriteResponse, AttemptError> {
+pub(super) fn written(
+    shard: ShardId,
+    response: CallResponse,
+) -> Result<WriteResponse, AttemptError> {
     match response {
         CallResponse::Outcome(outcome) => Ok(WriteResponse {
             shard,

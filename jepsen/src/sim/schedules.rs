@@ -125,6 +125,11 @@ pub const SCHEDULES: &[Schedule] = &[
     ),
     schedule!(OwnerIgnored, "owner-ignored", "E2"),
     schedule!(
+        WithdrawalForgotten,
+        "withdrawal-forgotten",
+        "linearizability"
+    ),
+    schedule!(
         RaiseTrustsUncommitted,
         "raise-trusts-uncommitted",
         "acknowledged means durable"

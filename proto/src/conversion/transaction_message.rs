@@ -137,6 +137,7 @@ fn vote_out(vote: Vote) -> part_vote::Vote {
         Vote::Overloaded => PartRefusal::Overloaded,
         Vote::ReadsTooLarge => PartRefusal::ReadsTooLarge,
         Vote::TooLarge => PartRefusal::TooLarge,
+        Vote::Sealed => PartRefusal::Sealed,
     };
     part_vote::Vote::Refused(refusal.into())
 }
@@ -169,6 +170,7 @@ fn vote_in(from: part_vote::Vote) -> Result<Vote, ParseError> {
             Ok(PartRefusal::Overloaded) => Vote::Overloaded,
             Ok(PartRefusal::ReadsTooLarge) => Vote::ReadsTooLarge,
             Ok(PartRefusal::TooLarge) => Vote::TooLarge,
+            Ok(PartRefusal::Sealed) => Vote::Sealed,
             // Whatever a later release refuses for, it has locked nothing.
             Ok(PartRefusal::Unavailable | PartRefusal::Unspecified) | Err(_) => Vote::Unavailable,
         },

@@ -20,6 +20,7 @@ pub mod seams;
 pub mod stop;
 pub mod transaction;
 pub mod turn;
+pub mod withdrawal;
 
 /// Passwords, and the users and roles of etcd namespaces.
 pub mod accounts {

@@ -240,6 +240,7 @@ proptest! {
             Vote::Unavailable,
             Vote::Overloaded,
             Vote::ReadsTooLarge,
+            Vote::Sealed,
             Vote::TooLarge,
             Vote::DiskFull(NodeId::new(2)),
             Vote::LogFull(NodeId::new(2)),

@@ -123,6 +123,7 @@ impl Replica {
             settings,
             memory: MemoryBudget::per_replica(1),
             level: startup.level,
+            seal: startup.seal,
             timers: Timers::default(),
             config: InForce::none(id.shard),
             floor: FloorState::new(meta.as_ref()),

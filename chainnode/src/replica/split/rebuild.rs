@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use catena_composite::internal::Seal;
 use catena_proto::config::KeyRange;
 use catena_proto::ids::{Epoch, Seq, ShardId};
 use catena_proto::level::Level;
@@ -30,6 +31,8 @@ pub(crate) struct Startup {
     pub(crate) wall_ms: Option<u64>,
     /// The complete staged copy on the disk (F5).
     pub(crate) staged: Option<StagedCopy>,
+    /// Recognizes the sealed values of this cluster.
+    pub(crate) seal: Seal,
 }
 
 impl Default for Startup {
@@ -41,6 +44,7 @@ impl Default for Startup {
             merges: MergesAtStart::default(),
             wall_ms: None,
             staged: None,
+            seal: Seal::default(),
         }
     }
 }

@@ -99,6 +99,7 @@ impl From<&Refusal> for Vote {
             Refusal::ReadOnly { node } => Self::DiskFull(*node),
             Refusal::OverQuota { prefix } => Self::OverQuota(prefix.clone()),
             Refusal::AwaitsQuota { prefix } => Self::AwaitsQuota(prefix.clone()),
+            Refusal::Sealed => Self::Sealed,
             Refusal::ReadsTooLarge => Self::ReadsTooLarge,
             Refusal::PartTooLarge { .. } => Self::TooLarge,
             _ => Self::Unavailable,

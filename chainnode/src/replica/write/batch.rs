@@ -2,6 +2,7 @@
 //! none.
 
 use bytes::Bytes;
+use catena_composite::internal::Seal;
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::internal::batch_overhead_bytes;
@@ -10,6 +11,7 @@ use catena_proto::op::{Found, Outcome, Row};
 use catena_proto::record::{Effect, Effects, NewValue};
 
 use super::decide::{Changed, CurrentRow, append_value, condition_holds, increment};
+use super::sealed::check_append;
 use super::stamps::Stamps;
 use crate::replica::Refusal;
 
@@ -22,6 +24,7 @@ pub(in crate::replica) struct RecordContext {
     pub(in crate::replica) seq: Seq,
     /// Values up to this length, in bytes, are logged in full.
     pub(in crate::replica) full_value_max: usize,
+    pub(in crate::replica) seal: Seal,
 }
 
 /// The result of evaluating a batch.
@@ -35,7 +38,7 @@ pub(in crate::replica) struct BatchDecision {
 /// Evaluates `batch`. `current` returns the current row of a key.
 ///
 /// # Errors
-/// Those of `current`; [`Refusal::ReadsTooLarge`]; [`Refusal::ReadAgain`].
+/// Those of `current`; [`Refusal::ReadsTooLarge`]; [`Refusal::Sealed`]; [`Refusal::ReadAgain`].
 pub(in crate::replica) fn decide_batch<'a>(
     batch: &Batch,
     context: RecordContext,
@@ -166,7 +169,10 @@ fn effect(
     change: &Change,
     found: Option<&CurrentRow<'_>>,
     RecordContext {
-        at, full_value_max, ..
+        at,
+        full_value_max,
+        seal,
+        ..
     }: RecordContext,
 ) -> Result<Changed<Option<Effect>>, Refusal> {
     // The record has the deadline instead of the TTL, and the resulting value or an append delta
@@ -183,7 +189,10 @@ fn effect(
             let text = sum.map(|sum| NewValue::Whole(sum.to_string().into()));
             (text, kept)
         }
-        ChangeOp::Append { suffix } => (append_value(suffix, found, full_value_max)?, kept),
+        ChangeOp::Append { suffix } => {
+            check_append(seal, &change.key, found)?;
+            (append_value(suffix, found, full_value_max)?, kept)
+        }
         ChangeOp::Delete | ChangeOp::SetTtl { .. } if found.is_none() => return Ok(Ok(None)),
         ChangeOp::Delete => (Ok(NewValue::Gone), None),
         // An empty append keeps the value.
@@ -227,6 +236,7 @@ mod tests {
             }))
         };
         let context = RecordContext {
+            seal: Seal::default(),
             at: AT,
             seq: SEQ,
             full_value_max: limits::VALUE_BYTES_MAX,

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use catena_proto::ids::{LogTime, Origin, Seq};
 use catena_proto::internal::transaction::Transaction;
+use catena_proto::internal::withdrawal::is_withdrawal;
 use catena_proto::level::Level;
 use catena_proto::limits;
 use catena_proto::op::{Command, Outcome, RequestId, WriteOp};
@@ -16,6 +17,7 @@ use super::batch::{RecordContext, decide_batch, remove_kept_ttls};
 use super::decide::{CurrentRow, ValueRef, decide, expires_after};
 use super::growth::Proposal;
 use super::record_batch::{RecordBatch, session_record};
+use super::sealed::check_append;
 use super::waiters::PendingReply;
 use crate::replica::condition::{Condition, Ownership};
 use crate::replica::session::sessions::RequestStatus;
@@ -285,6 +287,7 @@ impl Writer<'_> {
                     at: from,
                     seq,
                     full_value_max: self.full_value_max,
+                    seal: self.seal,
                 };
                 let mut decided = decide_batch(&changes, context, self.stamps, current)?;
                 if matches!(decided.outcome, Outcome::Written { .. }) {
@@ -297,9 +300,11 @@ impl Writer<'_> {
                     decided.effects.pop();
                 }
                 found = decided.found;
+                let forgets =
+                    self.mutant.is(Mutant::WithdrawalForgotten) && is_withdrawal(&changes);
                 Record {
                     at: self.batch.at,
-                    request: request.id,
+                    request: request.id.filter(|_| !forgets),
                     outcome: decided.outcome,
                     effects: decided.effects,
                     session: SessionChange::None,
@@ -380,6 +385,9 @@ impl Writer<'_> {
         } else {
             None
         };
+        if let WriteOp::Append { .. } = op {
+            check_append(self.seal, &key, current.as_ref())?;
+        }
         let (outcome, change) = decide(op, current.as_ref(), seq, self.full_value_max)?;
         let expires = expires_after(op, current.as_ref());
         let effects = change

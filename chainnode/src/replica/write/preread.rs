@@ -4,11 +4,11 @@
 //! Requests carry these rows through queues. A long value is therefore included only if the request
 //! needs its contents; otherwise its length is enough.
 
-use std::collections::BTreeMap;
-
 use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use catena_composite::internal::may_be_header;
 use catena_proto::batch::{Change, ChangeOp};
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::internal::counter::DIGITS_MAX;
@@ -86,9 +86,12 @@ impl PrereadRows {
                 keys.entry(&change.key).or_insert(0);
             }
         }
-        let mut bytes = 0;
-        for (key, needed_bytes) in keys {
+        let (mut bytes, appended) = (0, appended_keys(command));
+        for (key, mut needed_bytes) in keys {
             let Some(row) = read(key)? else { continue };
+            if appended.contains(key) && may_be_header(&row.value) {
+                needed_bytes = usize::MAX;
+            }
             let row = PrereadRow::new(row, needed_bytes);
             bytes += row.value.as_ref().map_or(0, Bytes::len);
             if bytes > VALUES_BYTES_MAX {
@@ -175,6 +178,21 @@ fn required_keys(command: &Command, full_value_max: usize) -> BTreeMap<&Bytes, u
         Command::OpenSession | Command::CloseSession(_) | Command::RaiseVersions(_) => {}
     }
     keys
+}
+
+/// Returns the keys to which a command appends. The head must see whether their values are sealed.
+fn appended_keys(command: &Command) -> BTreeSet<&Bytes> {
+    if let Command::Write {
+        key,
+        op: WriteOp::Append { .. },
+    } = command
+    {
+        return BTreeSet::from([key]);
+    }
+    let batches = batch_of(command).into_iter();
+    let changes = batches.flat_map(|batch| batch.changes.iter().chain(&batch.otherwise));
+    let appends = changes.filter(|change| matches!(change.op, ChangeOp::Append { .. }));
+    appends.map(|change| &change.key).collect()
 }
 
 /// Returns the longest value that a condition must compare. A value of another length cannot match.

@@ -66,6 +66,13 @@ pub enum Refusal {
         catena_proto::limits::BATCH_BYTES_MAX
     )]
     ReadsTooLarge,
+    /// An append would break a value that has a hash of its contents. The request was not executed.
+    #[doc(hidden)]
+    #[error(
+        "cannot append to the key of a Redis collection: change it with a Redis command, or delete \
+         the key first"
+    )]
+    Sealed,
     /// The replica is temporarily unavailable. The request was not executed.
     #[error("shard {shard} is not ready: {why}; retry")]
     NotReady {
@@ -283,6 +290,7 @@ impl Refusal {
             | Self::TurnSpansShards { .. }
             | Self::TransactionsNeedLevel => Reason::CrossShard,
             Self::ReadsTooLarge
+            | Self::Sealed
             | Self::TurnHasEnded { .. }
             | Self::TooManyForLevel
             | Self::TooManyShards

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use catena_proto::internal::transaction::batch_of;
+use catena_proto::internal::withdrawal::is_withdrawal;
 
 use super::batch::{RecordContext, decide_batch};
 use crate::replica::writer::Writer;
@@ -24,6 +25,8 @@ impl Writer<'_> {
         };
         let is_readable = batch.changes.is_empty()
             && batch.otherwise.is_empty()
+            // E3: only its record keeps a late attempt from being executed.
+            && !is_withdrawal(batch)
             && !self.needs_queue_or_coordinator(&request.command)
             && !batch.keys().any(is_pending);
         if !is_readable {
@@ -34,10 +37,47 @@ impl Writer<'_> {
             at: self.batch.at,
             seq: point.readable,
             full_value_max: self.full_value_max,
+            seal: self.seal,
         };
         let current = |key: &Bytes| self.current(key, request.prior.as_ref());
         let decided = decide_batch(batch, context, self.stamps, current)?;
         let reply = Reply::done(request.reply_to, decided.outcome, decided.found);
         Ok(Some(reply))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use catena_proto::batch::Batch;
+    use catena_proto::internal::withdrawal::withdrawal;
+    use catena_proto::op::Command;
+
+    use super::Refusal;
+    use crate::sim::{World, execute};
+
+    #[test]
+    fn a_head_below_its_floor_serves_a_read_but_no_withdrawal() {
+        let mut world = World::default();
+        for line in ["nodes 1", "chain 1", "min-copies 2", "run 3000"] {
+            execute(&mut world, line).expect("a valid command");
+        }
+        let reads = vec!["k".into()];
+        world.submit(
+            1,
+            None,
+            Command::Batch(Batch {
+                reads,
+                ..Batch::default()
+            }),
+        );
+        world.submit(1, None, withdrawal(&"k".into()));
+        let replies = &world.replies[..];
+        assert!(
+            matches!(
+                replies,
+                [(_, Ok(_)), (_, Err(Refusal::TooFewCopies { .. }))]
+            ),
+            "{replies:?}"
+        );
     }
 }

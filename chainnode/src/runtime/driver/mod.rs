@@ -26,6 +26,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
+use catena_composite::internal::Seal;
 use catena_daemon::essential;
 use catena_proto::config::ChainConfig;
 use catena_proto::ids::{NodeId, ShardId};
@@ -307,6 +308,7 @@ impl Driver {
     /// Starts a replica, and returns its first requests to other replicas.
     fn start(&mut self, shard: ShardId, mut found: (Recovered, Startup)) -> Vec<Handover> {
         found.1.wall_ms = self.ctx.timestamps_records.then(clock::wall_ms);
+        found.1.seal = Seal::new(self.ctx.identity.cluster.to_bytes());
         found.1.staged = self.staged.remove(&shard);
         let id = self.ctx.identity.replica_identity(shard);
         let settings = self.ctx.settings.for_replica();

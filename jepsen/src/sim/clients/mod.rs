@@ -13,6 +13,7 @@
 //! | `client 1 put k v` | worker 1 starts a write (`put del cas incr append`), unless it is busy |
 //! | `client 1 once put k v` | the same without a session |
 //! | `hangup 2` | all client connections to node 2 break; requests already sent still arrive |
+//! | `delay`, `arrive` | the network holds the next attempt of any worker; delivers all that it holds |
 //! | `watcher 1 2` | watcher 1 of the shard connects to node 2 and resumes from its position |
 
 mod readers;
@@ -34,7 +35,7 @@ use catena_proto::time::Mono;
 use self::readers::Readers;
 use self::sdk::Sdk;
 use self::watchers::Watchers;
-use self::worker::Worker;
+use self::worker::{Sending, Worker};
 use crate::check::history::History;
 use crate::check::operation::{Expect, Op, Outcome, Process};
 
@@ -56,6 +57,9 @@ pub(super) struct Clients {
     /// The worker that waits for each request in flight, by request number.
     by_request: BTreeMap<u64, usize>,
     timeouts: Timeouts,
+    /// True if the network holds the next attempt.
+    delays_next: bool,
+    delayed: Vec<Sending>,
     pub(super) readers: Readers,
     pub(super) watchers: Watchers,
     pub(super) history: History,
@@ -78,6 +82,8 @@ impl Clients {
                 per_attempt: Duration::from_millis(300),
                 per_operation: Duration::from_secs(5),
             },
+            delays_next: false,
+            delayed: Vec::new(),
             readers: Readers::default(),
             watchers: Watchers::new(mutant),
             history: History::new(),
@@ -108,6 +114,8 @@ impl Clients {
             ["users"] => self.are_users = true,
             ["client", w, "once", what @ ..] => self.begin(world, w, what, Kind::Once)?,
             ["client", w, what @ ..] => self.begin(world, w, what, Kind::Session)?,
+            ["delay"] => self.delays_next = true,
+            ["arrive"] => self.delayed.drain(..).for_each(|late| late.arrive(world)),
             ["hangup", n] => {
                 let n = n.parse().ok()?;
                 for w in 0..self.workers.len() {

@@ -5,11 +5,14 @@
 
 use catena_chainnode::replica::Refusal;
 use catena_chainnode::sim::{World, owner_named};
+use catena_client::internal::needs_withdrawal;
 use catena_client::plan::Mutant;
 use catena_client::plan::retry::{AttemptError, Attempts, Kind, Next, RetryContext, Verdict};
 use catena_client::plan::session::NoRequestId;
+use catena_proto::access::SessionOwner;
 use catena_proto::errors::Reason;
 use catena_proto::ids::ShardId;
+use catena_proto::internal::withdrawal::{is_withdrawn, withdrawal};
 use catena_proto::op::{Command, Outcome, RequestId};
 use catena_proto::time::Mono;
 
@@ -43,6 +46,29 @@ enum WriteState {
     Sent { number: u64, node: u64, since: Mono },
 }
 
+/// The number under which a worker waits for a delayed attempt. No response has it.
+const DELAYED: u64 = u64::MAX;
+
+/// An attempt on its way to a node.
+#[derive(Debug)]
+pub(super) struct Sending {
+    shard: ShardId,
+    node: u64,
+    caller: Option<SessionOwner>,
+    id: Option<RequestId>,
+    command: Command,
+}
+
+impl Sending {
+    pub(super) fn arrive(self, world: &mut World) {
+        if world.is_up(self.node) {
+            world.within(self.shard, |world| {
+                world.submit_as(self.caller, self.node, self.id, self.command)
+            });
+        }
+    }
+}
+
 /// A write in flight.
 #[derive(Debug)]
 pub(super) struct PendingWrite {
@@ -58,6 +84,8 @@ pub(super) struct PendingWrite {
     /// The retry state of the request that opens the session, while this worker is opening it.
     opening: Option<Attempt>,
     request_id: Option<RequestId>,
+    /// True if the worker has given up on the write, and sends its withdrawal (E3).
+    is_withdrawing: bool,
     at: WriteState,
 }
 
@@ -95,6 +123,7 @@ impl Worker {
             attempt: Attempt::new(kind, mutant),
             opening: None,
             request_id: None,
+            is_withdrawing: false,
             at: WriteState::Due(now),
         });
     }
@@ -144,6 +173,7 @@ impl Clients {
                 held.plan.opened(session);
                 held.opener = None;
             }
+            Ok(outcome) if is_withdrawn(&outcome) => self.finish(w, Recorded::Failed),
             Ok(outcome) => self.finish(w, to_response(outcome)),
             Err(refusal) => {
                 let mut details = refusal.to_client_error();
@@ -239,10 +269,16 @@ impl Clients {
         }
         let (id, command) = match pending.opening {
             Some(_) => (None, Command::OpenSession),
+            None if pending.is_withdrawing => (pending.request_id, withdrawal(key)),
             None => (pending.request_id, pending.command.clone()),
         };
         sdk.requests_sent += 1;
-        let number = world.next_request();
+        let is_delayed = std::mem::take(&mut self.delays_next);
+        let number = if is_delayed {
+            DELAYED
+        } else {
+            world.next_request()
+        };
         pending.at = WriteState::Sent {
             number,
             node: head,
@@ -255,7 +291,18 @@ impl Clients {
         let caller = self
             .are_users
             .then(|| owner_named(&format!("client-{}", worker.sdk + 1)));
-        world.within(target, |world| world.submit_as(caller, head, id, command));
+        let sending = Sending {
+            shard: target,
+            node: head,
+            caller,
+            id,
+            command,
+        };
+        if is_delayed {
+            self.delayed.push(sending);
+        } else {
+            sending.arrive(world);
+        }
     }
 
     /// Handles a failed attempt; `plan` decides what follows.
@@ -282,6 +329,15 @@ impl Clients {
         attempt.backoffs += 1;
         let next = attempt.tries.decide(error, &context);
         let due = match next {
+            Next::GiveUp(verdict)
+                if pending.request_id.is_some()
+                    && !pending.is_withdrawing
+                    && needs_withdrawal(&attempt.tries.error(verdict, error, &context)) =>
+            {
+                pending.is_withdrawing = true;
+                pending.at = WriteState::Due(now);
+                return;
+            }
             Next::GiveUp(verdict) => return self.finish(w, to_outcome(verdict)),
             Next::NewSession => {
                 if let Some(request_id) = pending.request_id.take() {

@@ -15,7 +15,7 @@ catena_proto::named! {
         OneWay = "one-way",
         /// The network is partitioned into two sides.
         Split = "split",
-        /// Client connections to a node break; requests already sent still arrive.
+        /// Client connections to a node break; requests already sent still arrive, and one of them very late.
         HangUp = "hang-up",
         /// A session that is in use is closed, as if it had expired.
         ClosedSession = "closed-session",

@@ -240,7 +240,10 @@ pub(super) fn inject(
         | Fault::BitRot
         | Fault::OldDisk
         | Fault::SwappedDisks => disk_faults::inject(kind, world, rng, targets)?,
-        Fault::HangUp => vec![format!("hangup {}", rng.pick(&nodes)?)],
+        Fault::HangUp => {
+            let hangup = format!("hangup {}", rng.pick(&nodes)?);
+            vec!["arrive".into(), "delay".into(), hangup]
+        }
         _ => slow_disk(world, rng),
     };
     (!commands.is_empty()).then_some((kind, commands))

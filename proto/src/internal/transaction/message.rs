@@ -114,6 +114,8 @@ pub enum Vote {
     Overloaded,
     /// The rows that the part reads exceed a response.
     ReadsTooLarge,
+    /// The part appends to the header of a Redis collection, which needs level 6.
+    Sealed,
     /// The part's locks and effects exceed a record.
     TooLarge,
     /// The part would add data, and this member's disk is full (D1).

@@ -407,6 +407,7 @@ impl Coordinator {
             }
             Vote::Failed(_) | Vote::Conflict(_) | Vote::Stuck { .. } | Vote::Unavailable => None,
             Vote::Overloaded => Some(Refusal::Overloaded { shard }),
+            Vote::Sealed => Some(Refusal::Sealed),
             Vote::ReadsTooLarge => Some(Refusal::ReadsTooLarge),
             Vote::TooLarge => Some(Refusal::PartTooLarge { shard }),
             Vote::DiskFull(node) => Some(Refusal::ReadOnly { node: *node }),
