@@ -161,6 +161,35 @@ fn a_failover_in_a_full_database_loses_neither_a_record_nor_a_retry() {
     signal(cluster.pid(head), Signal::CONT);
 }
 
+#[test]
+#[ignore = "slow"]
+fn a_pop_and_a_retry_get_their_outcomes_after_a_long_outage() {
+    if skips_long_check() {
+        return;
+    }
+    let mut cluster = Cluster::start(&["--nodes", "3", "--masters", "1"]);
+    let (head, tail) = (cluster.with_role(1, "head"), cluster.with_role(1, "tail"));
+    let [mut popper, mut child, mut chord, mut other] =
+        [(); 4].map(|()| Connection::open_when_serving(cluster.resp_addr(head)));
+    other.run("LPUSH jobs a").integer();
+    cluster.kill_master(1);
+    other.run("LPUSH jobs b").integer();
+    // The head still has its lease, so it logs these batches, which cannot commit.
+    signal(cluster.pid(tail), Signal::STOP);
+    popper.send_raw(b"BRPOP jobs 0\n");
+    child.send_raw(b"LPUSH retries '{\"body\": \"\", \"retries\": 1}'\n");
+    chord.send_raw(b"EVAL \"return redis.call('INCR', KEYS[1])\" 1 celery-taskset-meta-a\n");
+    assert!(matches!(other.run("SET probe 1"), Value::Error(_)));
+    // This takes as long as the batches are retried, and does not wait for their outcomes.
+    other.run("BRPOP jobs 1").expect_error("UNAVAILABLE");
+    signal(cluster.pid(tail), Signal::CONT);
+    assert_eq!(popper.read(), Value::bulks(&["jobs", "a"]));
+    assert_eq!(child.read(), Value::Integer(1));
+    assert_eq!(chord.read(), Value::Integer(1));
+    assert_eq!(other.run("LLEN jobs").integer(), 1);
+    assert_eq!(other.run("LLEN retries").integer(), 1);
+}
+
 /// Returns a cluster with the queues on node 2, and Celery's records on node 1.
 fn records_on_another_node() -> Cluster {
     let cluster = Cluster::start(&["--nodes", "2", "--replicas", "1", "--masters", "1"]);

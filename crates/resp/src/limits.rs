@@ -14,6 +14,8 @@ pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const MERGE_TIMEOUT: Duration = Duration::from_millis(4800);
 /// Time for which a blocking pop, or the record of its job, is retried. It outlasts a slow failover.
 pub(crate) const POP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Further time for which the unknown outcome of such a command is being settled.
+pub(crate) const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time for which a command waits for its user's rate limits. With [`RETRY_TIMEOUT`], it stays
 /// below those 5 s.
 pub(crate) const RATE_WAIT_MAX: Duration = Duration::from_millis(1500);

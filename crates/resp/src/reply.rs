@@ -32,8 +32,6 @@ pub(crate) enum ErrorKind {
     NodeBusy,
     /// The command may or may not take effect.
     Unknown,
-    /// The same, but the current head has not logged it, and has refused it for lack of room.
-    UnknownAndRefused,
     /// A script's command was left out, so that the rest of the script fits a batch.
     LeftOut,
 }

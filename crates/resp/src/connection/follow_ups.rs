@@ -47,10 +47,6 @@ impl Connection {
                 Reply::Error(_, ErrorKind::OverQuota) if holds_job && is_patient => {
                     ROOM_POLL_INTERVAL
                 }
-                // The client would drop the job, which is worse than a repetition.
-                Reply::Error(_, ErrorKind::Unknown) if holds_job && is_patient => RETRY_DELAY,
-                // Over a quota, any failover ends like this, before a margin has been asked for.
-                Reply::Error(_, ErrorKind::UnknownAndRefused) if has_time => RETRY_DELAY,
                 _ if reply.is_retryable() && has_time => RETRY_DELAY,
                 _ => {
                     self.end_long_command(reply);

@@ -183,7 +183,6 @@ impl Failure {
 
     fn kind(&self) -> ErrorKind {
         match self {
-            Self::Sdk(Error::Unknown(Cause::ReadOnly(_))) => ErrorKind::UnknownAndRefused,
             Self::Sdk(Error::Unknown(_)) => ErrorKind::Unknown,
             Self::Sdk(error) if error.exceeded_quota().is_some() => ErrorKind::OverQuota,
             Self::Sdk(Error::Failed(Cause::ReadOnly(_))) => ErrorKind::DiskFull,

@@ -42,10 +42,7 @@ pub(super) fn has_timed_out(reply: &Reply, began: Instant) -> bool {
         reply,
         Reply::Error(
             _,
-            ErrorKind::DiskFull
-                | ErrorKind::Unavailable
-                | ErrorKind::Unknown
-                | ErrorKind::UnknownAndRefused
+            ErrorKind::DiskFull | ErrorKind::Unavailable | ErrorKind::Unknown
         )
     ) && began.elapsed() >= MEMORY
 }

@@ -195,12 +195,10 @@ fn run_unit(
     let reply = match unit {
         Unit::Ready(reply) => reply.clone(),
         Unit::Call(call) => run_call(call, buffer).ok_or(Stop::TooLarge)?,
+        _ if unit.cancellation().is_some_and(|state| state.is_canceled()) => Reply::Null,
         Unit::Eval(eval) => {
             let scripting = scripting.as_mut().ok_or(Stop::Script(Aborted::ByHost))?;
             scripting.run(eval, buffer).map_err(Stop::Script)?
-        }
-        Unit::Exec(_) if unit.cancellation().is_some_and(|state| state.is_canceled()) => {
-            Reply::Null
         }
         Unit::Exec(exec) if !is_unchanged(&exec.watched, buffer) => Reply::NullArray,
         Unit::Exec(exec) => {

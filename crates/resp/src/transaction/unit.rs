@@ -31,6 +31,7 @@ pub(crate) struct Eval {
     pub(crate) is_read_only: bool,
     /// The rows that the user may list with `KEYS`, in any database.
     pub(crate) readable: Vec<KeyRange>,
+    pub(crate) cancellation: Option<Arc<Cancellation>>,
 }
 
 #[derive(Clone, Debug)]
@@ -53,14 +54,15 @@ impl Exec {
 }
 
 impl Unit {
-    /// Returns a copy of a command or a block that does nothing and replies with null once it is
-    /// canceled. Its commit may outlast the time limit.
+    /// Returns a copy that does nothing and replies with null once it is canceled. Its
+    /// commit may outlast the time limit.
     pub(crate) fn cancelable(&self, cancellation: &Arc<Cancellation>) -> Self {
         let mut unit = self.clone();
         match &mut unit {
             Self::Call(call) => call.set_cancellation(cancellation),
             Self::Exec(exec) => exec.cancellation = Some(Arc::clone(cancellation)),
-            Self::Eval(_) | Self::Ready(_) => {}
+            Self::Eval(eval) => Arc::make_mut(eval).cancellation = Some(Arc::clone(cancellation)),
+            Self::Ready(_) => {}
         }
         unit
     }
@@ -69,7 +71,8 @@ impl Unit {
         match self {
             Self::Call(call) => call.cancellation(),
             Self::Exec(exec) => exec.cancellation.as_ref(),
-            Self::Eval(_) | Self::Ready(_) => None,
+            Self::Eval(eval) => eval.cancellation.as_ref(),
+            Self::Ready(_) => None,
         }
     }
 

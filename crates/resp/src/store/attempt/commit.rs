@@ -3,7 +3,7 @@
 use std::mem::take;
 
 use bytes::Bytes;
-use catena_client::internal::{Claim, no_wait, retry_for, use_reserve};
+use catena_client::internal::{Claim, no_wait, retry_for, settle_for, use_reserve};
 use catena_client::{Batch, BatchOutcome, Cause, Error, Expect, Seq};
 use catena_proto::batch::{Change, ChangeOp, Condition};
 use catena_proto::internal::turn::is_stamp;
@@ -11,7 +11,7 @@ use catena_proto::internal::turn::is_stamp;
 use super::step::Rerun;
 use super::{Attempt, Transaction};
 use crate::generations::Build;
-use crate::limits::POP_TIMEOUT;
+use crate::limits::{GROUP_OPS_MAX, POP_TIMEOUT, SETTLE_TIMEOUT};
 use crate::reply::Reply;
 use crate::store::failure::Failure;
 use crate::store::shards::Shards;
@@ -42,7 +42,7 @@ impl Transaction<'_> {
             mut commit,
             ..
         } = run;
-        let read = commit.conditions.clone();
+        let (read, is_large) = (commit.conditions.clone(), commit.ops() > GROUP_OPS_MAX);
         // A batch without conditions cannot fail, and a turn on a header covers its elements.
         let seal = self.executor.store.seal();
         let is_claimed = |change: &&Change| !read.is_empty() && seal.element(&change.key).is_none();
@@ -61,7 +61,9 @@ impl Transaction<'_> {
             batch = use_reserve(batch, reserve);
         }
         let batch = match self.cancellations().next() {
-            Some(_) => retry_for(batch, POP_TIMEOUT),
+            // A large batch holds one of a few permits, which other shards need.
+            Some(_) if is_large => retry_for(batch, POP_TIMEOUT),
+            Some(_) => settle_for(retry_for(batch, POP_TIMEOUT), SETTLE_TIMEOUT),
             None => retry_for(batch, self.limit.batch_timeout()),
         };
         // The batch would otherwise wait behind its own turn.

@@ -1,8 +1,8 @@
 //! The commit of blocking pops, and of the follow-ups with which workers record their jobs.
 //!
 //! An error after an unknown outcome would lose a job, so their batch is retried for longer than
-//! others, unless all its clients have gone. Even then, a plain pop needs its outcome, because its
-//! connection must put the element back.
+//! others, and then withdrawn, unless all its clients have gone. Even then, a plain pop needs its
+//! outcome, because its connection must put the element back.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -70,10 +70,11 @@ impl Transaction<'_> {
             return result;
         }
         let _overdue = Overdue::new(&queues.overdue_commits);
-        match commit.await? {
-            // Other clients of the group may have given up, and sent newer commands.
-            Attempt::Again(_) => Err(Failure::Contended),
-            done @ Attempt::Done(_) => Ok(done),
+        match commit.await {
+            ended @ (Ok(Attempt::Done(_)) | Err(Failure::Sdk(Error::Unknown(_)))) => ended,
+            // Other clients of the group may have given up, and sent newer commands. So the group
+            // must not run again, whatever has kept its batch from taking effect.
+            Ok(Attempt::Again(_)) | Err(_) => Err(Failure::Contended),
         }
     }
 }

@@ -9,6 +9,7 @@ mod table;
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -25,7 +26,7 @@ use super::attempt::Start;
 use super::failure::Failure;
 use super::time_limit::TimeLimit;
 use super::{Executor, Meter};
-use crate::limits::{GROUP_BYTES_MAX, GROUP_OPS_MAX, RETRY_TIMEOUT};
+use crate::limits::{GROUP_BYTES_MAX, GROUP_OPS_MAX, POP_TIMEOUT, RETRY_TIMEOUT};
 use crate::reply::Reply;
 use crate::transaction::Unit;
 
@@ -230,7 +231,20 @@ impl<'a> Runner<'a> {
             is_impatient: !self.lane.is_isolated,
             ..std::mem::take(&mut self.lane.next)
         };
-        let group = self.executor.transact(units, since, start).await;
+        let is_patient = units.iter().any(|unit| unit.cancellation().is_some());
+        let executor = self.executor;
+        let group = {
+            let mut running = pin!(executor.transact(units, since, start));
+            let in_time = if is_patient {
+                Box::pin(self.keep_lane_for(&mut running)).await
+            } else {
+                None
+            };
+            match in_time {
+                Some(group) => group,
+                None => running.await,
+            }
+        };
         self.lane.gathering.note_group();
         self.lane.next = group.next;
         // The group does not know which of its rows is blocked, so each must clear itself by a
@@ -241,6 +255,23 @@ impl<'a> Runner<'a> {
             self.lanes().set_suspect(&units[..1], false);
         }
         group.replies
+    }
+
+    /// Waits for a group until its batch is no longer retried, and then passes the lane on. The
+    /// outcome may take as long as an outage, and the waiting jobs would pile up meanwhile.
+    async fn keep_lane_for<T>(&mut self, group: impl Future<Output = T>) -> Option<T> {
+        let done = tokio::time::timeout(POP_TIMEOUT, group).await.ok();
+        if done.is_none() {
+            let lane = Lane {
+                id: self.lane.id,
+                is_isolated: self.lane.is_isolated,
+                claims: std::mem::take(&mut self.lane.claims),
+                ..Lane::default()
+            };
+            let executor = self.executor;
+            drop(Runner { executor, lane });
+        }
+        done
     }
 
     /// Removes the waiting jobs that fit one commit.
