@@ -126,7 +126,6 @@ pub mod internal {
     pub use crate::batch::{declare_markers, retry_for, settle_for, use_reserve};
     pub use crate::call::get_each::{KeyRead, get_each};
     pub use crate::call::stamp::stamp;
-    pub use crate::call::withdraw::needs_withdrawal;
     pub use crate::connector::{LocalPipe, quiet_channel};
     pub use crate::error::detail::CauseDetail;
     pub use crate::lock::follower::Follower;

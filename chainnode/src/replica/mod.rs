@@ -47,7 +47,6 @@ mod transaction;
 mod write;
 mod writer;
 
-use catena_composite::internal::Seal;
 use catena_proto::config::{ChainConfig, Member, Role};
 use catena_proto::ids::{DiskId, Epoch, LogTime, NodeId, Seq};
 use catena_proto::level::Level;
@@ -82,6 +81,7 @@ use self::split::splits::Splits;
 use self::staging::Staging;
 use self::timers::Timers;
 use self::transaction::Transactions;
+use self::write::sealed::SealedValues;
 use self::write::shortage::Shortages;
 use self::write::stamps::Stamps;
 use self::write::waiters::Waiters;
@@ -137,7 +137,7 @@ pub struct Replica {
     settings: ReplicaSettings,
     memory: MemoryBudget,
     level: Level,
-    seal: Seal,
+    sealed: SealedValues,
     timers: Timers,
 
     config: InForce,

@@ -3,7 +3,6 @@
 //! `write`, `session` and `transaction` add their methods to [`Writer`]. None of them can change
 //! the log, the metadata, the epoch or a link, so the facts that it copies hold for the whole step.
 
-use catena_composite::internal::Seal;
 use catena_proto::ids::{Seq, ShardId};
 use catena_proto::level::Level;
 use catena_proto::message::Shortage;
@@ -19,6 +18,7 @@ use super::session::sessions::Sessions;
 use super::transaction::Transactions;
 use super::transaction::tenure::Tenure;
 use super::write::record_batch::RecordBatch;
+use super::write::sealed::SealedValues;
 use super::write::stamps::Stamps;
 use super::write::waiters::Waiters;
 use super::{MemoryBudget, Outputs, Refusal, Replica};
@@ -50,7 +50,7 @@ pub(super) struct Writer<'a> {
     pub(super) config: &'a InForce,
     pub(super) memory: MemoryBudget,
     pub(super) level: Level,
-    pub(super) seal: Seal,
+    pub(super) sealed: SealedValues,
     pub(super) mutant: ActiveMutant,
     pub(super) sessions: &'a mut Sessions,
     pub(super) overlay: &'a mut Overlay,
@@ -95,7 +95,7 @@ impl Replica {
             config: &self.config,
             memory: self.memory,
             level: self.level,
-            seal: self.seal,
+            sealed: self.sealed,
             mutant: self.mutant,
             sessions: &mut self.sessions,
             overlay: &mut self.overlay,

@@ -7,4 +7,4 @@ pub(crate) mod response;
 pub(crate) mod stamp;
 pub(crate) mod unary;
 mod validate;
-pub(crate) mod withdraw;
+mod withdraw;

@@ -9,19 +9,10 @@ use catena_proto::internal::withdrawal::{is_withdrawn, withdrawal};
 use catena_proto::op::{Command, RequestId};
 
 use super::execute::written;
+use crate::Error;
 use crate::context::{ClientContext, Operation};
 use crate::limits::REQUEST_OVERHEAD_BYTES_MAX;
-use crate::{Cause, Error};
-
-/// Returns true if a write in a session must be withdrawn after `error`. A head has refused its last
-/// attempt for good, and so can settle the outcome of the earlier ones at once.
-#[must_use]
-pub const fn needs_withdrawal(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::Unknown(Cause::ReadOnly(_) | Cause::Invalid(_) | Cause::CrossShard(_))
-    )
-}
+use crate::plan::retry::needs_withdrawal;
 
 /// A write that has given up.
 pub(super) struct Abandoned<'a> {

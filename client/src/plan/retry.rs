@@ -296,6 +296,17 @@ impl Attempts {
     }
 }
 
+/// Returns true if a write in a session must be withdrawn after `error`. A head has refused its last
+/// attempt for good, and so can settle the outcome of the earlier ones at once.
+#[doc(hidden)]
+#[must_use]
+pub const fn needs_withdrawal(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Unknown(Cause::ReadOnly(_) | Cause::Invalid(_) | Cause::CrossShard(_))
+    )
+}
+
 /// Returns the message of a refusal, with the label of a security failure.
 pub(crate) fn describe(refusal: &Refusal) -> String {
     match SecurityFailure::of_reason(refusal.reason) {

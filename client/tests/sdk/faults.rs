@@ -9,7 +9,7 @@ use catena_client::{Cause, Client, Consistency, Error, Options, ScanRange};
 use catena_proto::errors::{Reason, Refusal};
 use catena_testkit::eventually;
 
-fn refuse(reason: Reason) -> Fault {
+pub(crate) fn refuse(reason: Reason) -> Fault {
     Fault::Refuse(Refusal::new(reason, "on purpose"))
 }
 
@@ -17,7 +17,7 @@ fn without_sessions() -> Options {
     Options::single_command()
 }
 
-fn long_timeout() -> Options {
+pub(crate) fn long_timeout() -> Options {
     Options {
         timeout: Duration::from_secs(30),
         ..Options::default()
@@ -32,11 +32,11 @@ fn short_timeout() -> Options {
 }
 
 /// Scripts faults for the next requests of node 1.
-fn script(cluster: &Cluster, faults: impl IntoIterator<Item = Fault>) {
+pub(crate) fn script(cluster: &Cluster, faults: impl IntoIterator<Item = Fault>) {
     cluster.world().node(1).script.extend(faults);
 }
 
-async fn warm_client(cluster: &Cluster, options: Options) -> Client {
+pub(crate) async fn warm_client(cluster: &Cluster, options: Options) -> Client {
     let client = cluster.client(options).await;
     client.put("warm", "up").await.expect("put");
     client
@@ -578,56 +578,4 @@ async fn writes_continue_together_after_a_pause_that_has_used_up_the_retry_budge
     let puts = (0..WRITES).map(|no| client.put(format!("k{no}"), "v"));
     let results = futures::future::join_all(puts).await;
     assert_eq!(results.iter().filter(|put| put.is_err()).count(), 0);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_write_that_is_refused_after_a_lost_attempt_gets_a_definite_outcome() {
-    let cluster = Cluster::start(1, &[]);
-    let client = warm_client(&cluster, long_timeout()).await;
-    let lost = || Fault::Refuse(Refusal::interrupted("the head has changed"));
-    for reason in [Reason::ReadOnly, Reason::Invalid, Reason::CrossShard] {
-        script(&cluster, [lost(), refuse(reason), refuse(Reason::NotReady)]);
-        let error = client.increment("n", 1).await.expect_err("it is refused");
-        assert!(!error.is_unknown(), "{error}");
-        assert!(error.to_string().contains("on purpose"), "{error}");
-    }
-    // An attempt was executed, so the withdrawal gets its result.
-    script(&cluster, [Fault::Break, refuse(Reason::ReadOnly)]);
-    assert_eq!(client.increment("n", 1).await.expect("its result").value, 1);
-
-    let unsettled = [Reason::ReadOnly, Reason::UnknownSession].map(refuse);
-    script(&cluster, [lost()].into_iter().chain(unsettled));
-    let error = client.increment("n", 1).await.expect_err("it is refused");
-    assert!(
-        matches!(error, Error::Unknown(Cause::ReadOnly(_))),
-        "{error}"
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_patient_batch_gets_a_definite_outcome_after_its_timeout() {
-    use catena_client::internal::{retry_for, settle_for};
-    let cluster = Cluster::start(1, &[]);
-    let client = warm_client(&cluster, long_timeout()).await;
-    let batch = retry_for(
-        catena_client::Batch::new().increment("n", 1),
-        Duration::from_millis(300),
-    );
-    let patient = settle_for(batch.clone(), Duration::from_secs(60));
-    script(&cluster, [Fault::Ignore]);
-    assert!(
-        client
-            .batch(batch)
-            .await
-            .is_err_and(|error| error.is_unknown())
-    );
-    script(&cluster, [Fault::Ignore]);
-    let error = client
-        .batch(patient.clone())
-        .await
-        .expect_err("it is withdrawn");
-    assert!(!error.is_unknown() && error.is_unavailable(), "{error}");
-    script(&cluster, [Fault::Swallow]);
-    client.batch(patient).await.expect("it was executed");
-    assert_eq!(client.increment("n", 1).await.expect("increment").value, 2);
 }

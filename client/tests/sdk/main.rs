@@ -13,3 +13,4 @@ mod snapshot_scans;
 mod splits;
 mod transactions;
 mod watches;
+mod withdrawals;

@@ -35,6 +35,7 @@ use crate::replica::split::splits::Splits;
 use crate::replica::staging::Staging;
 use crate::replica::timers::Timers;
 use crate::replica::transaction::Transactions;
+use crate::replica::write::sealed::SealedValues;
 use crate::replica::write::shortage::Shortages;
 use crate::replica::write::stamps::Stamps;
 use crate::replica::write::waiters::Waiters;
@@ -123,7 +124,7 @@ impl Replica {
             settings,
             memory: MemoryBudget::per_replica(1),
             level: startup.level,
-            seal: startup.seal,
+            sealed: SealedValues::of(startup.seal),
             timers: Timers::default(),
             config: InForce::none(id.shard),
             floor: FloorState::new(meta.as_ref()),

@@ -2,7 +2,6 @@
 //! none.
 
 use bytes::Bytes;
-use catena_composite::internal::Seal;
 use catena_proto::batch::{Batch, Change, ChangeOp, Condition};
 use catena_proto::ids::{LogTime, Seq};
 use catena_proto::internal::batch_overhead_bytes;
@@ -11,7 +10,7 @@ use catena_proto::op::{Found, Outcome, Row};
 use catena_proto::record::{Effect, Effects, NewValue};
 
 use super::decide::{Changed, CurrentRow, append_value, condition_holds, increment};
-use super::sealed::check_append;
+use super::sealed::SealedValues;
 use super::stamps::Stamps;
 use crate::replica::Refusal;
 
@@ -24,7 +23,7 @@ pub(in crate::replica) struct RecordContext {
     pub(in crate::replica) seq: Seq,
     /// Values up to this length, in bytes, are logged in full.
     pub(in crate::replica) full_value_max: usize,
-    pub(in crate::replica) seal: Seal,
+    pub(in crate::replica) sealed: SealedValues,
 }
 
 /// The result of evaluating a batch.
@@ -171,7 +170,7 @@ fn effect(
     RecordContext {
         at,
         full_value_max,
-        seal,
+        sealed,
         ..
     }: RecordContext,
 ) -> Result<Changed<Option<Effect>>, Refusal> {
@@ -190,7 +189,7 @@ fn effect(
             (text, kept)
         }
         ChangeOp::Append { suffix } => {
-            check_append(seal, &change.key, found)?;
+            sealed.check_append(&change.key, found)?;
             (append_value(suffix, found, full_value_max)?, kept)
         }
         ChangeOp::Delete | ChangeOp::SetTtl { .. } if found.is_none() => return Ok(Ok(None)),
@@ -236,7 +235,7 @@ mod tests {
             }))
         };
         let context = RecordContext {
-            seal: Seal::default(),
+            sealed: SealedValues::default(),
             at: AT,
             seq: SEQ,
             full_value_max: limits::VALUE_BYTES_MAX,

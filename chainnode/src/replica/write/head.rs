@@ -17,7 +17,6 @@ use super::batch::{RecordContext, decide_batch, remove_kept_ttls};
 use super::decide::{CurrentRow, ValueRef, decide, expires_after};
 use super::growth::Proposal;
 use super::record_batch::{RecordBatch, session_record};
-use super::sealed::check_append;
 use super::waiters::PendingReply;
 use crate::replica::condition::{Condition, Ownership};
 use crate::replica::session::sessions::RequestStatus;
@@ -287,7 +286,7 @@ impl Writer<'_> {
                     at: from,
                     seq,
                     full_value_max: self.full_value_max,
-                    seal: self.seal,
+                    sealed: self.sealed,
                 };
                 let mut decided = decide_batch(&changes, context, self.stamps, current)?;
                 if matches!(decided.outcome, Outcome::Written { .. }) {
@@ -386,7 +385,7 @@ impl Writer<'_> {
             None
         };
         if let WriteOp::Append { .. } = op {
-            check_append(self.seal, &key, current.as_ref())?;
+            self.sealed.check_append(&key, current.as_ref())?;
         }
         let (outcome, change) = decide(op, current.as_ref(), seq, self.full_value_max)?;
         let expires = expires_after(op, current.as_ref());

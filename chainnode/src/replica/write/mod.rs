@@ -14,7 +14,7 @@ mod quotas;
 pub(super) mod record_batch;
 pub(super) mod refusal;
 pub(super) mod restore;
-mod sealed;
+pub(super) mod sealed;
 pub(super) mod shortage;
 pub(super) mod space_need;
 pub(super) mod stamps;

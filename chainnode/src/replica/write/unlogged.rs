@@ -37,7 +37,7 @@ impl Writer<'_> {
             at: self.batch.at,
             seq: point.readable,
             full_value_max: self.full_value_max,
-            seal: self.seal,
+            sealed: self.sealed,
         };
         let current = |key: &Bytes| self.current(key, request.prior.as_ref());
         let decided = decide_batch(batch, context, self.stamps, current)?;

@@ -5,9 +5,10 @@
 
 use catena_chainnode::replica::Refusal;
 use catena_chainnode::sim::{World, owner_named};
-use catena_client::internal::needs_withdrawal;
 use catena_client::plan::Mutant;
-use catena_client::plan::retry::{AttemptError, Attempts, Kind, Next, RetryContext, Verdict};
+use catena_client::plan::retry::{
+    AttemptError, Attempts, Kind, Next, RetryContext, Verdict, needs_withdrawal,
+};
 use catena_client::plan::session::NoRequestId;
 use catena_proto::access::SessionOwner;
 use catena_proto::errors::Reason;

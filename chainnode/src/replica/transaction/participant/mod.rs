@@ -87,7 +87,7 @@ impl Writer<'_> {
             at: self.batch.at,
             seq: self.batch.next,
             full_value_max: self.full_value_max,
-            seal: self.seal,
+            sealed: self.sealed,
         };
         let evaluation = self.evaluate(&prepare.part, context, rows)?;
         // The failure holds at this position whatever the other parts find, and changes nothing.
