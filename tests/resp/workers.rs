@@ -180,12 +180,15 @@ fn a_pop_and_a_retry_get_their_outcomes_after_a_long_outage() {
     child.send_raw(b"LPUSH retries '{\"body\": \"\", \"retries\": 1}'\n");
     chord.send_raw(b"EVAL \"return redis.call('INCR', KEYS[1])\" 1 celery-taskset-meta-a\n");
     assert!(matches!(other.run("SET probe 1"), Value::Error(_)));
+    let mut reader = Connection::open(cluster.resp_addr(head));
+    reader.send_raw(b"GET celery-task-meta-a\n");
     // This takes as long as the batches are retried, and does not wait for their outcomes.
     other.run("BRPOP jobs 1").expect_error("UNAVAILABLE");
     signal(cluster.pid(tail), Signal::CONT);
     assert_eq!(popper.read(), Value::bulks(&["jobs", "a"]));
     assert_eq!(child.read(), Value::Integer(1));
     assert_eq!(chord.read(), Value::Integer(1));
+    assert!(reader.read().is_nil());
     assert_eq!(other.run("LLEN jobs").integer(), 1);
     assert_eq!(other.run("LLEN retries").integer(), 1);
 }

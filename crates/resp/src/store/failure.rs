@@ -148,7 +148,7 @@ impl Failure {
                 "an earlier command of this pipeline has timed out on the same shard or keys",
             ),
             Self::Contended | Self::Blocked | Self::Torn(_) => unavailable(&format!(
-                "other commands, or their wait for a shard, kept its keys busy for {RETRY_TIMEOUT:?}"
+                "a shard that is down, or other commands, kept its keys busy for over {RETRY_TIMEOUT:?}"
             )),
             Self::Listing(error) => return error.clone(),
             Self::SlowReads => unavailable(&format!(

@@ -62,7 +62,8 @@ impl Unit {
         };
         match self {
             Self::Call(call) => match call.spec().name {
-                "set" | "setex" | "zadd" => call.rows().all(is_result),
+                // Celery reads a result before it stores one, and stores an error as the job's failure.
+                "get" | "set" | "setex" | "zadd" => call.rows().all(is_result),
                 _ => pushes_from_job(call),
             },
             Self::Exec(exec) => exec
@@ -149,6 +150,7 @@ mod tests {
                 false,
             ),
             ("SET celery-taskset-meta-a.s 2", true, false),
+            ("GET celery-task-meta-a", true, false),
             ("INCR celery-taskset-meta-a.t", false, false),
             ("SETEX a 9 v;PUBLISH a v", false, false),
             ("ZADD unacked_index 1 a;INCR n", false, false),
