@@ -24,6 +24,8 @@ use crate::check::operation::Outcome as Recorded;
 pub(super) const IN_SYNC_WITHIN_MS: u64 = 5_000;
 /// The time for the masters to restore all chains, including flap damping and state transfers.
 const RESTORED_WITHIN_MS: u64 = 300_000;
+/// The time after which the masters withdraw a merge that cannot go on. It delays its chains as long.
+const MERGE_WAIT_MS: u64 = 300_000;
 const POLL_MS: u64 = 1_000;
 /// The time for removed replicas to delete their data once every chain is restored.
 const DELETED_WITHIN_MS: u64 = 10_000;
@@ -166,7 +168,9 @@ fn heal_by_masters(cluster: &mut Cluster) -> Checked {
         play(cluster, &command)?;
     }
     let mut divergence = None;
-    for poll in 0..RESTORED_WITHIN_MS / POLL_MS {
+    let has_merge = cluster.masters.as_ref().is_some_and(Masters::wants_merge);
+    let limit_ms = RESTORED_WITHIN_MS + if has_merge { MERGE_WAIT_MS } else { 0 };
+    for poll in 0..limit_ms / POLL_MS {
         // A merge, unlike a repair, waits for a node that was penalized after the first reset. It
         // also needs placement, if repairs have left its chains in different orders.
         let is_merging = cluster.masters.as_ref().is_some_and(Masters::wants_merge);
