@@ -74,6 +74,7 @@ class LoadProgram(Scope):
         """Starts a task with a seed that no earlier one had."""
         self.seed += 1
         own: Row = {"protocol": system.protocol, "wait_replicas": system.wait_replicas}
+        own |= {"wait_aof": system.wait_aof or None}
         own |= {"endpoints": ",".join(system.endpoints), "seed": self.seed}
         own |= {"server_pids": ",".join(map(str, system.pids)), "duration_ms": 1000 * self.seconds}
         stdin = subprocess.PIPE if options.get("await_start") else subprocess.DEVNULL

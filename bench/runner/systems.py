@@ -1,6 +1,7 @@
 """Catena and the stores that it is compared with, on loopback and with every write synced."""
 
 import os
+import socket
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -38,6 +39,8 @@ class System:
     dir: Path
     # The replicas that each write must wait for, if the server does not do so itself.
     wait_replicas: int = 0
+    # True if it also waits for their disks, with WAITAOF.
+    wait_aof: bool = False
 
     def settle(self, limit_s: float = TIMEOUT_S) -> None:
         """Waits until flushes and compactions have ended. The next system would pay for them."""
@@ -81,6 +84,10 @@ def start_redis(scope: Scope, binary: str, name: str = "Redis") -> System:
     for _ in range(2):
         system.pids += start_resp(scope, name, binary, "sync: Finished with success", *words).pids
         system.wait_replicas += 1
+    # Redis before 7.2 does not have the command.
+    with socket.create_connection(host_and_port(system.endpoints[0]), TIMEOUT_S) as server:
+        server.sendall(b"WAITAOF 0 0 1\r\n")
+        system.wait_aof = server.recv(1) == b"*"
     return system
 
 

@@ -78,7 +78,7 @@ def commands(args: Namespace, systems: list[System]) -> Rows:
     loads: dict[str, tuple[str, Row]] = {}
     for kind, templates, options in [
         ("reads", READS, {"keys": COLLECTIONS, "wait_replicas": 0}),
-        ("writes", WRITES, {"keys": args.keys, "wait_aof": True}),
+        ("writes", WRITES, {"keys": args.keys}),
     ]:
         for name, template in templates.items() if kind in args.loads else ():
             loads[name] = "commands", {"commands": template, "clients": CLIENTS, **options}
@@ -92,7 +92,7 @@ def commands(args: Namespace, systems: list[System]) -> Rows:
             steps: Steps = {}
             for (name, (task, load)), system in itertools.product(loads.items(), systems):
                 steps[name, system.name] = partial(program.run, system, load, task)
-                if name in WRITES and system.wait_replicas:
+                if name in WRITES and system.wait_aof:
                     step = partial(program.run, system, load | {"wait_aof": None}, task)
                     steps[name, f"{system.name} with WAIT"] = step
             yield from comparison(interleave(steps, args.rounds))
