@@ -76,9 +76,11 @@ def free_address() -> str:
     """Claims a port as `catena dev` does: by its UDP port."""
     for port in itertools.islice(PORTS, 1000):
         claim = socket.socket(type=socket.SOCK_DGRAM)
-        with suppress(OSError):
+        with suppress(OSError), socket.socket() as probe:
             claim.bind(("127.0.0.1", port))
-            socket.create_server(("127.0.0.1", port)).close()
+            # It must not listen: a child that another thread starts holds it until its exec.
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind(("127.0.0.1", port))
             CLAIMS.append(claim)
             return f"127.0.0.1:{port}"
         claim.close()
