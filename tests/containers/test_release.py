@@ -27,6 +27,14 @@ def test_a_mistake_is_reported_before_anything_is_built(sandbox: Path, tmp_path:
     assert [file.name for file in tmp_path.iterdir()] == ["old"]
 
 
+def test_the_tool_for_profiles_is_checked_before_anything_is_built(tmp_path: Path) -> None:
+    for tool, message in [("/missing", "llvm-profdata is missing"), ("true", "is not from LLVM")]:
+        settings = (f"LLVM_PROFDATA={tool}", "CARGO=false")
+        finished = attempt("env", *settings, RELEASE, f"--out={tmp_path}/out", "tarball")
+        assert finished.returncode != 0 and message in finished.stderr, finished
+    assert not list(tmp_path.iterdir())
+
+
 @pytest.mark.long
 def test_all_artifacts_have_checksums_and_work(sandbox: Path, tmp_path: Path) -> None:
     """The other tests run the image and the chart. CATENA_WHEEL saves the wheel's build."""
