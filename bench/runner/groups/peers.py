@@ -42,7 +42,8 @@ from runner.systems import System, catena, start_etcd, start_redis
 CLIENTS: dict[str, tuple[str, Row]] = {
     "separate": ("256 separate clients", {"clients": 256, "warm_up_ms": LONG_WARM_UP_MS}),
     "shared": ("256 clients, shared", {"clients": 256}),
-    "single": ("1 client", {"clients": 1}),
+    # WAITAOF takes a second if no other write follows, so a lone writer uses WAIT.
+    "single": ("1 client", {"clients": 1, "wait_aof": None}),
 }
 # The percentages of the peak rate at which latency is measured.
 PERCENTS = (10, 25, 50, 75, 90)
