@@ -16,8 +16,9 @@ const TAG_MASK: u64 = WAS_READ - 1;
 /// The bits of a hash by which a repeated miss is recognized.
 const MISSED_BITS: u32 = 14;
 const MISSED_MASK: u32 = (1 << MISSED_BITS) - 1;
-/// A bucket remembers its latest miss, and one in this many for longer.
-const MISSES_PER_KEPT: u32 = 4;
+/// A bucket remembers its latest miss, and one in this many for longer. Fewer than a bucket has slots
+/// would keep out a set of keys that take turns.
+const MISSES_PER_KEPT: u32 = 8;
 /// The index starts with fewer buckets than this, unless it would double too often.
 const INITIAL_BUCKETS_MAX: usize = 1 << 13;
 /// Maximum number of times that the index doubles. Each doubling leaves one bit fewer to

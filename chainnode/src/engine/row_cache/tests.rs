@@ -266,6 +266,18 @@ fn a_change_still_counts_after_its_bucket_has_split() {
     assert!(hashes(100).all(|hash| index.changes(hash) > 0));
 }
 
+#[test]
+fn as_many_keys_as_a_bucket_holds_are_admitted_although_they_take_turns() {
+    for keys in 1..=7 {
+        let index = Index::new(0);
+        let mut missing = Vec::from_iter((1..=keys).map(|no| Hash::new(no << 32)));
+        for _ in 0..24 {
+            missing.retain(|hash| !index.note_miss(*hash));
+        }
+        assert_eq!(missing.len(), 0, "of {keys} keys");
+    }
+}
+
 /// Reads keys, and returns how many missed.
 fn misses(cache: &RowCache, keys: impl IntoIterator<Item = u32>) -> usize {
     let mut misses = 0;
