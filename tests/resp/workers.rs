@@ -141,6 +141,120 @@ fn a_record_stops_waiting_once_its_client_sends_more() {
 
 #[test]
 #[ignore = "slow"]
+fn a_pickled_retry_of_any_size_is_accepted_in_a_full_database() {
+    let body = "j".repeat(1_500_000);
+    let job = |id| format!(r#"{{"body": "{body}", "properties": {{"correlation_id": "{id}"}}}}"#);
+    let cluster = full_database(&job("a"), 1);
+    let [mut popper, mut child] = [(); 2].map(|()| Connection::open(cluster.resp_addr(1)));
+    child
+        .call(&["LPUSH", "more", &job("a")])
+        .expect_error("OOM");
+    popper.run("BRPOP jobs 0");
+    child
+        .call(&["LPUSH", "more", &job("b")])
+        .expect_error("OOM");
+    // Together they exceed the first margin, and what the pop has freed.
+    for no in 1..=6 {
+        give_up(&cluster, 1, &[&["LPUSH", &format!("q{no}"), &job("a")]]);
+    }
+    assert_eq!(popper.run("BRPOP q1 0").items()[1].text(), job("a"));
+    assert_eq!(popper.run("CONFIG SET maxmemory 1gb"), Value::ok());
+    wait_until("all retries are stored", || {
+        popper.run("EXISTS q2 q3 q4 q5 q6").integer() == 5
+    });
+}
+
+/// Returns a retry as Celery sends it. Only the `tag` differs when it is sent again.
+fn retry_of(body: &str, tag: usize) -> String {
+    format!(r#"{{"body": "{body}", "retries": 1, "delivery_tag": {tag}}}"#)
+}
+
+/// Sends commands one by one, and closes the connection before the reply to the last.
+fn give_up(cluster: &Cluster, node: u64, commands: &[&[&str]]) {
+    let mut worker = Connection::open(cluster.resp_addr(node));
+    let (last, earlier) = commands.split_last().expect("a command");
+    earlier.iter().for_each(|args| drop(worker.call(args)));
+    let received = || cluster.gauge(node, "catena_resp_commands_total");
+    let before = received();
+    worker.send(last);
+    wait_until("the command has arrived", || received() > before);
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_jobs_of_a_worker_that_gives_up_are_stored_once_in_the_second_margin() {
+    let (cluster, job) = (full_database("job", 1), "j".repeat(100_000));
+    let open = || Connection::open(cluster.resp_addr(1));
+    let mut fields = 0..;
+    wait_until("the first margin is full", || {
+        let fill = |no| {
+            let registration = ["HSET", "unacked", &format!("{no}"), &job[..60_000]];
+            open().call(&registration).is_error("OOM")
+        };
+        fields.by_ref().take(10).any(fill)
+    });
+    for tag in 0..3 {
+        give_up(&cluster, 1, &[&["LPUSH", "retries", &retry_of(&job, tag)]]);
+    }
+    let index = ["ZADD", "unacked_index", "1", "a"];
+    let record = ["HSET", "unacked", "a", &job];
+    give_up(&cluster, 1, &[&["MULTI"], &index, &record, &["EXEC"]]);
+    let mut reader = open();
+    wait_until("both jobs are stored", || {
+        reader.run("HEXISTS unacked a").integer() == 1 && reader.run("LLEN retries").integer() > 0
+    });
+    let last = retry_of(&job, 2);
+    assert_eq!(reader.run("LRANGE retries 0 -1"), Value::bulks(&[&last]));
+}
+
+#[test]
+#[ignore = "slow"]
+fn pops_wait_while_abandoned_jobs_find_no_room() {
+    let (cluster, body) = (full_database("job", 1_000), "j".repeat(500_000));
+    let count = 40;
+    for no in 0..count {
+        let retry = retry_of(&format!("{no}{body}"), 0);
+        give_up(&cluster, 1, &[&["LPUSH", "retries", &retry]]);
+    }
+    let mut worker = Connection::open(cluster.resp_addr(1));
+    wait_until("pops wait", || worker.run("BRPOP jobs 0.5").is_nil());
+    assert_eq!(worker.run("CONFIG SET maxmemory 1gb"), Value::ok());
+    wait_until("all jobs are stored", || {
+        worker.run("LLEN retries").integer() == count
+    });
+    assert_eq!(worker.run("BRPOP jobs 0"), Value::bulks(&["jobs", "job"]));
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_abandoned_retry_is_stored_once_after_an_outage() {
+    if skips_long_check() {
+        return;
+    }
+    let mut cluster = Cluster::start(&["--nodes", "3", "--masters", "1"]);
+    let (head, tail) = (cluster.with_role(1, "head"), cluster.with_role(1, "tail"));
+    let mut other = Connection::open_when_serving(cluster.resp_addr(tail));
+    other.run("LPUSH jobs a").integer();
+    cluster.kill_master(1);
+    // The head never reads the push, whose outcome is unknown when its connection closes.
+    signal(cluster.pid(head), Signal::STOP);
+    give_up(&cluster, tail, &[&["LPUSH", "retries", &retry_of("", 0)]]);
+    // Together these take longer than the listener needs to notice that.
+    for _ in 0..2 {
+        other.run("SET probe 1").expect_error("UN");
+    }
+    cluster.kill(head);
+    cluster.restart_master(1);
+    wait_until("the retry is stored, and no write is waiting", || {
+        other.run("EXISTS retries") == Value::Integer(1)
+            && cluster.gauge(tail, "catena_resp_connections") == 1.0
+            && cluster.gauge(tail, "catena_resp_buffered_bytes") == 0.0
+    });
+    assert_eq!(other.run("LLEN retries").integer(), 1);
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_failover_in_a_full_database_loses_neither_a_record_nor_a_retry() {
     let cluster = full_database_on("3", "job", 1);
     let (head, tail) = (cluster.with_role(1, "head"), cluster.with_role(1, "tail"));

@@ -229,6 +229,8 @@ pub(crate) struct Call {
     args: Vec<Bytes>,
     effect: Effect,
     cancellation: Option<Arc<Cancellation>>,
+    /// True if it pushes the retry of a job, although the message has no header that says so.
+    pub(crate) is_retry: bool,
 }
 
 impl Call {
@@ -272,6 +274,7 @@ impl Call {
             args,
             effect,
             cancellation: None,
+            is_retry: false,
         }
     }
 

@@ -125,6 +125,9 @@ impl Connection {
     pub(super) async fn run_blocking(&mut self, call: Call) -> io::Result<()> {
         self.execute_pending().await?;
         let reply = self.block(call.clone()).await?;
+        if let Ok(executor) = &self.executor {
+            executor.note_popped(&call, &reply);
+        }
         let is_closed = self.wire.is_closed;
         let reply = match is_closed.then(|| call.put_back(&reply)).flatten() {
             Some(push) => {

@@ -2,13 +2,14 @@
 //!
 //! An error would lose that job, so they are retried for as long as a pop. A client may give up
 //! meanwhile and send its command again. So only repeatable commands and the output of jobs
-//! qualify, and they stop when their connection closes.
+//! qualify, and they stop when their connection closes, unless they hold the only copy of a job.
 
 use std::io;
 
 use tokio::time::{Instant, sleep};
 
 use super::Connection;
+use super::abandoned::warn_of_loss;
 use super::blocking::{RETRY_DELAY, ROOM_POLL_INTERVAL};
 use crate::limits::{POP_TIMEOUT, RETRY_TIMEOUT};
 use crate::reply::{ErrorKind, Reply};
@@ -38,6 +39,9 @@ impl Connection {
         let holds_job = unit.holds_job();
         // These may hold the only copy of a job, so they wait for as long as their client does.
         let may_hold_job = holds_job || matches!(unit, Unit::Exec(_)) && unit.registers();
+        let executor = self.executor.as_ref().ok();
+        let held =
+            executor.and_then(|executor| Some((executor.hold_job(&unit)?, executor.clone())));
         loop {
             let reply = self.attempt(&unit, None, None, reads_from).await;
             // Further input may hide the end of the connection.
@@ -49,6 +53,13 @@ impl Connection {
                 }
                 _ if reply.is_retryable() && has_time => RETRY_DELAY,
                 _ => {
+                    match (&reply, held) {
+                        (Reply::Null, Some((job, executor))) => {
+                            self.abandon(unit, job, executor).await;
+                        }
+                        (Reply::Error(why, _), Some(_)) if self.wire.is_closed => warn_of_loss(why),
+                        _ => {}
+                    }
                     self.end_long_command(reply);
                     return Ok(());
                 }

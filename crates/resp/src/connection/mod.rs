@@ -3,6 +3,7 @@
 //! Commands that have arrived together are collected and executed together. A command that changes
 //! or shows the connection's state first waits for those before it.
 
+mod abandoned;
 mod blocking;
 mod config;
 mod follow_ups;
@@ -28,6 +29,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use self::abandoned::Abandoned;
 use self::grants::Grants;
 use self::multi::Multi;
 use self::scripts::RecentScript;
@@ -79,6 +81,7 @@ struct Connection {
     /// True until a command has been admitted.
     is_new: bool,
     is_closing: bool,
+    abandoned: Option<Box<Abandoned>>,
 }
 
 pub(crate) async fn serve(
@@ -89,10 +92,10 @@ pub(crate) async fn serve(
     listener: Arc<Listener>,
     is_draining: watch::Receiver<bool>,
 ) {
-    let _open = Open::new(&resources);
+    let open = Open::new(&resources);
     let mailbox = Mailbox::new(&resources.budget);
     let mut connection = Connection {
-        wire: Wire::new(socket, &resources.budget, is_draining),
+        wire: Wire::new(socket, &resources.budget, is_draining.clone()),
         parser: Parser::default(),
         session: Session::new(
             listener
@@ -118,6 +121,7 @@ pub(crate) async fn serve(
         may_publish: false,
         is_new: true,
         is_closing: false,
+        abandoned: None,
     };
     let ran = connection.run().await;
     if ran.is_err() {
@@ -128,7 +132,10 @@ pub(crate) async fn serve(
     drop(connection.session);
     let ended = match ran {
         Ok(()) => connection.wire.close().await,
-        failed => failed,
+        failed => {
+            drop(connection.wire);
+            failed
+        }
     };
     match ended {
         Err(why)
@@ -141,6 +148,10 @@ pub(crate) async fn serve(
         }
         Err(why) => tracing::debug!(%from, %why, "a Redis client's connection broke"),
         Ok(()) => {}
+    }
+    drop(open);
+    if let Some(write) = connection.abandoned {
+        Box::pin(write.complete(connection.access, is_draining)).await;
     }
 }
 
@@ -203,7 +214,9 @@ impl Connection {
                     }
                 }
                 // More would not fit into one commit, and would only hold memory.
-                if self.pending.len() >= GROUP_OPS_MAX || self.pending_bytes >= GROUP_BYTES_MAX {
+                let is_full =
+                    self.pending.len() >= GROUP_OPS_MAX || self.pending_bytes >= GROUP_BYTES_MAX;
+                if is_full && !(self.wire.input.is_empty() && self.has_follow_up()) {
                     Box::pin(self.execute_pending()).await?;
                 }
             }
@@ -414,7 +427,10 @@ impl Connection {
         }
     }
 
-    fn push(&mut self, unit: Unit) {
+    fn push(&mut self, mut unit: Unit) {
+        if let Ok(executor) = &self.executor {
+            executor.mark_retry(&mut unit);
+        }
         self.tally.on_queued(&unit);
         self.plan_for(&unit);
         self.pending_bytes += unit.bytes();

@@ -67,6 +67,8 @@ pub(super) struct Credit {
     has_stepped: bool,
     /// True if it has run out of credit since its last step, and so is taken for a producer.
     is_barred: bool,
+    /// True if its client has left a job behind, which cannot wait for credit.
+    is_exempt: bool,
 }
 
 impl Default for Credit {
@@ -76,6 +78,7 @@ impl Default for Credit {
             freed_bytes: 0,
             has_stepped: false,
             is_barred: false,
+            is_exempt: false,
         }
     }
 }
@@ -115,6 +118,9 @@ impl Credit {
         let (Write { role, bytes }, is_first) = (write, margin == Margin::First);
         match role {
             Role::Freeing { .. } => return Some(Reserve::Freeing),
+            // Pops must go on, because they are what makes room.
+            _ if self.is_exempt && !is_first => return Some(Reserve::Freeing),
+            _ if self.is_exempt => {}
             Role::Output if is_first => {}
             Role::Output => {
                 // It takes only what was freed, so it must not make pops wait.
@@ -163,6 +169,10 @@ impl Credit {
     /// Records that bookkeeping has needed no margin, so that an earlier shortage is over.
     pub(super) fn on_ordinary_room(&mut self) {
         (self.bytes, self.is_barred) = (self.bytes.max(OWN_BYTES_MIN), false);
+    }
+
+    pub(super) const fn exempt(&mut self) {
+        self.is_exempt = true;
     }
 
     /// Records that bookkeeping was refused.
@@ -231,6 +241,18 @@ mod tests {
         let record = write(REGISTRATION, 200 << 10);
         assert!(recorder.pay(pool, record, Second).is_some());
         assert!(!pool.is_overdrawn());
+    }
+
+    #[test]
+    fn an_abandoned_job_needs_no_credit_and_stops_no_pop() {
+        for role in [Role::Output, REGISTRATION] {
+            let (mut credit, pool) = (Credit::default(), &mut Pool::default());
+            let job = write(role, 2 * OVERDRAFT_BYTES_MAX);
+            assert_eq!(credit.pay(pool, job, Second), None);
+            credit.exempt();
+            assert_eq!(credit.pay(pool, job, Second), Some(Reserve::Freeing));
+            assert!(!pool.is_overdrawn());
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! It is a hint that exists only in memory. The heads bound the margins without it.
 
 use std::collections::VecDeque;
+use std::hash::RandomState;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -17,6 +18,8 @@ use tokio::time::{Instant, timeout};
 use super::Executor;
 use super::credit::{Credit, Pool};
 use super::failure::Failure;
+use super::held::HeldJobs;
+use super::popped::PoppedIds;
 use crate::keyspace::database_of;
 use crate::limits::DATABASES;
 use crate::transaction::Unit;
@@ -54,6 +57,8 @@ pub(super) struct Queue {
     /// The time at which a pop last asked for the routes of those rows.
     routes_at: Option<Instant>,
     pub(super) unrecorded: Unrecorded,
+    pub(super) held: HeldJobs,
+    pub(super) popped: PoppedIds,
 }
 
 impl Queue {
@@ -112,6 +117,8 @@ impl Unrecorded {
 #[derive(Debug, Default)]
 pub(super) struct Queues {
     databases: [Mutex<Queue>; DATABASES as usize],
+    /// Makes the digests of jobs and of their IDs.
+    pub(super) hasher: RandomState,
     /// True once a commit has been allowed to outlast the time limit.
     pub(super) has_long_commits: AtomicBool,
     /// The number of commits that do so now.
@@ -144,7 +151,10 @@ impl Executor {
     /// Returns true if a blocking pop of `row` must wait, because its job might not be recorded.
     pub(crate) async fn lacks_room_for_job(&self, row: &Bytes) -> bool {
         let queues = &self.store.0.queues;
-        let silent_record = queues.of(Some(row)).silent_record.clone();
+        let silent_record = match queues.of(Some(row)) {
+            queue if queue.held.has_backlog() => return true,
+            queue => queue.silent_record.clone(),
+        };
         if let Some(key) = silent_record
             && Box::pin(self.probe_record(row, key)).await.is_err()
         {

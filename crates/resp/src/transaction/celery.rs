@@ -9,7 +9,8 @@ use super::bookkeeping::{contains, sets_ttl};
 use crate::commands::Call;
 
 const MESSAGE_START: &[u8] = br#"{"body": "#;
-/// The Base64 of `{"task`. The body of protocol 2 is an array.
+const RETRIES_HEADER: &[u8] = br#", "retries": "#;
+/// The Base64 of `{"task`, with which a body of protocol 1 starts if it is plain JSON.
 const OBJECT_START: &[u8] = b"eyJ0YXNr";
 
 /// Returns true for the push of a task that has run before, or that another task has started.
@@ -21,12 +22,22 @@ fn pushes_from_job(call: &Call) -> bool {
     let header = |name: &[u8]| message.get(memmem::find(message, name)? + name.len());
     message.starts_with(MESSAGE_START)
         && call.spec().name == "lpush"
-        && (matches!(header(br#", "retries": "#), Some(b'1'..=b'9'))
+        && (matches!(header(RETRIES_HEADER), Some(b'1'..=b'9'))
             || matches!(header(br#", "parent_id": "#), Some(b'"'))
-            || retries_in_body(message).is_some_and(|retries| retries > 0))
+            || call.is_retry)
 }
 
-/// Returns the count of retries in a message of Celery's protocol 1, which has no such header.
+/// Returns the task's ID in a message of Celery's protocol 1, which has no header for retries.
+pub(crate) fn id_in_protocol_1(message: &[u8]) -> Option<&[u8]> {
+    const NAME: &[u8] = br#""correlation_id": ""#;
+    if !message.starts_with(MESSAGE_START) || memmem::find(message, RETRIES_HEADER).is_some() {
+        return None;
+    }
+    let id = &message[memmem::rfind(message, NAME)? + NAME.len()..];
+    Some(&id[..memchr(b'"', id)?])
+}
+
+/// Returns the count of retries in a message of protocol 1, unless it is pickled or compressed.
 fn retries_in_body(message: &[u8]) -> Option<u64> {
     let encoded = message.strip_prefix(MESSAGE_START)?.strip_prefix(b"\"")?;
     let encoded = encoded.starts_with(OBJECT_START).then_some(encoded)?;
@@ -41,6 +52,28 @@ fn is_result(row: &Bytes) -> bool {
 }
 
 impl Unit {
+    /// Marks the push of a retry in protocol 1. `was_popped` gets the queue's row and the task's ID.
+    pub(crate) fn mark_retry(&mut self, was_popped: impl FnOnce(&Bytes, &[u8]) -> bool) {
+        match self {
+            Self::Call(call) if call.spec().name == "lpush" => {
+                if let [_, row, message] = call.args()
+                    && let Some(id) = id_in_protocol_1(message)
+                {
+                    call.is_retry = match retries_in_body(message) {
+                        Some(retries) => retries > 0,
+                        None => was_popped(row, id),
+                    };
+                }
+            }
+            Self::Exec(exec) => {
+                if let Some(first) = exec.units.first_mut() {
+                    first.mark_retry(was_popped);
+                }
+            }
+            _ => {}
+        }
+    }
+
     /// Returns true if the unit's data is the *output* of a running job: its retry, a task that it
     /// starts, such as the next one of a chain, or its result.
     pub(crate) fn is_job_output(&self) -> bool {
@@ -49,9 +82,34 @@ impl Unit {
 
     /// Returns true for Celery's record of a job, or an output that can wait for room.
     pub(crate) fn holds_job(&self) -> bool {
+        self.is_record() || self.holds_output()
+    }
+
+    /// Returns the part of a record or a push that sets its job apart from others, and that stays the
+    /// same if the worker sends it again. A result has none, because a late one could replace a newer.
+    pub(crate) fn job_identity(&self) -> Option<&[u8]> {
+        match self {
+            Self::Call(call) if pushes_from_job(call) => {
+                let message = call.args().last()?;
+                let tag = memmem::rfind(message, br#", "delivery_tag": "#);
+                Some(&message[..tag.unwrap_or(message.len())])
+            }
+            Self::Exec(exec) if self.holds_job() => match exec.units.first()? {
+                // The acknowledgment has the same keys.
+                Self::Call(index) if self.is_record() && index.spec().name == "zadd" => {
+                    index.args().last().map(|tag| &tag[..])
+                }
+                first => first.job_identity(),
+            },
+            _ => None,
+        }
+    }
+
+    fn is_record(&self) -> bool {
         let is_index = |row: &Bytes| row.ends_with(b"unacked_index");
-        let is_record = matches!(self, Self::Exec(_)) && self.first_row().is_some_and(is_index);
-        is_record && self.is_repeatable() || self.holds_output()
+        matches!(self, Self::Exec(_))
+            && self.first_row().is_some_and(is_index)
+            && self.is_repeatable()
     }
 
     fn holds_output(&self) -> bool {
@@ -108,7 +166,12 @@ mod tests {
     fn push(retries: u8, parent: &str) -> Unit {
         let headers = format!(r#""id": 1, "retries": {retries}, "parent_id": {parent}"#);
         let own = r#""own": {"a": 1, "retries": 1, "parent_id": "x"}"#;
-        let message = format!(r#"{{"body": "", "headers": {{{headers}, {own}}}}}"#);
+        lpush(format!(
+            r#"{{"body": "", "headers": {{{headers}, {own}}}}}"#
+        ))
+    }
+
+    fn lpush(message: String) -> Unit {
         let args = vec!["lpush".into(), "q".into(), message.into()];
         Unit::Call(Call::of_args(resolve(&args).expect("a command"), args))
     }
@@ -122,18 +185,50 @@ mod tests {
     }
 
     #[test]
-    fn a_retry_of_protocol_1_is_recognized_by_its_body() {
-        let holds_job = |body: &str| {
-            let body = BASE64_STANDARD.encode(body);
-            let message = format!(r#"{{"body": "{body}", "headers": {{}}}}"#);
-            let args = vec!["lpush".into(), "q".into(), message.into()];
-            Unit::Call(Call::of_args(resolve(&args).expect("a command"), args)).holds_job()
+    fn a_retry_of_protocol_1_is_recognized_by_its_body_or_else_by_its_id() {
+        for (body, id, is_retry) in [
+            (r#"{"task": "t", "kwargs": {}, "retries": 2}"#, "new", true),
+            (r#"{"task": {"retries": 2}, "retries": 0}"#, "popped", false),
+            (r#"{"task": "t", "retries": 2"#, "new", false),
+            ("pickled", "popped", true),
+            ("pickled", "new", false),
+        ] {
+            let encoded = BASE64_STANDARD.encode(body);
+            let push = lpush(format!(
+                r#"{{"body": "{encoded}", "properties": {{"correlation_id": "{id}"}}}}"#
+            ));
+            for mut whole in [block(vec![push.clone(), unit("PEXPIRE q 9")]), push] {
+                whole.mark_retry(|_, id| id == b"popped");
+                assert_eq!(whole.holds_job(), is_retry, "{body} {id}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_job_keeps_its_identity_when_it_is_sent_again() {
+        let identity = |unit: Unit| unit.job_identity().map(<[u8]>::to_vec);
+        let retry = |body: &str, tag: u8| {
+            lpush(format!(
+                r#"{{"body": "{body}", "retries": 1, "delivery_tag": {tag}}}"#
+            ))
         };
-        assert!(holds_job(r#"{"task": "t", "kwargs": {}, "retries": 2}"#));
-        assert!(!holds_job(
-            r#"{"task": "t", "kwargs": {"a": 1, "retries": 2}, "retries": 0}"#
-        ));
-        assert!(!holds_job(r#"{"task": "t", "retries": 2"#));
+        let first = identity(retry("a", 1));
+        assert!(first.is_some());
+        assert_eq!(identity(retry("a", 2)), first);
+        assert_eq!(
+            identity(block(vec![retry("a", 3), unit("PEXPIRE q 9")])),
+            first
+        );
+        assert_ne!(identity(retry("b", 1)), first);
+        assert_eq!(identity(push(0, "null")), None);
+        for (lines, tag) in [
+            ("ZADD unacked_index 1 a;HSET unacked a job", Some(b"a")),
+            ("ZREM unacked_index a;HDEL unacked a", None),
+            ("SETEX celery-task-meta-a 9 v", None),
+        ] {
+            let whole = block(lines.split(';').map(unit).collect());
+            assert_eq!(identity(whole), tag.map(Vec::from), "{lines}");
+        }
     }
 
     #[test]

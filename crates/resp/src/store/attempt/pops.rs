@@ -2,7 +2,8 @@
 //!
 //! An error after an unknown outcome would lose a job, so their batch is retried for longer than
 //! others, and then withdrawn, unless all its clients have gone. Even then, a plain pop needs its
-//! outcome, because its connection must put the element back.
+//! outcome, because its connection must put the element back. So does a write that holds a job,
+//! which is repeated if it has failed.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -58,6 +59,7 @@ impl Transaction<'_> {
     ) -> Result<Attempt, Failure> {
         let if_abandonable = |unit: &Unit| match unit {
             Unit::Call(call) if call.is_plain_pop() => None,
+            _ if unit.job_identity().is_some() => None,
             _ => unit.cancellation().cloned(),
         };
         let writers = self.writing_units().map(if_abandonable).collect();

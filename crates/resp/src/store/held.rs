@@ -1,0 +1,92 @@
+//! The writes that hold the only copy of a job, from their arrival until they are executed.
+//!
+//! A worker that times out closes its connection, and may send its write again on another one. So
+//! each job's latest write is known, and replaces the earlier ones that have been abandoned.
+
+use std::collections::HashMap;
+use std::hash::BuildHasher;
+
+use bytes::Bytes;
+use parking_lot::MutexGuard;
+
+use super::queues::Queue;
+use super::{Executor, Store};
+use crate::transaction::Unit;
+
+/// The number of abandoned writes at which pops wait, so that no more jobs move into memory.
+const ABANDONED_MAX: usize = 16;
+
+/// The held jobs of one user in one database.
+#[derive(Debug, Default)]
+pub(super) struct HeldJobs {
+    /// The number of the latest write for each digest of a job.
+    latest: HashMap<u64, u64>,
+    writes: u64,
+    abandoned: usize,
+}
+
+impl HeldJobs {
+    pub(super) const fn has_backlog(&self) -> bool {
+        self.abandoned >= ABANDONED_MAX
+    }
+}
+
+/// One write's entry in [`HeldJobs`]. Dropping it removes the entry.
+#[derive(Debug)]
+pub(crate) struct HeldJob {
+    store: Store,
+    row: Bytes,
+    digest: u64,
+    number: u64,
+    is_abandoned: bool,
+}
+
+impl Executor {
+    /// Registers `unit` as the latest write of its job, if it has one.
+    pub(crate) fn hold_job(&self, unit: &Unit) -> Option<HeldJob> {
+        let (queues, row) = (&self.store.0.queues, unit.first_row()?);
+        let digest = queues.hasher.hash_one((row, unit.job_identity()?));
+        let jobs = &mut queues.of(Some(row)).held;
+        jobs.writes += 1;
+        jobs.latest.insert(digest, jobs.writes);
+        Some(HeldJob {
+            store: self.store.clone(),
+            row: row.clone(),
+            digest,
+            number: jobs.writes,
+            is_abandoned: false,
+        })
+    }
+
+    /// Lets this connection's writes use both margins without credit.
+    pub(crate) fn exempt_from_credit(&self) {
+        self.meter.worker.lock().credit.exempt();
+    }
+}
+
+impl HeldJob {
+    fn queue(&self) -> MutexGuard<'_, Queue> {
+        self.store.0.queues.of(Some(&self.row))
+    }
+
+    /// Records that the write's connection has ended.
+    pub(crate) fn abandon(&mut self) {
+        self.queue().held.abandoned += usize::from(!self.is_abandoned);
+        self.is_abandoned = true;
+    }
+
+    /// Returns true if the worker has sent the write again.
+    pub(crate) fn is_replaced(&self) -> bool {
+        self.queue().held.latest.get(&self.digest) != Some(&self.number)
+    }
+}
+
+impl Drop for HeldJob {
+    fn drop(&mut self) {
+        let jobs = &mut self.queue().held;
+        jobs.abandoned -= usize::from(self.is_abandoned);
+        if jobs.latest.get(&self.digest) == Some(&self.number) {
+            jobs.latest.remove(&self.digest);
+        }
+    }
+}

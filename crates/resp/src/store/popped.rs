@@ -1,0 +1,72 @@
+//! The IDs of the tasks of Celery's protocol 1 that a listener has popped recently.
+//!
+//! Such a message counts its retries only in its body, which may be pickled or compressed. But a
+//! retry has the ID of the job that it repeats.
+
+use std::collections::HashSet;
+use std::hash::BuildHasher;
+
+use bytes::Bytes;
+
+use super::Executor;
+use crate::commands::Call;
+use crate::reply::Reply;
+use crate::transaction::{Unit, id_in_protocol_1};
+
+/// The number of later tasks for which an ID is remembered at least. It fills a table of 1 MiB.
+const IDS_MAX: usize = 100_000;
+
+/// The digests of the IDs of one user in one database.
+#[derive(Debug, Default)]
+pub(super) struct PoppedIds {
+    earlier: HashSet<u64>,
+    current: HashSet<u64>,
+}
+
+impl PoppedIds {
+    fn insert(&mut self, digest: u64) {
+        if self.current.len() >= IDS_MAX {
+            self.earlier = std::mem::take(&mut self.current);
+        }
+        self.current.insert(digest);
+    }
+
+    fn contains(&self, digest: u64) -> bool {
+        self.current.contains(&digest) || self.earlier.contains(&digest)
+    }
+}
+
+impl Executor {
+    /// Takes the reply of a blocking command.
+    pub(crate) fn note_popped(&self, call: &Call, reply: &Reply) {
+        if let Reply::Array(items) = reply
+            && let [_, Reply::Bulk(message)] = &items[..]
+            && let Some(id) = id_in_protocol_1(message)
+        {
+            let queues = &self.store.0.queues;
+            let digest = queues.hasher.hash_one(id);
+            queues.of(call.rows().next()).popped.insert(digest);
+        }
+    }
+
+    pub(crate) fn mark_retry(&self, unit: &mut Unit) {
+        unit.mark_retry(|row: &Bytes, id| {
+            let queues = &self.store.0.queues;
+            let digest = queues.hasher.hash_one(id);
+            queues.of(Some(row)).popped.contains(digest)
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_is_remembered_for_a_bounded_number_of_later_ones() {
+        let (mut ids, count) = (PoppedIds::default(), IDS_MAX as u64);
+        (0..=2 * count).for_each(|digest| ids.insert(digest));
+        assert!(ids.contains(count) && ids.contains(2 * count));
+        assert!(!ids.contains(count - 1));
+    }
+}
