@@ -28,7 +28,7 @@ use crate::error::located;
 use crate::limits::{LOCK_WAIT_RETRY_MIN, PERMIT_WAIT_MAX};
 use crate::node::Node;
 use crate::pipe::root_cause;
-use crate::plan::retry::AttemptError;
+use crate::plan::retry::{AttemptError, NO_PERMIT};
 use crate::routing::topology::ChainHandle;
 
 impl ClientContext {
@@ -179,9 +179,7 @@ pub(crate) async fn chain_call<T>(
 async fn permit(permits: &Semaphore, until: Instant) -> Result<SemaphorePermit<'_>, AttemptError> {
     match tokio::time::timeout_at(until, permits.acquire()).await {
         Ok(Ok(permit)) => Ok(permit),
-        _ => Err(AttemptError::NotSent(
-            "too many large requests are in flight".into(),
-        )),
+        _ => Err(AttemptError::NotSent(NO_PERMIT.into())),
     }
 }
 
