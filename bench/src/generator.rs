@@ -22,8 +22,10 @@ use crate::process_stats::{CpuSample, CpuUsage};
 use crate::schedule::Schedule;
 use crate::workload::Workload;
 
-/// The number of concurrent writes during [`preload`].
+/// The number of concurrent writes of small values during [`preload`].
 pub const PRELOAD_WORKERS: usize = 256;
+/// The size of its values in flight. More would only queue up, until their writes time out.
+const PRELOAD_BYTES_MAX: usize = 16 << 20;
 /// The counter of [`Workload::Orders`].
 const TOTAL: &str = "bench/total";
 /// Redraw interval of the progress bar.
@@ -232,7 +234,8 @@ pub async fn preload<C: Connection>(
     let bar = progress_bar(keys.count(), "{bar:30} {pos}/{len} keys preloaded");
     let next = Arc::new(AtomicU64::new(0));
     let mut workers = JoinSet::new();
-    for mut connection in connections.iter().cycle().take(PRELOAD_WORKERS).cloned() {
+    let count = (PRELOAD_BYTES_MAX / value.len().max(1)).clamp(1, PRELOAD_WORKERS);
+    for mut connection in connections.iter().cycle().take(count).cloned() {
         let (keys, value, next, bar) = (keys.clone(), value.clone(), next.clone(), bar.clone());
         workers.spawn(async move {
             loop {
@@ -278,4 +281,44 @@ fn progress_bar(length: u64, template: &str) -> ProgressBar {
         bar.set_style(style);
     }
     bar
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::keys::Distribution;
+
+    /// Refuses writes while too many bytes are in flight.
+    #[derive(Clone, Default)]
+    struct Bounded(Arc<AtomicU64>);
+
+    impl Connection for Bounded {
+        type Error = &'static str;
+
+        async fn put(&mut self, _: Bytes, value: Bytes) -> Result<(), Self::Error> {
+            let bytes = value.len() as u64;
+            if self.0.fetch_add(bytes, Ordering::Relaxed) > 32 << 20 {
+                return Err("overloaded");
+            }
+            tokio::task::yield_now().await;
+            self.0.fetch_sub(bytes, Ordering::Relaxed);
+            Ok(())
+        }
+
+        async fn get(&mut self, _: Bytes) -> Result<(), Self::Error> {
+            Err("not a write")
+        }
+
+        async fn scan(&mut self, _: Bytes, _: u64) -> Result<(), Self::Error> {
+            Err("not a write")
+        }
+    }
+
+    #[tokio::test]
+    async fn a_preload_of_large_values_does_not_overload_the_store() {
+        let keys = Keys::new(300, false, Distribution::Uniform);
+        let value = Bytes::from(vec![7; 1 << 20]);
+        let result = preload(&[Bounded::default()], &keys, &value).await;
+        assert_eq!(result.expect("no panic"), Ok(()));
+    }
 }
