@@ -45,6 +45,6 @@ def integer(text: str, least: int) -> int:
 
 def executable(text: str) -> str:
     if not (path := shutil.which(text)):
-        fix = "install it, or build catena with `cargo build --release`"
+        fix = "give the path of an installed program; `cargo build --release` builds catena"
         raise ArgumentTypeError(f"{text!r} is not an executable: {fix}")
     return os.path.abspath(path)
