@@ -210,6 +210,9 @@ fn the_jobs_of_a_worker_that_gives_up_are_stored_once_in_the_second_margin() {
 #[test]
 #[ignore = "slow"]
 fn pops_wait_while_abandoned_jobs_find_no_room() {
+    if skips_long_check() {
+        return;
+    }
     let (cluster, body) = (full_database("job", 1_000), "j".repeat(500_000));
     let count = 40;
     for no in 0..count {
