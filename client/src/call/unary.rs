@@ -24,11 +24,12 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::connector::Progress;
 use crate::context::ClientContext;
+use crate::error::detail::NO_PERMIT;
 use crate::error::located;
 use crate::limits::{LOCK_WAIT_RETRY_MIN, PERMIT_WAIT_MAX};
 use crate::node::Node;
 use crate::pipe::root_cause;
-use crate::plan::retry::{AttemptError, NO_PERMIT};
+use crate::plan::retry::AttemptError;
 use crate::routing::topology::ChainHandle;
 
 impl ClientContext {

@@ -10,6 +10,8 @@ use super::{Cause, Error};
 
 /// The text of [`CauseDetail::NoRoute`].
 pub(crate) const NO_ROUTE: &str = "the chain that holds the key is not known yet";
+/// The text of an attempt that has waited in vain behind the client's other large requests.
+pub(crate) const NO_PERMIT: &str = "too many large requests are in flight";
 
 /// A special case of a [`Cause`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +35,14 @@ impl CauseDetail {
 }
 
 impl Cause {
+    /// Returns the cause of a request that was not sent.
+    pub(crate) fn of_unsent(why: &str) -> Self {
+        match why {
+            NO_PERMIT => Self::Overloaded(why.into()),
+            _ => Self::refused_or(why.into(), Self::Unreachable),
+        }
+    }
+
     /// Returns the prefix whose quota refused the write, if that is the cause.
     #[must_use]
     pub fn exceeded_quota(&self) -> Option<Bytes> {

@@ -15,9 +15,6 @@ use crate::{Cause, Error, SecurityFailure};
 #[doc(hidden)]
 pub use crate::compat::retry::*;
 
-/// The text of an attempt that has waited in vain behind the client's other large requests.
-pub(crate) const NO_PERMIT: &str = "too many large requests are in flight";
-
 /// The class of an operation, which determines whether it may be resent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -321,13 +318,7 @@ pub(crate) fn describe(refusal: &Refusal) -> String {
 /// Maps an attempt error to a cause. `late` is the time waited, if waiting ended the operation.
 fn cause(failure: &AttemptError, verdict: Verdict, late: Option<Duration>) -> Cause {
     let refusal = match failure {
-        // Unlike after a full queue, another member was tried, because this one may be frozen.
-        AttemptError::NotSent(why) if &**why == NO_PERMIT => {
-            return Cause::Overloaded(why.to_string());
-        }
-        AttemptError::NotSent(why) => {
-            return Cause::refused_or(why.to_string(), Cause::Unreachable);
-        }
+        AttemptError::NotSent(why) => return Cause::of_unsent(why),
         AttemptError::Full(why) => return Cause::Overloaded(why.to_string()),
         AttemptError::Lost(why) => {
             return Cause::refused_or(why.to_string(), |why| match late {
@@ -494,7 +485,10 @@ mod tests {
     #[test]
     fn a_wait_behind_large_requests_is_overload_and_not_an_unreachable_node() {
         let cause_of = |why: &str| cause(&AttemptError::NotSent(why.into()), Verdict::Failed, None);
-        assert!(matches!(cause_of(NO_PERMIT), Cause::Overloaded(_)));
+        assert!(matches!(
+            cause_of(crate::error::detail::NO_PERMIT),
+            Cause::Overloaded(_)
+        ));
         assert!(matches!(cause_of("refused"), Cause::Unreachable(_)));
     }
 
