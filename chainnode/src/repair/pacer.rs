@@ -5,6 +5,9 @@
 //! compares how many requests the node completes in each. A client that waits longer for its
 //! responses completes fewer. If clients lose 30% during bursts, and may lose 10% overall, the
 //! pauses become twice as long as the bursts.
+//!
+//! All new members of a chain copy its history at once. Their losses add up, and a short pause can
+//! fall into another member's burst, which hides the loss. So these pauses start long.
 
 use std::time::Duration;
 
@@ -23,6 +26,12 @@ const DECAY: f64 = 0.8;
 /// The share of their requests that clients may lose to a move, and to the refill of a short chain.
 const LOSS_MAX: f64 = 0.1;
 const URGENT_LOSS_MAX: f64 = 0.4;
+/// The same for a copy of history, which three members may make at once.
+const HISTORY_LOSS_MAX: f64 = LOSS_MAX / 3.0;
+/// The share of its previous pause that a copy of history keeps at least.
+const HISTORY_PAUSE_KEPT: f64 = 0.75;
+/// The recent requests below which a node is too idle for that to matter.
+const BUSY_REQUESTS_MIN: f64 = 100.0;
 
 /// The numbers of writes and of reads that a node has completed.
 pub(super) type Requests = [u64; 2];
@@ -32,6 +41,8 @@ pub(super) type Requests = [u64; 2];
 pub(super) struct Need {
     /// True if a chain is short.
     pub(super) is_urgent: bool,
+    /// True if they only copy history.
+    pub(super) is_history: bool,
     /// The rate below which they would not catch up with the writes.
     pub(super) bytes_per_s: u64,
 }
@@ -51,6 +62,8 @@ pub(super) struct Pacer {
     /// The end of the current phase, if it is a pause.
     pause_until: Option<Mono>,
     burst_bytes: u64,
+    /// The latest pause of a copy of history on a busy node.
+    history_pause: Option<Duration>,
     bursts: Tally,
     pauses: Tally,
 }
@@ -92,11 +105,20 @@ impl Pacer {
             *sum = DECAY * *sum + requests[kind].saturating_sub(before[kind]) as f64;
         }
         let recent = self.bursts.requests.iter().chain(&self.pauses.requests);
-        if recent.sum::<f64>() < 1.0 {
+        let recent: f64 = recent.sum();
+        if recent < 1.0 {
             // The node has no clients. Those that come later have lost nothing in this time.
             (self.bursts, self.pauses) = Default::default();
         } else if !was_pause {
-            self.pause_until = Some(now.plus(self.pause_after(seconds, need)));
+            let mut pause = self.pause_after(seconds, need);
+            if need.is_history && self.burst_bytes > 0 && recent >= BUSY_REQUESTS_MIN {
+                let kept = self
+                    .history_pause
+                    .map(|last| last.mul_f64(HISTORY_PAUSE_KEPT));
+                pause = pause.max(kept.unwrap_or(PAUSE_MAX));
+                self.history_pause = Some(pause);
+            }
+            self.pause_until = Some(now.plus(pause));
         }
         if !was_pause {
             self.burst_bytes = 0;
@@ -106,6 +128,8 @@ impl Pacer {
     fn pause_after(&self, burst_s: f64, need: Need) -> Duration {
         let loss_max = if need.is_urgent {
             URGENT_LOSS_MAX
+        } else if need.is_history {
+            HISTORY_LOSS_MAX
         } else {
             LOSS_MAX
         };
@@ -175,6 +199,36 @@ mod tests {
         assert_near(node.run([500, 0], [500, 0]), 82);
         assert_near(node.run([500, 500], [500, 375]), 40);
         assert_near(node.run([500, 500], [0, 0]), 12);
+    }
+
+    #[test]
+    fn members_that_copy_history_at_once_see_their_loss() {
+        // The chain is as slow as its slowest member.
+        for (in_burst, served_percent, sending_percent) in [(200, 82, 11), (500, 100, 74)] {
+            let mut pacers = [Pacer::default(); 3];
+            let need = Need {
+                is_history: true,
+                ..Need::default()
+            };
+            let (ticks, mut now, mut requests, mut sending) =
+                (120 * TICKS_PER_S, Mono::default(), 0, 0);
+            for tick in 0..ticks {
+                now = now.plus(Duration::from_millis(1000 / TICKS_PER_S));
+                let mut bursts = 0;
+                for (no, pacer) in (0..).zip(&mut pacers) {
+                    if tick >= no * 1111 {
+                        pacer.advance(now, [requests, 0], need);
+                        let is_sending = u64::from(pacer.wait(now).is_zero());
+                        pacer.on_sent(is_sending * TICK_BYTES);
+                        bursts += is_sending;
+                    }
+                }
+                requests += if bursts > 0 { in_burst } else { 500 };
+                sending += bursts;
+            }
+            assert_near(100 * requests / (500 * ticks), served_percent);
+            assert_near(100 * sending / (3 * ticks), sending_percent);
+        }
     }
 
     #[test]

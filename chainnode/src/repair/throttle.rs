@@ -88,12 +88,14 @@ impl TransferThrottle {
     pub(crate) fn before_read(&mut self, now: Mono, client_reads: u64) {
         let need = Need {
             is_urgent: self.transfers.values().any(|transfer| transfer.is_urgent),
+            is_history: self.transfers.keys().eq([&ShardId::ZERO]),
             bytes_per_s: self.min_bytes_per_s(now),
         };
         self.pacer.advance(now, [self.writes, client_reads], need);
     }
 
-    /// Records a read for a transfer, which `is_urgent` if its chain is short.
+    /// Records a read for a transfer, which `is_urgent` if its chain is short. Shard zero stands for
+    /// history.
     pub(crate) fn after_read(&mut self, now: Mono, shard: ShardId, bytes: u64, is_urgent: bool) {
         (self.transfers).retain(|_, transfer| now.since(transfer.read_at) < TRANSFER_IDLE_AFTER);
         let transfer = self.transfers.entry(shard).or_insert(ShardTransfer {

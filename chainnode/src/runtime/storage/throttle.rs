@@ -128,7 +128,7 @@ impl RepairThrottle {
         transferred_at.is_some_and(|at| clock::now().since(at) < TRANSFER_IDLE_AFTER)
     }
 
-    /// Charges a read of history like one for a shard that is neither short nor written.
+    /// Charges a read of history, which is never urgent and has no writes to catch up with.
     pub(crate) fn charge_history(&self, bytes: usize) {
         self.charge(ShardId::ZERO, bytes);
     }
