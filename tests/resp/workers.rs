@@ -146,13 +146,8 @@ fn a_pickled_retry_of_any_size_is_accepted_in_a_full_database() {
     let job = |id| format!(r#"{{"body": "{body}", "properties": {{"correlation_id": "{id}"}}}}"#);
     let cluster = full_database(&job("a"), 1);
     let [mut popper, mut child] = [(); 2].map(|()| Connection::open(cluster.resp_addr(1)));
-    child
-        .call(&["LPUSH", "more", &job("a")])
-        .expect_error("OOM");
     popper.run("BRPOP jobs 0");
-    child
-        .call(&["LPUSH", "more", &job("b")])
-        .expect_error("OOM");
+    assert_eq!(child.call(&["LPUSH", "more", &job("a")]).integer(), 1);
     // Together they exceed the first margin, and what the pop has freed.
     for no in 1..=6 {
         give_up(&cluster, 1, &[&["LPUSH", &format!("q{no}"), &job("a")]]);
@@ -162,6 +157,26 @@ fn a_pickled_retry_of_any_size_is_accepted_in_a_full_database() {
     wait_until("all retries are stored", || {
         popper.run("EXISTS q2 q3 q4 q5 q6").integer() == 5
     });
+}
+
+#[test]
+#[ignore = "slow"]
+fn any_other_push_of_protocol_1_waits_for_room_and_outlives_its_connection() {
+    let job = |id| format!(r#"{{"body": "gASV", "properties": {{"correlation_id": "{id}"}}}}"#);
+    let cluster = full_database_on("2", &job("a"), 1);
+    let mut popper = Connection::open(cluster.resp_addr(1));
+    let mut child = Connection::open_when_serving(cluster.resp_addr(2));
+    popper.run("BRPOP jobs 0");
+    wait_until("the other node refuses producers", || {
+        child.run("LPUSH probe job").is_error("OOM")
+    });
+    child.send(&["LPUSH", "waiting", &job("a")]);
+    give_up(&cluster, 2, &[&["LPUSH", "abandoned", &job("b")]]);
+    assert_eq!(popper.run("BRPOP abandoned 60").items()[1].text(), job("b"));
+    // It may as well be a producer's, so it takes no margin while its client waits.
+    assert_eq!(popper.run("EXISTS waiting").integer(), 0);
+    assert_eq!(popper.run("CONFIG SET maxmemory 1gb"), Value::ok());
+    assert_eq!(child.read().integer(), 1);
 }
 
 /// Returns a retry as Celery sends it. Only the `tag` differs when it is sent again.

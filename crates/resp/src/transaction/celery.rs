@@ -13,18 +13,27 @@ const RETRIES_HEADER: &[u8] = br#", "retries": "#;
 /// The Base64 of `{"task`, with which a body of protocol 1 starts if it is plain JSON.
 const OBJECT_START: &[u8] = b"eyJ0YXNr";
 
+fn pushed_message(call: &Call) -> Option<&[u8]> {
+    let [_, _, message] = call.args() else {
+        return None;
+    };
+    (message.starts_with(MESSAGE_START) && call.spec().name == "lpush").then_some(message)
+}
+
 /// Returns true for the push of a task that has run before, or that another task has started.
 fn pushes_from_job(call: &Call) -> bool {
-    let [_, _, message] = call.args() else {
-        return false;
-    };
-    // The task's own data is encoded or quoted, and the application's headers come later.
-    let header = |name: &[u8]| message.get(memmem::find(message, name)? + name.len());
-    message.starts_with(MESSAGE_START)
-        && call.spec().name == "lpush"
-        && (matches!(header(RETRIES_HEADER), Some(b'1'..=b'9'))
+    pushed_message(call).is_some_and(|message| {
+        // The task's own data is encoded or quoted, and the application's headers come later.
+        let header = |name: &[u8]| message.get(memmem::find(message, name)? + name.len());
+        matches!(header(RETRIES_HEADER), Some(b'1'..=b'9'))
             || matches!(header(br#", "parent_id": "#), Some(b'"'))
-            || call.is_retry)
+            || call.is_retry
+    })
+}
+
+/// Also returns true for any other message of protocol 1, which does not tell who has sent it.
+fn may_push_from_job(call: &Call) -> bool {
+    pushes_from_job(call) || pushed_message(call).and_then(id_in_protocol_1).is_some()
 }
 
 /// Returns the task's ID in a message of Celery's protocol 1, which has no header for retries.
@@ -77,19 +86,19 @@ impl Unit {
     /// Returns true if the unit's data is the *output* of a running job: its retry, a task that it
     /// starts, such as the next one of a chain, or its result.
     pub(crate) fn is_job_output(&self) -> bool {
-        self.first_row().is_some_and(is_result) || self.holds_output()
+        self.first_row().is_some_and(is_result) || self.holds_output(pushes_from_job)
     }
 
-    /// Returns true for Celery's record of a job, or an output that can wait for room.
+    /// Returns true for Celery's record of a job, or for what may be an output and can wait for room.
     pub(crate) fn holds_job(&self) -> bool {
-        self.is_record() || self.holds_output()
+        self.is_record() || self.holds_output(may_push_from_job)
     }
 
     /// Returns the part of a record or a push that sets its job apart from others, and that stays the
     /// same if the worker sends it again. A result has none, because a late one could replace a newer.
     pub(crate) fn job_identity(&self) -> Option<&[u8]> {
         match self {
-            Self::Call(call) if pushes_from_job(call) => {
+            Self::Call(call) if may_push_from_job(call) => {
                 let message = call.args().last()?;
                 let tag = memmem::rfind(message, br#", "delivery_tag": "#);
                 Some(&message[..tag.unwrap_or(message.len())])
@@ -112,7 +121,7 @@ impl Unit {
             && self.is_repeatable()
     }
 
-    fn holds_output(&self) -> bool {
+    fn holds_output(&self, is_push: fn(&Call) -> bool) -> bool {
         // These accompany a push or a result in its block.
         let adds_nothing = |unit: &Self| {
             matches!(unit, Self::Call(call) if sets_ttl(call) || call.spec().is_publish())
@@ -122,12 +131,11 @@ impl Unit {
             Self::Call(call) => match call.spec().name {
                 // Celery reads a result before it stores one, and stores an error as the job's failure.
                 "get" | "set" | "setex" | "zadd" => call.rows().all(is_result),
-                _ => pushes_from_job(call),
+                _ => is_push(call),
             },
-            Self::Exec(exec) => exec
-                .units
-                .split_first()
-                .is_some_and(|(first, rest)| first.holds_output() && rest.iter().all(adds_nothing)),
+            Self::Exec(exec) => exec.units.split_first().is_some_and(|(first, rest)| {
+                first.holds_output(is_push) && rest.iter().all(adds_nothing)
+            }),
             // The scripts of a chord recognize a repetition.
             Self::Eval(_) => self.first_row().is_some_and(is_result),
             Self::Ready(_) => false,
@@ -199,7 +207,8 @@ mod tests {
             ));
             for mut whole in [block(vec![push.clone(), unit("PEXPIRE q 9")]), push] {
                 whole.mark_retry(|_, id| id == b"popped");
-                assert_eq!(whole.holds_job(), is_retry, "{body} {id}");
+                assert_eq!(whole.is_job_output(), is_retry, "{body} {id}");
+                assert!(whole.holds_job() && whole.job_identity().is_some());
             }
         }
     }
