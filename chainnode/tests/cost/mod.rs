@@ -12,12 +12,16 @@ use catena_chainnode::engine::{
     self, Batch, EngineKind, EngineOptions, Progress, RowChange, StoredRow,
 };
 use catena_chainnode::node_log::NodeLog;
-use catena_chainnode::replica::{Apply, Input, Outputs, Replica, ReplyTo, Request};
+use catena_chainnode::replica::{
+    Apply, Input, Outputs, Replica, ReplyTo, Request, Watch, WatchStep,
+};
 use catena_chainnode::sim::{World, execute};
+use catena_proto::config::KeyRange;
 use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::message::Message;
 use catena_proto::op::{Command, WriteOp};
 use catena_proto::time::Mono;
+use catena_proto::watch::WatchPosition;
 use catena_wal::{LogOptions, SimDisk};
 
 const SHARD: ShardId = ShardId::new(1);
@@ -273,4 +277,46 @@ fn small_rows_that_fit_a_third_of_the_budget_are_read_without_the_disk() {
     let misses = keys.iter().filter(|key| engine.get_cached(key).is_none());
     let misses = misses.count();
     assert!(misses < keys.len() / 50, "{misses} of {count} rows");
+}
+
+#[test]
+fn a_watch_is_handed_only_the_groups_with_its_prefix() {
+    let mut world = World::default();
+    let mut run = |line: &str| execute(&mut world, line).expect("a valid command");
+    run("nodes 1,2,3");
+    run("chain 1,2,3");
+    for keys in [
+        "data/1",
+        "config/1",
+        "data/2",
+        "data/3 1 + put config/2",
+        "data/4",
+    ] {
+        run(&format!("at 1 batch put {keys} 1"));
+        run("stabilize");
+    }
+    for n in 1..=3 {
+        let (shard, seq, recovered) = (SHARD, Seq::ZERO, None);
+        let at = WatchPosition {
+            shard,
+            seq,
+            recovered,
+        };
+        let mut watch = Watch::new(SHARD, KeyRange::prefix("config/".into()), Some(at));
+        let replica = world.nodes[&n].replica.as_ref().expect("the node runs");
+        let (now, mut handed) = (world.clock(n), Vec::new());
+        loop {
+            match watch.poll(replica, now) {
+                // One group at a time, so that the watch decides on each.
+                WatchStep::Records(groups) => {
+                    handed.push(groups[0].first.get());
+                    watch.consume(&groups[..1], now).expect("the next group");
+                }
+                WatchStep::Mark(_) => {}
+                WatchStep::Rest(_) => break,
+                step => panic!("node {n}: {step:?}"),
+            }
+        }
+        assert_eq!(handed, [2, 4], "node {n}");
+    }
 }

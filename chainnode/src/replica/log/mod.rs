@@ -11,5 +11,6 @@ pub(super) mod meta_writes;
 pub(super) mod overlay;
 pub(super) mod pins;
 pub(super) mod positions;
+pub(super) mod prefix_filter;
 pub(super) mod recover;
 pub(super) mod window;

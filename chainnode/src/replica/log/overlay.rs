@@ -17,6 +17,7 @@ use catena_proto::record::{Effect, EffectAt, Group, NewValue, RecordView};
 use foldhash::fast::FixedState;
 
 use super::key_index::KeyIndex;
+use super::prefix_filter::PrefixFilter;
 use crate::replica::read::point::KeyState;
 use crate::replica::write::append_delta::AppendDeltas;
 
@@ -77,20 +78,23 @@ impl Overlay {
     }
 
     /// Adds the effects of a validated group at the end of the log, and calls `each` for every
-    /// record.
+    /// record. Returns the filter of its keys.
     pub(in crate::replica) fn push_group(
         &mut self,
         group: Group,
         mut each: impl FnMut(&RecordView<'_>),
-    ) {
+    ) -> PrefixFilter {
+        let mut prefixes = PrefixFilter::default();
         for record in group.views() {
             each(&record);
             for (key, at) in record.keys() {
                 let (seq, location) = (record.seq, Location::Logged(at));
                 self.index.push(key, EffectRef { seq, location });
+                prefixes.insert(key);
             }
         }
         self.groups.push_back(group);
+        prefixes
     }
 
     /// Reserves memory for about this many effects of the current step.
@@ -106,20 +110,23 @@ impl Overlay {
     }
 
     /// Points this step's effects at their finished `groups`, so that the clients' frames can be
-    /// freed.
-    pub(in crate::replica) fn logged(&mut self, groups: &[Group]) {
+    /// freed. Returns the filter of their keys.
+    pub(in crate::replica) fn logged(&mut self, groups: &[Group]) -> PrefixFilter {
+        let mut prefixes = PrefixFilter::default();
         let mut index = self.index.newest_mut(self.decided.len());
         for group in groups {
             for record in group.views() {
-                for ((_, at), effect_ref) in record.keys().zip(&mut index) {
+                for ((key, at), effect_ref) in record.keys().zip(&mut index) {
                     debug_assert_eq!(effect_ref.seq, record.seq);
                     effect_ref.location = Location::Logged(at);
+                    prefixes.insert(key);
                 }
             }
             self.groups.push_back(group.clone());
         }
         assert!(index.next().is_none(), "every decided effect is in a group");
         self.decided = Vec::new();
+        prefixes
     }
 
     /// Drops entries at or below `floor`. They are applied, and visible to all readers of the

@@ -323,7 +323,7 @@ impl Replica {
     /// Appends a validated group to the log window and all that is derived from it.
     pub(in crate::replica) fn push_group(&mut self, group: Group) {
         self.push_merge_records(&group);
-        self.overlay.push_group(group.clone(), |record| {
+        let prefixes = self.overlay.push_group(group.clone(), |record| {
             self.sessions.add(record.seq, record.header);
             self.clock.observe(record.header.at);
             if let Some(payload) = record.transaction() {
@@ -331,7 +331,7 @@ impl Replica {
             }
         });
         self.splits.push(&group);
-        self.log.append(group);
+        self.log.append(group, prefixes);
     }
 
     /// Truncates the log after `after`, together with all that is derived from it (rules L2, L3).

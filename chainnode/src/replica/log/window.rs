@@ -9,6 +9,8 @@ use catena_proto::ids::{LogGeneration, Origin, Seq};
 use catena_proto::message::OriginSpan;
 use catena_proto::record::{Group, ORIGIN_NONE};
 
+use super::prefix_filter::PrefixFilter;
+
 /// The origins (the head's epoch and incarnation, rule L1) of a range of log records, newest last.
 ///
 /// Position 0, before the first record, has the origin `ORIGIN_NONE` in every log.
@@ -156,6 +158,7 @@ struct CachedGroup {
     /// Cumulative size of all groups up to and including this one, in bytes.
     weight: u64,
     group: Group,
+    prefixes: PrefixFilter,
 }
 
 /// A replica's view of its log. Invariant: `applied <= committed <= durable <= last`.
@@ -203,9 +206,13 @@ impl LogWindow {
         self.durable = self.last;
     }
 
-    fn keep(&mut self, group: Group) {
+    fn keep(&mut self, group: Group, prefixes: PrefixFilter) {
         let weight = self.weight() + group.weight() as u64;
-        self.groups.push_back(CachedGroup { weight, group });
+        self.groups.push_back(CachedGroup {
+            weight,
+            group,
+            prefixes,
+        });
     }
 
     /// Returns the cumulative size of the released and the cached groups, in bytes.
@@ -284,12 +291,12 @@ impl LogWindow {
         self.bytes() > bytes && self.bytes_after(after).saturating_sub(self.bytes_after(to)) > bytes
     }
 
-    /// Appends a group that follows the log's end without a gap.
-    pub(in crate::replica) fn append(&mut self, group: Group) {
+    /// Appends a group that follows the log's end without a gap. `prefixes` has those of its keys.
+    pub(in crate::replica) fn append(&mut self, group: Group, prefixes: PrefixFilter) {
         assert_eq!(group.first, self.last.next(), "L2: a log has no gaps");
         self.origins.push(group.origin, group.first);
         self.last = group.last;
-        self.keep(group);
+        self.keep(group, prefixes);
     }
 
     /// Drops everything after `after` (rule L2) and raises the generation (rule L3).
@@ -305,7 +312,7 @@ impl LogWindow {
                 .expect("the queue is not empty")
                 .group;
             if let Ok(Some(kept)) = last.prefix_to(after) {
-                self.keep(kept);
+                self.keep(kept, PrefixFilter::FULL);
             }
         }
         self.origins.truncate(after);
@@ -404,6 +411,28 @@ impl LogWindow {
         Some(found)
     }
 
+    /// Returns a position in `after..=to` up to which the records after `after` neither change the
+    /// shard's range nor have a key with the prefixes of `shared`.
+    pub(in crate::replica) fn skip_others(
+        &self,
+        after: Seq,
+        to: Seq,
+        shared: &PrefixFilter,
+    ) -> Seq {
+        let mut at = after;
+        for CachedGroup {
+            group, prefixes, ..
+        } in self.groups.range(self.first_after(after)..)
+        {
+            let is_next = at < to && group.first <= at.next();
+            if !is_next || !prefixes.excludes(shared) || group.changes_range() {
+                break;
+            }
+            at = group.last.min(to);
+        }
+        at
+    }
+
     pub(in crate::replica) const fn origins(&self) -> &Origins {
         &self.origins
     }
@@ -423,7 +452,9 @@ pub(in crate::replica) fn slice(group: &Group, after: Seq, to: Seq) -> Option<Gr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use catena_proto::ids::{Epoch, Incarnation};
+    use catena_proto::config::{ChainConfig, ChainPhase, KeyRange};
+    use catena_proto::ids::{Epoch, Incarnation, LogTime, ShardId};
+    use catena_proto::record::GroupBuilder;
     use proptest::prelude::*;
 
     fn origin(epoch: u64, incarnation: u64) -> Origin {
@@ -475,14 +506,40 @@ mod tests {
         );
         for (records, bytes) in groups {
             let first = window.last().next();
-            window.append(Group {
-                origin: origin(1, 1),
-                first,
-                last: Seq::new(window.last().get() + records),
-                records: vec![0; *bytes].into(),
-            });
+            window.append(
+                Group {
+                    origin: origin(1, 1),
+                    first,
+                    last: Seq::new(window.last().get() + records),
+                    records: vec![0; *bytes].into(),
+                },
+                PrefixFilter::default(),
+            );
         }
         window
+    }
+
+    #[test]
+    fn only_plain_groups_in_memory_are_skipped() {
+        let mut window = window(&[(2, 1), (3, 1)]);
+        let shared = PrefixFilter::shared_by(&KeyRange::prefix("config/".into()));
+        let child = ChainConfig {
+            shard: ShardId::new(2),
+            epoch: Epoch::new(2),
+            range: KeyRange::all(),
+            phase: ChainPhase::Serving,
+            recovered: Epoch::ZERO,
+            members: Vec::new(),
+        };
+        let split = GroupBuilder::new(origin(1, 1), Seq::new(6)).split(&child, LogTime::new(1));
+        window.append(split, PrefixFilter::default());
+        window.release(Seq::new(2), 0);
+        let skip = |after, to| {
+            window
+                .skip_others(Seq::new(after), Seq::new(to), &shared)
+                .get()
+        };
+        assert_eq!([skip(1, 6), skip(2, 4), skip(3, 6)], [1, 4, 5]);
     }
 
     proptest! {

@@ -25,6 +25,7 @@ use catena_proto::watch::{KeyChange, WatchBatch, WatchChange, WatchPosition};
 pub use self::end::WatchEnd;
 use self::history::UnverifiedStart;
 use crate::history::{LogEnd, Run};
+use crate::replica::log::prefix_filter::PrefixFilter;
 use crate::replica::{Mutant, Replica, records_between};
 
 /// Bytes of records that a watch reads at once, but at least one group. Small, because writers may
@@ -235,6 +236,13 @@ impl Watch {
             return WatchStep::Rest(self.coalesce_until);
         }
         if at.seq < commit {
+            let shared = PrefixFilter::shared_by(&self.range);
+            let seq = replica.log.skip_others(at.seq, commit, &shared);
+            if seq > at.seq {
+                self.advance(at.seq, WatchPosition { seq, ..at }, now);
+                // The next records concern the watch, or there are none, so this recurs only once.
+                return self.poll_with_history(replica, history, now);
+            }
             return match replica.log.read(at.seq, commit, WATCH_READ_BYTES) {
                 Some(groups) => WatchStep::Records(groups),
                 None => WatchStep::Stored {
@@ -338,7 +346,7 @@ impl Watch {
                 }
             }
             for record in group.views() {
-                // Every watch sees every write of its shard, so most records must cost it little.
+                // Most records of a group may concern other keys, and must cost the watch little.
                 if !record.keys().any(|(key, _)| self.range.contains(key)) {
                     at.seq = record.seq;
                     continue;
@@ -367,13 +375,19 @@ impl Watch {
                 changes,
             });
         }
-        self.at = Some(at);
         if !batches.is_empty() {
             self.sent_at = Some(now);
             if self.range.start.starts_with(URGENT_PREFIX) {
                 self.urgent_until = now.plus(limits::WATCH_PROGRESS_INTERVAL);
             }
         }
+        self.advance(from, at, now);
+        Ok(batches)
+    }
+
+    /// Records that the log was read from the position `from` up to `at`.
+    fn advance(&mut self, from: Seq, at: WatchPosition, now: Mono) {
+        self.at = Some(at);
         if at.seq >= self.commit {
             // Each poll takes the replica's lock, so a watch that has caught up does not poll for
             // every commit.
@@ -383,7 +397,6 @@ impl Watch {
                 _ => URGENT_COALESCE_INTERVAL,
             });
         }
-        Ok(batches)
     }
 
     /// Like [`Watch::consume`], for groups read from disk after [`WatchStep::Stored`].

@@ -153,9 +153,9 @@ impl Replica {
             groups.is_empty() || !self.awaits_suffix(),
             "L6: a restarted head logs nothing before all members have responded"
         );
-        self.overlay.logged(&groups);
+        let prefixes = self.overlay.logged(&groups);
         for group in groups {
-            self.log.append(group.clone());
+            self.log.append(group.clone(), prefixes);
             out.persist.push(Persist::Append(group));
         }
     }
