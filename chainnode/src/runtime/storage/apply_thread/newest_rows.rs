@@ -13,7 +13,13 @@ use crate::engine::RowChange;
 #[derive(Default)]
 pub(crate) struct NewestRows {
     rows: Vec<RowChange>,
-    index: HashTable<u32>,
+    index: HashTable<Slot>,
+}
+
+/// A row's index, with its hash, so that the table grows without reading the keys again.
+struct Slot {
+    at: u32,
+    hash: u32,
 }
 
 impl NewestRows {
@@ -25,22 +31,22 @@ impl NewestRows {
     }
 
     pub(crate) fn get_mut(&mut self, key: &[u8]) -> Option<&mut RowChange> {
-        let at = self
-            .index
-            .find(hash(key), |at| self.rows[*at as usize].key == key)?;
-        Some(&mut self.rows[*at as usize])
+        let is_same = |slot: &Slot| self.rows[slot.at as usize].key == key;
+        let slot = self.index.find(widen(hash(key)), is_same)?;
+        Some(&mut self.rows[slot.at as usize])
     }
 
     pub(crate) fn set(&mut self, change: RowChange) {
-        let key = |at: &u32| &self.rows[*at as usize].key;
-        let is_same = |at: &u32| *key(at) == change.key;
+        let (at, hash) = (self.rows.len() as u32, hash(&change.key));
+        let is_same =
+            |slot: &Slot| slot.hash == hash && self.rows[slot.at as usize].key == change.key;
         match self
             .index
-            .entry(hash(&change.key), is_same, |at| hash(key(at)))
+            .entry(widen(hash), is_same, |slot| widen(slot.hash))
         {
-            Entry::Occupied(entry) => self.rows[*entry.get() as usize] = change,
+            Entry::Occupied(entry) => self.rows[entry.get().at as usize] = change,
             Entry::Vacant(entry) => {
-                entry.insert(self.rows.len() as u32);
+                entry.insert(Slot { at, hash });
                 self.rows.push(change);
             }
         }
@@ -51,6 +57,11 @@ impl NewestRows {
     }
 }
 
-fn hash(key: &[u8]) -> u64 {
-    FixedState::default().hash_one(key)
+fn hash(key: &[u8]) -> u32 {
+    FixedState::default().hash_one(key) as u32
+}
+
+/// The table uses the lowest and the highest bits of a hash.
+fn widen(hash: u32) -> u64 {
+    u64::from(hash) << u32::BITS | u64::from(hash)
 }

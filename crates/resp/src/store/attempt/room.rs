@@ -195,8 +195,11 @@ impl Transaction<'_> {
     pub(super) fn settle(&self) {
         let has_used_margin = self.reserve.is_some() && self.room != Room::Ordinary;
         for (at, meter) in self.writers() {
-            let write = self.write_of(at);
             let is_step = matches!(self.wrote[at], Wrote::Step(_));
+            if !is_step && !has_used_margin && !self.is_bookkeeping(at) {
+                continue;
+            }
+            let write = self.write_of(at);
             if write.role == Role::REGISTRATION {
                 let mut queue = self.executor.store.0.queues.of(self.units[at].first_row());
                 queue.unrecorded.on_record(write.bytes);
