@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, KeyRange, NodeInfo};
 use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::internal::is_at_or_after;
 use catena_proto::limits::{NODES_MAX, SHARDS_MAX};
 
 /// A chain's configuration and its index in the table.
@@ -135,7 +136,7 @@ impl RouteTable {
     /// While a split propagates, an old config of the lower half still covers the upper half. A
     /// shard's start never changes, so only the chain with the nearest start can hold the key.
     pub fn route_for(&self, key: &[u8]) -> Option<&Route> {
-        self.starting_before(|start| start <= key)
+        self.starting_before(|start| is_at_or_after(key, start))
             .next()
             .filter(|route| route.chain.range.contains(key))
     }

@@ -10,8 +10,8 @@ use bytes::Bytes;
 
 use super::{ADMIN_ROLE, AccessTable, Grant, MONITOR_ROLE, User};
 use crate::batch::{Batch, Change, ChangeOp, Condition};
-use crate::internal::etcd_keys_described_by;
 use crate::internal::turn::GrantRequest;
+use crate::internal::{etcd_keys_described_by, is_at_or_after};
 use crate::op::{Command, WriteOp};
 use crate::range::KeyRange;
 
@@ -271,7 +271,9 @@ impl KeySet {
     }
 
     fn containing(&self, key: &[u8]) -> Option<&KeyRange> {
-        let after = self.ranges.partition_point(|range| &range.start[..] <= key);
+        let after = self
+            .ranges
+            .partition_point(|range| is_at_or_after(key, &range.start));
         let range = self.ranges[..after].last()?;
         range.contains(key).then_some(range)
     }

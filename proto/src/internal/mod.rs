@@ -37,6 +37,16 @@ use crate::access::{Grant, Rights};
 use crate::limits::{BATCH_OPS_MAX, LARGE_BATCH_OP_BYTES};
 use crate::range::KeyRange;
 
+/// Returns true if `key` is at or after `start`, the first key of a range.
+///
+/// An empty `start` is a dangling pointer. With AVX-512, glibc's `memcmp` takes 90 ns for that
+/// instead of 2, because the processor must suppress the fault of a masked load.
+#[inline]
+#[must_use]
+pub fn is_at_or_after(key: &[u8], start: &[u8]) -> bool {
+    start.is_empty() || key >= start
+}
+
 /// The prefix of the namespaces that the listeners for etcd clients serve.
 pub const ETCD_PREFIX: &str = "etcd/";
 /// Maximum length of a namespace's name.

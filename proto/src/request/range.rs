@@ -3,6 +3,8 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::internal::is_at_or_after;
+
 /// The keys from `start` (inclusive) to `end` (exclusive), in bytewise order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct KeyRange {
@@ -43,9 +45,10 @@ impl KeyRange {
     }
 
     /// Returns true if `key` is in the range.
+    #[inline]
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
-        key >= &self.start[..] && self.end.as_ref().is_none_or(|end| key < &end[..])
+        is_at_or_after(key, &self.start) && self.end.as_ref().is_none_or(|end| key < &end[..])
     }
 
     /// Returns the intersection of both ranges, or `None` if it is empty.

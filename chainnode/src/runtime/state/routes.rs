@@ -13,7 +13,7 @@ use bytes::Bytes;
 use catena_proto::config::{ChainConfig, ClusterConfig, ConfigPosition, KeyRange, key_after};
 use catena_proto::errors::{Reason, Refusal};
 use catena_proto::ids::{NodeId, ShardId};
-use catena_proto::internal::refusal_marks;
+use catena_proto::internal::{is_at_or_after, refusal_marks};
 use catena_proto::limits;
 
 use super::topology::{Shard, Topology};
@@ -163,7 +163,9 @@ impl Topology {
     /// Returns the shard that holds `key` according to the cluster config alone.
     pub(crate) fn listed_shard(&self, key: &[u8]) -> Option<ShardId> {
         let index = self.start_index();
-        let after = index.starts.partition_point(|(start, _)| &start[..] <= key);
+        let after = index
+            .starts
+            .partition_point(|(start, _)| is_at_or_after(key, start));
         let (_, shard) = index.starts[..after].last()?;
         let chain = index.config.chains.get(shard)?;
         chain.range.contains(key).then_some(*shard)
@@ -189,7 +191,9 @@ impl Topology {
     /// Returns true if a local replica may have taken over the listed `shard`, which has `key`.
     fn may_be_merged(&self, shard: ShardId, key: &[u8]) -> bool {
         let index = self.start_index();
-        let after = index.starts.partition_point(|(start, _)| &start[..] <= key);
+        let after = index
+            .starts
+            .partition_point(|(start, _)| is_at_or_after(key, start));
         let left = after.checked_sub(2).map(|at| index.starts[at].1);
         let left = left.and_then(|left| local_chain(&*self.shard(left)?));
         self.shard(shard).is_some() || left.is_some_and(|chain| chain.range.contains(key))
