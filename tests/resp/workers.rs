@@ -161,22 +161,52 @@ fn a_pickled_retry_of_any_size_is_accepted_in_a_full_database() {
 
 #[test]
 #[ignore = "slow"]
-fn any_other_push_of_protocol_1_waits_for_room_and_outlives_its_connection() {
+fn other_pushes_of_protocol_1_replace_popped_jobs_or_wait_even_without_their_clients() {
     let job = |id| format!(r#"{{"body": "gASV", "properties": {{"correlation_id": "{id}"}}}}"#);
-    let cluster = full_database_on("2", &job("a"), 1);
-    let mut popper = Connection::open(cluster.resp_addr(1));
-    let mut child = Connection::open_when_serving(cluster.resp_addr(2));
-    popper.run("BRPOP jobs 0");
+    let cluster = full_database_on("2", &job(0).repeat(10), 2);
+    let [mut popper, mut near] = [(); 2].map(|()| Connection::open(cluster.resp_addr(1)));
+    let mut far = Connection::open_when_serving(cluster.resp_addr(2));
     wait_until("the other node refuses producers", || {
-        child.run("LPUSH probe job").is_error("OOM")
+        far.run("LPUSH probe job").is_error("OOM")
     });
-    child.send(&["LPUSH", "waiting", &job("a")]);
-    give_up(&cluster, 2, &[&["LPUSH", "abandoned", &job("b")]]);
-    assert_eq!(popper.run("BRPOP abandoned 60").items()[1].text(), job("b"));
-    // It may as well be a producer's, so it takes no margin while its client waits.
-    assert_eq!(popper.run("EXISTS waiting").integer(), 0);
+    popper.run("BRPOP jobs 0");
+    assert_eq!(near.call(&["LPUSH", "next", &job(1)]).integer(), 1);
+    far.send(&["LPUSH", "waiting", &job(2)]);
+    // More than would stop pops, if they were known to be a worker's.
+    for id in 10..30 {
+        give_up(&cluster, 2, &[&["LPUSH", "abandoned", &job(id)]]);
+    }
+    // They may as well be a producer's, so they take no margin.
+    assert_eq!(popper.run("BRPOP waiting abandoned 9"), Value::NullArray);
+    let popped = Connection::open(cluster.resp_addr(2)).run("BRPOP jobs 60");
+    assert_eq!(popped.items().len(), 2);
     assert_eq!(popper.run("CONFIG SET maxmemory 1gb"), Value::ok());
-    assert_eq!(child.read().integer(), 1);
+    assert_eq!(far.read().integer(), 1);
+    wait_until("all pushes are stored", || {
+        popper.run("LLEN abandoned").integer() == 20
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn abandoned_pushes_of_protocol_1_have_a_bound() {
+    if skips_long_check() {
+        return;
+    }
+    let (cluster, body) = (full_database("job", 1), "j".repeat(1_000_000));
+    for id in 0..20 {
+        let job = format!(r#"{{"body": "{body}", "properties": {{"correlation_id": "{id}"}}}}"#);
+        give_up(&cluster, 1, &[&["LPUSH", "abandoned", &job]]);
+    }
+    let mut reader = Connection::open(cluster.resp_addr(1));
+    wait_until("the listener has noticed the closed connections", || {
+        reader.run("CLIENT LIST").text().lines().count() == 1
+    });
+    assert_eq!(reader.run("CONFIG SET maxmemory 1gb"), Value::ok());
+    for _ in 0..15 {
+        assert_eq!(reader.run("BRPOP abandoned 60").items().len(), 2);
+    }
+    assert_eq!(reader.run("BRPOP abandoned 5"), Value::NullArray);
 }
 
 /// Returns a retry as Celery sends it. Only the `tag` differs when it is sent again.

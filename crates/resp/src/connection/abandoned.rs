@@ -35,9 +35,14 @@ pub(super) struct Abandoned {
 impl Connection {
     /// Keeps `unit`, which has not been executed, for after the end of the connection.
     pub(super) async fn abandon(&mut self, unit: Unit, mut job: HeldJob, executor: Executor) {
-        job.abandon();
-        let mut charge = Charge::for_input(&self.resources.budget, executor.party);
         let bytes = MEMORY_EXEMPT_BYTES + OVERHEAD_BYTES + unit.bytes();
+        if !unit.is_possible_output() {
+            job.abandon();
+            executor.exempt_from_credit();
+        } else if !job.abandon_possible(bytes) {
+            return warn_of_loss(b"too many pushes of Celery's protocol 1 wait for room");
+        }
+        let mut charge = Charge::for_input(&self.resources.budget, executor.party);
         let deadline = Instant::now() + INPUT_WAIT_TIMEOUT;
         if !charge.set_before(bytes, deadline).await {
             return warn_of_loss(b"this node has no memory for it");
@@ -59,7 +64,6 @@ impl Abandoned {
         mut access: Box<dyn Access>,
         mut is_draining: watch::Receiver<bool>,
     ) {
-        self.executor.exempt_from_credit();
         let draining = is_draining.wait_for(|is_draining| *is_draining);
         drop(timeout(RESEND_WINDOW, draining).await);
         while !self.job.is_replaced() {

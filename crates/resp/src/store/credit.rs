@@ -38,6 +38,8 @@ pub(super) enum Role {
     },
     /// A write of a running job, on any connection: its retry, a further job or its result.
     Output,
+    /// A push that may be an output or a producer's.
+    PossibleOutput,
     /// Any other new data, such as an enqueue.
     Data,
     /// A write that needs no margin, such as a delete.
@@ -90,6 +92,9 @@ pub(super) struct Pool {
     bytes: u64,
     /// The bytes for the output of jobs in the second margin, which all steps have freed.
     output_bytes: u64,
+    /// The bytes that blocking pops have freed, less those of the outputs in the first margin.
+    /// Possible outputs take only these, so that producers cannot fill that margin.
+    unreplaced_bytes: i64,
     /// The bytes that workers have added in the second margin, and not freed again.
     overdraft_bytes: u64,
 }
@@ -102,6 +107,11 @@ impl Pool {
 
     pub(super) const fn on_room_in_first_margin(&mut self) {
         self.overdraft_bytes = 0;
+    }
+
+    fn replace(&mut self, bytes: u64) {
+        let debt_max = SAVED_BYTES_MAX.cast_signed();
+        self.unreplaced_bytes = (self.unreplaced_bytes - bytes.cast_signed()).max(-debt_max);
     }
 }
 
@@ -121,14 +131,19 @@ impl Credit {
             // Pops must go on, because they are what makes room.
             _ if self.is_exempt && !is_first => return Some(Reserve::Freeing),
             _ if self.is_exempt => {}
-            Role::Output if is_first => {}
+            Role::Output if is_first => pool.replace(bytes),
+            Role::PossibleOutput if is_first && bytes.cast_signed() <= pool.unreplaced_bytes => {
+                pool.replace(bytes)
+            }
             Role::Output => {
                 // It takes only what was freed, so it must not make pops wait.
                 pool.output_bytes = pool.output_bytes.checked_sub(bytes)?;
                 return Some(Reserve::Freeing);
             }
             Role::Growing { acknowledges } if is_first || acknowledges => self.has_stepped = true,
-            Role::Bookkeeping { .. } | Role::Data if bytes <= self.freed_bytes => {
+            Role::Bookkeeping { .. } | Role::PossibleOutput | Role::Data
+                if bytes <= self.freed_bytes =>
+            {
                 self.freed_bytes -= bytes
             }
             Role::Bookkeeping { is_registration } if !self.is_barred => {
@@ -162,6 +177,10 @@ impl Credit {
             pool.overdraft_bytes = pool.overdraft_bytes.saturating_sub(bytes);
             if is_blocking_pop {
                 earn(&mut pool.bytes, bytes + POP_BONUS_BYTES);
+                if pool.unreplaced_bytes < (SAVED_BYTES_MAX + SAVED_JOBS_MAX * bytes).cast_signed()
+                {
+                    pool.unreplaced_bytes += bytes.cast_signed();
+                }
             }
         }
     }
@@ -241,6 +260,18 @@ mod tests {
         let record = write(REGISTRATION, 200 << 10);
         assert!(recorder.pay(pool, record, Second).is_some());
         assert!(!pool.is_overdrawn());
+    }
+
+    #[test]
+    fn possible_outputs_only_replace_popped_jobs_in_the_first_margin() {
+        let [mut popper, mut child] = [Credit::default(); 2];
+        let pool = &mut Pool::default();
+        assert!(child.pay(pool, write(Role::Output, 2048), First).is_some());
+        popper.on_step(pool, write(POP, 5120));
+        let is_blocking_pop = false;
+        popper.on_step(pool, write(Role::Freeing { is_blocking_pop }, 5120));
+        assert_eq!(flood(&mut child, pool, Role::PossibleOutput, Second), 0);
+        assert_eq!(flood(&mut child, pool, Role::PossibleOutput, First), 3072);
     }
 
     #[test]

@@ -15,6 +15,9 @@ use crate::transaction::Unit;
 
 /// The number of abandoned writes at which pops wait, so that no more jobs move into memory.
 const ABANDONED_MAX: usize = 16;
+/// The memory of the abandoned writes that may be a producer's. They must not stop pops, so nothing
+/// else bounds them.
+const POSSIBLE_BYTES_MAX: usize = 16 << 20;
 
 /// The held jobs of one user in one database.
 #[derive(Debug, Default)]
@@ -23,6 +26,8 @@ pub(super) struct HeldJobs {
     latest: HashMap<u64, u64>,
     writes: u64,
     abandoned: usize,
+    /// The size of the abandoned possible outputs, which do not count in `abandoned`.
+    possible_bytes: usize,
 }
 
 impl HeldJobs {
@@ -39,6 +44,7 @@ pub(crate) struct HeldJob {
     digest: u64,
     number: u64,
     is_abandoned: bool,
+    possible_bytes: usize,
 }
 
 impl Executor {
@@ -55,6 +61,7 @@ impl Executor {
             digest,
             number: jobs.writes,
             is_abandoned: false,
+            possible_bytes: 0,
         })
     }
 
@@ -75,6 +82,18 @@ impl HeldJob {
         self.is_abandoned = true;
     }
 
+    /// Does the same for a possible output that needs `bytes` of memory. Returns false if too many
+    /// are kept already.
+    pub(crate) fn abandon_possible(&mut self, bytes: usize) -> bool {
+        let jobs = &mut self.store.0.queues.of(Some(&self.row)).held;
+        let fits = jobs.possible_bytes + bytes <= POSSIBLE_BYTES_MAX;
+        if fits {
+            jobs.possible_bytes += bytes;
+            self.possible_bytes += bytes;
+        }
+        fits
+    }
+
     /// Returns true if the worker has sent the write again.
     pub(crate) fn is_replaced(&self) -> bool {
         self.queue().held.latest.get(&self.digest) != Some(&self.number)
@@ -85,6 +104,7 @@ impl Drop for HeldJob {
     fn drop(&mut self) {
         let jobs = &mut self.queue().held;
         jobs.abandoned -= usize::from(self.is_abandoned);
+        jobs.possible_bytes -= self.possible_bytes;
         if jobs.latest.get(&self.digest) == Some(&self.number) {
             jobs.latest.remove(&self.digest);
         }

@@ -89,6 +89,11 @@ impl Unit {
         self.first_row().is_some_and(is_result) || self.holds_output(pushes_from_job)
     }
 
+    /// Returns true for a push that may be an output, but also a producer's.
+    pub(crate) fn is_possible_output(&self) -> bool {
+        self.holds_output(may_push_from_job) && !self.is_job_output()
+    }
+
     /// Returns true for Celery's record of a job, or for what may be an output and can wait for room.
     pub(crate) fn holds_job(&self) -> bool {
         self.is_record() || self.holds_output(may_push_from_job)
@@ -208,6 +213,7 @@ mod tests {
             for mut whole in [block(vec![push.clone(), unit("PEXPIRE q 9")]), push] {
                 whole.mark_retry(|_, id| id == b"popped");
                 assert_eq!(whole.is_job_output(), is_retry, "{body} {id}");
+                assert_ne!(whole.is_possible_output(), is_retry, "{body} {id}");
                 assert!(whole.holds_job() && whole.job_identity().is_some());
             }
         }

@@ -48,6 +48,7 @@ impl Transaction<'_> {
                 acknowledges: unit.acknowledges(),
             },
             Wrote::Data(_) if unit.is_job_output() => Role::Output,
+            Wrote::Data(_) if unit.is_possible_output() => Role::PossibleOutput,
             Wrote::Data(_) if self.is_bookkeeping(at) => bookkeeping(),
             Wrote::Data(_) => Role::Data,
             // A disk needs room for a message or an overwrite too.
