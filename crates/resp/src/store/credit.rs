@@ -37,7 +37,7 @@ pub(super) enum Role {
         is_registration: bool,
     },
     /// A write of a running job, on any connection: its retry, a further job or its result.
-    Output,
+    Output { is_push: bool },
     /// A push that may be an output or a producer's.
     PossibleOutput,
     /// Any other new data, such as an enqueue.
@@ -92,7 +92,7 @@ pub(super) struct Pool {
     bytes: u64,
     /// The bytes for the output of jobs in the second margin, which all steps have freed.
     output_bytes: u64,
-    /// The bytes that blocking pops have freed, less those of the outputs in the first margin.
+    /// The bytes that blocking pops have freed, less those that jobs have pushed in the first margin.
     /// Possible outputs take only these, so that producers cannot fill that margin.
     unreplaced_bytes: i64,
     /// The bytes that workers have added in the second margin, and not freed again.
@@ -131,11 +131,12 @@ impl Credit {
             // Pops must go on, because they are what makes room.
             _ if self.is_exempt && !is_first => return Some(Reserve::Freeing),
             _ if self.is_exempt => {}
-            Role::Output if is_first => pool.replace(bytes),
+            Role::Output { is_push: true } if is_first => pool.replace(bytes),
+            Role::Output { .. } if is_first => {}
             Role::PossibleOutput if is_first && bytes.cast_signed() <= pool.unreplaced_bytes => {
                 pool.replace(bytes)
             }
-            Role::Output => {
+            Role::Output { .. } => {
                 // It takes only what was freed, so it must not make pops wait.
                 pool.output_bytes = pool.output_bytes.checked_sub(bytes)?;
                 return Some(Reserve::Freeing);
@@ -210,6 +211,7 @@ mod tests {
     };
 
     const REGISTRATION: Role = Role::REGISTRATION;
+    const PUSH: Role = Role::Output { is_push: true };
 
     const fn write(role: Role, bytes: u64) -> Write {
         Write { role, bytes }
@@ -253,10 +255,10 @@ mod tests {
     fn outputs_take_only_freed_bytes_of_the_second_margin_and_none_of_a_record() {
         let [mut popper, mut child, mut recorder] = [Credit::default(); 3];
         let pool = &mut Pool::default();
-        assert_eq!(flood(&mut child, pool, Role::Output, Second), 0);
+        assert_eq!(flood(&mut child, pool, PUSH, Second), 0);
         popper.on_step(pool, write(POP, 200 << 10));
-        assert_eq!(flood(&mut child, pool, Role::Output, Second), 200 << 10);
-        assert!(child.pay(pool, write(Role::Output, 100), Second).is_some());
+        assert_eq!(flood(&mut child, pool, PUSH, Second), 200 << 10);
+        assert!(child.pay(pool, write(PUSH, 100), Second).is_some());
         let record = write(REGISTRATION, 200 << 10);
         assert!(recorder.pay(pool, record, Second).is_some());
         assert!(!pool.is_overdrawn());
@@ -266,7 +268,9 @@ mod tests {
     fn possible_outputs_only_replace_popped_jobs_in_the_first_margin() {
         let [mut popper, mut child] = [Credit::default(); 2];
         let pool = &mut Pool::default();
-        assert!(child.pay(pool, write(Role::Output, 2048), First).is_some());
+        assert!(child.pay(pool, write(PUSH, 2048), First).is_some());
+        let result = write(Role::Output { is_push: false }, 2048);
+        assert!(child.pay(pool, result, First).is_some());
         popper.on_step(pool, write(POP, 5120));
         let is_blocking_pop = false;
         popper.on_step(pool, write(Role::Freeing { is_blocking_pop }, 5120));
@@ -276,8 +280,9 @@ mod tests {
 
     #[test]
     fn an_abandoned_job_needs_no_credit_and_stops_no_pop() {
-        for role in [Role::Output, REGISTRATION] {
+        for role in [PUSH, REGISTRATION] {
             let (mut credit, pool) = (Credit::default(), &mut Pool::default());
+            credit.on_step(pool, write(POP, 0));
             let job = write(role, 2 * OVERDRAFT_BYTES_MAX);
             assert_eq!(credit.pay(pool, job, Second), None);
             credit.exempt();

@@ -47,7 +47,9 @@ impl Transaction<'_> {
             Wrote::Step(Reserve::Growing) => Role::Growing {
                 acknowledges: unit.acknowledges(),
             },
-            Wrote::Data(_) if unit.is_job_output() => Role::Output,
+            Wrote::Data(_) if unit.is_job_output() => Role::Output {
+                is_push: unit.job_identity().is_some(),
+            },
             Wrote::Data(_) if unit.is_possible_output() => Role::PossibleOutput,
             Wrote::Data(_) if self.is_bookkeeping(at) => bookkeeping(),
             Wrote::Data(_) => Role::Data,
