@@ -22,4 +22,5 @@ mod pubsub;
 mod sentinel;
 mod shards;
 mod watch;
+mod worker_timeouts;
 mod workers;

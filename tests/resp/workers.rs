@@ -9,11 +9,11 @@ use crate::harness::wire::{Connection, Value};
 use crate::harness::{Cluster, signal};
 
 /// Returns a cluster whose database 0 is full, and has `count` copies of `job` in the list `jobs`.
-fn full_database(job: &str, count: usize) -> Cluster {
+pub(super) fn full_database(job: &str, count: usize) -> Cluster {
     full_database_on("1", job, count)
 }
 
-fn full_database_on(nodes: &str, job: &str, count: usize) -> Cluster {
+pub(super) fn full_database_on(nodes: &str, job: &str, count: usize) -> Cluster {
     let cluster = Cluster::start(&["--nodes", nodes, "--masters", "1"]);
     let mut producer = Connection::open_when_serving(cluster.resp_addr(1));
     for _ in 0..count {
@@ -27,6 +27,22 @@ fn full_database_on(nodes: &str, job: &str, count: usize) -> Cluster {
         producer.run("LPUSH probe job").is_error("OOM")
     });
     cluster
+}
+
+/// Fills a full database with Celery's records, until not even one of 200 kB fits.
+pub(super) fn fill_both_margins(cluster: &Cluster) {
+    let (mut recorder, job) = (Connection::open(cluster.resp_addr(1)), "j".repeat(200_000));
+    let mut is_refused = |no| {
+        for line in ["MULTI", "ZADD unacked_index 1 filler"] {
+            recorder.run(line);
+        }
+        recorder.call(&["HSET", "unacked", &format!("filler{no}"), &job]);
+        // The command behind it keeps the block from waiting.
+        recorder.send_raw(b"EXEC\nPING\n");
+        [recorder.read(), recorder.read()][0].is_error("OOM")
+    };
+    let count = (0..100).position(&mut is_refused).expect("a refusal");
+    assert!(count > 30, "only {count} records fit into margins of 8 MiB");
 }
 
 /// Runs a `MULTI` block, and returns the reply of `EXEC`.
@@ -101,9 +117,10 @@ fn the_retry_of_a_job_waits_for_room_in_a_full_database() {
 
 #[test]
 #[ignore = "slow"]
-fn celerys_record_waits_for_room_if_no_pop_has_paid_for_it() {
-    let job = "j".repeat(100_000);
+fn celerys_record_needs_no_pop_and_waits_once_both_margins_are_full() {
+    let job = "j".repeat(500_000);
     let cluster = full_database(&job, 1);
+    fill_both_margins(&cluster);
     let [mut recorder, mut other] = [(); 2].map(|()| Connection::open(cluster.resp_addr(1)));
     let record = format!("HSET unacked a {job}");
     for line in ["MULTI", "ZADD unacked_index 1 a", &record] {
@@ -122,8 +139,9 @@ fn celerys_record_waits_for_room_if_no_pop_has_paid_for_it() {
 #[test]
 #[ignore = "slow"]
 fn a_record_stops_waiting_once_its_client_sends_more() {
-    let job = "j".repeat(100_000);
+    let job = "j".repeat(500_000);
     let cluster = full_database(&job, 1);
+    fill_both_margins(&cluster);
     let mut recorder = Connection::open(cluster.resp_addr(1));
     for line in [
         "MULTI",
@@ -137,168 +155,6 @@ fn a_record_stops_waiting_once_its_client_sends_more() {
     recorder.send_raw(b"EXEC\n");
     wait_until("the block has arrived", || commands() > before);
     recorder.run("PING").expect_error("OOM");
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_pickled_retry_of_any_size_is_accepted_in_a_full_database() {
-    let body = "j".repeat(1_500_000);
-    let job = |id| format!(r#"{{"body": "{body}", "properties": {{"correlation_id": "{id}"}}}}"#);
-    let cluster = full_database(&job("a"), 1);
-    let [mut popper, mut child] = [(); 2].map(|()| Connection::open(cluster.resp_addr(1)));
-    popper.run("BRPOP jobs 0");
-    assert_eq!(child.call(&["LPUSH", "more", &job("a")]).integer(), 1);
-    // Together they exceed the first margin, and what the pop has freed.
-    for no in 1..=6 {
-        give_up(&cluster, 1, &[&["LPUSH", &format!("q{no}"), &job("a")]]);
-    }
-    assert_eq!(popper.run("BRPOP q1 0").items()[1].text(), job("a"));
-    assert_eq!(popper.run("CONFIG SET maxmemory 1gb"), Value::ok());
-    wait_until("all retries are stored", || {
-        popper.run("EXISTS q2 q3 q4 q5 q6").integer() == 5
-    });
-}
-
-#[test]
-#[ignore = "slow"]
-fn other_pushes_of_protocol_1_replace_popped_jobs_or_wait_even_without_their_clients() {
-    let job = |id| format!(r#"{{"body": "gASV", "properties": {{"correlation_id": "{id}"}}}}"#);
-    let cluster = full_database_on("2", &job(0).repeat(10), 2);
-    let [mut popper, mut near] = [(); 2].map(|()| Connection::open(cluster.resp_addr(1)));
-    let mut far = Connection::open_when_serving(cluster.resp_addr(2));
-    wait_until("the other node refuses producers", || {
-        far.run("LPUSH probe job").is_error("OOM")
-    });
-    popper.run("BRPOP jobs 0");
-    assert_eq!(near.call(&["LPUSH", "next", &job(1)]).integer(), 1);
-    far.send(&["LPUSH", "waiting", &job(2)]);
-    // More than would stop pops, if they were known to be a worker's.
-    for id in 10..30 {
-        give_up(&cluster, 2, &[&["LPUSH", "abandoned", &job(id)]]);
-    }
-    // They may as well be a producer's, so they take no margin.
-    assert_eq!(popper.run("BRPOP waiting abandoned 9"), Value::NullArray);
-    let popped = Connection::open(cluster.resp_addr(2)).run("BRPOP jobs 60");
-    assert_eq!(popped.items().len(), 2);
-    assert_eq!(popper.run("CONFIG SET maxmemory 1gb"), Value::ok());
-    assert_eq!(far.read().integer(), 1);
-    wait_until("all pushes are stored", || {
-        popper.run("LLEN abandoned").integer() == 20
-    });
-}
-
-#[test]
-#[ignore = "slow"]
-fn abandoned_pushes_of_protocol_1_have_a_bound() {
-    if skips_long_check() {
-        return;
-    }
-    let (cluster, body) = (full_database("job", 1), "j".repeat(1_000_000));
-    for id in 0..20 {
-        let job = format!(r#"{{"body": "{body}", "properties": {{"correlation_id": "{id}"}}}}"#);
-        give_up(&cluster, 1, &[&["LPUSH", "abandoned", &job]]);
-    }
-    let mut reader = Connection::open(cluster.resp_addr(1));
-    wait_until("the listener has noticed the closed connections", || {
-        reader.run("CLIENT LIST").text().lines().count() == 1
-    });
-    assert_eq!(reader.run("CONFIG SET maxmemory 1gb"), Value::ok());
-    for _ in 0..15 {
-        assert_eq!(reader.run("BRPOP abandoned 60").items().len(), 2);
-    }
-    assert_eq!(reader.run("BRPOP abandoned 5"), Value::NullArray);
-}
-
-/// Returns a retry as Celery sends it. Only the `tag` differs when it is sent again.
-fn retry_of(body: &str, tag: usize) -> String {
-    format!(r#"{{"body": "{body}", "retries": 1, "delivery_tag": {tag}}}"#)
-}
-
-/// Sends commands one by one, and closes the connection before the reply to the last.
-fn give_up(cluster: &Cluster, node: u64, commands: &[&[&str]]) {
-    let mut worker = Connection::open(cluster.resp_addr(node));
-    let (last, earlier) = commands.split_last().expect("a command");
-    earlier.iter().for_each(|args| drop(worker.call(args)));
-    let received = || cluster.gauge(node, "catena_resp_commands_total");
-    let before = received();
-    worker.send(last);
-    wait_until("the command has arrived", || received() > before);
-}
-
-#[test]
-#[ignore = "slow"]
-fn the_jobs_of_a_worker_that_gives_up_are_stored_once_in_the_second_margin() {
-    let (cluster, job) = (full_database("job", 1), "j".repeat(100_000));
-    let open = || Connection::open(cluster.resp_addr(1));
-    let mut fields = 0..;
-    wait_until("the first margin is full", || {
-        let fill = |no| {
-            let registration = ["HSET", "unacked", &format!("{no}"), &job[..60_000]];
-            open().call(&registration).is_error("OOM")
-        };
-        fields.by_ref().take(10).any(fill)
-    });
-    for tag in 0..3 {
-        give_up(&cluster, 1, &[&["LPUSH", "retries", &retry_of(&job, tag)]]);
-    }
-    let index = ["ZADD", "unacked_index", "1", "a"];
-    let record = ["HSET", "unacked", "a", &job];
-    give_up(&cluster, 1, &[&["MULTI"], &index, &record, &["EXEC"]]);
-    let mut reader = open();
-    wait_until("both jobs are stored", || {
-        reader.run("HEXISTS unacked a").integer() == 1 && reader.run("LLEN retries").integer() > 0
-    });
-    let last = retry_of(&job, 2);
-    assert_eq!(reader.run("LRANGE retries 0 -1"), Value::bulks(&[&last]));
-}
-
-#[test]
-#[ignore = "slow"]
-fn pops_wait_while_abandoned_jobs_find_no_room() {
-    if skips_long_check() {
-        return;
-    }
-    let (cluster, body) = (full_database("job", 1_000), "j".repeat(500_000));
-    let count = 40;
-    for no in 0..count {
-        let retry = retry_of(&format!("{no}{body}"), 0);
-        give_up(&cluster, 1, &[&["LPUSH", "retries", &retry]]);
-    }
-    let mut worker = Connection::open(cluster.resp_addr(1));
-    wait_until("pops wait", || worker.run("BRPOP jobs 0.5").is_nil());
-    assert_eq!(worker.run("CONFIG SET maxmemory 1gb"), Value::ok());
-    wait_until("all jobs are stored", || {
-        worker.run("LLEN retries").integer() == count
-    });
-    assert_eq!(worker.run("BRPOP jobs 0"), Value::bulks(&["jobs", "job"]));
-}
-
-#[test]
-#[ignore = "slow"]
-fn an_abandoned_retry_is_stored_once_after_an_outage() {
-    if skips_long_check() {
-        return;
-    }
-    let mut cluster = Cluster::start(&["--nodes", "3", "--masters", "1"]);
-    let (head, tail) = (cluster.with_role(1, "head"), cluster.with_role(1, "tail"));
-    let mut other = Connection::open_when_serving(cluster.resp_addr(tail));
-    other.run("LPUSH jobs a").integer();
-    cluster.kill_master(1);
-    // The head never reads the push, whose outcome is unknown when its connection closes.
-    signal(cluster.pid(head), Signal::STOP);
-    give_up(&cluster, tail, &[&["LPUSH", "retries", &retry_of("", 0)]]);
-    // Together these take longer than the listener needs to notice that.
-    for _ in 0..2 {
-        other.run("SET probe 1").expect_error("UN");
-    }
-    cluster.kill(head);
-    cluster.restart_master(1);
-    wait_until("the retry is stored, and no write is waiting", || {
-        other.run("EXISTS retries") == Value::Integer(1)
-            && cluster.gauge(tail, "catena_resp_connections") == 1.0
-            && cluster.gauge(tail, "catena_resp_buffered_bytes") == 0.0
-    });
-    assert_eq!(other.run("LLEN retries").integer(), 1);
 }
 
 #[test]

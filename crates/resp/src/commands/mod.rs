@@ -231,6 +231,8 @@ pub(crate) struct Call {
     cancellation: Option<Arc<Cancellation>>,
     /// True if it pushes the retry of a job, although the message has no header that says so.
     pub(crate) is_retry: bool,
+    /// True if it pushes a job for which its worker has already stopped waiting once.
+    pub(crate) is_overdue: bool,
 }
 
 impl Call {
@@ -275,6 +277,7 @@ impl Call {
             effect,
             cancellation: None,
             is_retry: false,
+            is_overdue: false,
         }
     }
 

@@ -19,7 +19,7 @@ use crate::reply::{ErrorKind, Reply};
 use crate::store::{Executor, HeldJob, Pipeline};
 use crate::transaction::Unit;
 
-/// Time for which the worker may send the write again. Celery does so within a second.
+/// Time for which the worker may send a push again. Celery does so within a second.
 const RESEND_WINDOW: Duration = Duration::from_secs(3);
 /// The memory that is charged beyond the write's size, for its task and its input buffer. This also
 /// bounds the number of such writes.
@@ -34,11 +34,11 @@ pub(super) struct Abandoned {
 
 impl Connection {
     /// Keeps `unit`, which has not been executed, for after the end of the connection.
-    pub(super) async fn abandon(&mut self, unit: Unit, mut job: HeldJob, executor: Executor) {
+    pub(super) async fn abandon(&mut self, mut unit: Unit, mut job: HeldJob, executor: Executor) {
         let bytes = MEMORY_EXEMPT_BYTES + OVERHEAD_BYTES + unit.bytes();
         if !unit.is_possible_output() {
             job.abandon();
-            executor.exempt_from_credit();
+            unit.mark_overdue();
         } else if !job.abandon_possible(bytes) {
             return warn_of_loss(b"too many pushes of Celery's protocol 1 wait for room");
         }
@@ -64,8 +64,11 @@ impl Abandoned {
         mut access: Box<dyn Access>,
         mut is_draining: watch::Receiver<bool>,
     ) {
-        let draining = is_draining.wait_for(|is_draining| *is_draining);
-        drop(timeout(RESEND_WINDOW, draining).await);
+        // A record can safely run twice, so it does not wait to be replaced.
+        if !self.unit.is_record() {
+            let draining = is_draining.wait_for(|is_draining| *is_draining);
+            drop(timeout(RESEND_WINDOW, draining).await);
+        }
         while !self.job.is_replaced() {
             match self.attempt(&mut *access).await {
                 Reply::Error(_, kind) if kind.is_retryable() || kind == ErrorKind::OverQuota => {

@@ -13,11 +13,10 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Connection;
-use super::wire::Received;
 use crate::Denied;
 use crate::collection::{Kind, wrong_type};
 use crate::commands::numbers::integer;
-use crate::commands::{Call, Cancellation, Outcome, word};
+use crate::commands::{Call, Outcome, word};
 use crate::feed::{Demand, Waiter};
 use crate::info::Wait;
 use crate::limits::{COMMAND_BYTES_MAX, MEMORY_EXEMPT_BYTES, POP_TIMEOUT, UNIT_OPS_MAX};
@@ -295,7 +294,8 @@ impl Connection {
     }
 
     /// Runs the command once. Returns null if it was canceled before it took anything, at the
-    /// `deadline` or at the end of the input. The input is not read before `reads_from`.
+    /// `deadline` or at the end of the input. The input is not read before `reads_from`. A unit that
+    /// is cancelable already keeps its state.
     pub(super) async fn attempt(
         &mut self,
         unit: &Unit,
@@ -308,7 +308,7 @@ impl Connection {
             Ok(executor) => executor.clone(),
             Err(refusal) => return refusal,
         };
-        let cancellation = Arc::new(Cancellation::default());
+        let cancellation = unit.cancellation().cloned().unwrap_or_default();
         let mut units = VecDeque::from([unit.cancelable(&cancellation)]);
         let (wire, mailbox) = (&mut self.wire, &self.mailbox);
         // A deep pipeline of commands that do not block must not be read ahead without a bound.
@@ -317,9 +317,7 @@ impl Connection {
             if let Some(at) = reads_from {
                 sleep_until(at).await;
             }
-            while let Ok(Received::Input | Received::Nothing) =
-                wire.receive(mailbox, input_max).await
-            {}
+            wire.receive_all(mailbox, input_max).await;
             cancellation.cancel(wire.is_closed);
         });
         if futures::poll!(&mut ended).is_ready() {

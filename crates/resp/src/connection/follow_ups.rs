@@ -5,15 +5,21 @@
 //! qualify, and they stop when their connection closes, unless they hold the only copy of a job.
 
 use std::io;
+use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::Connection;
 use super::abandoned::warn_of_loss;
 use super::blocking::{RETRY_DELAY, ROOM_POLL_INTERVAL};
-use crate::limits::{POP_TIMEOUT, RETRY_TIMEOUT};
+use crate::limits::{MEMORY_EXEMPT_BYTES, POP_TIMEOUT, RETRY_TIMEOUT};
 use crate::reply::{ErrorKind, Reply};
 use crate::transaction::Unit;
+
+/// Time after which a write that holds a job looks for the end of its connection. It must know that
+/// before its worker has reconnected, and pops or sends the write again.
+const HELD_READ_DELAY: Duration = Duration::from_millis(250);
 
 impl Connection {
     /// Returns true if the only pending unit that must still be executed is a follow-up.
@@ -33,17 +39,17 @@ impl Connection {
             return Ok(());
         };
         self.execute_pending().await?;
-        let began = Instant::now();
-        // A client may end its input and still wait for the reply.
-        let reads_from = Some(began + RETRY_TIMEOUT);
+        let (mut unit, began) = (unit.cancelable(&Arc::default()), Instant::now());
         let holds_job = unit.holds_job();
         // These may hold the only copy of a job, so they wait for as long as their client does.
         let may_hold_job = holds_job || matches!(unit, Unit::Exec(_)) && unit.registers();
         let executor = self.executor.as_ref().ok();
         let held =
-            executor.and_then(|executor| Some((executor.hold_job(&unit)?, executor.clone())));
+            executor.and_then(|executor| Some((executor.hold_job(&mut unit)?, executor.clone())));
+        // A client may end its input and still wait for the reply.
+        let reads_from = began + held.as_ref().map_or(RETRY_TIMEOUT, |_| HELD_READ_DELAY);
         loop {
-            let reply = self.attempt(&unit, None, None, reads_from).await;
+            let reply = self.attempt(&unit, None, None, Some(reads_from)).await;
             // Further input may hide the end of the connection.
             let is_patient = may_hold_job && self.wire.input.is_empty();
             let has_time = is_patient || began.elapsed() < POP_TIMEOUT;
@@ -64,7 +70,13 @@ impl Connection {
                     return Ok(());
                 }
             };
-            sleep(delay).await;
+            let ended = async {
+                sleep_until(reads_from).await;
+                self.wire
+                    .receive_all(&self.mailbox, MEMORY_EXEMPT_BYTES)
+                    .await;
+            };
+            drop(timeout(delay, ended).await);
         }
     }
 }

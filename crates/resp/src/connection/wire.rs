@@ -232,6 +232,12 @@ impl Wire {
         received
     }
 
+    /// Receives until the input ends.
+    pub(super) async fn receive_all(&mut self, mailbox: &Mailbox, input_max: usize) {
+        while let Ok(Received::Input | Received::Nothing) = self.receive(mailbox, input_max).await {
+        }
+    }
+
     /// Sends the remaining replies, and closes the connection.
     pub(super) async fn close(mut self) -> io::Result<()> {
         self.wait(OUTPUT_PROGRESS_TIMEOUT, Self::poll_send).await?;

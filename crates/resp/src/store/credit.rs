@@ -57,6 +57,8 @@ pub(super) struct Write {
     pub(super) role: Role,
     /// The bytes that it frees if its role is [`Role::Freeing`], and otherwise those that it adds.
     pub(super) bytes: u64,
+    /// True if it holds a job that cannot wait for credit.
+    pub(super) is_urgent: bool,
 }
 
 /// The credit of one connection.
@@ -69,8 +71,6 @@ pub(super) struct Credit {
     has_stepped: bool,
     /// True if it has run out of credit since its last step, and so is taken for a producer.
     is_barred: bool,
-    /// True if its client has left a job behind, which cannot wait for credit.
-    is_exempt: bool,
 }
 
 impl Default for Credit {
@@ -80,7 +80,6 @@ impl Default for Credit {
             freed_bytes: 0,
             has_stepped: false,
             is_barred: false,
-            is_exempt: false,
         }
     }
 }
@@ -125,12 +124,19 @@ impl Credit {
     /// Pays for a write in `margin`, and returns the reserve that its batch asks for. Returns `None`
     /// if the write may not use that margin.
     pub(super) fn pay(&mut self, pool: &mut Pool, write: Write, margin: Margin) -> Option<Reserve> {
-        let (Write { role, bytes }, is_first) = (write, margin == Margin::First);
+        // Without credit, it is no overdraft either. Pops must go on, because they make room.
+        let reserve = match margin {
+            Margin::First => Reserve::Growing,
+            Margin::Second => Reserve::Freeing,
+        };
+        self.charge(pool, write, margin)
+            .or(write.is_urgent.then_some(reserve))
+    }
+
+    fn charge(&mut self, pool: &mut Pool, write: Write, margin: Margin) -> Option<Reserve> {
+        let (Write { role, bytes, .. }, is_first) = (write, margin == Margin::First);
         match role {
             Role::Freeing { .. } => return Some(Reserve::Freeing),
-            // Pops must go on, because they are what makes room.
-            _ if self.is_exempt && !is_first => return Some(Reserve::Freeing),
-            _ if self.is_exempt => {}
             Role::Output { is_push: true } if is_first => pool.replace(bytes),
             Role::Output { .. } if is_first => {}
             Role::PossibleOutput if is_first && bytes.cast_signed() <= pool.unreplaced_bytes => {
@@ -166,7 +172,7 @@ impl Credit {
     }
 
     /// Credits a committed step.
-    pub(super) fn on_step(&mut self, pool: &mut Pool, Write { role, bytes }: Write) {
+    pub(super) fn on_step(&mut self, pool: &mut Pool, Write { role, bytes, .. }: Write) {
         (self.has_stepped, self.is_barred, self.freed_bytes) = (true, false, 0);
         self.bytes = self.bytes.max(OWN_BYTES_MIN);
         if let Role::Freeing { is_blocking_pop } = role {
@@ -191,10 +197,6 @@ impl Credit {
         (self.bytes, self.is_barred) = (self.bytes.max(OWN_BYTES_MIN), false);
     }
 
-    pub(super) const fn exempt(&mut self) {
-        self.is_exempt = true;
-    }
-
     /// Records that bookkeeping was refused.
     pub(super) const fn on_refused(&mut self) {
         self.is_barred = true;
@@ -214,7 +216,11 @@ mod tests {
     const PUSH: Role = Role::Output { is_push: true };
 
     const fn write(role: Role, bytes: u64) -> Write {
-        Write { role, bytes }
+        Write {
+            role,
+            bytes,
+            is_urgent: false,
+        }
     }
 
     /// Returns the bytes that a connection adds until it is refused.
@@ -279,13 +285,13 @@ mod tests {
     }
 
     #[test]
-    fn an_abandoned_job_needs_no_credit_and_stops_no_pop() {
+    fn an_urgent_write_needs_no_credit_and_stops_no_pop() {
         for role in [PUSH, REGISTRATION] {
             let (mut credit, pool) = (Credit::default(), &mut Pool::default());
             credit.on_step(pool, write(POP, 0));
-            let job = write(role, 2 * OVERDRAFT_BYTES_MAX);
+            let mut job = write(role, 2 * OVERDRAFT_BYTES_MAX);
             assert_eq!(credit.pay(pool, job, Second), None);
-            credit.exempt();
+            job.is_urgent = true;
             assert_eq!(credit.pay(pool, job, Second), Some(Reserve::Freeing));
             assert!(!pool.is_overdrawn());
         }

@@ -5,15 +5,17 @@
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::MutexGuard;
 
 use super::queues::Queue;
 use super::{Executor, Store};
+use crate::commands::Cancellation;
 use crate::transaction::Unit;
 
-/// The number of abandoned writes at which pops wait, so that no more jobs move into memory.
+/// The number of abandoned writes at which pops wait, so that no more jobs run and leave theirs.
 const ABANDONED_MAX: usize = 16;
 /// The memory of the abandoned writes that may be a producer's. They must not stop pops, so nothing
 /// else bounds them.
@@ -25,14 +27,18 @@ pub(super) struct HeldJobs {
     /// The number of the latest write for each digest of a job.
     latest: HashMap<u64, u64>,
     writes: u64,
+    /// The state of each record's connection, by the number of the write.
+    records: HashMap<u64, Arc<Cancellation>>,
     abandoned: usize,
     /// The size of the abandoned possible outputs, which do not count in `abandoned`.
     possible_bytes: usize,
 }
 
 impl HeldJobs {
-    pub(super) const fn has_backlog(&self) -> bool {
-        self.abandoned >= ABANDONED_MAX
+    /// Returns true if pops must wait. A worker that has given up on a record would otherwise take
+    /// its next job, and this node's death would lose both.
+    pub(super) fn has_backlog(&self) -> bool {
+        self.abandoned >= ABANDONED_MAX || self.records.values().any(|state| state.is_canceled())
     }
 }
 
@@ -48,26 +54,28 @@ pub(crate) struct HeldJob {
 }
 
 impl Executor {
-    /// Registers `unit` as the latest write of its job, if it has one.
-    pub(crate) fn hold_job(&self, unit: &Unit) -> Option<HeldJob> {
-        let (queues, row) = (&self.store.0.queues, unit.first_row()?);
-        let digest = queues.hasher.hash_one((row, unit.job_identity()?));
-        let jobs = &mut queues.of(Some(row)).held;
+    /// Registers `unit` as the latest write of its job, if it has one. It is overdue if it replaces
+    /// an earlier write.
+    pub(crate) fn hold_job(&self, unit: &mut Unit) -> Option<HeldJob> {
+        let (queues, identity) = (&self.store.0.queues, unit.job_identity()?);
+        let row = unit.first_row()?.clone();
+        let digest = queues.hasher.hash_one((&row, identity));
+        let jobs = &mut queues.of(Some(&row)).held;
         jobs.writes += 1;
-        jobs.latest.insert(digest, jobs.writes);
+        if jobs.latest.insert(digest, jobs.writes).is_some() {
+            unit.mark_overdue();
+        }
+        if let Some(state) = unit.cancellation().filter(|_| unit.is_record()) {
+            jobs.records.insert(jobs.writes, Arc::clone(state));
+        }
         Some(HeldJob {
             store: self.store.clone(),
-            row: row.clone(),
+            row,
             digest,
             number: jobs.writes,
             is_abandoned: false,
             possible_bytes: 0,
         })
-    }
-
-    /// Lets this connection's writes use both margins without credit.
-    pub(crate) fn exempt_from_credit(&self) {
-        self.meter.worker.lock().credit.exempt();
     }
 }
 
@@ -103,6 +111,7 @@ impl HeldJob {
 impl Drop for HeldJob {
     fn drop(&mut self) {
         let jobs = &mut self.queue().held;
+        jobs.records.remove(&self.number);
         jobs.abandoned -= usize::from(self.is_abandoned);
         jobs.possible_bytes -= self.possible_bytes;
         if jobs.latest.get(&self.digest) == Some(&self.number) {

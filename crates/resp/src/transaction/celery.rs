@@ -63,23 +63,40 @@ fn is_result(row: &Bytes) -> bool {
 impl Unit {
     /// Marks the push of a retry in protocol 1. `was_popped` gets the queue's row and the task's ID.
     pub(crate) fn mark_retry(&mut self, was_popped: impl FnOnce(&Bytes, &[u8]) -> bool) {
+        if let Some(call) = self.first_call_mut()
+            && call.spec().name == "lpush"
+            && let [_, row, message] = call.args()
+            && let Some(id) = id_in_protocol_1(message)
+        {
+            call.is_retry = match retries_in_body(message) {
+                Some(retries) => retries > 0,
+                None => was_popped(row, id),
+            };
+        }
+    }
+
+    /// Records that the worker has given up on this write, or on an earlier one of the same job.
+    pub(crate) fn mark_overdue(&mut self) {
+        if let Some(call) = self.first_call_mut() {
+            call.is_overdue = true;
+        }
+    }
+
+    fn first_call_mut(&mut self) -> Option<&mut Call> {
         match self {
-            Self::Call(call) if call.spec().name == "lpush" => {
-                if let [_, row, message] = call.args()
-                    && let Some(id) = id_in_protocol_1(message)
-                {
-                    call.is_retry = match retries_in_body(message) {
-                        Some(retries) => retries > 0,
-                        None => was_popped(row, id),
-                    };
-                }
-            }
-            Self::Exec(exec) => {
-                if let Some(first) = exec.units.first_mut() {
-                    first.mark_retry(was_popped);
-                }
-            }
-            _ => {}
+            Self::Call(call) => Some(call),
+            Self::Exec(exec) => exec.units.first_mut()?.first_call_mut(),
+            Self::Eval(_) | Self::Ready(_) => None,
+        }
+    }
+
+    /// Returns true if the unit may use both margins without credit, because a wait would put its
+    /// job at risk. What may be a producer's never does.
+    pub(crate) fn is_urgent(&self) -> bool {
+        match self {
+            Self::Call(call) => call.is_overdue && pushes_from_job(call),
+            Self::Exec(exec) => self.is_record() || exec.units.first().is_some_and(Self::is_urgent),
+            Self::Eval(_) | Self::Ready(_) => false,
         }
     }
 
@@ -119,7 +136,8 @@ impl Unit {
         }
     }
 
-    fn is_record(&self) -> bool {
+    /// Returns true for the block with which Celery records a job that it has popped.
+    pub(crate) fn is_record(&self) -> bool {
         let is_index = |row: &Bytes| row.ends_with(b"unacked_index");
         matches!(self, Self::Exec(_))
             && self.first_row().is_some_and(is_index)
@@ -216,6 +234,29 @@ mod tests {
                 assert_ne!(whole.is_possible_output(), is_retry, "{body} {id}");
                 assert!(whole.holds_job() && whole.job_identity().is_some());
             }
+        }
+    }
+
+    #[test]
+    fn only_a_record_and_the_overdue_push_of_a_job_are_urgent() {
+        let record = block(vec![
+            unit("ZADD unacked_index 1 a"),
+            unit("HSET unacked a job"),
+        ]);
+        let unknown = r#"{"body": "gASV", "properties": {"correlation_id": "a"}}"#;
+        for (mut whole, expected) in [
+            (record, [true, true]),
+            (push(1, "null"), [false, true]),
+            (
+                block(vec![push(1, "null"), unit("PEXPIRE q 9")]),
+                [false, true],
+            ),
+            (lpush(unknown.into()), [false, false]),
+            (unit("SETEX celery-task-meta-a 9 v"), [false, false]),
+        ] {
+            let at_first = whole.is_urgent();
+            whole.mark_overdue();
+            assert_eq!([at_first, whole.is_urgent()], expected, "{whole:?}");
         }
     }
 

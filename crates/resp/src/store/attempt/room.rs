@@ -60,7 +60,12 @@ impl Transaction<'_> {
             }
             Wrote::Changes | Wrote::Nothing => Role::Other,
         };
-        Write { role, bytes }
+        let is_urgent = unit.is_urgent();
+        Write {
+            role,
+            bytes,
+            is_urgent,
+        }
     }
 
     /// Returns the reserve that each writer could pay for in `room`, and its position.
