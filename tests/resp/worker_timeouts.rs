@@ -56,23 +56,25 @@ fn a_retry_takes_the_second_margin_when_it_is_sent_again_or_abandoned() {
 
 #[test]
 #[ignore = "slow"]
-fn an_abandoned_record_stops_pops_and_a_resent_retry_is_stored_once() {
-    let (cluster, job) = (full_database("job", 100), "j".repeat(500_000));
+fn an_abandoned_record_stops_later_workers_and_a_resent_retry_is_stored_once() {
+    let (cluster, job) = (full_database("job", 2_000), "j".repeat(500_000));
     fill_both_margins(&cluster);
     for tag in 0..3 {
         give_up(&cluster, 1, &[&["LPUSH", "retries", &retry_of(&job, tag)]]);
     }
-    let mut worker = Connection::open(cluster.resp_addr(1));
-    assert_eq!(worker.run("BRPOP jobs 60").items().len(), 2);
+    let mut other = Connection::open(cluster.resp_addr(1));
+    assert_eq!(other.run("BRPOP jobs 60").items().len(), 2);
     let index = ["ZADD", "unacked_index", "1", "a"];
     let record = ["HSET", "unacked", "a", &job];
     give_up(&cluster, 1, &[&["MULTI"], &index, &record, &["EXEC"]]);
+    let mut worker = Connection::open(cluster.resp_addr(1));
     wait_until("pops wait", || worker.run("BRPOP jobs 0.5").is_nil());
-    assert!(worker.run("LLEN jobs").integer() > 0);
+    assert_eq!(worker.run("BLMOVE jobs jobs LEFT LEFT 60").text(), "job");
+    assert_eq!(other.run("BRPOP jobs 60").items().len(), 2);
     assert_eq!(worker.run("CONFIG SET maxmemory 1gb"), Value::ok());
     assert_eq!(worker.run("BRPOP jobs 60").items().len(), 2);
     assert_eq!(worker.run("HEXISTS unacked a").integer(), 1);
-    wait_for_abandoned_writes(&cluster, 1);
+    wait_for_abandoned_writes(&cluster, 2);
     let last = retry_of(&job, 2);
     assert_eq!(worker.run("LRANGE retries 0 -1"), Value::bulks(&[&last]));
 }
@@ -101,7 +103,7 @@ fn a_pickled_retry_of_any_size_is_accepted_in_a_full_database() {
 #[ignore = "slow"]
 fn other_pushes_of_protocol_1_replace_popped_jobs_or_wait_even_without_their_clients() {
     let job = |id| format!(r#"{{"body": "gASV", "properties": {{"correlation_id": "{id}"}}}}"#);
-    let cluster = full_database_on("2", &job(0).repeat(10), 2);
+    let cluster = full_database_on(&["--nodes", "2"], &job(0).repeat(10), 2);
     let [mut popper, mut near] = [(); 2].map(|()| Connection::open(cluster.resp_addr(1)));
     let mut far = Connection::open_when_serving(cluster.resp_addr(2));
     wait_until("the other node refuses producers", || {
@@ -194,4 +196,49 @@ fn an_abandoned_retry_is_stored_once_after_an_outage() {
             && cluster.gauge(tail, "catena_resp_buffered_bytes") == 0.0
     });
     assert_eq!(other.run("LLEN retries").integer(), 1);
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_pop_of_a_closed_connection_is_put_back_once_there_is_room() {
+    if skips_long_check() {
+        return;
+    }
+    let job = "j".repeat(500_000);
+    let mut cluster = full_database_on(&["--nodes", "3", "--replicas", "2"], &job, 2);
+    let (tail, spare) = (cluster.with_role(1, "tail"), 3);
+    assert_eq!([cluster.with_role(1, "head"), tail], [1, 2]);
+    let mut reader = Connection::open(cluster.resp_addr(1));
+    let [mut closed, mut other] =
+        [(); 2].map(|()| Connection::open_when_serving(cluster.resp_addr(spare)));
+    cluster.kill_master(1);
+    other.run("SELECT 1");
+    assert_eq!(other.run("SET probe 1"), Value::ok());
+    signal(cluster.pid(tail), Signal::STOP);
+    closed.send_raw(b"BRPOP jobs 0\n");
+    // By the first reply, the head has logged the pop. By the second, its client is known to be gone.
+    other.run("SET probe 1").expect_error("UN");
+    drop(closed);
+    other.run("SET probe 1").expect_error("UN");
+    signal(cluster.pid(spare), Signal::STOP);
+    signal(cluster.pid(tail), Signal::CONT);
+    wait_until("the pop has committed", || {
+        reader.run("LLEN jobs") == Value::Integer(1)
+    });
+    fill_both_margins(&cluster);
+    signal(cluster.pid(spare), Signal::CONT);
+    wait_until("the closed connection has ended", || {
+        cluster.gauge(spare, "catena_resp_connections") == 1.0
+    });
+    let mut worker = Connection::open(cluster.resp_addr(spare));
+    assert!(worker.run("BRPOP jobs 0.5").is_nil());
+    assert_eq!(
+        reader
+            .run("HDEL unacked filler0 filler1 filler2 filler3")
+            .integer(),
+        4
+    );
+    for _ in 0..2 {
+        assert_eq!(worker.run("BRPOP jobs 60"), Value::bulks(&["jobs", &job]));
+    }
 }

@@ -10,11 +10,11 @@ use crate::harness::{Cluster, signal};
 
 /// Returns a cluster whose database 0 is full, and has `count` copies of `job` in the list `jobs`.
 pub(super) fn full_database(job: &str, count: usize) -> Cluster {
-    full_database_on("1", job, count)
+    full_database_on(&["--nodes", "1"], job, count)
 }
 
-pub(super) fn full_database_on(nodes: &str, job: &str, count: usize) -> Cluster {
-    let cluster = Cluster::start(&["--nodes", nodes, "--masters", "1"]);
+pub(super) fn full_database_on(layout: &[&str], job: &str, count: usize) -> Cluster {
+    let cluster = Cluster::start(&[layout, &["--masters", "1"]].concat());
     let mut producer = Connection::open_when_serving(cluster.resp_addr(1));
     for _ in 0..count {
         producer.call(&["LPUSH", "jobs", job]).integer();
@@ -160,7 +160,7 @@ fn a_record_stops_waiting_once_its_client_sends_more() {
 #[test]
 #[ignore = "slow"]
 fn a_failover_in_a_full_database_loses_neither_a_record_nor_a_retry() {
-    let cluster = full_database_on("3", "job", 1);
+    let cluster = full_database_on(&["--nodes", "3"], "job", 1);
     let (head, tail) = (cluster.with_role(1, "head"), cluster.with_role(1, "tail"));
     let [mut recorder, mut child] = [(); 2].map(|()| Connection::open(cluster.resp_addr(tail)));
     let retry = r#"{"body": "", "headers": {"a": 1, "retries": 1}}"#;

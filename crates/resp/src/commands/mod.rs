@@ -231,7 +231,7 @@ pub(crate) struct Call {
     cancellation: Option<Arc<Cancellation>>,
     /// True if it pushes the retry of a job, although the message has no header that says so.
     pub(crate) is_retry: bool,
-    /// True if it pushes a job for which its worker has already stopped waiting once.
+    /// True if it pushes a job for which its worker has already stopped waiting.
     pub(crate) is_overdue: bool,
 }
 

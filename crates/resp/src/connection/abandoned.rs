@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Connection;
 use super::blocking::ROOM_POLL_INTERVAL;
 use crate::Access;
+use crate::commands::Call;
 use crate::limits::{INPUT_WAIT_TIMEOUT, MEMORY_EXEMPT_BYTES};
 use crate::memory::Charge;
 use crate::reply::{ErrorKind, Reply};
@@ -33,12 +34,29 @@ pub(super) struct Abandoned {
 }
 
 impl Connection {
+    /// Executes the push that undoes the pop of a closed connection, or keeps it for later.
+    pub(super) async fn put_back(&mut self, push: Call) {
+        let (Ok(executor), Some(row)) = (self.executor.clone(), push.rows().next().cloned()) else {
+            return;
+        };
+        let push = Unit::Call(push);
+        let mut units = VecDeque::from([push.cancelable(&Arc::default())]);
+        match executor.run(&mut units, &mut self.pipeline).await.remove(0) {
+            Reply::Error(_, kind) if can_repeat(&push, kind) => {
+                let job = executor.hold_put_back(&row, self.active_at);
+                self.abandon(push, job, executor).await;
+            }
+            Reply::Error(why, _) => warn_of_loss(&why),
+            _ => {}
+        }
+    }
+
     /// Keeps `unit`, which has not been executed, for after the end of the connection.
     pub(super) async fn abandon(&mut self, mut unit: Unit, mut job: HeldJob, executor: Executor) {
         let bytes = MEMORY_EXEMPT_BYTES + OVERHEAD_BYTES + unit.bytes();
+        unit.mark_overdue();
         if !unit.is_possible_output() {
             job.abandon();
-            unit.mark_overdue();
         } else if !job.abandon_possible(bytes) {
             return warn_of_loss(b"too many pushes of Celery's protocol 1 wait for room");
         }
@@ -64,14 +82,14 @@ impl Abandoned {
         mut access: Box<dyn Access>,
         mut is_draining: watch::Receiver<bool>,
     ) {
-        // A record can safely run twice, so it does not wait to be replaced.
-        if !self.unit.is_record() {
+        // A second record only overwrites the first, and nobody sends a put-back again.
+        if self.unit.holds_job() && !self.unit.is_record() {
             let draining = is_draining.wait_for(|is_draining| *is_draining);
             drop(timeout(RESEND_WINDOW, draining).await);
         }
         while !self.job.is_replaced() {
             match self.attempt(&mut *access).await {
-                Reply::Error(_, kind) if kind.is_retryable() || kind == ErrorKind::OverQuota => {
+                Reply::Error(_, kind) if can_repeat(&self.unit, kind) => {
                     sleep(ROOM_POLL_INTERVAL).await;
                 }
                 Reply::Error(why, _) => return warn_of_loss(&why),
@@ -91,7 +109,43 @@ impl Abandoned {
     }
 }
 
+/// Returns true if an abandoned `unit` may succeed after an error of this `kind`, and is not stored
+/// twice then.
+pub(super) fn can_repeat(unit: &Unit, kind: ErrorKind) -> bool {
+    kind.is_retryable()
+        || kind == ErrorKind::OverQuota
+        || kind == ErrorKind::Unknown && unit.is_record()
+}
+
 pub(super) fn warn_of_loss(why: &[u8]) {
     let why = String::from_utf8_lossy(why);
-    tracing::warn!(%why, "cannot store the job that a closed Redis connection has sent");
+    tracing::warn!(%why, "cannot store the job of a closed Redis connection");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transaction::Exec;
+    use crate::transaction::driver::unit;
+
+    #[test]
+    fn only_a_record_is_repeated_after_an_unknown_outcome() {
+        let block = ["ZADD unacked_index 1 a", "HSET unacked a job"].map(unit);
+        let (record, push) = (
+            Unit::Exec(Exec::new(block.into(), Vec::new())),
+            unit("RPUSH q job"),
+        );
+        for (kind, expected) in [
+            (ErrorKind::OverQuota, [true, true]),
+            (ErrorKind::Unavailable, [true, true]),
+            (ErrorKind::Unknown, [true, false]),
+            (ErrorKind::Rejected, [false, false]),
+        ] {
+            assert_eq!(
+                [&record, &push].map(|unit| can_repeat(unit, kind)),
+                expected,
+                "{kind:?}"
+            );
+        }
+    }
 }

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Connection;
+use super::wire::Grace;
 use crate::Denied;
 use crate::collection::{Kind, wrong_type};
 use crate::commands::numbers::integer;
@@ -56,12 +57,15 @@ fn wait_without_keys(call: &Call) -> Option<Box<Blocked>> {
 }
 
 /// Returns true if a pop must take nothing now, because its job could not be recorded.
-async fn lacks_room(executor: &Result<Executor, Denied>, call: &Call) -> bool {
+async fn lacks_room(executor: &Result<Executor, Denied>, call: &Call, opened_at: Instant) -> bool {
     // The entries of a stream stay stored until they are acknowledged.
     let is_pop = call.spec().name.starts_with('b');
     let row = call.rows().next().filter(|_| is_pop);
     match (executor, row) {
-        (Ok(executor), Some(row)) => executor.lacks_room_for_job(row).await,
+        (Ok(executor), Some(row)) => {
+            let opened_at = call.is_plain_pop().then_some(opened_at);
+            executor.lacks_room_for_job(row, opened_at).await
+        }
         _ => false,
     }
 }
@@ -130,7 +134,7 @@ impl Connection {
         let is_closed = self.wire.is_closed;
         let reply = match is_closed.then(|| call.put_back(&reply)).flatten() {
             Some(push) => {
-                Box::pin(self.put_back(Unit::Call(push))).await;
+                Box::pin(self.put_back(push)).await;
                 Reply::Null
             }
             None => reply,
@@ -138,26 +142,6 @@ impl Connection {
         self.session.description().wait = Wait::None;
         self.end_long_command(reply);
         Ok(())
-    }
-
-    /// Executes the push that undoes the pop of a closed connection.
-    async fn put_back(&mut self, push: Unit) {
-        let began = Instant::now();
-        while let Ok(executor) = &self.executor {
-            let mut units = VecDeque::from([push.cancelable(&Arc::default())]);
-            let reply = executor.run(&mut units, &mut self.pipeline).await.remove(0);
-            match reply {
-                _ if reply.is_retryable() && began.elapsed() < POP_TIMEOUT => {
-                    sleep(RETRY_DELAY).await;
-                }
-                Reply::Error(why, _) => {
-                    let why = String::from_utf8_lossy(&why);
-                    tracing::warn!(%why, "cannot put back what a closed Redis connection has popped");
-                    return;
-                }
-                _ => return,
-            }
-        }
     }
 
     /// Sends the reply of a command during which the connection has kept reading.
@@ -176,7 +160,7 @@ impl Connection {
     async fn block(&mut self, call: Call) -> io::Result<Reply> {
         let (began, feed) = (Instant::now(), Arc::clone(&self.resources.feed));
         let is_behind_others = call.rows().any(|row| feed.has_waiters(row));
-        let must_wait = is_behind_others || lacks_room(&self.executor, &call).await;
+        let must_wait = is_behind_others || lacks_room(&self.executor, &call, self.opened_at).await;
         let queued = must_wait.then(|| wait_without_keys(&call)).flatten();
         let (blocked, first) = match queued.filter(|blocked| blocked.kind != Kind::Stream) {
             Some(blocked) => (blocked, None),
@@ -241,7 +225,7 @@ impl Connection {
             }
             if is_late || has_passed(waiting.retry_at) || waiting.waiter.is_due() {
                 self.authorize();
-                if lacks_room(&self.executor, &waiting.call).await {
+                if lacks_room(&self.executor, &waiting.call, self.opened_at).await {
                     waiting.waiter.on_failed();
                     waiting.retry_at = Some(Instant::now() + ROOM_POLL_INTERVAL);
                     waiting.at_timeout = Some(Reply::NullArray);
@@ -294,14 +278,14 @@ impl Connection {
     }
 
     /// Runs the command once. Returns null if it was canceled before it took anything, at the
-    /// `deadline` or at the end of the input. The input is not read before `reads_from`. A unit that
-    /// is cancelable already keeps its state.
+    /// `deadline` or at the end of the input. The input counts as ended only after the `grace`. A unit
+    /// that is cancelable already keeps its state.
     pub(super) async fn attempt(
         &mut self,
         unit: &Unit,
         waiter: Option<&Waiter>,
         deadline: Option<Instant>,
-        reads_from: Option<Instant>,
+        grace: Option<Grace>,
     ) -> Reply {
         self.authorize();
         let executor = match self.executor() {
@@ -314,10 +298,7 @@ impl Connection {
         // A deep pipeline of commands that do not block must not be read ahead without a bound.
         let input_max = waiter.map_or(0, |_| wire.input.len()) + MEMORY_EXEMPT_BYTES;
         let mut ended = pin!(async {
-            if let Some(at) = reads_from {
-                sleep_until(at).await;
-            }
-            wire.receive_all(mailbox, input_max).await;
+            wire.wait_for_end(mailbox, input_max, grace).await;
             cancellation.cancel(wire.is_closed);
         });
         if futures::poll!(&mut ended).is_ready() {

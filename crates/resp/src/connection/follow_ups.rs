@@ -8,18 +8,19 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::Connection;
-use super::abandoned::warn_of_loss;
+use super::abandoned::{can_repeat, warn_of_loss};
 use super::blocking::{RETRY_DELAY, ROOM_POLL_INTERVAL};
+use super::wire::Grace;
 use crate::limits::{MEMORY_EXEMPT_BYTES, POP_TIMEOUT, RETRY_TIMEOUT};
 use crate::reply::{ErrorKind, Reply};
 use crate::transaction::Unit;
 
 /// Time after which a write that holds a job looks for the end of its connection. It must know that
 /// before its worker has reconnected, and pops or sends the write again.
-const HELD_READ_DELAY: Duration = Duration::from_millis(250);
+const HELD_GRACE: Duration = Duration::from_millis(250);
 
 impl Connection {
     /// Returns true if the only pending unit that must still be executed is a follow-up.
@@ -40,16 +41,41 @@ impl Connection {
         };
         self.execute_pending().await?;
         let (mut unit, began) = (unit.cancelable(&Arc::default()), Instant::now());
-        let holds_job = unit.holds_job();
+        let executor = self.executor.as_ref().ok();
+        let held = executor.and_then(|executor| {
+            Some((
+                executor.hold_job(&mut unit, self.active_at)?,
+                executor.clone(),
+            ))
+        });
+        let grace = Grace {
+            if_closed: began + held.as_ref().map_or(RETRY_TIMEOUT, |_| HELD_GRACE),
+            if_stopping: began + RETRY_TIMEOUT,
+        };
+        let reply = self.repeat(&unit, grace).await;
+        match (&reply, held) {
+            (Reply::Null, Some((job, executor))) => self.abandon(unit, job, executor).await,
+            // The client has given up, so it does not see the error.
+            (Reply::Error(why, kind), Some((job, executor))) if self.wire.is_closed => {
+                if can_repeat(&unit, *kind) {
+                    self.abandon(unit, job, executor).await;
+                } else {
+                    warn_of_loss(why);
+                }
+            }
+            _ => {}
+        }
+        self.end_long_command(reply);
+        Ok(())
+    }
+
+    /// Returns the final reply to `unit`, or null if the input has ended before it was executed.
+    async fn repeat(&mut self, unit: &Unit, grace: Grace) -> Reply {
+        let (began, holds_job) = (Instant::now(), unit.holds_job());
         // These may hold the only copy of a job, so they wait for as long as their client does.
         let may_hold_job = holds_job || matches!(unit, Unit::Exec(_)) && unit.registers();
-        let executor = self.executor.as_ref().ok();
-        let held =
-            executor.and_then(|executor| Some((executor.hold_job(&mut unit)?, executor.clone())));
-        // A client may end its input and still wait for the reply.
-        let reads_from = began + held.as_ref().map_or(RETRY_TIMEOUT, |_| HELD_READ_DELAY);
         loop {
-            let reply = self.attempt(&unit, None, None, Some(reads_from)).await;
+            let reply = self.attempt(unit, None, None, Some(grace)).await;
             // Further input may hide the end of the connection.
             let is_patient = may_hold_job && self.wire.input.is_empty();
             let has_time = is_patient || began.elapsed() < POP_TIMEOUT;
@@ -58,25 +84,16 @@ impl Connection {
                     ROOM_POLL_INTERVAL
                 }
                 _ if reply.is_retryable() && has_time => RETRY_DELAY,
-                _ => {
-                    match (&reply, held) {
-                        (Reply::Null, Some((job, executor))) => {
-                            self.abandon(unit, job, executor).await;
-                        }
-                        (Reply::Error(why, _), Some(_)) if self.wire.is_closed => warn_of_loss(why),
-                        _ => {}
-                    }
-                    self.end_long_command(reply);
-                    return Ok(());
-                }
+                _ => return reply,
             };
-            let ended = async {
-                sleep_until(reads_from).await;
-                self.wire
-                    .receive_all(&self.mailbox, MEMORY_EXEMPT_BYTES)
-                    .await;
-            };
-            drop(timeout(delay, ended).await);
+            let ended = self
+                .wire
+                .wait_for_end(&self.mailbox, MEMORY_EXEMPT_BYTES, Some(grace));
+            if timeout(delay, ended).await.is_ok() {
+                unit.cancellation()
+                    .inspect(|state| state.cancel(self.wire.is_closed));
+                return Reply::Null;
+            }
         }
     }
 }

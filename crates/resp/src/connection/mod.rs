@@ -66,6 +66,7 @@ struct Connection {
     pending_bytes: usize,
     pipeline: Pipeline,
     meter: Arc<Meter>,
+    opened_at: Instant,
     /// The time at which the last command arrived, or ended its wait for a rate limit.
     active_at: Instant,
     /// True if such a wait has timed out since the last read of the socket.
@@ -112,6 +113,7 @@ pub(crate) async fn serve(
         pending_bytes: 0,
         pipeline: Pipeline::default(),
         meter: Arc::default(),
+        opened_at: Instant::now(),
         active_at: Instant::now(),
         has_hit_rate: false,
         recent_script: None,

@@ -17,7 +17,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::feed::Mailbox;
 use crate::limits::{OUTPUT_BYTES_MAX, OUTPUT_PROGRESS_TIMEOUT, PROGRESS_TIMEOUT};
@@ -53,6 +53,15 @@ pub(super) enum Received {
     End,
     /// Something else needs the connection's attention.
     Nothing,
+}
+
+/// The times until which a command goes on although the input has ended.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Grace {
+    /// A client may end its input and still wait for the reply.
+    pub(super) if_closed: Instant,
+    /// The client of a node that stops is still there, and would send the command again.
+    pub(super) if_stopping: Instant,
 }
 
 pub(super) struct Wire {
@@ -232,9 +241,20 @@ impl Wire {
         received
     }
 
-    /// Receives until the input ends.
-    pub(super) async fn receive_all(&mut self, mailbox: &Mailbox, input_max: usize) {
+    /// Receives until the input has ended, and the `grace` for that kind of end is over.
+    pub(super) async fn wait_for_end(
+        &mut self,
+        mailbox: &Mailbox,
+        input_max: usize,
+        grace: Option<Grace>,
+    ) {
+        if let Some(grace) = grace {
+            sleep_until(grace.if_closed).await;
+        }
         while let Ok(Received::Input | Received::Nothing) = self.receive(mailbox, input_max).await {
+        }
+        if let Some(grace) = grace.filter(|_| !self.is_closed) {
+            sleep_until(grace.if_stopping).await;
         }
     }
 
@@ -317,5 +337,28 @@ impl Wire {
             self.is_flushed = true;
         }
         Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_closed_connection_and_a_stopping_node_each_have_their_grace() {
+        for (is_stopping, expected_secs) in [(false, 1), (true, 3)] {
+            let (budget, began) = (Budget::new(|bytes| bytes), Instant::now());
+            let (socket, client) = tokio::io::duplex(64);
+            let _open_client = is_stopping.then_some(client);
+            let (_node, is_draining) = watch::channel(is_stopping);
+            let mut wire = Wire::new(Box::new(socket), &budget, is_draining);
+            let grace = Grace {
+                if_closed: began + Duration::from_secs(1),
+                if_stopping: began + Duration::from_secs(3),
+            };
+            wire.wait_for_end(&Mailbox::new(&budget), usize::MAX, Some(grace))
+                .await;
+            assert_eq!(began.elapsed().as_secs(), expected_secs);
+        }
     }
 }

@@ -68,6 +68,8 @@ pub(super) struct Credit {
     bytes: u64,
     /// The bytes that its last step has freed. It may fill them with anything, to requeue a job.
     freed_bytes: u64,
+    /// The part of those that has repaid an overdraft. Filling the rest again is no growth.
+    repaid_bytes: u64,
     has_stepped: bool,
     /// True if it has run out of credit since its last step, and so is taken for a producer.
     is_barred: bool,
@@ -78,6 +80,7 @@ impl Default for Credit {
         Self {
             bytes: OWN_BYTES_MIN,
             freed_bytes: 0,
+            repaid_bytes: 0,
             has_stepped: false,
             is_barred: false,
         }
@@ -135,6 +138,7 @@ impl Credit {
 
     fn charge(&mut self, pool: &mut Pool, write: Write, margin: Margin) -> Option<Reserve> {
         let (Write { role, bytes, .. }, is_first) = (write, margin == Margin::First);
+        let mut growth_bytes = bytes;
         match role {
             Role::Freeing { .. } => return Some(Reserve::Freeing),
             Role::Output { is_push: true } if is_first => pool.replace(bytes),
@@ -151,7 +155,9 @@ impl Credit {
             Role::Bookkeeping { .. } | Role::PossibleOutput | Role::Data
                 if bytes <= self.freed_bytes =>
             {
-                self.freed_bytes -= bytes
+                growth_bytes = bytes.min(self.repaid_bytes);
+                self.repaid_bytes -= growth_bytes;
+                self.freed_bytes -= bytes;
             }
             Role::Bookkeeping { is_registration } if !self.is_barred => {
                 // Anyone can open new connections, so their credit ends with the first margin.
@@ -166,7 +172,7 @@ impl Credit {
             return Some(Reserve::Growing);
         }
         if self.has_stepped {
-            pool.overdraft_bytes += bytes;
+            pool.overdraft_bytes += growth_bytes;
         }
         Some(Reserve::Freeing)
     }
@@ -181,7 +187,8 @@ impl Credit {
             // A retry is a little longer than its job.
             let bonus_bytes = if is_blocking_pop { POP_BONUS_BYTES } else { 0 };
             earn(&mut pool.output_bytes, bytes + bonus_bytes);
-            pool.overdraft_bytes = pool.overdraft_bytes.saturating_sub(bytes);
+            self.repaid_bytes = bytes.min(pool.overdraft_bytes);
+            pool.overdraft_bytes -= self.repaid_bytes;
             if is_blocking_pop {
                 earn(&mut pool.bytes, bytes + POP_BONUS_BYTES);
                 if pool.unreplaced_bytes < (SAVED_BYTES_MAX + SAVED_JOBS_MAX * bytes).cast_signed()
@@ -255,6 +262,21 @@ mod tests {
         credit.on_step(pool, write(POP, 9000));
         credit.on_step(pool, write(POP, 2048));
         assert_eq!(flood(&mut credit, pool, Role::Data, First), 2048);
+    }
+
+    #[test]
+    fn a_job_that_is_put_back_leaves_the_overdraft_as_it_was() {
+        for overdraft_bytes in [0, 1000, 2 << 20] {
+            let (mut credit, mut pool) = (Credit::default(), Pool::default());
+            pool.overdraft_bytes = overdraft_bytes;
+            credit.on_step(&mut pool, write(POP, 1 << 20));
+            assert!(
+                credit
+                    .pay(&mut pool, write(Role::Data, 1 << 20), Second)
+                    .is_some()
+            );
+            assert_eq!(pool.overdraft_bytes, overdraft_bytes);
+        }
     }
 
     #[test]

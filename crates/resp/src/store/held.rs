@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::MutexGuard;
+use tokio::time::Instant;
 
 use super::queues::Queue;
 use super::{Executor, Store};
@@ -27,18 +28,24 @@ pub(super) struct HeldJobs {
     /// The number of the latest write for each digest of a job.
     latest: HashMap<u64, u64>,
     writes: u64,
-    /// The state of each record's connection, by the number of the write.
-    records: HashMap<u64, Arc<Cancellation>>,
+    /// The writes of jobs that have not run yet, which are records and put-backs. Each has the time
+    /// of its client's last command, and the state of that connection.
+    popped: HashMap<u64, (Instant, Arc<Cancellation>)>,
     abandoned: usize,
     /// The size of the abandoned possible outputs, which do not count in `abandoned`.
     possible_bytes: usize,
 }
 
 impl HeldJobs {
-    /// Returns true if pops must wait. A worker that has given up on a record would otherwise take
-    /// its next job, and this node's death would lose both.
-    pub(super) fn has_backlog(&self) -> bool {
-        self.abandoned >= ABANDONED_MAX || self.records.values().any(|state| state.is_canceled())
+    pub(super) const fn has_backlog(&self) -> bool {
+        self.abandoned >= ABANDONED_MAX
+    }
+
+    /// Returns true if a connection from `opened_at` may be that of a worker which has left a popped
+    /// job behind, and has reconnected. If it took another job, this node's death would lose both.
+    pub(super) fn has_job_from_before(&self, opened_at: Instant) -> bool {
+        let mut jobs = self.popped.values();
+        jobs.any(|(sent_at, state)| *sent_at <= opened_at && state.is_canceled())
     }
 }
 
@@ -47,7 +54,7 @@ impl HeldJobs {
 pub(crate) struct HeldJob {
     store: Store,
     row: Bytes,
-    digest: u64,
+    digest: Option<u64>,
     number: u64,
     is_abandoned: bool,
     possible_bytes: usize,
@@ -56,26 +63,37 @@ pub(crate) struct HeldJob {
 impl Executor {
     /// Registers `unit` as the latest write of its job, if it has one. It is overdue if it replaces
     /// an earlier write.
-    pub(crate) fn hold_job(&self, unit: &mut Unit) -> Option<HeldJob> {
-        let (queues, identity) = (&self.store.0.queues, unit.job_identity()?);
-        let row = unit.first_row()?.clone();
-        let digest = queues.hasher.hash_one((&row, identity));
-        let jobs = &mut queues.of(Some(&row)).held;
-        jobs.writes += 1;
-        if jobs.latest.insert(digest, jobs.writes).is_some() {
+    pub(crate) fn hold_job(&self, unit: &mut Unit, sent_at: Instant) -> Option<HeldJob> {
+        let (identity, row) = (unit.job_identity()?, unit.first_row()?);
+        let digest = self.store.0.queues.hasher.hash_one((row, identity));
+        let state = unit.cancellation().filter(|_| unit.is_record());
+        let mut job = self.hold(row, state.map(|state| (sent_at, Arc::clone(state))));
+        job.digest = Some(digest);
+        if job.queue().held.latest.insert(digest, job.number).is_some() {
             unit.mark_overdue();
         }
-        if let Some(state) = unit.cancellation().filter(|_| unit.is_record()) {
-            jobs.records.insert(jobs.writes, Arc::clone(state));
-        }
-        Some(HeldJob {
+        Some(job)
+    }
+
+    /// Registers the write to `row` that undoes the pop of a closed connection.
+    pub(crate) fn hold_put_back(&self, row: &Bytes, pop_sent_at: Instant) -> HeldJob {
+        let state = Arc::new(Cancellation::default());
+        state.cancel(true);
+        self.hold(row, Some((pop_sent_at, state)))
+    }
+
+    fn hold(&self, row: &Bytes, popped: Option<(Instant, Arc<Cancellation>)>) -> HeldJob {
+        let jobs = &mut self.store.0.queues.of(Some(row)).held;
+        jobs.writes += 1;
+        jobs.popped.extend(popped.map(|job| (jobs.writes, job)));
+        HeldJob {
             store: self.store.clone(),
-            row,
-            digest,
+            row: row.clone(),
+            digest: None,
             number: jobs.writes,
             is_abandoned: false,
             possible_bytes: 0,
-        })
+        }
     }
 }
 
@@ -104,18 +122,22 @@ impl HeldJob {
 
     /// Returns true if the worker has sent the write again.
     pub(crate) fn is_replaced(&self) -> bool {
-        self.queue().held.latest.get(&self.digest) != Some(&self.number)
+        let jobs = &self.queue().held;
+        self.digest
+            .is_some_and(|digest| jobs.latest.get(&digest) != Some(&self.number))
     }
 }
 
 impl Drop for HeldJob {
     fn drop(&mut self) {
         let jobs = &mut self.queue().held;
-        jobs.records.remove(&self.number);
+        jobs.popped.remove(&self.number);
         jobs.abandoned -= usize::from(self.is_abandoned);
         jobs.possible_bytes -= self.possible_bytes;
-        if jobs.latest.get(&self.digest) == Some(&self.number) {
-            jobs.latest.remove(&self.digest);
+        if let Some(digest) = self.digest
+            && jobs.latest.get(&digest) == Some(&self.number)
+        {
+            jobs.latest.remove(&digest);
         }
     }
 }

@@ -148,11 +148,13 @@ impl Executor {
             || unit.is_repeatable() && (follows_pop() || self.meter.worker.lock().has_popped)
     }
 
-    /// Returns true if a blocking pop of `row` must wait, because its job might not be recorded.
-    pub(crate) async fn lacks_room_for_job(&self, row: &Bytes) -> bool {
+    /// Returns true if a blocking pop of `row` must wait, because its job might not be recorded. A
+    /// plain pop gives the time at which its connection was opened.
+    pub(crate) async fn lacks_room_for_job(&self, row: &Bytes, opened_at: Option<Instant>) -> bool {
         let queues = &self.store.0.queues;
         let silent_record = match queues.of(Some(row)) {
             queue if queue.held.has_backlog() => return true,
+            queue if opened_at.is_some_and(|at| queue.held.has_job_from_before(at)) => return true,
             queue => queue.silent_record.clone(),
         };
         if let Some(key) = silent_record

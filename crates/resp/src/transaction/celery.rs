@@ -75,9 +75,12 @@ impl Unit {
         }
     }
 
-    /// Records that the worker has given up on this write, or on an earlier one of the same job.
+    /// Records that the worker has given up on this write, or on an earlier one of the same job. A
+    /// write that may be a producer's is never overdue.
     pub(crate) fn mark_overdue(&mut self) {
-        if let Some(call) = self.first_call_mut() {
+        if !self.is_possible_output()
+            && let Some(call) = self.first_call_mut()
+        {
             call.is_overdue = true;
         }
     }
@@ -91,10 +94,10 @@ impl Unit {
     }
 
     /// Returns true if the unit may use both margins without credit, because a wait would put its
-    /// job at risk. What may be a producer's never does.
+    /// job at risk.
     pub(crate) fn is_urgent(&self) -> bool {
         match self {
-            Self::Call(call) => call.is_overdue && pushes_from_job(call),
+            Self::Call(call) => call.is_overdue,
             Self::Exec(exec) => self.is_record() || exec.units.first().is_some_and(Self::is_urgent),
             Self::Eval(_) | Self::Ready(_) => false,
         }
@@ -252,7 +255,6 @@ mod tests {
                 [false, true],
             ),
             (lpush(unknown.into()), [false, false]),
-            (unit("SETEX celery-task-meta-a 9 v"), [false, false]),
         ] {
             let at_first = whole.is_urgent();
             whole.mark_overdue();
