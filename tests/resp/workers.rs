@@ -135,6 +135,30 @@ fn celerys_record_needs_no_pop_and_waits_once_both_margins_are_full() {
     assert_eq!(recorder.read().items().len(), 2);
 }
 
+#[test]
+#[ignore = "slow"]
+fn sidekiq_stores_the_jobs_that_it_has_popped_in_a_full_database() {
+    let args = "j".repeat(300_000);
+    let job = format!(r#"{{"args":["{args}"],"jid":"a","created_at":1}}"#);
+    let cluster = full_database(&job, 1);
+    let open = || Connection::open(cluster.resp_addr(1));
+    open().call(&["LPUSH", "queue:a", &job]).expect_error("OOM");
+    open()
+        .call(&["ZADD", "schedule", "1", &job])
+        .expect_error("OOM");
+    assert_eq!(open().call(&["ZADD", "retry", "1", &job]).integer(), 1);
+    let mut stopping = open();
+    stopping.run("MULTI");
+    stopping.call(&["ZADD", "dead", "1", &job]);
+    stopping.run("ZREMRANGEBYRANK dead 0 -9");
+    assert_eq!(stopping.run("EXEC").items()[0], Value::Integer(1));
+    // Together they exceed the first margin.
+    for queue in ["queue:a", "queue:b"] {
+        stopping.send(&[&["RPUSH", queue], &[&job[..]; 7][..]].concat());
+    }
+    assert_eq!([(); 2].map(|()| stopping.read().integer()), [7, 7]);
+}
+
 /// The listener reads only so far ahead, and would not see the end of such a connection.
 #[test]
 #[ignore = "slow"]

@@ -82,8 +82,8 @@ impl Abandoned {
         mut access: Box<dyn Access>,
         mut is_draining: watch::Receiver<bool>,
     ) {
-        // A second record only overwrites the first, and nobody sends a put-back again.
-        if self.unit.holds_job() && !self.unit.is_record() {
+        // Any other write only overwrites an earlier copy, or is a put-back, which has one sender.
+        if self.unit.holds_job() && !self.unit.is_repeatable() {
             let draining = is_draining.wait_for(|is_draining| *is_draining);
             drop(timeout(RESEND_WINDOW, draining).await);
         }
@@ -114,7 +114,7 @@ impl Abandoned {
 pub(super) fn can_repeat(unit: &Unit, kind: ErrorKind) -> bool {
     kind.is_retryable()
         || kind == ErrorKind::OverQuota
-        || kind == ErrorKind::Unknown && unit.is_record()
+        || kind == ErrorKind::Unknown && unit.is_record() && unit.is_repeatable()
 }
 
 pub(super) fn warn_of_loss(why: &[u8]) {
@@ -129,11 +129,11 @@ mod tests {
     use crate::transaction::driver::unit;
 
     #[test]
-    fn only_a_record_is_repeated_after_an_unknown_outcome() {
+    fn only_a_repeatable_record_is_repeated_after_an_unknown_outcome() {
         let block = ["ZADD unacked_index 1 a", "HSET unacked a job"].map(unit);
         let (record, push) = (
             Unit::Exec(Exec::new(block.into(), Vec::new())),
-            unit("RPUSH q job"),
+            unit(r#"RPUSH queue:a {"jid":"a","created_at":1}"#),
         );
         for (kind, expected) in [
             (ErrorKind::OverQuota, [true, true]),

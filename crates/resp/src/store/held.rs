@@ -28,7 +28,7 @@ pub(super) struct HeldJobs {
     /// The number of the latest write for each digest of a job.
     latest: HashMap<u64, u64>,
     writes: u64,
-    /// The writes of jobs that have not run yet, which are records and put-backs. Each has the time
+    /// The records and the put-backs. Each has the time
     /// of its client's last command, and the state of that connection.
     popped: HashMap<u64, (Instant, Arc<Cancellation>)>,
     abandoned: usize,

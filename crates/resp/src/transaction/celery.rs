@@ -75,34 +75,6 @@ impl Unit {
         }
     }
 
-    /// Records that the worker has given up on this write, or on an earlier one of the same job. A
-    /// write that may be a producer's is never overdue.
-    pub(crate) fn mark_overdue(&mut self) {
-        if !self.is_possible_output()
-            && let Some(call) = self.first_call_mut()
-        {
-            call.is_overdue = true;
-        }
-    }
-
-    fn first_call_mut(&mut self) -> Option<&mut Call> {
-        match self {
-            Self::Call(call) => Some(call),
-            Self::Exec(exec) => exec.units.first_mut()?.first_call_mut(),
-            Self::Eval(_) | Self::Ready(_) => None,
-        }
-    }
-
-    /// Returns true if the unit may use both margins without credit, because a wait would put its
-    /// job at risk.
-    pub(crate) fn is_urgent(&self) -> bool {
-        match self {
-            Self::Call(call) => call.is_overdue,
-            Self::Exec(exec) => self.is_record() || exec.units.first().is_some_and(Self::is_urgent),
-            Self::Eval(_) | Self::Ready(_) => false,
-        }
-    }
-
     /// Returns true if the unit's data is the *output* of a running job: its retry, a task that it
     /// starts, such as the next one of a chain, or its result.
     pub(crate) fn is_job_output(&self) -> bool {
@@ -114,33 +86,32 @@ impl Unit {
         self.holds_output(may_push_from_job) && !self.is_job_output()
     }
 
-    /// Returns true for Celery's record of a job, or for what may be an output and can wait for room.
-    pub(crate) fn holds_job(&self) -> bool {
-        self.is_record() || self.holds_output(may_push_from_job)
+    /// Returns true for Celery's record of a job, its acknowledgment, or what may be an output.
+    pub(super) fn holds_celery_job(&self) -> bool {
+        self.changes_unacked() || self.holds_output(may_push_from_job)
     }
 
-    /// Returns the part of a record or a push that sets its job apart from others, and that stays the
-    /// same if the worker sends it again. A result has none, because a late one could replace a newer.
-    pub(crate) fn job_identity(&self) -> Option<&[u8]> {
-        match self {
-            Self::Call(call) if may_push_from_job(call) => {
-                let message = call.args().last()?;
-                let tag = memmem::rfind(message, br#", "delivery_tag": "#);
-                Some(&message[..tag.unwrap_or(message.len())])
-            }
-            Self::Exec(exec) if self.holds_job() => match exec.units.first()? {
-                // The acknowledgment has the same keys.
-                Self::Call(index) if self.is_record() && index.spec().name == "zadd" => {
-                    index.args().last().map(|tag| &tag[..])
-                }
-                first => first.job_identity(),
-            },
-            _ => None,
-        }
+    /// Returns the delivery tag in the block with which Celery records a job.
+    pub(super) fn celery_record(&self) -> Option<&[u8]> {
+        let index = self
+            .first_call()
+            .filter(|call| call.spec().name == "zadd")?;
+        index
+            .args()
+            .last()
+            .filter(|_| self.changes_unacked())
+            .map(|tag| &tag[..])
     }
 
-    /// Returns true for the block with which Celery records a job that it has popped.
-    pub(crate) fn is_record(&self) -> bool {
+    /// Returns a push that may be an output, without the part that changes if it is sent again.
+    pub(super) fn celery_push(&self) -> Option<&[u8]> {
+        let message =
+            pushed_message(self.first_call()?).filter(|_| self.holds_output(may_push_from_job))?;
+        let tag = memmem::rfind(message, br#", "delivery_tag": "#);
+        Some(&message[..tag.unwrap_or(message.len())])
+    }
+
+    fn changes_unacked(&self) -> bool {
         let is_index = |row: &Bytes| row.ends_with(b"unacked_index");
         matches!(self, Self::Exec(_))
             && self.first_row().is_some_and(is_index)

@@ -12,8 +12,10 @@ mod detached;
 #[cfg(test)]
 pub(crate) mod driver;
 pub(crate) mod events;
+mod jobs;
 mod rows;
 mod script;
+mod sidekiq;
 mod space;
 #[cfg(test)]
 mod tests;

@@ -130,6 +130,23 @@ impl Unit {
         }
     }
 
+    /// Returns the command, or the first one of the block.
+    pub(super) fn first_call(&self) -> Option<&Call> {
+        match self {
+            Self::Call(call) => Some(call),
+            Self::Exec(exec) => exec.units.first()?.first_call(),
+            Self::Eval(_) | Self::Ready(_) => None,
+        }
+    }
+
+    pub(super) fn first_call_mut(&mut self) -> Option<&mut Call> {
+        match self {
+            Self::Call(call) => Some(call),
+            Self::Exec(exec) => exec.units.first_mut()?.first_call_mut(),
+            Self::Eval(_) | Self::Ready(_) => None,
+        }
+    }
+
     pub(crate) fn first_script(&self) -> Option<&Eval> {
         match self {
             Self::Eval(eval) => Some(eval),
