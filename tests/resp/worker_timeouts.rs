@@ -32,19 +32,53 @@ fn wait_for_abandoned_writes(cluster: &Cluster, count: u8) {
     });
 }
 
+/// Fills the first margin with registrations, until not even a small one fits.
+fn fill_first_margin(cluster: &Cluster) {
+    let mut fields = 0..;
+    for bytes in [60_000, 3_000, 100, 0] {
+        let fill = |no| {
+            let registration = ["HSET", "unacked", &format!("{no}"), &"j".repeat(bytes)];
+            Connection::open(cluster.resp_addr(1))
+                .call(&registration)
+                .is_error("OOM")
+        };
+        wait_until("the first margin is full", || {
+            fields.by_ref().take(100).any(fill)
+        });
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_worker_can_reconnect_although_the_first_margin_is_full() {
+    let cluster = full_database("job", 1);
+    fill_first_margin(&cluster);
+    let mut worker = Connection::open(cluster.resp_addr(1));
+    let name = "worker".repeat(20);
+    worker
+        .call(&["SADD", "celery-other", &name])
+        .expect_error("OOM");
+    assert_eq!(
+        worker
+            .call(&["SADD", "_kombu.binding.celery.pidbox", &name])
+            .integer(),
+        1
+    );
+    let script = "return redis.call('ZADD', KEYS[1], 1, ARGV[1])";
+    let deadline = ["EVAL", script, "1", "_kombu.binding_deadlines", &name];
+    assert_eq!(worker.call(&deadline).integer(), 1);
+    assert_eq!(
+        worker.run(&format!("SET unacked_mutex {name} NX PX 9000")),
+        Value::ok()
+    );
+}
+
 #[test]
 #[ignore = "slow"]
 fn a_retry_takes_the_second_margin_when_it_is_sent_again_or_abandoned() {
     let (cluster, job) = (full_database("job", 1), "j".repeat(100_000));
     let open = || Connection::open(cluster.resp_addr(1));
-    let mut fields = 0..;
-    wait_until("the first margin is full", || {
-        let fill = |no| {
-            let registration = ["HSET", "unacked", &format!("{no}"), &job[..60_000]];
-            open().call(&registration).is_error("OOM")
-        };
-        fields.by_ref().take(10).any(fill)
-    });
+    fill_first_margin(&cluster);
     let (mut child, resent) = (open(), retry_of(&job, 1));
     give_up(&cluster, 1, &[&["LPUSH", "resent", &retry_of(&job, 0)]]);
     assert_eq!(child.call(&["LPUSH", "resent", &resent]).integer(), 1);

@@ -57,7 +57,7 @@ pub(super) struct Write {
     pub(super) role: Role,
     /// The bytes that it frees if its role is [`Role::Freeing`], and otherwise those that it adds.
     pub(super) bytes: u64,
-    /// True if it holds a job that cannot wait for credit.
+    /// True if a job or a worker depends on it, so that it cannot wait for credit.
     pub(super) is_urgent: bool,
 }
 

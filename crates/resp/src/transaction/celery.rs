@@ -60,6 +60,11 @@ fn is_result(row: &Bytes) -> bool {
     contains(row, b"celery-task-meta-") || contains(row, b"celery-taskset-meta-")
 }
 
+/// Returns true for a row that lists the queues of an exchange, or their lifetimes.
+fn is_binding(row: &Bytes) -> bool {
+    contains(row, b"_kombu.binding")
+}
+
 impl Unit {
     /// Marks the push of a retry in protocol 1. `was_popped` gets the queue's row and the task's ID.
     pub(crate) fn mark_retry(&mut self, was_popped: impl FnOnce(&Bytes, &[u8]) -> bool) {
@@ -139,10 +144,16 @@ impl Unit {
         }
     }
 
+    /// Returns true for the small writes at whose failure a worker exits when it starts or reconnects.
+    pub(super) fn starts_celery_worker(&self) -> bool {
+        let is_mutex = |row: &Bytes| row.ends_with(b"unacked_mutex");
+        self.first_row()
+            .is_some_and(|row| is_binding(row) || is_mutex(row))
+    }
+
     /// Returns true for the commands with which Celery declares a queue. They precede the first
     /// push of each process, and can safely run twice.
     pub(crate) fn declares_queue(&self) -> bool {
-        let is_binding = |row: &Bytes| contains(row, b"_kombu.binding.");
         match self {
             Self::Call(call) => {
                 matches!(call.spec().name, "sadd" | "smembers") && call.rows().all(is_binding)

@@ -33,9 +33,11 @@ impl Unit {
         }
     }
 
-    /// Returns true if the unit may use both margins without credit, because a wait would put its
-    /// job at risk.
+    /// Returns true if the unit may use both margins without credit, because its job or its worker
+    /// depends on it.
     pub(crate) fn is_urgent(&self) -> bool {
-        self.is_record() || self.first_call().is_some_and(|call| call.is_overdue)
+        self.is_record()
+            || self.starts_celery_worker()
+            || self.first_call().is_some_and(|call| call.is_overdue)
     }
 }
