@@ -1,7 +1,8 @@
 //! A write that holds the only copy of a job, and whose connection has ended while it waited.
 //!
 //! Its worker has timed out, has died, or was disconnected by a node that stops or is cut off. It may
-//! never send the write again, so the listener completes it.
+//! never send the write again, so the listener completes it. The write that undoes the pop of a
+//! closed connection is completed in the same way.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
