@@ -22,5 +22,6 @@ mod pubsub;
 mod sentinel;
 mod shards;
 mod watch;
+mod worker_outages;
 mod worker_timeouts;
 mod workers;

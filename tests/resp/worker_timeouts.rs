@@ -115,6 +115,32 @@ fn an_abandoned_record_stops_later_workers_and_a_resent_retry_is_stored_once() {
 
 #[test]
 #[ignore = "slow"]
+fn sidekiqs_abandoned_requeues_stop_no_pop_and_are_all_stored() {
+    let cluster = full_database("job", 1);
+    fill_both_margins(&cluster);
+    let small = r#"{"jid":"b","created_at":1}"#;
+    let job = format!(
+        r#"{{"jid":"a","created_at":1,"args":"{}"}}"#,
+        "j".repeat(250_000)
+    );
+    let received = || cluster.gauge(1, "catena_resp_commands_total");
+    let (mut stopping, before) = (Connection::open(cluster.resp_addr(1)), received());
+    stopping.send(&["RPUSH", "queue:a", &job]);
+    stopping.send(&["RPUSH", "queue:b", small]);
+    wait_until("a push has arrived", || received() > before);
+    drop(stopping);
+    wait_until("its connection has ended", || {
+        cluster.gauge(1, "catena_resp_connections") == 0.0
+    });
+    let mut worker = Connection::open(cluster.resp_addr(1));
+    assert_eq!(worker.run("BRPOP jobs 60").items().len(), 2);
+    assert_eq!(worker.run("CONFIG SET maxmemory 1gb"), Value::ok());
+    wait_for_abandoned_writes(&cluster, 1);
+    assert_eq!(worker.run("EXISTS queue:a queue:b").integer(), 2);
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_pickled_retry_of_any_size_is_accepted_in_a_full_database() {
     let body = "j".repeat(1_500_000);
     let job = |id| format!(r#"{{"body": "{body}", "properties": {{"correlation_id": "{id}"}}}}"#);
@@ -264,8 +290,8 @@ fn the_pop_of_a_closed_connection_is_put_back_once_there_is_room() {
     wait_until("the closed connection has ended", || {
         cluster.gauge(spare, "catena_resp_connections") == 1.0
     });
+    assert_eq!(reader.run("LLEN jobs").integer(), 1);
     let mut worker = Connection::open(cluster.resp_addr(spare));
-    assert!(worker.run("BRPOP jobs 0.5").is_nil());
     assert_eq!(
         reader
             .run("HDEL unacked filler0 filler1 filler2 filler3")

@@ -37,8 +37,9 @@ pub(super) fn fill_both_margins(cluster: &Cluster) {
             recorder.run(line);
         }
         recorder.call(&["HSET", "unacked", &format!("filler{no}"), &job]);
-        // The command behind it keeps the block from waiting.
-        recorder.send_raw(b"EXEC\nPING\n");
+        // The large command behind it keeps the block from waiting.
+        recorder.send_raw(b"EXEC\n");
+        recorder.send(&["ECHO", &job]);
         [recorder.read(), recorder.read()][0].is_error("OOM")
     };
     let count = (0..100).position(&mut is_refused).expect("a refusal");
@@ -137,6 +138,26 @@ fn celerys_record_needs_no_pop_and_waits_once_both_margins_are_full() {
 
 #[test]
 #[ignore = "slow"]
+fn rq_can_requeue_the_job_of_a_dead_worker_in_a_full_database() {
+    let cluster = full_database("job", 1);
+    let mut worker = Connection::open(cluster.resp_addr(1));
+    let enqueue = ["HSET rq:job:a status queued", "RPUSH rq:queue:a a"];
+    exec(&mut worker, &enqueue).expect_error("OOM");
+    for own in [
+        "HINCRBY rq:worker:w failed_job_count 1",
+        "ZREMRANGEBYSCORE rq:wip:a 0 1",
+    ] {
+        assert_eq!(
+            exec(&mut worker, &[&enqueue[..], &[own]].concat())
+                .items()
+                .len(),
+            3
+        );
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn sidekiq_stores_the_jobs_that_it_has_popped_in_a_full_database() {
     let args = "j".repeat(300_000);
     let job = format!(r#"{{"args":["{args}"],"jid":"a","created_at":1}}"#);
@@ -162,7 +183,7 @@ fn sidekiq_stores_the_jobs_that_it_has_popped_in_a_full_database() {
 /// The listener reads only so far ahead, and would not see the end of such a connection.
 #[test]
 #[ignore = "slow"]
-fn a_record_stops_waiting_once_its_client_sends_more() {
+fn a_record_stops_waiting_once_its_client_sends_much_more() {
     let job = "j".repeat(500_000);
     let cluster = full_database(&job, 1);
     fill_both_margins(&cluster);
@@ -178,7 +199,7 @@ fn a_record_stops_waiting_once_its_client_sends_more() {
     let before = commands();
     recorder.send_raw(b"EXEC\n");
     wait_until("the block has arrived", || commands() > before);
-    recorder.run("PING").expect_error("OOM");
+    recorder.call(&["ECHO", &job[..50_000]]).expect_error("OOM");
 }
 
 #[test]

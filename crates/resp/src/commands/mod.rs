@@ -229,7 +229,7 @@ pub(crate) struct Call {
     args: Vec<Bytes>,
     effect: Effect,
     cancellation: Option<Arc<Cancellation>>,
-    /// True if it pushes the retry of a job, although the message has no header that says so.
+    /// True if it pushes a job that a worker has popped, although the message does not say so.
     pub(crate) is_retry: bool,
     /// True if it pushes a job for which its worker has already stopped waiting.
     pub(crate) is_overdue: bool,

@@ -9,15 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Connection;
 use super::blocking::ROOM_POLL_INTERVAL;
 use crate::Access;
-use crate::commands::Call;
+use crate::commands::{Call, Handler, resolve};
 use crate::limits::{INPUT_WAIT_TIMEOUT, MEMORY_EXEMPT_BYTES};
 use crate::memory::Charge;
 use crate::reply::{ErrorKind, Reply};
+use crate::request::Limits;
 use crate::store::{Executor, HeldJob, Pipeline};
 use crate::transaction::Unit;
 
@@ -32,6 +33,7 @@ pub(super) struct Abandoned {
     job: HeldJob,
     executor: Executor,
     _charge: Charge,
+    since: Instant,
 }
 
 impl Connection {
@@ -44,7 +46,7 @@ impl Connection {
         let mut units = VecDeque::from([push.cancelable(&Arc::default())]);
         match executor.run(&mut units, &mut self.pipeline).await.remove(0) {
             Reply::Error(_, kind) if can_repeat(&push, kind) => {
-                let job = executor.hold_put_back(&row, self.active_at);
+                let job = executor.hold(&row);
                 self.abandon(push, job, executor).await;
             }
             Reply::Error(why, _) => warn_of_loss(&why),
@@ -66,12 +68,28 @@ impl Connection {
         if !charge.set_before(bytes, deadline).await {
             return warn_of_loss(b"this node has no memory for it");
         }
-        self.abandoned = Some(Box::new(Abandoned {
+        self.abandoned.push(Abandoned {
             unit,
             job,
             executor,
             _charge: charge,
-        }));
+            since: Instant::now(),
+        });
+    }
+
+    /// Also keeps the records that were pipelined behind an abandoned write.
+    pub(super) async fn abandon_unparsed(&mut self, executor: &Executor) {
+        while let Ok(Some(args)) = self
+            .parser
+            .next(&mut self.wire.input, &Limits::AUTHENTICATED)
+            && let Ok(spec) = resolve(&args)
+            && let Handler::Data(..) = spec.handler
+            && let Ok(mut unit) = Call::new(spec, args, self.session.database).map(Unit::Call)
+            && unit.is_record()
+            && let Some(job) = executor.hold_job(&mut unit, self.active_at)
+        {
+            self.abandon(unit, job, executor.clone()).await;
+        }
     }
 }
 
@@ -80,16 +98,15 @@ impl Abandoned {
     /// its time limit.
     pub(super) async fn complete(
         mut self,
-        mut access: Box<dyn Access>,
+        access: &mut dyn Access,
         mut is_draining: watch::Receiver<bool>,
     ) {
-        // Any other write only overwrites an earlier copy, or is a put-back, which has one sender.
-        if self.unit.holds_job() && !self.unit.is_repeatable() {
+        if self.job.is_replaceable() && !self.unit.is_repeatable_record() {
             let draining = is_draining.wait_for(|is_draining| *is_draining);
-            drop(timeout(RESEND_WINDOW, draining).await);
+            drop(timeout_at(self.since + RESEND_WINDOW, draining).await);
         }
         while !self.job.is_replaced() {
-            match self.attempt(&mut *access).await {
+            match self.attempt(access).await {
                 Reply::Error(_, kind) if can_repeat(&self.unit, kind) => {
                     sleep(ROOM_POLL_INTERVAL).await;
                 }
@@ -115,7 +132,7 @@ impl Abandoned {
 pub(super) fn can_repeat(unit: &Unit, kind: ErrorKind) -> bool {
     kind.is_retryable()
         || kind == ErrorKind::OverQuota
-        || kind == ErrorKind::Unknown && unit.is_record() && unit.is_repeatable()
+        || kind == ErrorKind::Unknown && unit.is_repeatable_record()
 }
 
 pub(super) fn warn_of_loss(why: &[u8]) {

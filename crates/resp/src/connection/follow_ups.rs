@@ -1,7 +1,7 @@
 //! Follow-ups: the commands with which a worker may be recording a job that it has popped.
 //!
 //! An error would lose that job, so they are retried for as long as a pop. A client may give up
-//! meanwhile and send its command again. So only repeatable commands and the output of jobs
+//! meanwhile and send its command again. So only repeatable commands and those that move a job
 //! qualify, and they stop when their connection closes, unless they hold the only copy of a job.
 
 use std::io;
@@ -34,6 +34,11 @@ impl Connection {
             && executor.is_follow_up(last)
     }
 
+    /// Returns true if the last pending unit is a record, which is a follow-up even in a pipeline.
+    pub(super) fn has_record(&self) -> bool {
+        self.pending.back().is_some_and(Unit::is_record) && self.session.tracker.is_none()
+    }
+
     /// Runs the last pending unit until it is executed, and sends all pending replies.
     pub(super) async fn run_follow_up(&mut self) -> io::Result<()> {
         let Some(unit) = self.pending.pop_back() else {
@@ -52,9 +57,20 @@ impl Connection {
             if_closed: began + held.as_ref().map_or(RETRY_TIMEOUT, |_| HELD_GRACE),
             if_stopping: began + RETRY_TIMEOUT,
         };
-        let reply = self.repeat(&unit, grace).await;
+        let mut reply = self.repeat(&unit, grace).await;
         match (&reply, held) {
-            (Reply::Null, Some((job, executor))) => self.abandon(unit, job, executor).await,
+            (Reply::Bulk(job), _) if unit.fetches_job() => {
+                if let Some(push) = unit.put_back(job).filter(|_| self.wire.is_closed) {
+                    self.put_back(push).await;
+                    reply = Reply::Null;
+                } else if let Ok(executor) = &self.executor {
+                    executor.note_fetched(&unit, job);
+                }
+            }
+            (Reply::Null, Some((job, executor))) => {
+                self.abandon(unit, job, executor.clone()).await;
+                self.abandon_unparsed(&executor).await;
+            }
             // The client has given up, so it does not see the error.
             (Reply::Error(why, kind), Some((job, executor))) if self.wire.is_closed => {
                 if can_repeat(&unit, *kind) {
@@ -76,8 +92,8 @@ impl Connection {
         let may_hold_job = holds_job || matches!(unit, Unit::Exec(_)) && unit.registers();
         loop {
             let reply = self.attempt(unit, None, None, Some(grace)).await;
-            // Further input may hide the end of the connection.
-            let is_patient = may_hold_job && self.wire.input.is_empty();
+            // More input is not read, so it would hide the end of the connection.
+            let is_patient = may_hold_job && self.wire.input.len() < MEMORY_EXEMPT_BYTES;
             let has_time = is_patient || began.elapsed() < POP_TIMEOUT;
             let delay = match reply {
                 Reply::Error(_, ErrorKind::OverQuota) if holds_job && is_patient => {

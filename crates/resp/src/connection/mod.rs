@@ -82,7 +82,7 @@ struct Connection {
     /// True until a command has been admitted.
     is_new: bool,
     is_closing: bool,
-    abandoned: Option<Box<Abandoned>>,
+    abandoned: Vec<Abandoned>,
 }
 
 pub(crate) async fn serve(
@@ -123,7 +123,7 @@ pub(crate) async fn serve(
         may_publish: false,
         is_new: true,
         is_closing: false,
-        abandoned: None,
+        abandoned: Vec::new(),
     };
     let ran = connection.run().await;
     if ran.is_err() {
@@ -152,8 +152,8 @@ pub(crate) async fn serve(
         Ok(()) => {}
     }
     drop(open);
-    if let Some(write) = connection.abandoned {
-        Box::pin(write.complete(connection.access, is_draining)).await;
+    for write in connection.abandoned {
+        Box::pin(write.complete(&mut *connection.access, is_draining.clone())).await;
     }
 }
 
@@ -203,6 +203,9 @@ impl Connection {
                     Ok(Some(args)) => {
                         self.pipeline.has_more = !self.wire.input.is_empty();
                         self.accept(args, arrived).await?;
+                        if self.has_record() {
+                            Box::pin(self.run_follow_up()).await?;
+                        }
                     }
                     Err(why) => {
                         Box::pin(self.send_confirmations()).await?;

@@ -28,9 +28,8 @@ pub(super) struct HeldJobs {
     /// The number of the latest write for each digest of a job.
     latest: HashMap<u64, u64>,
     writes: u64,
-    /// The records and the put-backs. Each has the time
-    /// of its client's last command, and the state of that connection.
-    popped: HashMap<u64, (Instant, Arc<Cancellation>)>,
+    /// Celery's records, with the time of each and the state of its connection.
+    records: HashMap<u64, (Instant, Arc<Cancellation>)>,
     abandoned: usize,
     /// The size of the abandoned possible outputs, which do not count in `abandoned`.
     possible_bytes: usize,
@@ -44,7 +43,7 @@ impl HeldJobs {
     /// Returns true if a connection from `opened_at` may be that of a worker which has left a popped
     /// job behind, and has reconnected. If it took another job, this node's death would lose both.
     pub(super) fn has_job_from_before(&self, opened_at: Instant) -> bool {
-        let mut jobs = self.popped.values();
+        let mut jobs = self.records.values();
         jobs.any(|(sent_at, state)| *sent_at <= opened_at && state.is_canceled())
     }
 }
@@ -66,26 +65,22 @@ impl Executor {
     pub(crate) fn hold_job(&self, unit: &mut Unit, sent_at: Instant) -> Option<HeldJob> {
         let (identity, row) = (unit.job_identity()?, unit.first_row()?);
         let digest = self.store.0.queues.hasher.hash_one((row, identity));
-        let state = unit.cancellation().filter(|_| unit.is_record());
-        let mut job = self.hold(row, state.map(|state| (sent_at, Arc::clone(state))));
+        let mut job = self.hold(row);
         job.digest = Some(digest);
+        if let Some(state) = unit.celery_record().and(unit.cancellation()) {
+            let record = (sent_at, Arc::clone(state));
+            job.queue().held.records.insert(job.number, record);
+        }
         if job.queue().held.latest.insert(digest, job.number).is_some() {
             unit.mark_overdue();
         }
         Some(job)
     }
 
-    /// Registers the write to `row` that undoes the pop of a closed connection.
-    pub(crate) fn hold_put_back(&self, row: &Bytes, pop_sent_at: Instant) -> HeldJob {
-        let state = Arc::new(Cancellation::default());
-        state.cancel(true);
-        self.hold(row, Some((pop_sent_at, state)))
-    }
-
-    fn hold(&self, row: &Bytes, popped: Option<(Instant, Arc<Cancellation>)>) -> HeldJob {
+    /// Registers a write to `row` that no other one replaces.
+    pub(crate) fn hold(&self, row: &Bytes) -> HeldJob {
         let jobs = &mut self.store.0.queues.of(Some(row)).held;
         jobs.writes += 1;
-        jobs.popped.extend(popped.map(|job| (jobs.writes, job)));
         HeldJob {
             store: self.store.clone(),
             row: row.clone(),
@@ -120,6 +115,10 @@ impl HeldJob {
         fits
     }
 
+    pub(crate) const fn is_replaceable(&self) -> bool {
+        self.digest.is_some()
+    }
+
     /// Returns true if the worker has sent the write again.
     pub(crate) fn is_replaced(&self) -> bool {
         let jobs = &self.queue().held;
@@ -131,7 +130,7 @@ impl HeldJob {
 impl Drop for HeldJob {
     fn drop(&mut self) {
         let jobs = &mut self.queue().held;
-        jobs.popped.remove(&self.number);
+        jobs.records.remove(&self.number);
         jobs.abandoned -= usize::from(self.is_abandoned);
         jobs.possible_bytes -= self.possible_bytes;
         if let Some(digest) = self.digest

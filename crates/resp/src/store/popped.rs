@@ -1,7 +1,7 @@
-//! The IDs of the tasks of Celery's protocol 1 that a listener has popped recently.
+//! The IDs of the jobs that a listener has popped recently, and whose next push looks like a producer's.
 //!
-//! Such a message counts its retries only in its body, which may be pickled or compressed. But a
-//! retry has the ID of the job that it repeats.
+//! A message of Celery's protocol 1 counts its retries only in its body, which may be pickled or
+//! compressed. Sidekiq's scheduler enqueues a due job as any client does.
 
 use std::collections::HashSet;
 use std::hash::BuildHasher;
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::Executor;
 use crate::commands::Call;
 use crate::reply::Reply;
-use crate::transaction::{Unit, id_in_protocol_1};
+use crate::transaction::{Unit, id_in_protocol_1, sidekiq_id};
 
 /// The number of later tasks for which an ID is remembered at least. It fills a table of 1 MiB.
 const IDS_MAX: usize = 100_000;
@@ -43,10 +43,18 @@ impl Executor {
             && let [_, Reply::Bulk(message)] = &items[..]
             && let Some(id) = id_in_protocol_1(message)
         {
-            let queues = &self.store.0.queues;
-            let digest = queues.hasher.hash_one(id);
-            queues.of(call.rows().next()).popped.insert(digest);
+            self.remember(call.rows().next(), id);
         }
+    }
+
+    /// Takes the `job` that `unit` has fetched.
+    pub(crate) fn note_fetched(&self, unit: &Unit, job: &[u8]) {
+        sidekiq_id(job).inspect(|id| self.remember(unit.first_row(), id));
+    }
+
+    fn remember(&self, row: Option<&Bytes>, id: &[u8]) {
+        let queues = &self.store.0.queues;
+        queues.of(row).popped.insert(queues.hasher.hash_one(id));
     }
 
     pub(crate) fn mark_retry(&self, unit: &mut Unit) {

@@ -143,8 +143,7 @@ impl Executor {
             let popped_at = self.store.0.queues.of(unit.first_row()).popped_at;
             popped_at.is_some_and(|at| at.elapsed() < FOLLOW_UP_WINDOW)
         };
-        unit.holds_job()
-            || unit.declares_queue()
+        unit.moves_job()
             || unit.is_repeatable() && (follows_pop() || self.meter.worker.lock().has_popped)
     }
 

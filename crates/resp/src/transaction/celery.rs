@@ -66,8 +66,8 @@ fn is_binding(row: &Bytes) -> bool {
 }
 
 impl Unit {
-    /// Marks the push of a retry in protocol 1. `was_popped` gets the queue's row and the task's ID.
-    pub(crate) fn mark_retry(&mut self, was_popped: impl FnOnce(&Bytes, &[u8]) -> bool) {
+    /// Marks the push of a retry in protocol 1.
+    pub(super) fn mark_celery_retry(&mut self, was_popped: impl FnOnce(&Bytes, &[u8]) -> bool) {
         if let Some(call) = self.first_call_mut()
             && call.spec().name == "lpush"
             && let [_, row, message] = call.args()
@@ -97,7 +97,7 @@ impl Unit {
     }
 
     /// Returns the delivery tag in the block with which Celery records a job.
-    pub(super) fn celery_record(&self) -> Option<&[u8]> {
+    pub(crate) fn celery_record(&self) -> Option<&[u8]> {
         let index = self
             .first_call()
             .filter(|call| call.spec().name == "zadd")?;
@@ -132,7 +132,9 @@ impl Unit {
         match self {
             Self::Call(call) => match call.spec().name {
                 // Celery reads a result before it stores one, and stores an error as the job's failure.
-                "get" | "set" | "setex" | "zadd" => call.rows().all(is_result),
+                "get" | "set" | "setex" | "zadd" | "zrange" | "rpush" | "lrange" => {
+                    call.rows().all(is_result)
+                }
                 _ => is_push(call),
             },
             Self::Exec(exec) => exec.units.split_first().is_some_and(|(first, rest)| {
@@ -147,13 +149,13 @@ impl Unit {
     /// Returns true for the small writes at whose failure a worker exits when it starts or reconnects.
     pub(super) fn starts_celery_worker(&self) -> bool {
         let is_mutex = |row: &Bytes| row.ends_with(b"unacked_mutex");
-        self.first_row()
-            .is_some_and(|row| is_binding(row) || is_mutex(row))
+        let is_own = |row: &Bytes| is_binding(row) || is_mutex(row);
+        self.first_row().is_some_and(is_own) && self.rows().iter().all(is_own)
     }
 
     /// Returns true for the commands with which Celery declares a queue. They precede the first
     /// push of each process, and can safely run twice.
-    pub(crate) fn declares_queue(&self) -> bool {
+    pub(super) fn declares_queue(&self) -> bool {
         match self {
             Self::Call(call) => {
                 matches!(call.spec().name, "sadd" | "smembers") && call.rows().all(is_binding)
@@ -298,6 +300,11 @@ mod tests {
             let whole = block(lines.split(';').map(unit).collect());
             assert_eq!(whole.holds_job(), holds_job, "{lines}");
             assert_eq!(whole.declares_queue(), declares_queue, "{lines}");
+            assert_eq!(
+                whole.starts_celery_worker(),
+                lines.starts_with("SMEMBERS"),
+                "{lines}"
+            );
         }
     }
 }

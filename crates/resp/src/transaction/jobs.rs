@@ -1,6 +1,9 @@
 //! The writes that hold the only copy of a job, whatever their library is.
 
+use bytes::Bytes;
+
 use super::Unit;
+use crate::commands::{Call, find};
 
 impl Unit {
     /// Returns true for a *record*: a write that stores a job which its worker has popped.
@@ -14,7 +17,43 @@ impl Unit {
 
     /// Returns true if an error could drop a job, so that the unit waits for room instead.
     pub(crate) fn holds_job(&self) -> bool {
-        self.holds_celery_job() || self.sidekiq_record().is_some()
+        self.holds_celery_job() || self.sidekiq_record().is_some() || self.changes_rq_job()
+    }
+
+    /// Returns true for a record that only overwrites an earlier copy of itself.
+    pub(crate) fn is_repeatable_record(&self) -> bool {
+        self.is_record()
+            && self
+                .first_call()
+                .is_some_and(|call| call.spec().name == "zadd")
+    }
+
+    /// Returns true for a pop that does not block, and whose reply is the only copy of a job.
+    pub(crate) fn fetches_job(&self) -> bool {
+        self.pops_rq_job() || self.pops_sidekiq_job()
+    }
+
+    /// Returns the command that puts back the `job` that this unit has fetched.
+    pub(crate) fn put_back(&self, job: &Bytes) -> Option<Call> {
+        let (name, score) = match self {
+            Self::Eval(_) => ("zadd", Some("0".into())),
+            _ => ("lpush", None),
+        };
+        let start = [name.into(), self.first_row()?.clone()];
+        let args = start.into_iter().chain(score).chain([job.clone()]);
+        Some(Call::of_args(find(name.as_bytes())?, args.collect()))
+    }
+
+    /// Returns true for a command of a worker that must outlast an outage, whenever it is sent.
+    pub(crate) fn moves_job(&self) -> bool {
+        self.holds_job() || self.fetches_job() || self.declares_queue() || self.prepares_rq_job()
+    }
+
+    /// Marks a push that is known by its job's ID to be a worker's. `was_popped` gets the queue's row
+    /// and that ID.
+    pub(crate) fn mark_retry(&mut self, was_popped: impl Fn(&Bytes, &[u8]) -> bool) {
+        self.mark_celery_retry(&was_popped);
+        self.mark_due_sidekiq_job(was_popped);
     }
 
     /// Returns the part of a record or a push that sets its job apart from others, and that stays the
@@ -37,6 +76,7 @@ impl Unit {
     /// depends on it.
     pub(crate) fn is_urgent(&self) -> bool {
         self.is_record()
+            || self.changes_rq_job()
             || self.starts_celery_worker()
             || self.first_call().is_some_and(|call| call.is_overdue)
     }

@@ -1,30 +1,52 @@
 //! The commands of Sidekiq's workers at whose failure Sidekiq drops a job.
 //!
 //! A running job exists only in its worker. That stores it in a sorted set if it fails, and pushes it
-//! back at a shutdown. Producers use `LPUSH` and the set `schedule` instead.
+//! back at a shutdown. The scheduler moves a due job with two commands, between which it exists only there.
 
-use memchr::memmem;
+use bytes::Bytes;
+use memchr::{memchr, memmem};
 
 use super::Unit;
 use super::bookkeeping::contains;
 
-/// Fields of the JSON of every job.
-const FIELDS: [&[u8]; 2] = [br#""jid":""#, br#""created_at":"#];
+const ID_FIELD: &[u8] = br#""jid":""#;
+
+/// Returns the ID of a job.
+pub(crate) fn sidekiq_id(job: &[u8]) -> Option<&[u8]> {
+    memmem::find(job, br#""created_at":"#)?;
+    let id = &job[memmem::rfind(job, ID_FIELD)? + ID_FIELD.len()..];
+    Some(&id[..memchr(b'"', id)?])
+}
 
 impl Unit {
     /// Returns the last job of a write with which Sidekiq stores popped jobs.
     pub(super) fn sidekiq_record(&self) -> Option<&[u8]> {
         let call = self.first_call()?;
-        let [_, row, .., job] = call.args() else {
-            return None;
+        let job = match (call.spec().name, call.args()) {
+            ("zadd", [_, row, _, job]) if row.ends_with(b"retry") || row.ends_with(b"dead") => job,
+            ("rpush", [_, row, .., job]) if contains(row, b"queue:") => job,
+            ("lpush", [_, _, job]) if call.is_retry => job,
+            _ => return None,
         };
-        let stores = match call.spec().name {
-            "zadd" => row.ends_with(b"retry") || row.ends_with(b"dead"),
-            "rpush" => contains(row, b"queue:"),
-            _ => false,
-        };
-        let has_field = |field: &&[u8]| memmem::find(job, field).is_some();
-        (stores && FIELDS.iter().all(has_field)).then_some(job)
+        sidekiq_id(job).map(|_| &job[..])
+    }
+
+    /// Returns true for the script with which the scheduler pops a job that is due.
+    pub(super) fn pops_sidekiq_job(&self) -> bool {
+        matches!(self, Self::Eval(eval)
+            if matches!(&eval.rows[..], [row] if row.ends_with(b"retry") || row.ends_with(b"schedule"))
+                && contains(&eval.script.source, b"return jobs[1]"))
+    }
+
+    /// Marks the push with which the scheduler enqueues a job that it has popped.
+    pub(super) fn mark_due_sidekiq_job(&mut self, was_popped: impl Fn(&Bytes, &[u8]) -> bool) {
+        if let Self::Call(call) = self
+            && let ("lpush", [_, row, job]) = (call.spec().name, call.args())
+            && contains(row, b"queue:")
+            && let Some(id) = sidekiq_id(job)
+        {
+            call.is_retry = was_popped(row, id);
+        }
     }
 }
 
@@ -40,6 +62,7 @@ mod tests {
             ("ZADD dead 1", true),
             ("RPUSH queue:mail earlier", true),
             ("ZADD schedule 1", false),
+            ("ZADD retry XX INCR 1", false),
             ("LPUSH queue:mail", false),
             ("RPUSH log", false),
         ] {
