@@ -1,5 +1,6 @@
 //! The commands of workers that outlast the usual time limit, because an error would drop a job.
 
+use catena_testkit::require::skips_long_check;
 use catena_testkit::wait_until;
 use rustix::process::Signal;
 
@@ -85,4 +86,65 @@ fn the_commands_that_move_a_job_wait_through_an_outage() {
             && cluster.gauge(head, "catena_resp_buffered_bytes") == 0.0
     });
     assert_eq!(other.run("ZRANGE retry 0 -1"), Value::bulks(&[&retried]));
+}
+
+/// Returns a cluster with Sidekiq's queues on node 2, and its schedule on node 1.
+fn queues_on_node_2() -> Cluster {
+    let cluster = Cluster::start(&["--nodes", "2", "--replicas", "1", "--masters", "1"]);
+    for change in ["chain split 1 --at resp/0/r", "chain move 1 1 2"] {
+        let words = Vec::from_iter(change.split(' '));
+        wait_until(change, || cluster.run(&words).status == 0);
+    }
+    cluster
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_push_of_a_scheduler_that_gives_up_is_stored_before_it_polls_again() {
+    let mut cluster = queues_on_node_2();
+    let [mut first, mut second, mut other] =
+        [(); 3].map(|()| Connection::open_when_serving(cluster.resp_addr(1)));
+    let [polled, due] = ["polled", "due"].map(sidekiq_job);
+    other.call(&["ZADD", "schedule", "1", &polled, "2", &due]);
+    first.run("RPUSH jobs a");
+    first.run("BRPOP jobs 0");
+    assert_eq!(
+        first.call(&["EVAL", POLL, "1", "schedule", "9"]).text(),
+        polled
+    );
+    cluster.kill(2);
+    let received = || cluster.gauge(1, "catena_resp_commands_total");
+    let before = received();
+    pipeline(&mut first, &["SADD queues a"]);
+    wait_until("that command has arrived alone", || received() > before);
+    pipeline(&mut first, &[&format!("LPUSH queue:a {polled}")]);
+    drop(first);
+    wait_until("its connection has ended", || {
+        cluster.gauge(1, "catena_resp_connections") == 2.0
+    });
+    second.send(&["EVAL", POLL, "1", "schedule", "9"]);
+    other.run("SET probe 1").expect_error("UN");
+    assert_eq!(other.run("ZCARD schedule").integer(), 1);
+    cluster.restart(2);
+    assert_eq!(second.read().text(), due);
+    assert_eq!(other.run("LRANGE queue:a 0 -1"), Value::bulks(&[&polled]));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_long_pipeline_of_records_waits_only_once() {
+    if skips_long_check() {
+        return;
+    }
+    let mut cluster = queues_on_node_2();
+    let mut client = Connection::open_when_serving(cluster.resp_addr(1));
+    cluster.kill(2);
+    client.run("SET probe 1").expect_error("UN");
+    // Each of these would otherwise wait for 15 s, for as long as the outage lasts.
+    let (push, count) = (format!("RPUSH queue:a {}", sidekiq_job("a")), 1500);
+    pipeline(
+        &mut client,
+        &[vec![&push[..]; count], vec!["PING"]].concat(),
+    );
+    (0..count).for_each(|_| _ = client.read().expect_error("UN"));
 }

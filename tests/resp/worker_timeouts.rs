@@ -115,7 +115,7 @@ fn an_abandoned_record_stops_later_workers_and_a_resent_retry_is_stored_once() {
 
 #[test]
 #[ignore = "slow"]
-fn sidekiqs_abandoned_requeues_stop_no_pop_and_are_all_stored() {
+fn sidekiqs_abandoned_requeues_stop_no_pop_and_are_each_stored_once() {
     let cluster = full_database("job", 1);
     fill_both_margins(&cluster);
     let small = r#"{"jid":"b","created_at":1}"#;
@@ -124,19 +124,24 @@ fn sidekiqs_abandoned_requeues_stop_no_pop_and_are_all_stored() {
         "j".repeat(250_000)
     );
     let received = || cluster.gauge(1, "catena_resp_commands_total");
-    let (mut stopping, before) = (Connection::open(cluster.resp_addr(1)), received());
-    stopping.send(&["RPUSH", "queue:a", &job]);
-    stopping.send(&["RPUSH", "queue:b", small]);
-    wait_until("a push has arrived", || received() > before);
-    drop(stopping);
-    wait_until("its connection has ended", || {
+    for _ in 0..2 {
+        let (mut stopping, before) = (Connection::open(cluster.resp_addr(1)), received());
+        stopping.send(&["RPUSH", "queue:a", &job]);
+        // They are more than would stop pops, if each counted.
+        (0..20).for_each(|_| stopping.send(&["RPUSH", "queue:b", small]));
+        wait_until("a push has arrived", || received() > before);
+    }
+    wait_until("their connections have ended", || {
         cluster.gauge(1, "catena_resp_connections") == 0.0
     });
     let mut worker = Connection::open(cluster.resp_addr(1));
     assert_eq!(worker.run("BRPOP jobs 60").items().len(), 2);
     assert_eq!(worker.run("CONFIG SET maxmemory 1gb"), Value::ok());
     wait_for_abandoned_writes(&cluster, 1);
-    assert_eq!(worker.run("EXISTS queue:a queue:b").integer(), 2);
+    assert_eq!(
+        ["LLEN queue:a", "LLEN queue:b"].map(|line| worker.run(line).integer()),
+        [1, 20]
+    );
 }
 
 #[test]

@@ -341,6 +341,41 @@ fn pops_wait_while_the_results_of_their_jobs_would_not_fit() {
 
 #[test]
 #[ignore = "slow"]
+fn a_burst_worker_takes_no_job_while_pops_wait() {
+    let cluster = full_database("id", 60);
+    let open = || Connection::open(cluster.resp_addr(1));
+    let (mut worker, result) = (open(), "r".repeat(200_000));
+    assert_eq!(worker.run("RENAME jobs rq:queue:a"), Value::ok());
+    let mut count = 0;
+    while !worker
+        .run("BLMOVE rq:queue:a active LEFT LEFT 0.001")
+        .is_nil()
+    {
+        count += 1;
+        exec(
+            &mut worker,
+            &[
+                "LREM active 1 id",
+                &format!("HSET results {count} {result}"),
+            ],
+        );
+    }
+    let mut bursts = ["LPOP rq:queue:a\n", "LMOVE rq:queue:a active LEFT LEFT\n"].map(|line| {
+        let mut burst = open();
+        burst.send_raw(line.as_bytes());
+        burst
+    });
+    assert!(worker.run("BLMOVE rq:queue:a active LEFT LEFT 1").is_nil());
+    assert_eq!(worker.run("LLEN rq:queue:a").integer(), 60 - count);
+    assert_eq!(worker.run("CONFIG SET maxmemory 1gb"), Value::ok());
+    assert_eq!(
+        bursts.each_mut().map(|burst| burst.read().text()),
+        ["id"; 2]
+    );
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_pop_on_a_full_disk_waits_until_its_job_can_be_recorded() {
     pop_until_the_reserve_is_spent(&[]);
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Connection;
 use super::blocking::ROOM_POLL_INTERVAL;
@@ -29,11 +29,12 @@ const RESEND_WINDOW: Duration = Duration::from_secs(3);
 const OVERHEAD_BYTES: usize = 64 << 10;
 
 pub(super) struct Abandoned {
-    unit: Unit,
+    /// The write, and the records that were pipelined behind it. They are sent again together.
+    units: Vec<Unit>,
+    /// The entry of the first unit.
     job: HeldJob,
     executor: Executor,
     _charge: Charge,
-    since: Instant,
 }
 
 impl Connection {
@@ -46,19 +47,44 @@ impl Connection {
         let mut units = VecDeque::from([push.cancelable(&Arc::default())]);
         match executor.run(&mut units, &mut self.pipeline).await.remove(0) {
             Reply::Error(_, kind) if can_repeat(&push, kind) => {
-                let job = executor.hold(&row);
-                self.abandon(push, job, executor).await;
+                self.keep(vec![push], executor.hold(&row), executor).await;
             }
             Reply::Error(why, _) => warn_of_loss(&why),
             _ => {}
         }
     }
 
-    /// Keeps `unit`, which has not been executed, for after the end of the connection.
-    pub(super) async fn abandon(&mut self, mut unit: Unit, mut job: HeldJob, executor: Executor) {
-        let bytes = MEMORY_EXEMPT_BYTES + OVERHEAD_BYTES + unit.bytes();
-        unit.mark_overdue();
-        if !unit.is_possible_output() {
+    /// Keeps the `held` write, which has not been executed, and the records in the rest of the input,
+    /// for after the end of the connection.
+    pub(super) async fn abandon(&mut self, held: Option<(Unit, HeldJob)>, executor: Executor) {
+        let (first, job) = held.unzip();
+        let rest = std::iter::from_fn(|| self.next_record(&executor));
+        let mut units = Vec::from_iter(first.into_iter().chain(rest));
+        let job = job.or_else(|| executor.hold_job(units.first_mut()?, self.active_at));
+        if let Some(job) = job {
+            self.keep(units, job, executor).await;
+        }
+    }
+
+    fn next_record(&mut self, executor: &Executor) -> Option<Unit> {
+        let parsed = self
+            .parser
+            .next(&mut self.wire.input, &Limits::AUTHENTICATED);
+        let args = parsed.ok()??;
+        let spec = resolve(&args)
+            .ok()
+            .filter(|spec| matches!(spec.handler, Handler::Data(..)))?;
+        let mut unit = Unit::Call(Call::new(spec, args, self.session.database).ok()?);
+        executor.mark_retry(&mut unit);
+        self.access.charge_rates(1, unit.bytes() as u64);
+        unit.is_record().then_some(unit)
+    }
+
+    async fn keep(&mut self, mut units: Vec<Unit>, mut job: HeldJob, executor: Executor) {
+        let bytes =
+            MEMORY_EXEMPT_BYTES + OVERHEAD_BYTES + units.iter().map(Unit::bytes).sum::<usize>();
+        units.iter_mut().for_each(Unit::mark_overdue);
+        if !units.iter().all(Unit::is_possible_output) {
             job.abandon();
         } else if !job.abandon_possible(bytes) {
             return warn_of_loss(b"too many pushes of Celery's protocol 1 wait for room");
@@ -68,60 +94,49 @@ impl Connection {
         if !charge.set_before(bytes, deadline).await {
             return warn_of_loss(b"this node has no memory for it");
         }
-        self.abandoned.push(Abandoned {
-            unit,
+        self.abandoned = Some(Box::new(Abandoned {
+            units,
             job,
             executor,
             _charge: charge,
-            since: Instant::now(),
-        });
-    }
-
-    /// Also keeps the records that were pipelined behind an abandoned write.
-    pub(super) async fn abandon_unparsed(&mut self, executor: &Executor) {
-        while let Ok(Some(args)) = self
-            .parser
-            .next(&mut self.wire.input, &Limits::AUTHENTICATED)
-            && let Ok(spec) = resolve(&args)
-            && let Handler::Data(..) = spec.handler
-            && let Ok(mut unit) = Call::new(spec, args, self.session.database).map(Unit::Call)
-            && unit.is_record()
-            && let Some(job) = executor.hold_job(&mut unit, self.active_at)
-        {
-            self.abandon(unit, job, executor.clone()).await;
-        }
+        }));
     }
 }
 
 impl Abandoned {
-    /// Repeats the write until it is executed or replaced. A node that stops waits for that, within
+    /// Repeats each write until it is executed or replaced. A node that stops waits for that, within
     /// its time limit.
     pub(super) async fn complete(
         mut self,
-        access: &mut dyn Access,
+        mut access: Box<dyn Access>,
         mut is_draining: watch::Receiver<bool>,
     ) {
-        if self.job.is_replaceable() && !self.unit.is_repeatable_record() {
+        if self.job.is_replaceable() && !self.units.iter().all(Unit::is_repeatable_record) {
             let draining = is_draining.wait_for(|is_draining| *is_draining);
-            drop(timeout_at(self.since + RESEND_WINDOW, draining).await);
+            drop(timeout(RESEND_WINDOW, draining).await);
         }
-        while !self.job.is_replaced() {
-            match self.attempt(access).await {
-                Reply::Error(_, kind) if can_repeat(&self.unit, kind) => {
-                    sleep(ROOM_POLL_INTERVAL).await;
+        for unit in std::mem::take(&mut self.units) {
+            while !self.job.is_replaced() {
+                match self.attempt(&unit, &mut *access).await {
+                    Reply::Error(_, kind) if can_repeat(&unit, kind) => {
+                        sleep(ROOM_POLL_INTERVAL).await;
+                    }
+                    Reply::Error(why, _) => {
+                        warn_of_loss(&why);
+                        break;
+                    }
+                    _ => break,
                 }
-                Reply::Error(why, _) => return warn_of_loss(&why),
-                _ => return,
             }
         }
     }
 
-    async fn attempt(&mut self, access: &mut dyn Access) -> Reply {
+    async fn attempt(&mut self, unit: &Unit, access: &mut dyn Access) -> Reply {
         self.executor.store = match access.store() {
             Ok(store) => store,
             Err(denied) => return denied.into(),
         };
-        let mut units = VecDeque::from([self.unit.cancelable(&Arc::default())]);
+        let mut units = VecDeque::from([unit.cancelable(&Arc::default())]);
         let pipeline = &mut Pipeline::default();
         self.executor.run(&mut units, pipeline).await.remove(0)
     }

@@ -14,11 +14,13 @@ use super::Connection;
 use super::abandoned::{can_repeat, warn_of_loss};
 use super::blocking::{RETRY_DELAY, ROOM_POLL_INTERVAL};
 use super::wire::Grace;
+use crate::Denied;
 use crate::limits::{MEMORY_EXEMPT_BYTES, POP_TIMEOUT, RETRY_TIMEOUT};
 use crate::reply::{ErrorKind, Reply};
+use crate::store::Executor;
 use crate::transaction::Unit;
 
-/// Time after which a write that holds a job looks for the end of its connection. It must know that
+/// Time after which a command that moves a job looks for the end of its connection. It must know that
 /// before its worker has reconnected, and pops or sends the write again.
 const HELD_GRACE: Duration = Duration::from_millis(250);
 
@@ -35,8 +37,13 @@ impl Connection {
     }
 
     /// Returns true if the last pending unit is a record, which is a follow-up even in a pipeline.
+    /// After a failure it is not, or each of a thousand would wait as long again.
     pub(super) fn has_record(&self) -> bool {
-        self.pending.back().is_some_and(Unit::is_record) && self.session.tracker.is_none()
+        self.pending.back().is_some_and(Unit::is_record)
+            && self.session.tracker.is_none()
+            && self
+                .record_failed_at
+                .is_none_or(|at| at.elapsed() > POP_TIMEOUT)
     }
 
     /// Runs the last pending unit until it is executed, and sends all pending replies.
@@ -46,37 +53,43 @@ impl Connection {
         };
         self.execute_pending().await?;
         let (mut unit, began) = (unit.cancelable(&Arc::default()), Instant::now());
-        let executor = self.executor.as_ref().ok();
-        let held = executor.and_then(|executor| {
-            Some((
-                executor.hold_job(&mut unit, self.active_at)?,
-                executor.clone(),
-            ))
-        });
+        let executor = self.executor.clone().ok();
+        let job = executor
+            .as_ref()
+            .and_then(|executor| executor.hold_job(&mut unit, self.active_at));
+        // Ending early would also drop the commands behind this one.
+        let ends_early = (job.is_some() || unit.fetches_job()) && self.wire.input.is_empty();
         let grace = Grace {
-            if_closed: began + held.as_ref().map_or(RETRY_TIMEOUT, |_| HELD_GRACE),
+            if_closed: began
+                + if ends_early {
+                    HELD_GRACE
+                } else {
+                    RETRY_TIMEOUT
+                },
             if_stopping: began + RETRY_TIMEOUT,
         };
         let mut reply = self.repeat(&unit, grace).await;
-        match (&reply, held) {
-            (Reply::Bulk(job), _) if unit.fetches_job() => {
-                if let Some(push) = unit.put_back(job).filter(|_| self.wire.is_closed) {
+        let is_closed = self.wire.is_closed;
+        match (&reply, executor) {
+            (Reply::Bulk(element), Some(executor)) if unit.fetches_job() => {
+                if let Some(push) = unit.put_back(element).filter(|_| is_closed) {
                     self.put_back(push).await;
                     reply = Reply::Null;
-                } else if let Ok(executor) = &self.executor {
-                    executor.note_fetched(&unit, job);
+                } else {
+                    executor.note_fetched(&unit, element);
                 }
             }
-            (Reply::Null, Some((job, executor))) => {
-                self.abandon(unit, job, executor.clone()).await;
-                self.abandon_unparsed(&executor).await;
+            (Reply::Null, Some(executor)) if self.wire.has_ended() => {
+                self.abandon(job.map(|job| (unit, job)), executor).await;
             }
-            // The client has given up, so it does not see the error.
-            (Reply::Error(why, kind), Some((job, executor))) if self.wire.is_closed => {
-                if can_repeat(&unit, *kind) {
-                    self.abandon(unit, job, executor).await;
-                } else {
+            (Reply::Error(why, kind), Some(executor)) if job.is_some() => {
+                if is_closed && can_repeat(&unit, *kind) {
+                    self.abandon(job.map(|job| (unit, job)), executor).await;
+                    reply = Reply::Null;
+                } else if is_closed {
                     warn_of_loss(why);
+                } else if began.elapsed() >= POP_TIMEOUT {
+                    self.record_failed_at = Some(Instant::now());
                 }
             }
             _ => {}
@@ -91,16 +104,19 @@ impl Connection {
         // These may hold the only copy of a job, so they wait for as long as their client does.
         let may_hold_job = holds_job || matches!(unit, Unit::Exec(_)) && unit.registers();
         loop {
-            let reply = self.attempt(unit, None, None, Some(grace)).await;
-            // More input is not read, so it would hide the end of the connection.
-            let is_patient = may_hold_job && self.wire.input.len() < MEMORY_EXEMPT_BYTES;
-            let has_time = is_patient || began.elapsed() < POP_TIMEOUT;
-            let delay = match reply {
-                Reply::Error(_, ErrorKind::OverQuota) if holds_job && is_patient => {
-                    ROOM_POLL_INTERVAL
+            let delay = if self.sees_end() && delays_fetch(&self.executor, unit).await {
+                ROOM_POLL_INTERVAL
+            } else {
+                let reply = self.attempt(unit, None, None, Some(grace)).await;
+                let is_patient = may_hold_job && self.sees_end();
+                let has_time = is_patient || began.elapsed() < POP_TIMEOUT;
+                match reply {
+                    Reply::Error(_, ErrorKind::OverQuota) if holds_job && is_patient => {
+                        ROOM_POLL_INTERVAL
+                    }
+                    _ if reply.is_retryable() && has_time => RETRY_DELAY,
+                    _ => return reply,
                 }
-                _ if reply.is_retryable() && has_time => RETRY_DELAY,
-                _ => return reply,
             };
             let ended = self
                 .wire
@@ -110,6 +126,19 @@ impl Connection {
                     .inspect(|state| state.cancel(self.wire.is_closed));
                 return Reply::Null;
             }
+            self.authorize();
         }
+    }
+
+    /// Returns false if so much input waits that no more is read, which hides its end.
+    fn sees_end(&self) -> bool {
+        self.wire.input.len() < MEMORY_EXEMPT_BYTES
+    }
+}
+
+async fn delays_fetch(executor: &Result<Executor, Denied>, unit: &Unit) -> bool {
+    match executor {
+        Ok(executor) => executor.delays_fetch(unit).await,
+        Err(_) => false,
     }
 }

@@ -82,7 +82,9 @@ struct Connection {
     /// True until a command has been admitted.
     is_new: bool,
     is_closing: bool,
-    abandoned: Vec<Abandoned>,
+    /// The time at which a record last failed after it had waited.
+    record_failed_at: Option<Instant>,
+    abandoned: Option<Box<Abandoned>>,
 }
 
 pub(crate) async fn serve(
@@ -123,7 +125,8 @@ pub(crate) async fn serve(
         may_publish: false,
         is_new: true,
         is_closing: false,
-        abandoned: Vec::new(),
+        record_failed_at: None,
+        abandoned: None,
     };
     let ran = connection.run().await;
     if ran.is_err() {
@@ -152,8 +155,8 @@ pub(crate) async fn serve(
         Ok(()) => {}
     }
     drop(open);
-    for write in connection.abandoned {
-        Box::pin(write.complete(&mut *connection.access, is_draining.clone())).await;
+    if let Some(write) = connection.abandoned {
+        Box::pin(write.complete(connection.access, is_draining)).await;
     }
 }
 

@@ -36,6 +36,10 @@ pub(super) struct HeldJobs {
 }
 
 impl HeldJobs {
+    pub(super) const fn has_abandoned(&self) -> bool {
+        self.abandoned > 0
+    }
+
     pub(super) const fn has_backlog(&self) -> bool {
         self.abandoned >= ABANDONED_MAX
     }

@@ -147,6 +147,25 @@ impl Executor {
             || unit.is_repeatable() && (follows_pop() || self.meter.worker.lock().has_popped)
     }
 
+    /// Returns true if `unit` is a fetch that must wait, because its job might not be stored.
+    pub(crate) async fn delays_fetch(&self, unit: &Unit) -> bool {
+        match unit {
+            _ if !unit.fetches_job() => false,
+            // A scheduler frees space, so only the job that it has left behind delays it.
+            Unit::Eval(_) => self
+                .store
+                .0
+                .queues
+                .of(unit.first_row())
+                .held
+                .has_abandoned(),
+            _ => match unit.first_row() {
+                Some(row) => self.lacks_room_for_job(row, None).await,
+                None => false,
+            },
+        }
+    }
+
     /// Returns true if a blocking pop of `row` must wait, because its job might not be recorded. A
     /// plain pop gives the time at which its connection was opened.
     pub(crate) async fn lacks_room_for_job(&self, row: &Bytes, opened_at: Option<Instant>) -> bool {

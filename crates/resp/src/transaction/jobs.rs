@@ -22,22 +22,29 @@ impl Unit {
 
     /// Returns true for a record that only overwrites an earlier copy of itself.
     pub(crate) fn is_repeatable_record(&self) -> bool {
+        let can_run_twice = |unit: &Self| {
+            matches!(unit, Self::Call(call) if call.spec().name.starts_with("zremrangeby"))
+                || unit.is_repeatable()
+        };
         self.is_record()
-            && self
-                .first_call()
-                .is_some_and(|call| call.spec().name == "zadd")
+            && match self {
+                Self::Exec(exec) => exec.units.iter().all(can_run_twice),
+                _ => self.is_repeatable(),
+            }
     }
 
-    /// Returns true for a pop that does not block, and whose reply is the only copy of a job.
+    /// Returns true for a *fetch*: a worker's pop that does not block.
     pub(crate) fn fetches_job(&self) -> bool {
         self.pops_rq_job() || self.pops_sidekiq_job()
     }
 
-    /// Returns the command that puts back the `job` that this unit has fetched.
+    /// Returns the command that puts back the `job` that this unit has fetched, unless it has only
+    /// moved it.
     pub(crate) fn put_back(&self, job: &Bytes) -> Option<Call> {
         let (name, score) = match self {
             Self::Eval(_) => ("zadd", Some("0".into())),
-            _ => ("lpush", None),
+            Self::Call(call) if call.spec().name == "lpop" => ("lpush", None),
+            _ => return None,
         };
         let start = [name.into(), self.first_row()?.clone()];
         let args = start.into_iter().chain(score).chain([job.clone()]);
@@ -79,5 +86,30 @@ impl Unit {
             || self.changes_rq_job()
             || self.starts_celery_worker()
             || self.first_call().is_some_and(|call| call.is_overdue)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Exec;
+    use super::super::driver::unit;
+    use super::*;
+
+    #[test]
+    fn a_record_is_repeatable_only_if_its_whole_block_is() {
+        for (second, expected) in [("ZREMRANGEBYRANK dead 0 -9", true), ("INCR n", false)] {
+            let units = [r#"ZADD dead 1 {"jid":"a","created_at":1}"#, second].map(unit);
+            let block = Unit::Exec(Exec::new(units.into(), Vec::new()));
+            assert!(block.is_record());
+            assert_eq!(block.is_repeatable_record(), expected, "{second}");
+        }
+    }
+
+    #[test]
+    fn a_fetch_is_put_back_unless_it_is_a_move() {
+        let put_back = |line| unit(line).put_back(&"id".into());
+        let push = put_back("LPOP rq:queue:a").expect("a push");
+        assert_eq!(push.args(), ["lpush", "resp/0/rq:queue:a", "id"]);
+        assert!(put_back("LMOVE rq:queue:a b LEFT LEFT").is_none());
     }
 }

@@ -34,7 +34,12 @@ impl Unit {
 
     /// Returns true for the pop of a worker in burst mode, which does not block.
     pub(super) fn pops_rq_job(&self) -> bool {
-        matches!(self, Self::Call(call) if call.spec().name == "lpop"
-            && matches!(call.args(), [_, row] if key_starts_with(row, b"rq:queue:")))
+        let Self::Call(call) = self else {
+            return false;
+        };
+        match (call.spec().name, call.args()) {
+            ("lpop", [_, row]) | ("lmove", [_, row, ..]) => key_starts_with(row, b"rq:queue:"),
+            _ => false,
+        }
     }
 }
