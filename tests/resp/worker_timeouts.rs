@@ -64,6 +64,16 @@ fn a_worker_can_reconnect_although_the_first_margin_is_full() {
             .integer(),
         1
     );
+    for key in [
+        "rq:worker:w",
+        "app:rq:clean_registries:a",
+        "rq:queue:a:intermediate:first_seen:a",
+    ] {
+        assert_eq!(worker.call(&["SET", key, &name, "NX"]), Value::ok());
+    }
+    worker
+        .call(&["HSET", "rq:job:a", "data", &name])
+        .expect_error("OOM");
     let script = "return redis.call('ZADD', KEYS[1], 1, ARGV[1])";
     let deadline = ["EVAL", script, "1", "_kombu.binding_deadlines", &name];
     assert_eq!(worker.call(&deadline).integer(), 1);

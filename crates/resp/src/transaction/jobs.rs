@@ -83,7 +83,7 @@ impl Unit {
     /// depends on it.
     pub(crate) fn is_urgent(&self) -> bool {
         self.is_record()
-            || self.changes_rq_job()
+            || self.is_rq_workers_write()
             || self.starts_celery_worker()
             || self.first_call().is_some_and(|call| call.is_overdue)
     }

@@ -1,35 +1,40 @@
-//! The commands of RQ's workers at whose failure RQ drops a job, or fails it without running it.
-
-use bytes::Bytes;
+//! The commands of RQ's workers at whose failure RQ drops a job, fails it without running it, or exits.
 
 use super::Unit;
-use crate::keyspace::database_of;
+use super::bookkeeping::contains;
 
-fn key_starts_with(row: &Bytes, start: &[u8]) -> bool {
-    database_of(row).is_some_and(|database| row[database.prefix().len()..].starts_with(start))
-}
+/// Parts of the keys that no enqueue writes: those of workers, of running jobs, and of maintenance.
+const WORKER_NAMES: [&[u8]; 5] = [
+    b"rq:worker",
+    b"rq:wip:",
+    b"rq:clean_",
+    b"rq:scheduler-lock:",
+    b":first_seen:",
+];
 
 impl Unit {
-    /// Returns true for a block that changes the state of a job and names a worker or the running
-    /// jobs, which no enqueue does. RQ logs its error, and then forgets the job.
-    pub(super) fn changes_rq_job(&self) -> bool {
+    /// Returns true for a write of a worker, which no enqueue resembles.
+    pub(super) fn is_rq_workers_write(&self) -> bool {
         let mut is_workers = false;
-        if matches!(self, Self::Exec(_)) && !self.is_read() {
-            self.visit_rows(&mut |row, _| {
-                is_workers |=
-                    key_starts_with(row, b"rq:worker:") || key_starts_with(row, b"rq:wip:");
-            });
-        }
-        is_workers
+        self.visit_rows(&mut |row, _| {
+            is_workers |=
+                contains(row, b"rq:") && WORKER_NAMES.iter().any(|name| contains(row, name));
+        });
+        is_workers && !self.is_read()
     }
 
-    /// Returns true for a single command with which a worker may load a job or set its status.
+    /// Returns true for a block that may change the state of a job. RQ logs its error, and then
+    /// forgets the job.
+    pub(super) fn changes_rq_job(&self) -> bool {
+        matches!(self, Self::Exec(_)) && self.is_rq_workers_write()
+    }
+
+    /// Returns true for a single command with which a worker may load a job or set a status.
     pub(super) fn prepares_rq_job(&self) -> bool {
+        let is_own = |row: &[u8]| contains(row, b"rq:job:") || contains(row, b"rq:worker:");
         matches!(self, Self::Call(_))
             && self.is_repeatable()
-            && self
-                .first_row()
-                .is_some_and(|row| key_starts_with(row, b"rq:"))
+            && self.first_row().is_some_and(|row| is_own(row))
     }
 
     /// Returns true for the pop of a worker in burst mode, which does not block.
@@ -38,7 +43,7 @@ impl Unit {
             return false;
         };
         match (call.spec().name, call.args()) {
-            ("lpop", [_, row]) | ("lmove", [_, row, ..]) => key_starts_with(row, b"rq:queue:"),
+            ("lpop", [_, row]) | ("lmove", [_, row, ..]) => contains(row, b"rq:queue:"),
             _ => false,
         }
     }

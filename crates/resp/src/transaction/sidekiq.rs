@@ -9,12 +9,14 @@ use memchr::{memchr, memmem};
 use super::Unit;
 use super::bookkeeping::contains;
 
-const ID_FIELD: &[u8] = br#""jid":""#;
+const ID_FIELD: &[u8] = br#""jid":"#;
 
 /// Returns the ID of a job.
 pub(crate) fn sidekiq_id(job: &[u8]) -> Option<&[u8]> {
     memmem::find(job, br#""created_at":"#)?;
-    let id = &job[memmem::rfind(job, ID_FIELD)? + ID_FIELD.len()..];
+    let value = &job[memmem::rfind(job, ID_FIELD)? + ID_FIELD.len()..];
+    // A producer in another language may add spaces.
+    let id = value.trim_ascii_start().strip_prefix(b"\"")?;
     Some(&id[..memchr(b'"', id)?])
 }
 
@@ -73,6 +75,10 @@ mod tests {
                 "{command}"
             );
         }
+        assert_eq!(
+            super::sidekiq_id(br#"{"jid": "a", "created_at": 1}"#),
+            Some(&b"a"[..])
+        );
         assert!(!unit(r#"RPUSH queue:mail {"jid":"a"}"#).is_record());
     }
 }
