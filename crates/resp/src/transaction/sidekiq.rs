@@ -37,7 +37,7 @@ impl Unit {
     pub(super) fn pops_sidekiq_job(&self) -> bool {
         matches!(self, Self::Eval(eval)
             if matches!(&eval.rows[..], [row] if row.ends_with(b"retry") || row.ends_with(b"schedule"))
-                && contains(&eval.script.source, b"return jobs[1]"))
+                && contains(&eval.script.source, b"jobs[1]"))
     }
 
     /// Marks the push with which the scheduler enqueues a job that it has popped.
