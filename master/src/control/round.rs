@@ -20,7 +20,7 @@ use super::observe::reachability::Reachability;
 use super::observe::{DiscrepancyAges, Observed, ObservedNode};
 use crate::state::ledger::Ledger;
 use crate::state::{
-    ChainStep, Change, Command, Controller, MasterState, Mutant, ShardRecord, WallMs,
+    ChainStep, Change, Command, Controller, Evidence, MasterState, Mutant, ShardRecord, WallMs,
 };
 
 /// An action for the leader to carry out.
@@ -47,6 +47,8 @@ pub(super) struct Round<'a> {
     actions: Vec<Action>,
     /// The shards reconfigured in this round. Each is reconfigured at most once.
     changed: BTreeSet<ShardId>,
+    /// The members that this round confirms as in sync, which `desired` does not show yet.
+    confirmed: BTreeSet<(ShardId, NodeId)>,
     pub(super) alarms: Alarms,
     /// The controller that new commands are attributed to.
     pub(super) by: Controller,
@@ -118,6 +120,7 @@ impl<'a> Round<'a> {
             wall,
             actions: Vec::new(),
             changed: BTreeSet::new(),
+            confirmed: BTreeSet::new(),
             alarms: Alarms::default(),
             by: Controller::Membership,
         })
@@ -234,7 +237,7 @@ impl<'a> Round<'a> {
         let is_allowed = self.desired.check_merge_allows(shard, Some(&step)).is_ok();
         // The first change ends the epoch that a second one would expect, so the state machine
         // would refuse the second.
-        if is_allowed && self.changed.insert(shard) {
+        if is_allowed && self.changed.insert(shard) && !self.outdates_evidence(shard, &step) {
             let change = Change::ReconfigureChain {
                 shard,
                 expected_epoch: chain.epoch,
@@ -244,7 +247,22 @@ impl<'a> Round<'a> {
         }
     }
 
+    /// Returns true if `step` removes a member for not being in sync, which this round has just
+    /// confirmed. The state machine would refuse that (M2), and the next round has new evidence.
+    fn outdates_evidence(&self, shard: ShardId, step: &ChainStep) -> bool {
+        let ChainStep::Remove(removals) = step else {
+            return false;
+        };
+        removals.iter().any(|removal| {
+            removal.evidence == Evidence::Unsynced
+                && self.confirmed.contains(&(shard, removal.node))
+        })
+    }
+
     pub(super) fn propose(&mut self, cause: String, change: Change) {
+        if let Change::ConfirmInSync { shard, node, .. } = change {
+            self.confirmed.insert((shard, node));
+        }
         self.actions.push(Action::Propose(Command {
             at: self.wall,
             by: self.by.clone(),

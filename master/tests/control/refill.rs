@@ -10,7 +10,7 @@ use catena_proto::ids::{Incarnation, NodeId, ShardId};
 use catena_proto::level::Level;
 use proptest::prelude::*;
 
-use crate::control::properties::{fault, heal, inject};
+use crate::control::properties::{Fault, fault, heal, inject};
 use crate::control::world::{STEP_MS, World};
 
 fn world(nodes: u64, shards: usize, min_copies: usize) -> World {
@@ -222,6 +222,28 @@ fn the_state_machine_refuses_a_voluntary_removal_below_the_floor() {
         remove(Controller::Membership),
         Applied::Changed(_)
     ));
+}
+
+#[test]
+fn a_member_that_stops_just_as_it_gets_in_sync_is_removed_with_valid_evidence() {
+    let mut world = world(4, 2, 1);
+    let faults = [
+        Fault::Port(1, true),
+        Fault::Cut(2, 3),
+        Fault::Run(800),
+        Fault::Run(2400),
+        Fault::Leave(3),
+    ];
+    faults.iter().for_each(|fault| inject(&mut world, fault));
+    // The world fails if the state machine refuses a proposal.
+    world.run(100);
+    assert!(
+        world.transcript.contains("confirm-in-sync shard 1 node 3"),
+        "{}",
+        world.transcript
+    );
+    let chain = &world.state.config().expect("created").chains[&ShardId::new(1)];
+    assert_eq!(chain.position(NodeId::new(3)), None, "{}", world.transcript);
 }
 
 /// Checks the chains that have a running in-sync member, a minute after the last fault.
