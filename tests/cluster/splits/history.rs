@@ -131,14 +131,29 @@ fn history_follows_moves_splits_and_merges_and_outlasts_its_first_node() {
 fn a_deleted_replica_replaces_a_corrupt_copy_until_the_retention_ends() {
     let mut scene = Scene::start("2");
     let (old, new) = (scene.nodes[0], scene.nodes[1]);
-    scene.step(|cluster| move_member(cluster, 2, old, new));
+    scene.step(|cluster| {
+        // A transfer sends the applied state. Later records come with the log, and are no history.
+        let version = cluster.json(&["put", "x", ""])["version"].as_f64().unwrap();
+        wait_until("the writes are applied", || {
+            cluster.gauge(old, "catena_replica_applied_seq{shard=\"2\"}") >= version
+        });
+        move_member(cluster, 2, old, new);
+    });
     wait_until("the old replica is deleted", || {
         let metrics = scene.cluster.http_get(old, "/metrics").body;
         !metrics.contains("catena_replica_applied_seq{shard=\"2\"}")
     });
+    // The new member copies in the background, and the deletion does not wait for that.
+    let finished = || {
+        scene
+            .pieces(new)
+            .into_iter()
+            .find(|file| file.extension().is_none())
+    };
+    wait_until("the history is copied", || finished().is_some());
+    let piece = finished().unwrap();
     scene.cluster.stop_node(old);
     scene.cluster.restart(old);
-    let piece = scene.pieces(new).pop().unwrap();
     std::fs::write(&piece, "corrupt").unwrap();
     scene.resume_all();
     wait_until("the piece is copied again", || {
