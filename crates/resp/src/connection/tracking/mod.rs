@@ -26,7 +26,7 @@ pub(super) fn is_caching(args: &[Bytes]) -> bool {
 impl Connection {
     /// Runs `CLIENT TRACKING`.
     pub(super) async fn set_tracking(&mut self, state: &[u8], options: &[Bytes]) -> Outcome {
-        let options = Options::parse(options)?;
+        let options = Options::parse(options, |id| self.redirect_target(id).map(drop))?;
         let redirect = options
             .redirect
             .map(|id| self.redirect_target(id))

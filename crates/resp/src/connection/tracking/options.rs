@@ -36,7 +36,11 @@ pub(super) struct Options {
 }
 
 impl Options {
-    pub(super) fn parse(mut args: &[Bytes]) -> Result<Self, Reply> {
+    /// As in Redis, `check_redirect` can refuse a client's ID before later options are read.
+    pub(super) fn parse(
+        mut args: &[Bytes],
+        check_redirect: impl Fn(i64) -> Result<(), Reply>,
+    ) -> Result<Self, Reply> {
         let mut options = Self::default();
         while let Some(option) = args.split_off_first() {
             let mut value = || args.split_off_first().ok_or_else(syntax_error);
@@ -51,7 +55,7 @@ impl Options {
                         "ERR A client can only redirect to a single other client",
                     ));
                 }
-                "redirect" => options.redirect = Some(integer(value()?)?),
+                "redirect" => check_redirect(*options.redirect.insert(integer(value()?)?))?,
                 _ => return Err(syntax_error()),
             }
         }
