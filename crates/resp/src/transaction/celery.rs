@@ -288,6 +288,8 @@ mod tests {
             ),
             ("SET celery-taskset-meta-a.s 2", true, false),
             ("GET celery-task-meta-a", true, false),
+            ("LRANGE celery-taskset-meta-a.j 0 1", true, false),
+            ("RPUSH celery-taskset-meta-a.j v", true, false),
             ("INCR celery-taskset-meta-a.t", false, false),
             ("SETEX a 9 v;PUBLISH a v", false, false),
             ("ZADD unacked_index 1 a;INCR n", false, false),
