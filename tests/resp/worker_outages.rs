@@ -132,19 +132,87 @@ fn the_push_of_a_scheduler_that_gives_up_is_stored_before_it_polls_again() {
 
 #[test]
 #[ignore = "slow"]
-fn a_long_pipeline_of_records_waits_only_once() {
+fn a_long_pipeline_of_records_outlasts_the_time_limit_of_a_pop() {
     if skips_long_check() {
         return;
     }
     let mut cluster = queues_on_node_2();
-    let mut client = Connection::open_when_serving(cluster.resp_addr(1));
+    let [mut stopping, mut other] =
+        [(); 2].map(|()| Connection::open_when_serving(cluster.resp_addr(1)));
     cluster.kill(2);
-    client.run("SET probe 1").expect_error("UN");
-    // Each of these would otherwise wait for 15 s, for as long as the outage lasts.
+    other.run("SET probe 1").expect_error("UN");
     let (push, count) = (format!("RPUSH queue:a {}", sidekiq_job("a")), 1500);
-    pipeline(
-        &mut client,
-        &[vec![&push[..]; count], vec!["PING"]].concat(),
-    );
-    (0..count).for_each(|_| _ = client.read().expect_error("UN"));
+    pipeline(&mut stopping, &vec![&push[..]; count]);
+    for _ in 0..7 {
+        other.run("SET probe 1").expect_error("UN");
+    }
+    cluster.restart(2);
+    for length in 1..=count {
+        assert_eq!(stopping.read(), Value::Integer(length as i64));
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_fetch_whose_connection_closes_in_a_short_outage_takes_nothing() {
+    let cluster = queues_on_node_2();
+    let [mut closed, mut other] =
+        [(); 2].map(|()| Connection::open_when_serving(cluster.resp_addr(1)));
+    let key = "app:rq:queue:a";
+    assert_eq!(other.call(&["RPUSH", key, "job"]).integer(), 1);
+    signal(cluster.pid(2), Signal::STOP);
+    let received = || cluster.gauge(1, "catena_resp_commands_total");
+    let before = received();
+    closed.send(&["LPOP", key]);
+    wait_until("the fetch has arrived", || received() > before);
+    drop(closed);
+    // This is shorter than the usual time limit, and uses the same clock as the fetch.
+    assert_eq!(other.run("BRPOP within-reach 1.5"), Value::NullArray);
+    signal(cluster.pid(2), Signal::CONT);
+    wait_until("the closed connection has ended", || {
+        cluster.gauge(1, "catena_resp_connections") == 1.0
+    });
+    assert_eq!(other.call(&["LLEN", key]).integer(), 1);
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_record_of_a_closed_connection_is_repeated_if_a_merge_leaves_its_outcome_unknown() {
+    if skips_long_check() {
+        return;
+    }
+    let mut cluster = Cluster::start(&["--nodes", "3", "--replicas", "2", "--masters", "1"]);
+    let change = |cluster: &Cluster, line: &str| {
+        let words = Vec::from_iter(line.split(' '));
+        wait_until(line, || cluster.run(&words).status == 0);
+    };
+    change(&cluster, "chain split 1 --at resp/0/r");
+    let [head, tail] = ["head", "tail"].map(|role| cluster.with_role(2, role));
+    let spare = 3;
+    let [mut worker, mut other] =
+        [(); 2].map(|()| Connection::open_when_serving(cluster.resp_addr(spare)));
+    // This opens the session that the merge ends.
+    assert_eq!(worker.call(&["ZADD", "retry", "1", "old"]).integer(), 1);
+    cluster.kill_master(1);
+    signal(cluster.pid(tail), Signal::STOP);
+    worker.send(&["ZADD", "retry", "2", &sidekiq_job("a")]);
+    drop(worker);
+    other.run("SET probe 1").expect_error("UN");
+    let unknown = |cluster: &Cluster| cluster.gauge(spare, "catena_resp_unknown_total");
+    let before = unknown(&cluster);
+    signal(cluster.pid(spare), Signal::STOP);
+    cluster.kill(head);
+    signal(cluster.pid(tail), Signal::CONT);
+    cluster.restart(head);
+    cluster.restart_master(1);
+    change(&cluster, "chain merge 1 2");
+    // Whether the first write took effect or not, only a second one can store the record now.
+    Connection::open_when_serving(cluster.resp_addr(head))
+        .run("DEL retry")
+        .integer();
+    signal(cluster.pid(spare), Signal::CONT);
+    wait_until("the record is stored", || {
+        other.run("ZCARD retry") == Value::Integer(1)
+    });
+    assert_eq!(unknown(&cluster), before + 1.0);
 }

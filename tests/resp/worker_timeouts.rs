@@ -154,6 +154,61 @@ fn sidekiqs_abandoned_requeues_stop_no_pop_and_are_each_stored_once() {
     );
 }
 
+/// Sends what Sidekiq does at its shutdown: a push of about `bytes` to each of `count` queues.
+fn requeue(cluster: &Cluster, name: &str, count: usize, bytes: usize) -> Connection {
+    let mut stopping = Connection::open(cluster.resp_addr(1));
+    let args = "j".repeat(bytes);
+    let job = format!(r#"{{"jid":"{name}","created_at":1,"args":"{args}"}}"#);
+    (0..count).for_each(|no| stopping.send(&["RPUSH", &format!("queue:{name}{no}"), &job]));
+    stopping
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_large_requeue_waits_for_room_with_or_without_its_worker() {
+    let cluster = full_database("job", 1);
+    fill_both_margins(&cluster);
+    let mut patient = requeue(&cluster, "patient", 3, 300_000);
+    // This is more than the buffers of the sockets hold.
+    drop(requeue(&cluster, "gone", 4, 3_000_000));
+    wait_until("the second connection has ended", || {
+        cluster.gauge(1, "catena_resp_connections") == 1.0
+    });
+    let mut other = Connection::open(cluster.resp_addr(1));
+    assert_eq!(other.run("CONFIG SET maxmemory 1gb"), Value::ok());
+    assert_eq!([(); 3].map(|()| patient.read().integer()), [1; 3]);
+    wait_for_abandoned_writes(&cluster, 2);
+    for no in 0..4 {
+        assert_eq!(other.run(&format!("LLEN queue:gone{no}")).integer(), 1);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn requeues_that_fill_the_memory_budget_are_kept_when_their_connections_close() {
+    if skips_long_check() {
+        return;
+    }
+    let cluster = full_database("job", 1);
+    fill_both_margins(&cluster);
+    // Together they take 90% of the budget for input.
+    let input_budget = catena_chainnode::internal::scale_to_memory(128 << 20).max(40 << 20);
+    let (workers, queues, bytes) = (8, 10, input_budget / 89);
+    let stopping =
+        Vec::from_iter((0..workers).map(|no| requeue(&cluster, &format!("w{no}-"), queues, bytes)));
+    wait_until("the listener has read nearly all of them", || {
+        cluster.gauge(1, "catena_resp_buffered_bytes") > ((workers * queues - 1) * bytes) as f64
+    });
+    drop(stopping);
+    wait_until("their connections have ended", || {
+        cluster.gauge(1, "catena_resp_connections") == 0.0
+    });
+    let mut other = Connection::open(cluster.resp_addr(1));
+    assert_eq!(other.run("CONFIG SET maxmemory 1gb"), Value::ok());
+    wait_for_abandoned_writes(&cluster, 1);
+    assert_eq!(other.run("KEYS queue:*").items().len(), workers * queues);
+}
+
 #[test]
 #[ignore = "slow"]
 fn a_pickled_retry_of_any_size_is_accepted_in_a_full_database() {

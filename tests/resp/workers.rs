@@ -32,15 +32,14 @@ pub(super) fn full_database_on(layout: &[&str], job: &str, count: usize) -> Clus
 /// Fills a full database with Celery's records, until not even one of 200 kB fits.
 pub(super) fn fill_both_margins(cluster: &Cluster) {
     let (mut recorder, job) = (Connection::open(cluster.resp_addr(1)), "j".repeat(200_000));
+    // The commands of a caching client are never follow-ups, so they do not wait for room.
+    assert_eq!(recorder.run("CLIENT TRACKING on"), Value::ok());
     let mut is_refused = |no| {
         for line in ["MULTI", "ZADD unacked_index 1 filler"] {
             recorder.run(line);
         }
         recorder.call(&["HSET", "unacked", &format!("filler{no}"), &job]);
-        // The large command behind it keeps the block from waiting.
-        recorder.send_raw(b"EXEC\n");
-        recorder.send(&["ECHO", &job]);
-        [recorder.read(), recorder.read()][0].is_error("OOM")
+        recorder.run("EXEC").is_error("OOM")
     };
     let count = (0..100).position(&mut is_refused).expect("a refusal");
     assert!(count > 30, "only {count} records fit into margins of 8 MiB");
@@ -178,28 +177,6 @@ fn sidekiq_stores_the_jobs_that_it_has_popped_in_a_full_database() {
         stopping.send(&[&["RPUSH", queue], &[&job[..]; 7][..]].concat());
     }
     assert_eq!([(); 2].map(|()| stopping.read().integer()), [7, 7]);
-}
-
-/// The listener reads only so far ahead, and would not see the end of such a connection.
-#[test]
-#[ignore = "slow"]
-fn a_record_stops_waiting_once_its_client_sends_much_more() {
-    let job = "j".repeat(500_000);
-    let cluster = full_database(&job, 1);
-    fill_both_margins(&cluster);
-    let mut recorder = Connection::open(cluster.resp_addr(1));
-    for line in [
-        "MULTI",
-        "ZADD unacked_index 1 a",
-        &format!("HSET unacked a {job}"),
-    ] {
-        recorder.run(line);
-    }
-    let commands = || cluster.gauge(1, "catena_resp_commands_total");
-    let before = commands();
-    recorder.send_raw(b"EXEC\n");
-    wait_until("the block has arrived", || commands() > before);
-    recorder.call(&["ECHO", &job[..50_000]]).expect_error("OOM");
 }
 
 #[test]

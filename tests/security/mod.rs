@@ -18,6 +18,7 @@ mod quota_changes;
 mod readiness;
 mod resp;
 mod resp_channels;
+mod resp_rates;
 mod revocation;
 mod routes;
 mod tools;

@@ -491,33 +491,6 @@ fn only_an_admin_changes_maxmemory() {
 
 #[test]
 #[ignore = "slow"]
-fn a_user_above_its_rate_is_refused_and_can_still_release_a_lock() {
-    let cluster = SecureCluster::start();
-    let [mut alice, mut holder, mut bob] = {
-        let [alice, bob] =
-            ["alice", "bob"].map(|name| cluster.add_user(name, "--read-write resp/"));
-        [&alice, &alice, &bob].map(|token| cluster.logged_in(NODES[0], token))
-    };
-    assert_eq!(holder.run("SET lock mine"), Value::ok());
-    assert_eq!(
-        bob.call(&["SET", "large", &"v".repeat(1 << 20)]),
-        Value::ok()
-    );
-    cluster.admin("quota set --user alice --bytes-per-second 1KiB");
-    // One reply uses up a quarter of an hour.
-    wait_until("the limit applies", || {
-        alice.run("GET large").text().contains("per second")
-    });
-    alice.send_raw(b"MULTI\nGETDEL large\nEXEC\n");
-    assert_eq!(alice.read(), Value::ok());
-    alice.read().expect_error("UNAVAILABLE");
-    alice.read().expect_error("EXECABORT");
-    assert_eq!(holder.run("DEL lock"), Value::Integer(1));
-    assert_eq!(bob.run("EXISTS large"), Value::Integer(1));
-}
-
-#[test]
-#[ignore = "slow"]
 fn a_revoked_admin_does_not_change_maxmemory_at_the_end_of_its_pipeline() {
     if catena_testkit::require::skips_long_check() {
         return;

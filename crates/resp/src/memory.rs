@@ -147,6 +147,11 @@ impl Charge {
         fits
     }
 
+    /// Like [`Self::try_set`], for a buffer that keeps its memory while it is consumed.
+    pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
+        bytes.saturating_sub(MEMORY_EXEMPT_BYTES) <= self.bytes || self.try_set(bytes)
+    }
+
     /// Makes this the oversized buffer, if it needs more than half of a reduced budget.
     fn try_oversize(&mut self, bytes: usize) -> bool {
         let Budget {

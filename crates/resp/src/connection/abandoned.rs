@@ -8,17 +8,20 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use tokio::sync::watch;
+use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Connection;
 use super::blocking::ROOM_POLL_INTERVAL;
+use super::rates::Cost;
 use crate::Access;
 use crate::commands::{Call, Handler, resolve};
 use crate::limits::{INPUT_WAIT_TIMEOUT, MEMORY_EXEMPT_BYTES};
 use crate::memory::Charge;
 use crate::reply::{ErrorKind, Reply};
-use crate::request::Limits;
+use crate::request::{ARGUMENT_OVERHEAD_BYTES, Limits};
 use crate::store::{Executor, HeldJob, Pipeline};
 use crate::transaction::Unit;
 
@@ -27,6 +30,8 @@ const RESEND_WINDOW: Duration = Duration::from_secs(3);
 /// The memory that is charged beyond the write's size, for its task and its input buffer. This also
 /// bounds the number of such writes.
 const OVERHEAD_BYTES: usize = 64 << 10;
+/// The same for each record of a pipeline.
+const UNIT_OVERHEAD_BYTES: usize = size_of::<Unit>() + 3 * ARGUMENT_OVERHEAD_BYTES;
 
 pub(super) struct Abandoned {
     /// The write, and the records that were pipelined behind it. They are sent again together.
@@ -58,8 +63,11 @@ impl Connection {
     /// for after the end of the connection.
     pub(super) async fn abandon(&mut self, held: Option<(Unit, HeldJob)>, executor: Executor) {
         let (first, job) = held.unzip();
-        let rest = std::iter::from_fn(|| self.next_record(&executor));
-        let mut units = Vec::from_iter(first.into_iter().chain(rest));
+        let mut units = Vec::from_iter(first);
+        while let Some(record) = self.next_record(&executor) {
+            units.push(record);
+            consume_budget().await;
+        }
         let job = job.or_else(|| executor.hold_job(units.first_mut()?, self.active_at));
         if let Some(job) = job {
             self.keep(units, job, executor).await;
@@ -76,20 +84,22 @@ impl Connection {
             .filter(|spec| matches!(spec.handler, Handler::Data(..)))?;
         let mut unit = Unit::Call(Call::new(spec, args, self.session.database).ok()?);
         executor.mark_retry(&mut unit);
-        self.access.charge_rates(1, unit.bytes() as u64);
         unit.is_record().then_some(unit)
     }
 
     async fn keep(&mut self, mut units: Vec<Unit>, mut job: HeldJob, executor: Executor) {
-        let bytes =
-            MEMORY_EXEMPT_BYTES + OVERHEAD_BYTES + units.iter().map(Unit::bytes).sum::<usize>();
+        let sizes = units.iter().map(|unit| unit.bytes() + UNIT_OVERHEAD_BYTES);
+        let bytes = MEMORY_EXEMPT_BYTES + OVERHEAD_BYTES + sizes.sum::<usize>();
         units.iter_mut().for_each(Unit::mark_overdue);
         if !units.iter().all(Unit::is_possible_output) {
             job.abandon();
         } else if !job.abandon_possible(bytes) {
             return warn_of_loss(b"too many pushes of Celery's protocol 1 wait for room");
         }
-        let mut charge = Charge::for_input(&self.resources.budget, executor.party);
+        // The units take over the input's memory. A second charge might wait for the first to end.
+        self.wire.input = BytesMut::new();
+        let empty = Charge::for_input(&self.resources.budget, executor.party);
+        let mut charge = std::mem::replace(&mut self.wire.input_charge, empty);
         let deadline = Instant::now() + INPUT_WAIT_TIMEOUT;
         if !charge.set_before(bytes, deadline).await {
             return warn_of_loss(b"this node has no memory for it");
@@ -116,6 +126,16 @@ impl Abandoned {
             drop(timeout(RESEND_WINDOW, draining).await);
         }
         for unit in std::mem::take(&mut self.units) {
+            // Closing a connection must not be a way around the user's limits.
+            while let Some(delay) = access.rate_delay()
+                && !*is_draining.borrow()
+                && !self.job.is_replaced()
+            {
+                sleep(delay).await;
+            }
+            if !self.job.is_replaced() {
+                Cost::of(&unit).charge(&*access);
+            }
             while !self.job.is_replaced() {
                 match self.attempt(&unit, &mut *access).await {
                     Reply::Error(_, kind) if can_repeat(&unit, kind) => {

@@ -298,7 +298,10 @@ impl Connection {
         // A deep pipeline of commands that do not block must not be read ahead without a bound.
         let input_max = waiter.map_or(0, |_| wire.input.len()) + MEMORY_EXEMPT_BYTES;
         let mut ended = pin!(async {
-            wire.wait_for_end(mailbox, input_max, grace).await;
+            match grace {
+                Some(grace) => wire.read_ahead(mailbox, grace).await,
+                None => wire.wait_for_end(mailbox, input_max).await,
+            }
             cancellation.cancel(wire.is_closed);
         });
         if futures::poll!(&mut ended).is_ready() {

@@ -6,7 +6,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
@@ -15,14 +14,10 @@ use super::abandoned::{can_repeat, warn_of_loss};
 use super::blocking::{RETRY_DELAY, ROOM_POLL_INTERVAL};
 use super::wire::Grace;
 use crate::Denied;
-use crate::limits::{MEMORY_EXEMPT_BYTES, POP_TIMEOUT, RETRY_TIMEOUT};
+use crate::limits::POP_TIMEOUT;
 use crate::reply::{ErrorKind, Reply};
 use crate::store::Executor;
 use crate::transaction::Unit;
-
-/// Time after which a command that moves a job looks for the end of its connection. It must know that
-/// before its worker has reconnected, and pops or sends the write again.
-const HELD_GRACE: Duration = Duration::from_millis(250);
 
 impl Connection {
     /// Returns true if the only pending unit that must still be executed is a follow-up.
@@ -37,13 +32,8 @@ impl Connection {
     }
 
     /// Returns true if the last pending unit is a record, which is a follow-up even in a pipeline.
-    /// After a failure it is not, or each of a thousand would wait as long again.
     pub(super) fn has_record(&self) -> bool {
-        self.pending.back().is_some_and(Unit::is_record)
-            && self.session.tracker.is_none()
-            && self
-                .record_failed_at
-                .is_none_or(|at| at.elapsed() > POP_TIMEOUT)
+        self.pending.back().is_some_and(Unit::is_record) && self.session.tracker.is_none()
     }
 
     /// Runs the last pending unit until it is executed, and sends all pending replies.
@@ -57,16 +47,10 @@ impl Connection {
         let job = executor
             .as_ref()
             .and_then(|executor| executor.hold_job(&mut unit, self.active_at));
-        // Ending early would also drop the commands behind this one.
-        let ends_early = (job.is_some() || unit.fetches_job()) && self.wire.input.is_empty();
         let grace = Grace {
-            if_closed: began
-                + if ends_early {
-                    HELD_GRACE
-                } else {
-                    RETRY_TIMEOUT
-                },
-            if_stopping: began + RETRY_TIMEOUT,
+            began,
+            ends_early: unit.carries_job(),
+            held_bytes: unit.bytes() + self.parser.held_bytes(),
         };
         let mut reply = self.repeat(&unit, grace).await;
         let is_closed = self.wire.is_closed;
@@ -82,14 +66,12 @@ impl Connection {
             (Reply::Null, Some(executor)) if self.wire.has_ended() => {
                 self.abandon(job.map(|job| (unit, job)), executor).await;
             }
-            (Reply::Error(why, kind), Some(executor)) if job.is_some() => {
-                if is_closed && can_repeat(&unit, *kind) {
+            (Reply::Error(why, kind), Some(executor)) if job.is_some() && is_closed => {
+                if can_repeat(&unit, *kind) {
                     self.abandon(job.map(|job| (unit, job)), executor).await;
                     reply = Reply::Null;
-                } else if is_closed {
+                } else {
                     warn_of_loss(why);
-                } else if began.elapsed() >= POP_TIMEOUT {
-                    self.record_failed_at = Some(Instant::now());
                 }
             }
             _ => {}
@@ -100,27 +82,24 @@ impl Connection {
 
     /// Returns the final reply to `unit`, or null if the input has ended before it was executed.
     async fn repeat(&mut self, unit: &Unit, grace: Grace) -> Reply {
-        let (began, holds_job) = (Instant::now(), unit.holds_job());
+        let holds_job = unit.holds_job();
         // These may hold the only copy of a job, so they wait for as long as their client does.
         let may_hold_job = holds_job || matches!(unit, Unit::Exec(_)) && unit.registers();
         loop {
-            let delay = if self.sees_end() && delays_fetch(&self.executor, unit).await {
+            let delay = if let Some(delay) = self.pay_or_delay() {
+                delay
+            } else if delays_fetch(&self.executor, unit).await {
                 ROOM_POLL_INTERVAL
             } else {
                 let reply = self.attempt(unit, None, None, Some(grace)).await;
-                let is_patient = may_hold_job && self.sees_end();
-                let has_time = is_patient || began.elapsed() < POP_TIMEOUT;
+                let has_time = may_hold_job || grace.began.elapsed() < POP_TIMEOUT;
                 match reply {
-                    Reply::Error(_, ErrorKind::OverQuota) if holds_job && is_patient => {
-                        ROOM_POLL_INTERVAL
-                    }
+                    Reply::Error(_, ErrorKind::OverQuota) if holds_job => ROOM_POLL_INTERVAL,
                     _ if reply.is_retryable() && has_time => RETRY_DELAY,
                     _ => return reply,
                 }
             };
-            let ended = self
-                .wire
-                .wait_for_end(&self.mailbox, MEMORY_EXEMPT_BYTES, Some(grace));
+            let ended = self.wire.read_ahead(&self.mailbox, grace);
             if timeout(delay, ended).await.is_ok() {
                 unit.cancellation()
                     .inspect(|state| state.cancel(self.wire.is_closed));
@@ -128,11 +107,6 @@ impl Connection {
             }
             self.authorize();
         }
-    }
-
-    /// Returns false if so much input waits that no more is read, which hides its end.
-    fn sees_end(&self) -> bool {
-        self.wire.input.len() < MEMORY_EXEMPT_BYTES
     }
 }
 

@@ -32,6 +32,7 @@ use tokio::time::Instant;
 use self::abandoned::Abandoned;
 use self::grants::Grants;
 use self::multi::Multi;
+use self::rates::Cost;
 use self::scripts::RecentScript;
 use self::session::Session;
 use self::tracking::is_caching;
@@ -71,6 +72,8 @@ struct Connection {
     active_at: Instant,
     /// True if such a wait has timed out since the last read of the socket.
     has_hit_rate: bool,
+    /// The cost of the last pending unit, if it is a follow-up that must still wait for a rate limit.
+    unpaid: Option<Cost>,
     recent_script: RecentScript,
     mailbox: Arc<Mailbox>,
     /// The number of confirmations in the mailbox.
@@ -82,8 +85,6 @@ struct Connection {
     /// True until a command has been admitted.
     is_new: bool,
     is_closing: bool,
-    /// The time at which a record last failed after it had waited.
-    record_failed_at: Option<Instant>,
     abandoned: Option<Box<Abandoned>>,
 }
 
@@ -118,6 +119,7 @@ pub(crate) async fn serve(
         opened_at: Instant::now(),
         active_at: Instant::now(),
         has_hit_rate: false,
+        unpaid: None,
         recent_script: None,
         mailbox,
         unconfirmed: 0,
@@ -125,7 +127,6 @@ pub(crate) async fn serve(
         may_publish: false,
         is_new: true,
         is_closing: false,
-        record_failed_at: None,
         abandoned: None,
     };
     let ran = connection.run().await;
@@ -206,7 +207,7 @@ impl Connection {
                     Ok(Some(args)) => {
                         self.pipeline.has_more = !self.wire.input.is_empty();
                         self.accept(args, arrived).await?;
-                        if self.has_record() {
+                        if self.unpaid.is_some() || self.has_record() {
                             Box::pin(self.run_follow_up()).await?;
                         }
                     }
@@ -304,12 +305,12 @@ impl Connection {
     async fn accept(&mut self, args: Vec<Bytes>, arrived: Instant) -> io::Result<()> {
         self.resources.counters.commands.increment();
         let bytes = args.iter().map(Bytes::len).sum();
-        let mut admitted = self.admit(&args);
-        if matches!(admitted, Ok(spec) if self.is_over_rate(spec, bytes, arrived)) {
-            Box::pin(self.execute_pending()).await?;
-            if !Box::pin(self.wait_for_rate()).await? {
-                admitted = Err(self.resources.over_rate());
-            }
+        let admitted = self.admit(&args);
+        if let Ok(spec) = admitted
+            && self.is_over_rate(spec, bytes, arrived)
+            && !Box::pin(self.admit_over_rate(spec, &args, bytes)).await?
+        {
+            return Ok(());
         }
         if self.unconfirmed > 0 && !matches!(admitted, Ok(spec) if spec.changes_subscriptions()) {
             Box::pin(self.send_confirmations()).await?;
@@ -322,7 +323,9 @@ impl Connection {
                 return Ok(());
             }
         };
-        self.access.charge_rates(1, bytes as u64);
+        if self.unpaid.is_none() {
+            self.cost(spec, bytes).charge(&*self.access);
+        }
         self.tally.on_admitted(spec, arrived);
         if !self.session.record_command(spec.name, arrived) {
             self.publish_user();

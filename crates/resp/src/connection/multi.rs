@@ -16,7 +16,7 @@ use crate::reply::Reply;
 use crate::request::ARGUMENT_OVERHEAD_BYTES;
 use crate::transaction::{Exec, Unit};
 
-type Command = (&'static Spec, Vec<Bytes>);
+pub(super) type Command = (&'static Spec, Vec<Bytes>);
 
 /// A connection's open block and watched keys.
 #[derive(Debug, Default)]
@@ -39,6 +39,11 @@ struct Block {
 impl Multi {
     pub(super) const fn is_open(&self) -> bool {
         self.block.is_some()
+    }
+
+    /// Returns the commands of the open block.
+    pub(super) fn commands(&self) -> &[Command] {
+        self.block.as_ref().map_or(&[], |block| &block.commands)
     }
 
     pub(super) fn is_watching(&self) -> bool {

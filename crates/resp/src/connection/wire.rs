@@ -20,7 +20,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::feed::Mailbox;
-use crate::limits::{OUTPUT_BYTES_MAX, OUTPUT_PROGRESS_TIMEOUT, PROGRESS_TIMEOUT};
+use crate::limits::{
+    COMMAND_BYTES_MAX, INPUT_WAIT_TIMEOUT, MEMORY_EXEMPT_BYTES, OUTPUT_BYTES_MAX,
+    OUTPUT_PROGRESS_TIMEOUT, PROGRESS_TIMEOUT, RETRY_TIMEOUT,
+};
 use crate::memory::{Budget, Charge};
 use crate::reply::{Protocol, Reply, encode_bulk_header, encode_push};
 
@@ -39,6 +42,9 @@ const PROGRESS_BYTES_MIN: usize = 64 << 10;
 /// Time for which input is discarded before a close. Unread input would reset the connection, and
 /// the client could lose the last reply.
 const LINGER: Duration = Duration::from_millis(500);
+/// Time after which a waiting command looks for the end of its connection. It must know that before a
+/// worker has reconnected, and pops or sends its write again.
+const READ_AHEAD_DELAY: Duration = Duration::from_millis(250);
 
 /// A plaintext or TLS connection.
 pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -55,13 +61,15 @@ pub(super) enum Received {
     Nothing,
 }
 
-/// The times until which a command goes on although the input has ended.
+/// A command that keeps waiting for a while after the input has ended. A client may end its input and
+/// still expect the reply, and the client of a node that stops would send the command again.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Grace {
-    /// A client may end its input and still wait for the reply.
-    pub(super) if_closed: Instant,
-    /// The client of a node that stops is still there, and would send the command again.
-    pub(super) if_stopping: Instant,
+    pub(super) began: Instant,
+    /// True if the command has no such time once its client is gone and has sent nothing behind it.
+    pub(super) ends_early: bool,
+    /// The memory of the command, and of others that are parsed.
+    pub(super) held_bytes: usize,
 }
 
 pub(super) struct Wire {
@@ -241,20 +249,31 @@ impl Wire {
         received
     }
 
-    /// Receives until the input has ended, and the `grace` for that kind of end is over.
-    pub(super) async fn wait_for_end(
-        &mut self,
-        mailbox: &Mailbox,
-        input_max: usize,
-        grace: Option<Grace>,
-    ) {
-        if let Some(grace) = grace {
-            sleep_until(grace.if_closed).await;
-        }
+    /// Receives until the input has ended. That stays hidden once `input_max` bytes are unparsed.
+    pub(super) async fn wait_for_end(&mut self, mailbox: &Mailbox, input_max: usize) {
         while let Ok(Received::Input | Received::Nothing) = self.receive(mailbox, input_max).await {
         }
-        if let Some(grace) = grace.filter(|_| !self.is_closed) {
-            sleep_until(grace.if_stopping).await;
+    }
+
+    /// Receives until the input has ended and the `grace` is over. If there is no memory to find that
+    /// end, it ends the input itself, because the command could otherwise outlive its client for good.
+    pub(super) async fn read_ahead(&mut self, mailbox: &Mailbox, grace: Grace) {
+        sleep_until(grace.began + READ_AHEAD_DELAY).await;
+        while !self.has_ended {
+            let bytes = self.input.len();
+            let has_room = bytes < MEMORY_EXEMPT_BYTES
+                || bytes <= COMMAND_BYTES_MAX
+                    && self.input_charge.try_grow(grace.held_bytes + bytes);
+            if has_room {
+                drop(self.receive(mailbox, usize::MAX).await);
+            } else if grace.began.elapsed() < INPUT_WAIT_TIMEOUT {
+                drop(timeout(READ_AHEAD_DELAY, self.receive(mailbox, 0)).await);
+            } else {
+                self.end_input();
+            }
+        }
+        if !(grace.ends_early && self.is_closed && self.input.is_empty()) {
+            sleep_until(grace.began + RETRY_TIMEOUT).await;
         }
     }
 
@@ -343,22 +362,68 @@ impl Wire {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limits::MEMORY_BYTES_MAX;
+
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    enum Cause {
+        ClientCloses,
+        NodeStops,
+    }
+
+    /// Returns the time for which a command waits with `behind` bytes behind it, and how many of them
+    /// are read.
+    async fn wait(
+        cause: Cause,
+        ends_early: bool,
+        behind: usize,
+        budget: &Arc<Budget>,
+    ) -> (Duration, usize) {
+        let (socket, mut client) = tokio::io::duplex(INPUT_BYTES_MAX);
+        tokio::spawn(async move {
+            drop(client.write_all(&vec![0; behind]).await);
+            if cause == Cause::NodeStops {
+                std::future::pending::<()>().await;
+            }
+        });
+        let (_node, is_draining) = watch::channel(cause == Cause::NodeStops);
+        let mut wire = Wire::new(Box::new(socket), budget, is_draining);
+        let grace = Grace {
+            began: Instant::now(),
+            ends_early,
+            held_bytes: MEMORY_EXEMPT_BYTES,
+        };
+        wire.read_ahead(&Mailbox::new(budget), grace).await;
+        assert!(budget.used() + 2 * INPUT_BYTES_MAX >= wire.input.len());
+        (grace.began.elapsed(), wire.input.len())
+    }
 
     #[tokio::test(start_paused = true)]
-    async fn a_closed_connection_and_a_stopping_node_each_have_their_grace() {
-        for (is_stopping, expected_secs) in [(false, 1), (true, 3)] {
-            let (budget, began) = (Budget::new(|bytes| bytes), Instant::now());
-            let (socket, client) = tokio::io::duplex(64);
-            let _open_client = is_stopping.then_some(client);
-            let (_node, is_draining) = watch::channel(is_stopping);
-            let mut wire = Wire::new(Box::new(socket), &budget, is_draining);
-            let grace = Grace {
-                if_closed: began + Duration::from_secs(1),
-                if_stopping: began + Duration::from_secs(3),
-            };
-            wire.wait_for_end(&Mailbox::new(&budget), usize::MAX, Some(grace))
-                .await;
-            assert_eq!(began.elapsed().as_secs(), expected_secs);
+    async fn a_command_ends_early_only_if_its_client_is_gone_and_nothing_follows_it() {
+        let budget = Budget::new(|bytes| bytes);
+        for (cause, ends_early, behind, expected) in [
+            (Cause::ClientCloses, true, 0, READ_AHEAD_DELAY),
+            (Cause::ClientCloses, false, 0, RETRY_TIMEOUT),
+            (Cause::ClientCloses, true, 1, RETRY_TIMEOUT),
+            (Cause::ClientCloses, true, COMMAND_BYTES_MAX, RETRY_TIMEOUT),
+            (Cause::NodeStops, true, 0, RETRY_TIMEOUT),
+        ] {
+            let waited = wait(cause, ends_early, behind, &budget).await;
+            assert_eq!(waited, (expected, behind), "{cause:?} {ends_early}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn input_whose_end_is_out_of_reach_is_ended_after_a_while() {
+        let budget = Budget::new(|bytes| bytes);
+        let behind = 2 * COMMAND_BYTES_MAX;
+        let (waited, read) = wait(Cause::ClientCloses, true, behind, &budget).await;
+        assert_eq!(waited, INPUT_WAIT_TIMEOUT);
+        assert!(read <= COMMAND_BYTES_MAX + INPUT_BYTES_MAX);
+
+        let mut others = Charge::for_input(&budget, Party::default());
+        others.set(MEMORY_BYTES_MAX);
+        let (waited, read) = wait(Cause::ClientCloses, true, behind, &budget).await;
+        assert_eq!(waited, INPUT_WAIT_TIMEOUT);
+        assert!(read <= 2 * INPUT_BYTES_MAX);
     }
 }

@@ -38,6 +38,12 @@ impl Unit {
         self.pops_rq_job() || self.pops_sidekiq_job()
     }
 
+    /// Returns true if the unit or its reply may be the only copy of a job, which the listener must
+    /// store if the connection closes.
+    pub(crate) fn carries_job(&self) -> bool {
+        self.job_identity().is_some() || self.fetches_job()
+    }
+
     /// Returns the command that puts back the `job` that this unit has fetched, unless it has only
     /// moved it.
     pub(crate) fn put_back(&self, job: &Bytes) -> Option<Call> {
@@ -102,6 +108,17 @@ mod tests {
             let block = Unit::Exec(Exec::new(units.into(), Vec::new()));
             assert!(block.is_record());
             assert_eq!(block.is_repeatable_record(), expected, "{second}");
+        }
+    }
+
+    #[test]
+    fn records_and_fetches_carry_a_job() {
+        for (line, expected) in [
+            (r#"RPUSH queue:a {"jid":"a","created_at":1}"#, true),
+            ("LPOP rq:queue:a", true),
+            ("HSET rq:job:a status started", false),
+        ] {
+            assert_eq!(unit(line).carries_job(), expected, "{line}");
         }
     }
 

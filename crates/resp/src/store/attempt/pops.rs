@@ -59,7 +59,7 @@ impl Transaction<'_> {
     ) -> Result<Attempt, Failure> {
         let if_abandonable = |unit: &Unit| match unit {
             Unit::Call(call) if call.is_plain_pop() => None,
-            _ if unit.job_identity().is_some() || unit.fetches_job() => None,
+            _ if unit.carries_job() => None,
             _ => unit.cancellation().cloned(),
         };
         let writers = self.writing_units().map(if_abandonable).collect();
