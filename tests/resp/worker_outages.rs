@@ -1,5 +1,7 @@
 //! The commands of workers that outlast the usual time limit, because an error would drop a job.
 
+use std::net::Shutdown;
+
 use catena_testkit::require::skips_long_check;
 use catena_testkit::wait_until;
 use rustix::process::Signal;
@@ -154,10 +156,10 @@ fn a_long_pipeline_of_records_outlasts_the_time_limit_of_a_pop() {
 
 #[test]
 #[ignore = "slow"]
-fn a_fetch_whose_connection_closes_in_a_short_outage_takes_nothing() {
+fn after_a_short_outage_a_closed_fetch_has_taken_nothing_and_a_half_closed_read_has_its_reply() {
     let cluster = queues_on_node_2();
-    let [mut closed, mut other] =
-        [(); 2].map(|()| Connection::open_when_serving(cluster.resp_addr(1)));
+    let [mut closed, mut half_closed, mut other] =
+        [(); 3].map(|()| Connection::open_when_serving(cluster.resp_addr(1)));
     let key = "app:rq:queue:a";
     assert_eq!(other.call(&["RPUSH", key, "job"]).integer(), 1);
     signal(cluster.pid(2), Signal::STOP);
@@ -166,10 +168,14 @@ fn a_fetch_whose_connection_closes_in_a_short_outage_takes_nothing() {
     closed.send(&["LPOP", key]);
     wait_until("the fetch has arrived", || received() > before);
     drop(closed);
+    half_closed.send_raw(b"GET celery-task-meta-a\n");
+    let ended = half_closed.stream().shutdown(Shutdown::Write);
+    ended.expect("the socket is open");
     // This is shorter than the usual time limit, and uses the same clock as the fetch.
     assert_eq!(other.run("BRPOP within-reach 1.5"), Value::NullArray);
     signal(cluster.pid(2), Signal::CONT);
-    wait_until("the closed connection has ended", || {
+    assert!(half_closed.read().is_nil());
+    wait_until("the closed connections have ended", || {
         cluster.gauge(1, "catena_resp_connections") == 1.0
     });
     assert_eq!(other.call(&["LLEN", key]).integer(), 1);

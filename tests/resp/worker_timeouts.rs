@@ -137,8 +137,8 @@ fn sidekiqs_abandoned_requeues_stop_no_pop_and_are_each_stored_once() {
     for _ in 0..2 {
         let (mut stopping, before) = (Connection::open(cluster.resp_addr(1)), received());
         stopping.send(&["RPUSH", "queue:a", &job]);
-        // They are more than would stop pops, if each counted.
-        (0..20).for_each(|_| stopping.send(&["RPUSH", "queue:b", small]));
+        // They are more than are kept, and than would stop pops if each counted.
+        (0..300).for_each(|_| stopping.send(&["RPUSH", "queue:b", small]));
         wait_until("a push has arrived", || received() > before);
     }
     wait_until("their connections have ended", || {
@@ -150,7 +150,7 @@ fn sidekiqs_abandoned_requeues_stop_no_pop_and_are_each_stored_once() {
     wait_for_abandoned_writes(&cluster, 1);
     assert_eq!(
         ["LLEN queue:a", "LLEN queue:b"].map(|line| worker.run(line).integer()),
-        [1, 20]
+        [1, 256]
     );
 }
 

@@ -38,20 +38,31 @@ fn a_user_above_its_rate_is_refused_and_can_still_release_a_lock() {
 
 #[test]
 #[ignore = "slow"]
-fn a_block_counts_with_all_its_commands_once_it_runs() {
-    let cluster = SecureCluster::start();
-    let token = cluster.add_user("alice", "--read-write resp/");
-    let [mut alice, mut other] = [(); 2].map(|()| cluster.logged_in(NODES[0], &token));
-    cluster.admin("quota set --user alice --bytes-per-second 1KiB");
-    let large = "v".repeat(1 << 20);
-    wait_until("the limit applies", || {
-        alice.run("MULTI");
-        alice.call(&["SET", "large", &large]);
-        alice.call(&["SET", "small", "v"]);
-        // The block's own size must not keep it from running.
-        assert_eq!(alice.run("EXEC"), Value::Array(vec![Value::ok(); 2]));
-        other.run("ECHO a").text().contains("per second")
-    });
+fn a_block_counts_with_all_its_commands_when_it_ends() {
+    let (cluster, large) = (SecureCluster::start(), "v".repeat(1 << 20));
+    let ends = [
+        ("EXEC", Value::Array(vec![Value::ok(); 2])),
+        ("DISCARD", Value::ok()),
+    ];
+    for (end, reply) in ends {
+        let user = end.to_lowercase();
+        let token = cluster.add_user(&user, "--read-write resp/");
+        let mut client = cluster.logged_in(NODES[0], &token);
+        cluster.admin(&format!("quota set --user {user} --bytes-per-second 1KiB"));
+        wait_until("the limit applies", || {
+            client.run("MULTI");
+            client.call(&["SET", "large", &large]);
+            client.call(&["SET", "small", "v"]);
+            // The block's own size must not keep it from running.
+            assert_eq!(client.run(end), reply);
+            client.run("ECHO a").text().contains("per second")
+        });
+        // A block that has failed never runs, so its commands cannot wait for its end.
+        client.run("MULTI");
+        client.run("NO-SUCH-COMMAND").expect_error("ERR");
+        client.run("SET small v").expect_error("UNAVAILABLE");
+        assert_eq!(client.run("DISCARD"), Value::ok());
+    }
 }
 
 #[test]
@@ -62,8 +73,8 @@ fn the_writes_that_hold_a_job_wait_for_the_limit_instead_of_failing() {
     let [mut popper, mut celery, mut chord, mut sidekiq, mut gone] =
         [(); 5].map(|()| cluster.logged_in(NODES[0], &alice));
     let mut worker = cluster.logged_in(NODES[0], &alice);
-    worker.run("RPUSH jobs a");
-    worker.run("BRPOP jobs 0");
+    popper.run("RPUSH jobs a");
+    popper.run("BRPOP jobs 0");
     let mut bob = cluster.logged_in(NODES[0], &bob);
     bob.call(&["SET", "large", &"v".repeat(1 << 20)]);
     cluster.admin("quota set --user alice --bytes-per-second 1KiB");
@@ -80,23 +91,31 @@ fn the_writes_that_hold_a_job_wait_for_the_limit_instead_of_failing() {
         connection.send_raw(push.repeat(2).as_bytes());
     }
     drop(gone);
-    worker.send_raw(b"HSET running a 1\n");
+    worker.send_raw(b"HSET rq:job:a status started\n");
     // This block would run at once if it were admitted.
     for line in ["MULTI", "HSET rq:worker:w a 1", "SELECT 0"] {
         popper.run(line);
     }
     popper.run("EXEC").expect_error("UNAVAILABLE");
     // These outlast the wait of an ordinary command, and that of an abandoned push for its resend.
-    for _ in 0..4 {
-        popper.run("LPUSH queue:a new").expect_error("UNAVAILABLE");
+    popper.run("LPUSH queue:a new").expect_error("UNAVAILABLE");
+    popper.run("HSET other a 1").expect_error("UNAVAILABLE");
+    for _ in 0..2 {
+        popper
+            .call(&["EVAL", "return 1", "1", "other", &result])
+            .expect_error("UNAVAILABLE");
     }
-    let stored = "EXISTS unacked celery-taskset-meta-a queue:a queue:b running";
+    let stored = "EXISTS unacked celery-taskset-meta-a queue:a queue:b rq:job:a";
     assert_eq!(bob.run(stored).integer(), 0);
 
     cluster.admin("quota remove --user alice");
     assert_eq!([(); 4].map(|()| celery.read())[3].items().len(), 2);
     assert_eq!([chord.read().integer(), worker.read().integer()], [1, 1]);
     assert_eq!([(); 2].map(|()| sidekiq.read().integer()), [1, 2]);
+    let refused = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
+    popper
+        .call(&["EVALSHA", refused, "0"])
+        .expect_error("NOSCRIPT");
     wait_until("the abandoned pushes are stored", || {
         bob.run("LLEN queue:b").integer() == 2
     });
@@ -109,25 +128,36 @@ fn the_records_that_a_closed_connection_leaves_behind_count_toward_its_limit() {
         return;
     }
     let mut cluster = SecureCluster::start();
-    let token = cluster.add_user("alice", "--read-write resp/");
-    let [mut stopping, mut other] = [(); 2].map(|()| cluster.logged_in(NODES[2], &token));
-    cluster.admin("quota set --user alice --bytes-per-second 1KiB");
+    let [alice, bob, reader] =
+        ["alice", "bob", "reader"].map(|name| cluster.add_user(name, "--read-write resp/"));
+    let [mut stopping, mut other, mut single] =
+        [&alice, &alice, &bob].map(|token| cluster.logged_in(NODES[2], token));
+    for user in ["alice", "bob"] {
+        cluster.admin(&format!("quota set --user {user} --bytes-per-second 1KiB"));
+    }
     cluster.wait_serving();
     cluster.kill(MASTER);
     cluster.kill(NODES[0]);
     other.run("SET probe 1").expect_error("UN");
     // The second is worth a quarter of an hour, and is never admitted as a command.
-    for args in [String::new(), "j".repeat(1 << 20)] {
-        let job = format!(r#"{{"jid":"a","created_at":1,"args":"{args}"}}"#);
-        stopping.send(&["RPUSH", "queue:a", &job]);
+    let jobs = [String::new(), "j".repeat(1 << 20)]
+        .map(|args| format!(r#"{{"jid":"a","created_at":1,"args":"{args}"}}"#));
+    for job in &jobs {
+        stopping.send(&["RPUSH", "queue:a", job]);
     }
-    drop(stopping);
-    wait_until("its connection has ended", || {
+    // This one counts at once, and must not wait for its own debt.
+    single.send(&["RPUSH", "queue:b", &jobs[1]]);
+    drop((stopping, single));
+    wait_until("their connections have ended", || {
         cluster.metric(NODES[2], "resp_connections") == Some(1)
     });
     cluster.spawn(NODES[0]);
     wait_until("the limit applies", || {
         other.run("ECHO a").text().contains("per second")
+    });
+    let mut reader = cluster.logged_in(NODES[2], &reader);
+    wait_until("all records are stored", || {
+        ["LLEN queue:a", "LLEN queue:b"].map(|line| reader.run(line)) == [2, 1].map(Value::Integer)
     });
 }
 

@@ -10,18 +10,17 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::sync::watch;
-use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Connection;
 use super::blocking::ROOM_POLL_INTERVAL;
-use super::rates::Cost;
+use super::rates::{Cost, pay_or_delay};
 use crate::Access;
 use crate::commands::{Call, Handler, resolve};
 use crate::limits::{INPUT_WAIT_TIMEOUT, MEMORY_EXEMPT_BYTES};
 use crate::memory::Charge;
 use crate::reply::{ErrorKind, Reply};
-use crate::request::{ARGUMENT_OVERHEAD_BYTES, Limits};
+use crate::request::Limits;
 use crate::store::{Executor, HeldJob, Pipeline};
 use crate::transaction::Unit;
 
@@ -30,12 +29,15 @@ const RESEND_WINDOW: Duration = Duration::from_secs(3);
 /// The memory that is charged beyond the write's size, for its task and its input buffer. This also
 /// bounds the number of such writes.
 const OVERHEAD_BYTES: usize = 64 << 10;
-/// The same for each record of a pipeline.
-const UNIT_OVERHEAD_BYTES: usize = size_of::<Unit>() + 3 * ARGUMENT_OVERHEAD_BYTES;
+/// The number of pipelined records that are kept, and whose handles that overhead covers. Sidekiq sends
+/// at most one for each of its threads.
+const RECORDS_MAX: usize = 256;
 
 pub(super) struct Abandoned {
     /// The write, and the records that were pipelined behind it. They are sent again together.
     units: Vec<Unit>,
+    /// The cost of each unit, unless it has counted toward the rate limits already.
+    costs: Vec<Option<Cost>>,
     /// The entry of the first unit.
     job: HeldJob,
     executor: Executor,
@@ -52,7 +54,8 @@ impl Connection {
         let mut units = VecDeque::from([push.cancelable(&Arc::default())]);
         match executor.run(&mut units, &mut self.pipeline).await.remove(0) {
             Reply::Error(_, kind) if can_repeat(&push, kind) => {
-                self.keep(vec![push], executor.hold(&row), executor).await;
+                self.keep(vec![push], vec![None], executor.hold(&row), executor)
+                    .await;
             }
             Reply::Error(why, _) => warn_of_loss(&why),
             _ => {}
@@ -63,14 +66,17 @@ impl Connection {
     /// for after the end of the connection.
     pub(super) async fn abandon(&mut self, held: Option<(Unit, HeldJob)>, executor: Executor) {
         let (first, job) = held.unzip();
-        let mut units = Vec::from_iter(first);
-        while let Some(record) = self.next_record(&executor) {
-            units.push(record);
-            consume_budget().await;
+        let first_cost = self.unpaid.take();
+        let rest = std::iter::from_fn(|| self.next_record(&executor)).take(RECORDS_MAX);
+        let rest = rest.map(|unit| (Some(Cost::of(&unit)), unit));
+        let first = first.map(|unit| (first_cost, unit));
+        let (costs, mut units): (Vec<_>, Vec<_>) = first.into_iter().chain(rest).unzip();
+        if units.len() >= RECORDS_MAX && self.next_record(&executor).is_some() {
+            warn_of_loss(b"its pipeline has too many records");
         }
         let job = job.or_else(|| executor.hold_job(units.first_mut()?, self.active_at));
         if let Some(job) = job {
-            self.keep(units, job, executor).await;
+            self.keep(units, costs, job, executor).await;
         }
     }
 
@@ -87,9 +93,15 @@ impl Connection {
         unit.is_record().then_some(unit)
     }
 
-    async fn keep(&mut self, mut units: Vec<Unit>, mut job: HeldJob, executor: Executor) {
-        let sizes = units.iter().map(|unit| unit.bytes() + UNIT_OVERHEAD_BYTES);
-        let bytes = MEMORY_EXEMPT_BYTES + OVERHEAD_BYTES + sizes.sum::<usize>();
+    async fn keep(
+        &mut self,
+        mut units: Vec<Unit>,
+        costs: Vec<Option<Cost>>,
+        mut job: HeldJob,
+        executor: Executor,
+    ) {
+        let bytes =
+            MEMORY_EXEMPT_BYTES + OVERHEAD_BYTES + units.iter().map(Unit::bytes).sum::<usize>();
         units.iter_mut().for_each(Unit::mark_overdue);
         if !units.iter().all(Unit::is_possible_output) {
             job.abandon();
@@ -101,11 +113,12 @@ impl Connection {
         let empty = Charge::for_input(&self.resources.budget, executor.party);
         let mut charge = std::mem::replace(&mut self.wire.input_charge, empty);
         let deadline = Instant::now() + INPUT_WAIT_TIMEOUT;
-        if !charge.set_before(bytes, deadline).await {
+        if !charge.keep_before(bytes, deadline).await {
             return warn_of_loss(b"this node has no memory for it");
         }
         self.abandoned = Some(Box::new(Abandoned {
             units,
+            costs,
             job,
             executor,
             _charge: charge,
@@ -125,18 +138,16 @@ impl Abandoned {
             let draining = is_draining.wait_for(|is_draining| *is_draining);
             drop(timeout(RESEND_WINDOW, draining).await);
         }
-        for unit in std::mem::take(&mut self.units) {
-            // Closing a connection must not be a way around the user's limits.
-            while let Some(delay) = access.rate_delay()
-                && !*is_draining.borrow()
-                && !self.job.is_replaced()
-            {
-                sleep(delay).await;
-            }
-            if !self.job.is_replaced() {
-                Cost::of(&unit).charge(&*access);
-            }
+        let units = std::mem::take(&mut self.units);
+        for (unit, mut unpaid) in units.into_iter().zip(std::mem::take(&mut self.costs)) {
             while !self.job.is_replaced() {
+                // Closing a connection must not be a way around the user's limits.
+                if let Some(delay) = pay_or_delay(&mut unpaid, &*access)
+                    && !*is_draining.borrow()
+                {
+                    sleep(delay).await;
+                    continue;
+                }
                 match self.attempt(&unit, &mut *access).await {
                     Reply::Error(_, kind) if can_repeat(&unit, kind) => {
                         sleep(ROOM_POLL_INTERVAL).await;

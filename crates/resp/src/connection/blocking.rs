@@ -140,19 +140,21 @@ impl Connection {
             None => reply,
         };
         self.session.description().wait = Wait::None;
-        self.end_long_command(reply);
+        let is_given_up = reply == Reply::Null && self.wire.has_ended();
+        self.end_long_command((!is_given_up).then_some(reply));
         Ok(())
     }
 
-    /// Sends the reply of a command during which the connection has kept reading.
-    pub(super) fn end_long_command(&mut self, reply: Reply) {
+    /// Sends the reply of a command during which the connection has kept reading, or closes the
+    /// connection if there is none.
+    pub(super) fn end_long_command(&mut self, reply: Option<Reply>) {
         // Later commands may have arrived during the wait.
         self.recent_script = None;
         self.authorize();
         match reply {
             // The client is gone, or the node is stopping and the client must go to another one.
-            Reply::Null if self.wire.has_ended() => self.is_closing = true,
-            reply => self.send(Ok(reply)),
+            None => self.is_closing = true,
+            Some(reply) => self.send(Ok(reply)),
         }
     }
 

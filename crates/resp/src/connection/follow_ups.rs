@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout};
 use super::Connection;
 use super::abandoned::{can_repeat, warn_of_loss};
 use super::blocking::{RETRY_DELAY, ROOM_POLL_INTERVAL};
+use super::rates::pay_or_delay;
 use super::wire::Grace;
 use crate::Denied;
 use crate::limits::POP_TIMEOUT;
@@ -52,31 +53,34 @@ impl Connection {
             ends_early: unit.carries_job(),
             held_bytes: unit.bytes() + self.parser.held_bytes(),
         };
-        let mut reply = self.repeat(&unit, grace).await;
+        let reply = self.repeat(&unit, grace).await;
         let is_closed = self.wire.is_closed;
+        // A read may have a null reply too.
+        let mut is_given_up =
+            reply == Reply::Null && unit.cancellation().is_some_and(|state| state.is_canceled());
         match (&reply, executor) {
             (Reply::Bulk(element), Some(executor)) if unit.fetches_job() => {
                 if let Some(push) = unit.put_back(element).filter(|_| is_closed) {
                     self.put_back(push).await;
-                    reply = Reply::Null;
+                    is_given_up = true;
                 } else {
                     executor.note_fetched(&unit, element);
                 }
             }
-            (Reply::Null, Some(executor)) if self.wire.has_ended() => {
+            (_, Some(executor)) if is_given_up => {
                 self.abandon(job.map(|job| (unit, job)), executor).await;
             }
             (Reply::Error(why, kind), Some(executor)) if job.is_some() && is_closed => {
-                if can_repeat(&unit, *kind) {
+                is_given_up = can_repeat(&unit, *kind);
+                if is_given_up {
                     self.abandon(job.map(|job| (unit, job)), executor).await;
-                    reply = Reply::Null;
                 } else {
                     warn_of_loss(why);
                 }
             }
             _ => {}
         }
-        self.end_long_command(reply);
+        self.end_long_command((!is_given_up).then_some(reply));
         Ok(())
     }
 
@@ -86,7 +90,7 @@ impl Connection {
         // These may hold the only copy of a job, so they wait for as long as their client does.
         let may_hold_job = holds_job || matches!(unit, Unit::Exec(_)) && unit.registers();
         loop {
-            let delay = if let Some(delay) = self.pay_or_delay() {
+            let delay = if let Some(delay) = pay_or_delay(&mut self.unpaid, &*self.access) {
                 delay
             } else if delays_fetch(&self.executor, unit).await {
                 ROOM_POLL_INTERVAL

@@ -74,6 +74,8 @@ struct Connection {
     has_hit_rate: bool,
     /// The cost of the last pending unit, if it is a follow-up that must still wait for a rate limit.
     unpaid: Option<Cost>,
+    /// The cost of the commands that the open block has queued.
+    uncharged: Cost,
     recent_script: RecentScript,
     mailbox: Arc<Mailbox>,
     /// The number of confirmations in the mailbox.
@@ -120,6 +122,7 @@ pub(crate) async fn serve(
         active_at: Instant::now(),
         has_hit_rate: false,
         unpaid: None,
+        uncharged: Cost::default(),
         recent_script: None,
         mailbox,
         unconfirmed: 0,
@@ -308,7 +311,7 @@ impl Connection {
         let admitted = self.admit(&args);
         if let Ok(spec) = admitted
             && self.is_over_rate(spec, bytes, arrived)
-            && !Box::pin(self.admit_over_rate(spec, &args, bytes)).await?
+            && !Box::pin(self.admit_over_rate(spec, &args)).await?
         {
             return Ok(());
         }
@@ -323,9 +326,7 @@ impl Connection {
                 return Ok(());
             }
         };
-        if self.unpaid.is_none() {
-            self.cost(spec, bytes).charge(&*self.access);
-        }
+        self.charge_command(spec, bytes);
         self.tally.on_admitted(spec, arrived);
         if !self.session.record_command(spec.name, arrived) {
             self.publish_user();

@@ -41,6 +41,12 @@ impl Multi {
         self.block.is_some()
     }
 
+    /// Returns true if the command would join a block that may still run.
+    pub(super) fn would_queue(&self, spec: &Spec) -> bool {
+        self.block.as_ref().is_some_and(|block| !block.has_failed)
+            && !matches!(spec.handler, Handler::Control(_))
+    }
+
     /// Returns the commands of the open block.
     pub(super) fn commands(&self) -> &[Command] {
         self.block.as_ref().map_or(&[], |block| &block.commands)

@@ -1,7 +1,7 @@
 //! A user's limits on requests and bytes per second. They are counted here, because the nodes see
 //! only the reads and commits that the commands of many connections share.
 //!
-//! A block waits and counts as a whole, at its `EXEC`.
+//! A block waits and counts as a whole, when it ends.
 
 use std::io;
 use std::time::Duration;
@@ -11,9 +11,9 @@ use tokio::time::{Instant, sleep_until};
 
 use super::Connection;
 use crate::Access;
-use crate::commands::{Control, Handler, Local, Spec};
+use crate::commands::{Call, Control, Handler, Local, Spec};
 use crate::limits::RATE_WAIT_MAX;
-use crate::transaction::{Exec, Unit};
+use crate::transaction::{Exec, Unit, is_result};
 
 /// The commands with which clients renew and release locks.
 const LOCK_COMMANDS: [&str; 6] = ["del", "eval", "evalsha", "expire", "pexpire", "unlink"];
@@ -38,13 +38,18 @@ impl Cost {
         }
     }
 
-    pub(super) fn charge(self, access: &dyn Access) {
+    fn charge(self, access: &dyn Access) {
         access.charge_rates(self.commands as u64, self.bytes as u64);
     }
 }
 
-const fn is_exec(spec: &Spec) -> bool {
-    matches!(spec.handler, Handler::Control(Control::Exec))
+/// Charges the `unpaid` cost once the limits allow it. Returns the time to wait until then.
+pub(super) fn pay_or_delay(unpaid: &mut Option<Cost>, access: &dyn Access) -> Option<Duration> {
+    let delay = unpaid.and_then(|_| access.rate_delay());
+    if let Some(cost) = unpaid.take_if(|_| delay.is_none()) {
+        cost.charge(access);
+    }
+    delay
 }
 
 impl Connection {
@@ -53,7 +58,7 @@ impl Connection {
         let previous = self.active_at;
         self.active_at = previous.max(arrived);
         let is_exempt = || match spec.handler {
-            _ if self.multi.is_open() => !is_exec(spec),
+            _ if self.multi.is_open() => self.multi.would_queue(spec),
             // If these were refused, later commands would run outside their block, as another user
             // or in another database.
             Handler::Control(_) | Handler::Local(Local::Auth | Local::Hello | Local::Select) => {
@@ -73,86 +78,70 @@ impl Connection {
         &mut self,
         spec: &'static Spec,
         args: &[Bytes],
-        bytes: usize,
     ) -> io::Result<bool> {
         // A refusal could drop a job, so it waits in the same way as during an outage.
-        if self.would_be_follow_up(spec, args).await {
-            self.unpaid = Some(self.cost(spec, bytes));
+        if self.moves_job(spec, args) {
+            self.unpaid = Some(Cost::default());
             return Ok(true);
         }
         self.execute_pending().await?;
         if self.wait_for_rate().await? {
             return Ok(true);
         }
+        match spec.handler {
+            Handler::Control(Control::Exec) => {
+                self.multi.reset();
+                self.uncharged = Cost::default();
+            }
+            // The block would stay open.
+            Handler::Control(_) => return Ok(true),
+            _ => {}
+        }
         if self.unconfirmed > 0 {
             self.send_confirmations().await?;
-        }
-        if is_exec(spec) {
-            self.multi.reset();
         }
         self.tally.on_rejected(spec);
         self.push(Unit::Ready(self.resources.over_rate()));
         Ok(false)
     }
 
-    /// Returns true if the command, or the block that it ends, would run as a follow-up.
-    async fn would_be_follow_up(&mut self, spec: &'static Spec, args: &[Bytes]) -> bool {
+    /// Returns true if the command, or the block that it ends, moves a job and can run as a follow-up.
+    fn moves_job(&self, spec: &'static Spec, args: &[Bytes]) -> bool {
         let is_last = self.wire.input.is_empty();
-        let commands = if is_exec(spec) {
-            self.multi.commands().to_vec()
-        } else {
-            vec![(spec, args.to_vec())]
+        let call = |spec: &'static Spec, args: &[Bytes]| {
+            let args = matches!(spec.handler, Handler::Data(..)).then(|| args.to_vec())?;
+            let call = Call::new(spec, args, self.session.database).ok()?;
+            Some(Unit::Call(call))
         };
-        let mut units = Vec::new();
-        for (spec, args) in commands {
-            match spec.handler {
-                // A block with such a command does not run as a follow-up.
-                Handler::Local(_) => return false,
-                // A script may have to be read or stored, which a refused pipeline must not cause.
-                Handler::Eval { .. } if !is_last => {}
-                Handler::Data(..) | Handler::Eval { .. } => {
-                    units.extend(self.unit(spec, args, self.session.database).await);
-                }
-                Handler::Control(_) | Handler::Range(_) => {}
+        let unit = match spec.handler {
+            _ if self.session.tracker.is_some() => None,
+            // Making its unit could store the script, which a refused command must not do.
+            Handler::Eval { .. } => {
+                return is_last && !self.multi.is_open() && args.get(3).is_some_and(is_result);
             }
-        }
-        let unit = if is_exec(spec) {
-            Some(Unit::Exec(Exec::new(units, Vec::new())))
-        } else {
-            units.pop()
+            Handler::Control(Control::Exec) => {
+                let commands = self.multi.commands().iter();
+                let units: Option<_> = commands.map(|(spec, args)| call(spec, args)).collect();
+                units.map(|units| Unit::Exec(Exec::new(units, Vec::new())))
+            }
+            _ => call(spec, args).filter(|_| !self.multi.is_open()),
         };
         let (Some(mut unit), Ok(executor)) = (unit, &self.executor) else {
             return false;
         };
         executor.mark_retry(&mut unit);
-        self.session.tracker.is_none()
-            && (unit.is_record() || is_last && executor.is_follow_up(&unit))
+        unit.is_record() || is_last && unit.moves_job()
     }
 
-    /// Returns the cost of a command of this size.
-    pub(super) fn cost(&self, spec: &Spec, bytes: usize) -> Cost {
-        if is_exec(spec) {
-            let queued = self.multi.commands();
-            let args = queued.iter().flat_map(|(_, args)| args);
-            Cost {
-                commands: 1 + queued.len(),
-                bytes: bytes + args.map(Bytes::len).sum::<usize>(),
-            }
-        } else if self.multi.is_open() {
-            Cost::default()
-        } else {
-            Cost { commands: 1, bytes }
+    /// Counts an admitted command of this size. A queued one counts with the end of its block.
+    pub(super) fn charge_command(&mut self, spec: &Spec, bytes: usize) {
+        self.uncharged.commands += 1;
+        self.uncharged.bytes += bytes;
+        if let Some(unpaid) = &mut self.unpaid {
+            *unpaid = std::mem::take(&mut self.uncharged);
+        } else if !self.multi.would_queue(spec) {
+            std::mem::take(&mut self.uncharged).charge(&*self.access);
         }
-    }
-
-    /// Charges the cost of a waiting follow-up once the limits allow it. Returns the time to wait until
-    /// then.
-    pub(super) fn pay_or_delay(&mut self) -> Option<Duration> {
-        let delay = self.unpaid.and_then(|_| self.access.rate_delay());
-        if let Some(cost) = self.unpaid.take_if(|_| delay.is_none()) {
-            cost.charge(&*self.access);
-        }
-        delay
     }
 
     /// Waits until the user is within its limits. Returns false at the time limit.
