@@ -152,6 +152,7 @@ fn sidekiqs_abandoned_requeues_stop_no_pop_and_are_each_stored_once() {
         ["LLEN queue:a", "LLEN queue:b"].map(|line| worker.run(line).integer()),
         [1, 256]
     );
+    cluster.wait_logged(1, "only a part of its pipeline");
 }
 
 /// Sends what Sidekiq does at its shutdown: a push of about `bytes` to each of `count` queues.
@@ -181,6 +182,22 @@ fn a_large_requeue_waits_for_room_with_or_without_its_worker() {
     for no in 0..4 {
         assert_eq!(other.run(&format!("LLEN queue:gone{no}")).integer(), 1);
     }
+    assert!(!cluster.log(1).contains("cannot store the job"));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_requeue_that_ends_within_a_push_keeps_the_earlier_ones_and_is_reported() {
+    let cluster = full_database("job", 1);
+    fill_both_margins(&cluster);
+    let mut stopping = requeue(&cluster, "cut", 2, 300_000);
+    stopping.send_raw(b"*3\r\n$5\r\nRPUSH\r\n$7\r\nqueue:a\r\n$300000\r\n{");
+    drop(stopping);
+    cluster.wait_logged(1, "only a part of its pipeline");
+    let mut other = Connection::open(cluster.resp_addr(1));
+    assert_eq!(other.run("CONFIG SET maxmemory 1gb"), Value::ok());
+    wait_for_abandoned_writes(&cluster, 1);
+    assert_eq!(other.run("KEYS queue:*").items().len(), 2);
 }
 
 #[test]

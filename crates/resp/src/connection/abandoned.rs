@@ -71,8 +71,9 @@ impl Connection {
         let rest = rest.map(|unit| (Some(Cost::of(&unit)), unit));
         let first = first.map(|unit| (first_cost, unit));
         let (costs, mut units): (Vec<_>, Vec<_>) = first.into_iter().chain(rest).unzip();
-        if units.len() >= RECORDS_MAX && self.next_record(&executor).is_some() {
-            warn_of_loss(b"its pipeline has too many records");
+        let has_more = units.len() >= RECORDS_MAX && self.next_record(&executor).is_some();
+        if has_more || !units.is_empty() && self.parser.held_bytes() > 0 {
+            warn_of_loss(b"only a part of its pipeline is kept");
         }
         let job = job.or_else(|| executor.hold_job(units.first_mut()?, self.active_at));
         if let Some(job) = job {
