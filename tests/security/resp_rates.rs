@@ -1,11 +1,13 @@
 //! Redis clients whose user has a limit on its rates.
 
+use std::io::{Read, Write};
+
 use catena_testkit::require::skips_long_check;
 use catena_testkit::wait_until;
 use rustix::process::Signal;
 
 use crate::harness::signal;
-use crate::harness::wire::Value;
+use crate::harness::wire::{Connection, Value};
 use crate::security::cluster::{MASTER, NODES, SecureCluster};
 
 #[test]
@@ -67,57 +69,147 @@ fn a_block_counts_with_all_its_commands_when_it_ends() {
 
 #[test]
 #[ignore = "slow"]
-fn the_writes_that_hold_a_job_wait_for_the_limit_instead_of_failing() {
+fn clients_that_are_refused_again_and_again_do_not_keep_their_user_above_its_limit() {
     let cluster = SecureCluster::start();
-    let [alice, bob] = ["alice", "bob"].map(|name| cluster.add_user(name, "--read-write resp/"));
-    let [mut popper, mut celery, mut chord, mut sidekiq, mut gone] =
-        [(); 5].map(|()| cluster.logged_in(NODES[0], &alice));
-    let mut worker = cluster.logged_in(NODES[0], &alice);
-    popper.run("RPUSH jobs a");
-    popper.run("BRPOP jobs 0");
-    let mut bob = cluster.logged_in(NODES[0], &bob);
-    bob.call(&["SET", "large", &"v".repeat(1 << 20)]);
-    cluster.admin("quota set --user alice --bytes-per-second 1KiB");
+    let token = cluster.add_user("alice", "--read-write resp/");
+    let [mut client, mut watcher] = [(); 2].map(|()| cluster.logged_in(NODES[0], &token));
+    cluster.admin("quota set --user alice --requests-per-second 1");
     wait_until("the limit applies", || {
-        popper.run("GET large").text().contains("per second")
+        let commands = "ECHO a\n".repeat(50);
+        // Its commands count together, so this takes the user far above the limit.
+        client.send_raw(format!("MULTI\n{commands}EXEC\n").as_bytes());
+        (0..52).for_each(|_| drop(client.read()));
+        client.run("ECHO a").is_error("UNAVAILABLE")
     });
+    watcher.run("WATCH key").expect_error("UNAVAILABLE");
+    // If these counted, they would be worth hours.
+    let attempt = format!("AUTH {token}\nSELECT 1\nPING\nMULTI\nINCR key\nEXEC\n");
+    client.send_raw(attempt.repeat(3000).as_bytes());
+    let replies = Vec::from_iter((0..6 * 3000).map(|_| client.read()));
+    assert_eq!(replies[2], Value::simple("PONG"));
+    replies[5].expect_error("UNAVAILABLE");
+    cluster.admin("quota set --user alice --requests-per-second 20");
+    wait_until("the user is within its limit", || {
+        client.run("ECHO a") == Value::bulk("a")
+    });
+    cluster.admin("quota remove --user alice");
+    watcher.send_raw(b"MULTI\nINCR key\nEXEC\n");
+    [(); 3].map(|()| watcher.read())[2].expect_error("EXECABORT");
+}
+
+/// Takes the user of `client` a quarter of an hour above its limit, and waits for a refusal.
+fn exceed_limit(client: &mut Connection<impl Read + Write>) {
+    wait_until("the limit applies", || {
+        client.run("GET large").text().contains("per second")
+    });
+}
+
+/// Makes `client` get refusals even though its user has workers, so that it shows the user's debt.
+fn keep_refusing(client: &mut Connection<impl Read + Write>) {
+    assert_eq!(client.run("CLIENT TRACKING on"), Value::ok());
+}
+
+/// Returns a cluster with a key whose value is worth a quarter of an hour, and a client without limits.
+fn cluster_with_large_value() -> (SecureCluster, Connection<impl Read + Write>) {
+    let cluster = SecureCluster::start();
+    let token = cluster.add_user("free", "--read-write resp/");
+    let mut client = cluster.logged_in(NODES[0], &token);
+    client.call(&["SET", "large", &"v".repeat(1 << 20)]);
+    (cluster, client)
+}
+
+#[test]
+#[ignore = "slow"]
+fn any_command_of_a_user_with_workers_waits_for_the_limit_while_its_client_does() {
+    let (cluster, mut free) = cluster_with_large_value();
+    // Each kind of command shows a worker, both below the limit and above it.
+    let signs = ["BRPOP jobs 0.01", "HSET rq:job:a status started"];
+    let names = ["early0", "early1", "late0", "late1", "plain"];
+    let [early0, early1, late0, late1, [mut plain, ..]] = names.map(|name| {
+        let token = cluster.add_user(name, "--read-write resp/");
+        [(); 4].map(|()| cluster.logged_in(NODES[0], &token))
+    });
+    let (mut early, mut late) = ([early0, early1], [late0, late1]);
+    for ([worker, ..], sign) in early.iter_mut().zip(signs) {
+        worker.run(sign);
+    }
+    for name in names {
+        cluster.admin(&format!("quota set --user {name} --bytes-per-second 1KiB"));
+    }
+    exceed_limit(&mut plain);
+    for [worker, ..] in &mut early {
+        assert_eq!(worker.run("GET large").text().len(), 1 << 20);
+    }
+    for ([worker, ..], sign) in late.iter_mut().zip(signs) {
+        exceed_limit(worker);
+        worker.send_raw(format!("{sign}\n").as_bytes());
+    }
+    let mut waiting = Vec::new();
+    for [worker, mut single, mut block, mut gone] in early.into_iter().chain(late) {
+        single.send_raw(b"INCR runs\n");
+        block.send_raw(b"WATCH key\nMULTI\nINCR runs\nEXEC\n");
+        gone.send_raw(b"INCR runs\nINCR runs\n");
+        waiting.push((worker, single, block));
+    }
+    wait_until("the closed connections have ended", || {
+        cluster.metric(NODES[0], "resp_connections") == Some(2 + 3 * 4)
+    });
+    plain.run("INCR runs").expect_error("UNAVAILABLE");
+    assert!(free.run("GET runs").is_nil());
+
+    for name in names {
+        cluster.admin(&format!("quota remove --user {name}"));
+    }
+    for (_, single, block) in &mut waiting {
+        assert!(single.read().integer() > 0);
+        assert_eq!([(); 4].map(|()| block.read())[3].items().len(), 1);
+    }
+    assert_eq!(waiting[2].0.read(), Value::NullArray);
+    assert_eq!(waiting[3].0.read(), Value::Integer(0));
+    assert_eq!(free.run("GET runs"), Value::bulk("8"));
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_writes_that_hold_a_job_wait_for_the_limit_with_or_without_their_client() {
+    let (cluster, mut free) = cluster_with_large_value();
+    let [alice, bob] = ["alice", "bob"].map(|name| cluster.add_user(name, "--read-write resp/"));
+    let [mut celery, mut sidekiq, mut gone, mut retry] =
+        [(); 4].map(|()| cluster.logged_in(NODES[0], &alice));
+    let mut plain = cluster.logged_in(NODES[0], &bob);
+    for (user, client) in [("alice", &mut celery), ("bob", &mut plain)] {
+        cluster.admin(&format!("quota set --user {user} --bytes-per-second 1KiB"));
+        exceed_limit(client);
+    }
     celery.send_raw(b"MULTI\nZADD unacked_index 1 a\nHSET unacked a job\nEXEC\n");
-    let script = "return redis.call('INCR', KEYS[1])";
-    // A smaller script could renew a lock, and would not wait at all.
-    let result = "r".repeat(5000);
-    chord.send(&["EVAL", script, "1", "celery-taskset-meta-a", &result]);
     for (connection, id) in [(&mut sidekiq, "a"), (&mut gone, "b")] {
         let push = format!("RPUSH queue:{id} '{{\"jid\":\"{id}\",\"created_at\":1}}'\n");
-        connection.send_raw(push.repeat(2).as_bytes());
+        connection.send_raw(format!("SADD queues {id}\n{push}{push}").as_bytes());
     }
-    drop(gone);
-    worker.send_raw(b"HSET rq:job:a status started\n");
-    // This block would run at once if it were admitted.
-    for line in ["MULTI", "HSET rq:worker:w a 1", "SELECT 0"] {
-        popper.run(line);
+    retry.send(&["LPUSH", "celery", r#"{"body": "a", "retries": 1}"#]);
+    drop((gone, retry));
+    wait_until("their connections have ended", || {
+        cluster.metric(NODES[0], "resp_connections") == Some(4)
+    });
+    // These outlast the wait of an abandoned push for its resend. A small script would not wait at all.
+    for _ in 0..3 {
+        let refused = plain.call(&["EVAL", "return 1", "0", &"a".repeat(5000)]);
+        refused.expect_error("UNAVAILABLE");
     }
-    popper.run("EXEC").expect_error("UNAVAILABLE");
-    // These outlast the wait of an ordinary command, and that of an abandoned push for its resend.
-    popper.run("LPUSH queue:a new").expect_error("UNAVAILABLE");
-    popper.run("HSET other a 1").expect_error("UNAVAILABLE");
-    for _ in 0..2 {
-        popper
-            .call(&["EVAL", "return 1", "1", "other", &result])
-            .expect_error("UNAVAILABLE");
-    }
-    let stored = "EXISTS unacked celery-taskset-meta-a queue:a queue:b rq:job:a";
-    assert_eq!(bob.run(stored).integer(), 0);
+    let stored = "EXISTS unacked queue:a queue:b celery";
+    assert_eq!(free.run(stored).integer(), 0);
 
-    cluster.admin("quota remove --user alice");
+    for user in ["alice", "bob"] {
+        cluster.admin(&format!("quota remove --user {user}"));
+    }
     assert_eq!([(); 4].map(|()| celery.read())[3].items().len(), 2);
-    assert_eq!([chord.read().integer(), worker.read().integer()], [1, 1]);
-    assert_eq!([(); 2].map(|()| sidekiq.read().integer()), [1, 2]);
+    assert_eq!([(); 3].map(|()| sidekiq.read().integer()), [1, 1, 2]);
     let refused = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
-    popper
+    plain
         .call(&["EVALSHA", refused, "0"])
         .expect_error("NOSCRIPT");
     wait_until("the abandoned pushes are stored", || {
-        bob.run("LLEN queue:b").integer() == 2
+        ["LLEN queue:b", "LLEN celery"].map(|line| free.run(line)) == [2, 1].map(Value::Integer)
     });
 }
 
@@ -132,6 +224,7 @@ fn the_records_that_a_closed_connection_leaves_behind_count_toward_its_limit() {
         ["alice", "bob", "reader"].map(|name| cluster.add_user(name, "--read-write resp/"));
     let [mut stopping, mut other, mut single] =
         [&alice, &alice, &bob].map(|token| cluster.logged_in(NODES[2], token));
+    keep_refusing(&mut other);
     for user in ["alice", "bob"] {
         cluster.admin(&format!("quota set --user {user} --bytes-per-second 1KiB"));
     }
@@ -169,7 +262,8 @@ fn a_record_counts_after_its_wait_and_a_node_that_stops_stores_an_abandoned_one(
     }
     let cluster = SecureCluster::start();
     let [alice, bob] = ["alice", "bob"].map(|name| cluster.add_user(name, "--read-write resp/"));
-    let mut worker = cluster.logged_in(NODES[0], &alice);
+    let [mut worker, mut other] = [(); 2].map(|()| cluster.logged_in(NODES[0], &alice));
+    keep_refusing(&mut other);
     cluster.admin("quota set --user alice --bytes-per-second 1KiB");
     wait_until("the limit applies", || {
         let reply = worker.call(&["ECHO", &"e".repeat(2000)]);
@@ -181,8 +275,9 @@ fn a_record_counts_after_its_wait_and_a_node_that_stops_stores_an_abandoned_one(
     let job = format!(r#"{{"jid":"a","created_at":1,"args":"{args}"}}"#);
     assert_eq!(worker.call(&["RPUSH", "queue:a", &job]).integer(), 1);
     for _ in 0..3 {
-        worker.run("ECHO a").expect_error("UNAVAILABLE");
+        other.run("ECHO a").expect_error("UNAVAILABLE");
     }
+    drop(other);
 
     worker.send(&["RPUSH", "queue:a", &job]);
     drop(worker);

@@ -294,6 +294,7 @@ impl Connection {
             Ok(executor) => executor.clone(),
             Err(refusal) => return refusal,
         };
+        executor.note_worker(unit);
         let cancellation = unit.cancellation().cloned().unwrap_or_default();
         let mut units = VecDeque::from([unit.cancelable(&cancellation)]);
         let (wire, mailbox) = (&mut self.wire, &self.mailbox);

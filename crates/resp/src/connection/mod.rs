@@ -483,7 +483,7 @@ impl Connection {
             if self.charge_replies() > MEMORY_EXEMPT_BYTES
                 && !self.pending.is_empty()
                 && self.access.rate_delay().is_some()
-                && !Box::pin(self.wait_for_rate()).await?
+                && !Box::pin(self.wait_for_rate(self.pending_bytes)).await?
             {
                 let unexecuted = self
                     .pending

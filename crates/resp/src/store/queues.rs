@@ -119,6 +119,8 @@ pub(super) struct Queues {
     databases: [Mutex<Queue>; DATABASES as usize],
     /// Makes the digests of jobs and of their IDs.
     pub(super) hasher: RandomState,
+    /// True once the user has sent a blocking command, or one of a job library.
+    has_workers: AtomicBool,
     /// True once a commit has been allowed to outlast the time limit.
     pub(super) has_long_commits: AtomicBool,
     /// The number of commits that do so now.
@@ -137,6 +139,19 @@ impl Queues {
 }
 
 impl Executor {
+    /// Records that the user has workers, if `unit` shows that.
+    pub(crate) fn note_worker(&self, unit: &Unit) {
+        let blocks = || matches!(unit, Unit::Call(call) if call.may_block());
+        if !self.has_workers() && (blocks() || unit.moves_job()) {
+            let queues = &self.store.0.queues;
+            queues.has_workers.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn has_workers(&self) -> bool {
+        self.store.0.queues.has_workers.load(Ordering::Relaxed)
+    }
+
     /// Returns true if `unit` may be a worker's, and may outlast the time limit.
     pub(crate) fn is_follow_up(&self, unit: &Unit) -> bool {
         let follows_pop = || {

@@ -56,7 +56,7 @@ fn retries_in_body(message: &[u8]) -> Option<u64> {
 }
 
 /// Returns true for a row of Celery's result backend, which has the state of tasks and of chords.
-pub(crate) fn is_result(row: &Bytes) -> bool {
+fn is_result(row: &Bytes) -> bool {
     contains(row, b"celery-task-meta-") || contains(row, b"celery-taskset-meta-")
 }
 
