@@ -73,7 +73,7 @@ fn clients_that_are_refused_again_and_again_do_not_keep_their_user_above_its_lim
     let cluster = SecureCluster::start();
     let token = cluster.add_user("alice", "--read-write resp/");
     let [mut client, mut watcher] = [(); 2].map(|()| cluster.logged_in(NODES[0], &token));
-    cluster.admin("quota set --user alice --requests-per-second 1");
+    cluster.admin("quota set --user alice --requests-per-second 1 --bytes-per-second 1KiB");
     wait_until("the limit applies", || {
         let commands = "ECHO a\n".repeat(50);
         // Its commands count together, so this takes the user far above the limit.
@@ -82,13 +82,18 @@ fn clients_that_are_refused_again_and_again_do_not_keep_their_user_above_its_lim
         client.run("ECHO a").is_error("UNAVAILABLE")
     });
     watcher.run("WATCH key").expect_error("UNAVAILABLE");
-    // If these counted, they would be worth hours.
-    let attempt = format!("AUTH {token}\nSELECT 1\nPING\nMULTI\nINCR key\nEXEC\n");
-    client.send_raw(attempt.repeat(3000).as_bytes());
-    let replies = Vec::from_iter((0..6 * 3000).map(|_| client.read()));
-    assert_eq!(replies[2], Value::simple("PONG"));
-    replies[5].expect_error("UNAVAILABLE");
-    cluster.admin("quota set --user alice --requests-per-second 20");
+    // If these counted, they would be worth minutes.
+    let handshake = format!("AUTH {token}\nCLIENT SETNAME a\nSELECT 1\nPING\n");
+    let attempts = format!(
+        "{handshake}MULTI\nINCR key\nEXEC\n{}",
+        "INCR key\n".repeat(9)
+    );
+    client.send_raw(attempts.repeat(500).as_bytes());
+    let replies = Vec::from_iter((0..16 * 500).map(|_| client.read()));
+    assert_eq!(replies[..3], [(); 3].map(|()| Value::ok()));
+    assert_eq!(replies[3], Value::simple("PONG"));
+    replies[6].expect_error("UNAVAILABLE");
+    cluster.admin("quota set --user alice --requests-per-second 20 --bytes-per-second 4KiB");
     wait_until("the user is within its limit", || {
         client.run("ECHO a") == Value::bulk("a")
     });
@@ -144,18 +149,20 @@ fn any_command_of_a_user_with_workers_waits_for_the_limit_while_its_client_does(
         exceed_limit(worker);
         worker.send_raw(format!("{sign}\n").as_bytes());
     }
+    // A small command would stop waiting by itself.
+    let push = format!("RPUSH runs {}\n", "r".repeat(40_000));
     let mut waiting = Vec::new();
     for [worker, mut single, mut block, mut gone] in early.into_iter().chain(late) {
-        single.send_raw(b"INCR runs\n");
-        block.send_raw(b"WATCH key\nMULTI\nINCR runs\nEXEC\n");
-        gone.send_raw(b"INCR runs\nINCR runs\n");
+        single.send_raw(push.as_bytes());
+        block.send_raw(format!("WATCH key\nMULTI\n{push}EXEC\n").as_bytes());
+        gone.send_raw(push.repeat(2).as_bytes());
         waiting.push((worker, single, block));
     }
     wait_until("the closed connections have ended", || {
         cluster.metric(NODES[0], "resp_connections") == Some(2 + 3 * 4)
     });
-    plain.run("INCR runs").expect_error("UNAVAILABLE");
-    assert!(free.run("GET runs").is_nil());
+    plain.run("RPUSH runs r").expect_error("UNAVAILABLE");
+    assert_eq!(free.run("LLEN runs").integer(), 0);
 
     for name in names {
         cluster.admin(&format!("quota remove --user {name}"));
@@ -166,7 +173,65 @@ fn any_command_of_a_user_with_workers_waits_for_the_limit_while_its_client_does(
     }
     assert_eq!(waiting[2].0.read(), Value::NullArray);
     assert_eq!(waiting[3].0.read(), Value::Integer(0));
-    assert_eq!(free.run("GET runs"), Value::bulk("8"));
+    assert_eq!(free.run("LLEN runs").integer(), 8);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_running_job_gets_its_small_commands_through_while_pops_and_large_ones_wait() {
+    let (cluster, mut free) = cluster_with_large_value();
+    let token = cluster.add_user("alice", "--read-write resp/");
+    let [mut job, mut popper, mut fetcher, mut large, mut block] =
+        [(); 5].map(|()| cluster.logged_in(NODES[0], &token));
+    free.run("RPUSH rq:queue:a one two");
+    cluster.admin("quota set --user alice --bytes-per-second 1KiB");
+    exceed_limit(&mut job);
+    popper.send_raw(b"BRPOP rq:queue:a 0\n");
+    fetcher.send_raw(b"LPOP rq:queue:a\n");
+    let set = format!("SET written {}\n", "w".repeat(40_000));
+    large.send_raw(set.as_bytes());
+    block.send_raw(format!("MULTI\n{set}EXEC\n").as_bytes());
+    for runs in 1..=2 {
+        assert_eq!(job.run("INCR runs").integer(), runs);
+    }
+    assert_eq!(free.run("LLEN rq:queue:a").integer(), 2);
+    assert_eq!(free.run("EXISTS written").integer(), 0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_workers_wait_ends_with_its_replies_a_revocation_or_a_closed_connection() {
+    let (cluster, _) = cluster_with_large_value();
+    let names = ["piped", "revoked", "stopped", "plain"];
+    let [mut piped, mut revoked, mut stopped, mut plain] = names.map(|name| {
+        let token = cluster.add_user(name, "--read-write resp/");
+        cluster.logged_in(NODES[0], &token)
+    });
+    for worker in [&mut piped, &mut revoked, &mut stopped] {
+        worker.run("BRPOP jobs 0.01");
+    }
+    for name in names {
+        cluster.admin(&format!("quota set --user {name} --bytes-per-second 1KiB"));
+    }
+    exceed_limit(&mut plain);
+    // All are admitted before the first replies take their user above the limit.
+    piped.send_raw("GET large\n".repeat(40).as_bytes());
+    assert_eq!(piped.read().text().len(), 1 << 20);
+    piped.send_raw(b"ECHO last\n");
+    for worker in [&mut revoked, &mut stopped] {
+        worker.run("GET large");
+        worker.send_raw(b"BRPOP jobs 0\n");
+    }
+    (0..2).for_each(|_| drop(plain.run("ECHO a").expect_error("UNAVAILABLE")));
+
+    cluster.admin("quota remove --user piped");
+    (1..40).for_each(|_| assert_eq!(piped.read().text().len(), 1 << 20));
+    assert_eq!(piped.read(), Value::bulk("last"));
+    cluster.admin("user token revoke revoked --all");
+    revoked.read().expect_error("NOAUTH");
+    // An error would keep the worker from sending its command to another node.
+    signal(cluster.pid(NODES[0]), Signal::TERM);
+    assert!(stopped.is_closed());
 }
 
 #[test]
@@ -184,7 +249,8 @@ fn the_writes_that_hold_a_job_wait_for_the_limit_with_or_without_their_client() 
     celery.send_raw(b"MULTI\nZADD unacked_index 1 a\nHSET unacked a job\nEXEC\n");
     for (connection, id) in [(&mut sidekiq, "a"), (&mut gone, "b")] {
         let push = format!("RPUSH queue:{id} '{{\"jid\":\"{id}\",\"created_at\":1}}'\n");
-        connection.send_raw(format!("SADD queues {id}\n{push}{push}").as_bytes());
+        let others = format!("SADD queues {id}\n").repeat(3);
+        connection.send_raw(format!("{others}{push}{push}").as_bytes());
     }
     retry.send(&["LPUSH", "celery", r#"{"body": "a", "retries": 1}"#]);
     drop((gone, retry));
@@ -203,7 +269,7 @@ fn the_writes_that_hold_a_job_wait_for_the_limit_with_or_without_their_client() 
         cluster.admin(&format!("quota remove --user {user}"));
     }
     assert_eq!([(); 4].map(|()| celery.read())[3].items().len(), 2);
-    assert_eq!([(); 3].map(|()| sidekiq.read().integer()), [1, 1, 2]);
+    assert_eq!([(); 5].map(|()| sidekiq.read().integer()), [1, 0, 0, 1, 2]);
     let refused = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
     plain
         .call(&["EVALSHA", refused, "0"])

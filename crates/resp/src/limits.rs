@@ -19,6 +19,9 @@ pub(crate) const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time for which a command waits for its user's rate limits. With [`RETRY_TIMEOUT`], it stays
 /// below those 5 s.
 pub(crate) const RATE_WAIT_MAX: Duration = Duration::from_millis(1500);
+/// Time after which a worker's small command runs above those limits. It is half the socket timeout
+/// that the manual recommends.
+pub(crate) const WORKER_RATE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Time for which commands that run together wait for their rows. One of the rows may be locked, so
 /// each command then continues alone.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(500);

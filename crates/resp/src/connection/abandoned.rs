@@ -29,9 +29,9 @@ const RESEND_WINDOW: Duration = Duration::from_secs(3);
 /// The memory that is charged beyond the write's size, for its task and its input buffer. This also
 /// bounds the number of such writes.
 const OVERHEAD_BYTES: usize = 64 << 10;
-/// The number of pipelined records that are kept, and whose handles that overhead covers. Sidekiq sends
-/// at most one for each of its threads.
-const RECORDS_MAX: usize = 256;
+/// The number of pipelined commands among which records are kept, and whose handles that overhead covers.
+/// Sidekiq sends at most one for each of its threads.
+const COMMANDS_MAX: usize = 256;
 
 pub(super) struct Abandoned {
     /// The write, and the records that were pipelined behind it. They are sent again together.
@@ -67,12 +67,14 @@ impl Connection {
     pub(super) async fn abandon(&mut self, held: Option<(Unit, HeldJob)>, executor: Executor) {
         let (first, job) = held.unzip();
         let first_cost = self.unpaid.take();
-        let rest = std::iter::from_fn(|| self.next_record(&executor)).take(RECORDS_MAX);
-        let rest = rest.map(|unit| (Some(Cost::of(&unit)), unit));
+        let rest = std::iter::from_fn(|| self.next_call(&executor)).take(COMMANDS_MAX);
+        let rest = rest
+            .filter(Unit::is_record)
+            .map(|unit| (Some(Cost::of(&unit)), unit));
         let first = first.map(|unit| (first_cost, unit));
         let (costs, mut units): (Vec<_>, Vec<_>) = first.into_iter().chain(rest).unzip();
-        let has_more = units.len() >= RECORDS_MAX && self.next_record(&executor).is_some();
-        if has_more || !units.is_empty() && self.parser.held_bytes() > 0 {
+        let has_more = !self.wire.input.is_empty() || self.parser.held_bytes() > 0;
+        if has_more && !units.is_empty() {
             warn_of_loss(b"only a part of its pipeline is kept");
         }
         let job = job.or_else(|| executor.hold_job(units.first_mut()?, self.active_at));
@@ -81,7 +83,8 @@ impl Connection {
         }
     }
 
-    fn next_record(&mut self, executor: &Executor) -> Option<Unit> {
+    /// Returns the next command of the input, unless it could change the meaning of later ones.
+    fn next_call(&mut self, executor: &Executor) -> Option<Unit> {
         let parsed = self
             .parser
             .next(&mut self.wire.input, &Limits::AUTHENTICATED);
@@ -91,7 +94,7 @@ impl Connection {
             .filter(|spec| matches!(spec.handler, Handler::Data(..)))?;
         let mut unit = Unit::Call(Call::new(spec, args, self.session.database).ok()?);
         executor.mark_retry(&mut unit);
-        unit.is_record().then_some(unit)
+        Some(unit)
     }
 
     async fn keep(

@@ -307,10 +307,9 @@ impl Connection {
 
     async fn accept(&mut self, args: Vec<Bytes>, arrived: Instant) -> io::Result<()> {
         self.resources.counters.commands.increment();
-        let bytes = args.iter().map(Bytes::len).sum();
         let admitted = self.admit(&args);
         if let Ok(spec) = admitted
-            && self.is_over_rate(spec, bytes, arrived)
+            && self.is_over_rate(spec, &args, arrived)
             && !Box::pin(self.admit_over_rate(spec, &args)).await?
         {
             return Ok(());
@@ -326,7 +325,7 @@ impl Connection {
                 return Ok(());
             }
         };
-        self.charge_command(spec, bytes);
+        self.charge_command(spec, &args);
         self.tally.on_admitted(spec, arrived);
         if !self.session.record_command(spec.name, arrived) {
             self.publish_user();
@@ -483,7 +482,7 @@ impl Connection {
             if self.charge_replies() > MEMORY_EXEMPT_BYTES
                 && !self.pending.is_empty()
                 && self.access.rate_delay().is_some()
-                && !Box::pin(self.wait_for_rate(self.pending_bytes)).await?
+                && !Box::pin(self.delay_pending()).await?
             {
                 let unexecuted = self
                     .pending

@@ -4,7 +4,8 @@
 //! A block waits and counts as a whole, when it ends.
 //!
 //! Job libraries drop a job or exit after errors of too many commands to list. So no command is refused
-//! once its user has shown a worker. It waits for as long as its client does.
+//! once its user has shown a worker. Pops and large commands wait for as long as their client does.
+//! The others run after a while, because a job whose command times out is dropped too.
 
 use std::io;
 use std::time::Duration;
@@ -15,15 +16,15 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::Connection;
 use super::wire::Grace;
 use crate::Access;
-use crate::commands::{Call, Control, Handler, Local, Spec};
-use crate::limits::RATE_WAIT_MAX;
+use crate::commands::{Call, Control, Handler, Local, Spec, word};
+use crate::limits::{MEMORY_EXEMPT_BYTES, RATE_WAIT_MAX, WORKER_RATE_WAIT_MAX};
 use crate::store::Executor;
 use crate::transaction::{Exec, Unit};
 
 /// The commands with which clients renew and release locks.
 const LOCK_COMMANDS: [&str; 6] = ["del", "eval", "evalsha", "expire", "pexpire", "unlink"];
-/// The size of such a command, which may include its script, and of a `PING` that is never refused.
-const SMALL_BYTES_MAX: usize = 4 << 10;
+/// The size of such a command, which may include its script.
+const LOCK_BYTES_MAX: usize = 4 << 10;
 /// The pause after which a connection's next such command is not delayed. A holder renews its lock
 /// less often, and a flood does not pause.
 const LOCK_PAUSE_MIN: Duration = Duration::from_millis(250);
@@ -48,14 +49,19 @@ impl Cost {
     }
 }
 
+fn size_of_command(args: &[Bytes]) -> usize {
+    args.iter().map(Bytes::len).sum()
+}
+
 /// Returns true for a command that needs nothing of the cluster, and is never refused. Later commands
-/// would run outside their block, as another user or in another database, and clients take a failed
-/// `PING` for a failed server.
-fn manages_connection(spec: &Spec, bytes: usize) -> bool {
+/// would run outside their block, as another user or in another database, and a worker could not open
+/// the connection for a record.
+fn manages_connection(spec: &Spec, args: &[Bytes]) -> bool {
     match spec.handler {
         Handler::Control(control) => !matches!(control, Control::Watch),
         Handler::Local(Local::Auth | Local::Hello | Local::Select) => true,
-        _ => spec.name == "ping" && bytes <= SMALL_BYTES_MAX,
+        Handler::Local(Local::Client) => matches!(word(&args[1]).as_str(), "setinfo" | "setname"),
+        _ => matches!(spec.name, "ping" | "role") && args.len() == 1,
     }
 }
 
@@ -70,30 +76,32 @@ pub(super) fn pay_or_delay(unpaid: &mut Option<Cost>, access: &dyn Access) -> Op
 
 impl Connection {
     /// Returns true if a command must wait for its user's limits.
-    pub(super) fn is_over_rate(&mut self, spec: &Spec, bytes: usize, arrived: Instant) -> bool {
+    pub(super) fn is_over_rate(&mut self, spec: &Spec, args: &[Bytes], arrived: Instant) -> bool {
         let previous = self.active_at;
         self.active_at = previous.max(arrived);
         let is_exempt = || {
             if self.multi.is_open() {
                 return self.multi.would_queue(spec);
             }
-            manages_connection(spec, bytes)
+            manages_connection(spec, args)
                 || LOCK_COMMANDS.contains(&spec.name)
-                    && bytes <= SMALL_BYTES_MAX
+                    && size_of_command(args) <= LOCK_BYTES_MAX
                     && arrived >= previous + LOCK_PAUSE_MIN
         };
         self.access.rate_delay().is_some() && !is_exempt()
     }
 
-    /// Makes such a command wait. Returns false if it has been refused.
+    /// Makes such a command wait. Returns false if it has been refused or dropped.
     pub(super) async fn admit_over_rate(
         &mut self,
         spec: &'static Spec,
         args: &[Bytes],
     ) -> io::Result<bool> {
+        let mut takes_job = false;
         if let (Some(mut unit), Ok(executor)) = (self.preview(spec, args), &self.executor) {
             executor.mark_retry(&mut unit);
             executor.note_worker(&unit);
+            takes_job = unit.takes_job();
             let is_last = self.wire.input.is_empty();
             // These must outlive their connection, so they wait in the same way as during an outage.
             if self.session.tracker.is_none()
@@ -104,9 +112,16 @@ impl Connection {
             }
         }
         self.execute_pending().await?;
-        let bytes = args.iter().map(Bytes::len).sum();
-        if self.wait_for_rate(bytes).await? {
+        if !self.belongs_to_workers() && self.wait_for_rate().await? {
             return Ok(true);
+        }
+        // The user's first worker may have appeared during that wait.
+        if self.belongs_to_workers() {
+            let is_admitted = self.wait_as_worker(size_of_command(args), takes_job).await;
+            if !is_admitted {
+                self.drop_command().await;
+            }
+            return Ok(is_admitted);
         }
         match spec.handler {
             Handler::Control(Control::Exec) => {
@@ -141,17 +156,17 @@ impl Connection {
         call(spec, args).filter(|_| !self.multi.is_open())
     }
 
-    /// Counts an admitted command of this size. A queued one counts with the end of its block.
-    pub(super) fn charge_command(&mut self, spec: &Spec, bytes: usize) {
+    /// Counts an admitted command. A queued one counts with the end of its block.
+    pub(super) fn charge_command(&mut self, spec: &Spec, args: &[Bytes]) {
         // Clients that try again after each refusal would otherwise keep their user above the limit.
-        if manages_connection(spec, bytes)
+        if manages_connection(spec, args)
             && !self.multi.is_open()
             && self.access.rate_delay().is_some()
         {
             return;
         }
         self.uncharged.commands += 1;
-        self.uncharged.bytes += bytes;
+        self.uncharged.bytes += size_of_command(args);
         if let Some(unpaid) = &mut self.unpaid {
             *unpaid = std::mem::take(&mut self.uncharged);
         } else if !self.multi.would_queue(spec) {
@@ -159,43 +174,84 @@ impl Connection {
         }
     }
 
-    /// Waits until the user is within its limits, with commands of `held_bytes`. Returns false at the
-    /// time limit, or for a user with workers at the end of the input.
-    pub(super) async fn wait_for_rate(&mut self, held_bytes: usize) -> io::Result<bool> {
+    /// Returns true if the connection's commands are never refused for a limit. A tracking connection
+    /// would get no invalidations while it waits.
+    fn belongs_to_workers(&self) -> bool {
+        self.session.tracker.is_none() && self.executor.as_ref().is_ok_and(Executor::has_workers)
+    }
+
+    /// Waits until the user is within its limits. Returns false at the time limit.
+    async fn wait_for_rate(&mut self) -> io::Result<bool> {
+        // The commands of a pipeline must not each wait for their own time limit.
+        let patience = if self.has_hit_rate {
+            Duration::ZERO
+        } else {
+            RATE_WAIT_MAX
+        };
+        let began = Instant::now();
+        if !self.sleep_while_over_rate(began + patience).await? {
+            self.has_hit_rate = true;
+            return Ok(false);
+        }
+        self.pipeline.rate_wait = began.elapsed();
+        Ok(true)
+    }
+
+    /// Delays the pending units, which have been admitted already. Returns false if they are refused.
+    pub(super) async fn delay_pending(&mut self) -> io::Result<bool> {
+        if !self.belongs_to_workers() {
+            return self.wait_for_rate().await;
+        }
+        let deadline = Instant::now() + WORKER_RATE_WAIT_MAX;
+        self.sleep_while_over_rate(deadline).await.map(|_| true)
+    }
+
+    /// Returns false if the user is still above a limit at the `deadline`.
+    async fn sleep_while_over_rate(&mut self, deadline: Instant) -> io::Result<bool> {
         self.wire.make_room().await?;
+        while let Some(delay) = self.access.rate_delay() {
+            if Instant::now() >= deadline {
+                return Ok(false);
+            }
+            sleep_until(deadline.min(Instant::now() + delay)).await;
+            self.active_at = Instant::now();
+        }
+        Ok(true)
+    }
+
+    /// Makes a worker's command of this size wait. Returns false if the input has ended first.
+    async fn wait_as_worker(&mut self, bytes: usize, takes_job: bool) -> bool {
         let grace = Grace {
             began: Instant::now(),
             ends_early: false,
-            held_bytes: held_bytes + self.multi.bytes() + self.parser.held_bytes(),
+            held_bytes: bytes + self.multi.bytes(),
         };
-        let deadline = grace.began + RATE_WAIT_MAX;
-        while let Some(delay) = self.access.rate_delay() {
-            // A tracking connection would get no invalidations while it waits.
-            let is_patient = self.session.tracker.is_none()
-                && self.executor.as_ref().is_ok_and(Executor::has_workers);
-            // The commands of a pipeline must not each wait for their own time limit or grace.
-            let is_late = if is_patient {
-                self.has_hit_rate && self.wire.has_ended()
-            } else {
-                self.has_hit_rate || Instant::now() >= deadline
-            };
-            if is_late {
-                self.has_hit_rate = true;
-                return Ok(false);
+        let is_bounded = !takes_job && grace.held_bytes <= MEMORY_EXEMPT_BYTES;
+        // The command of a revoked user goes on to get its error.
+        while let Some(delay) = self.access.rate_delay().filter(|_| !self.is_denied()) {
+            if is_bounded && grace.began.elapsed() >= WORKER_RATE_WAIT_MAX {
+                break;
             }
-            if is_patient {
-                let ended = self.wire.read_ahead(&self.mailbox, grace);
-                self.has_hit_rate = timeout(delay, ended).await.is_ok();
-                // Later commands may have arrived, or the user may have been revoked.
-                self.recent_script = None;
-                self.authorize();
-            } else {
-                sleep_until(deadline.min(Instant::now() + delay)).await;
+            let ended = self.wire.read_ahead(&self.mailbox, grace);
+            if timeout(delay, ended).await.is_ok() {
+                return false;
             }
+            // Later commands may have been sent after a `SCRIPT FLUSH` on another connection.
+            self.recent_script = None;
             self.active_at = Instant::now();
+            self.authorize();
         }
-        self.pipeline.rate_wait = grace.began.elapsed().min(RATE_WAIT_MAX);
-        Ok(true)
+        true
+    }
+
+    /// Closes the connection without a reply, so that a client that is still there sends the command to
+    /// another node.
+    async fn drop_command(&mut self) {
+        self.is_closing = true;
+        // The rest of a block must not run by itself.
+        if let (false, Ok(executor)) = (self.multi.is_open(), self.executor.clone()) {
+            self.abandon(None, executor).await;
+        }
     }
 
     /// Counts the replies since the last call, and returns their size.

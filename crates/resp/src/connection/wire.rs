@@ -140,7 +140,10 @@ impl Wire {
             Reply::Bulk(value) if value.len() >= SHARED_BYTES_MIN => self.send_shared(value),
             _ => reply.encode(protocol, &mut self.output),
         }
-        self.uncharged_bytes += self.unsent_bytes() - before;
+        // Refusals would keep a user above its limit.
+        if !reply.is_retryable() {
+            self.uncharged_bytes += self.unsent_bytes() - before;
+        }
         self.set_aside();
     }
 

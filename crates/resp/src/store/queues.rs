@@ -141,8 +141,7 @@ impl Queues {
 impl Executor {
     /// Records that the user has workers, if `unit` shows that.
     pub(crate) fn note_worker(&self, unit: &Unit) {
-        let blocks = || matches!(unit, Unit::Call(call) if call.may_block());
-        if !self.has_workers() && (blocks() || unit.moves_job()) {
+        if !self.has_workers() && (unit.takes_job() || unit.moves_job()) {
             let queues = &self.store.0.queues;
             queues.has_workers.store(true, Ordering::Relaxed);
         }

@@ -38,6 +38,11 @@ impl Unit {
         self.pops_rq_job() || self.pops_sidekiq_job()
     }
 
+    /// Returns true for a fetch or a blocking command.
+    pub(crate) fn takes_job(&self) -> bool {
+        self.fetches_job() || matches!(self, Self::Call(call) if call.may_block())
+    }
+
     /// Returns true if the unit or its reply may be the only copy of a job, which the listener must
     /// store if the connection closes.
     pub(crate) fn carries_job(&self) -> bool {
