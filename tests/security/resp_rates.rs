@@ -70,36 +70,38 @@ fn a_block_counts_with_all_its_commands_when_it_ends() {
 #[test]
 #[ignore = "slow"]
 fn clients_that_are_refused_again_and_again_do_not_keep_their_user_above_its_limit() {
-    let cluster = SecureCluster::start();
-    let token = cluster.add_user("alice", "--read-write resp/");
-    let [mut client, mut watcher] = [(); 2].map(|()| cluster.logged_in(NODES[0], &token));
-    cluster.admin("quota set --user alice --requests-per-second 1 --bytes-per-second 1KiB");
-    wait_until("the limit applies", || {
-        let commands = "ECHO a\n".repeat(50);
-        // Its commands count together, so this takes the user far above the limit.
-        client.send_raw(format!("MULTI\n{commands}EXEC\n").as_bytes());
-        (0..52).for_each(|_| drop(client.read()));
-        client.run("ECHO a").is_error("UNAVAILABLE")
-    });
-    watcher.run("WATCH key").expect_error("UNAVAILABLE");
-    // If these counted, they would be worth minutes.
-    let handshake = format!("AUTH {token}\nCLIENT SETNAME a\nSELECT 1\nPING\n");
-    let attempts = format!(
-        "{handshake}MULTI\nINCR key\nEXEC\n{}",
-        "INCR key\n".repeat(9)
-    );
-    client.send_raw(attempts.repeat(500).as_bytes());
-    let replies = Vec::from_iter((0..16 * 500).map(|_| client.read()));
-    assert_eq!(replies[..3], [(); 3].map(|()| Value::ok()));
-    assert_eq!(replies[3], Value::simple("PONG"));
-    replies[6].expect_error("UNAVAILABLE");
-    cluster.admin("quota set --user alice --requests-per-second 20 --bytes-per-second 4KiB");
-    wait_until("the user is within its limit", || {
-        client.run("ECHO a") == Value::bulk("a")
-    });
-    cluster.admin("quota remove --user alice");
-    watcher.send_raw(b"MULTI\nINCR key\nEXEC\n");
-    [(); 3].map(|()| watcher.read())[2].expect_error("EXECABORT");
+    let (cluster, _) = cluster_with_large_value();
+    let block = format!("MULTI\n{}EXEC\n", "ECHO a\n".repeat(2000));
+    // The `excess` is worth minutes of one limit, and the other limit shows what the attempts cost.
+    for (user, excess) in [("bytes", "GET large\n"), ("requests", &block)] {
+        let token = cluster.add_user(user, "--read-write resp/");
+        let [mut client, mut watcher] = [(); 2].map(|()| cluster.logged_in(NODES[0], &token));
+        let set_limits = |limits: &str| cluster.admin(&format!("quota set --user {user} {limits}"));
+        set_limits("--requests-per-second 5 --bytes-per-second 4KiB");
+        cluster.wait_serving();
+        wait_until("the limit applies", || {
+            client.send_raw(excess.as_bytes());
+            excess.lines().for_each(|_| drop(client.read()));
+            client.run("ECHO a").is_error("UNAVAILABLE")
+        });
+        watcher.run("WATCH key").expect_error("UNAVAILABLE");
+        let handshake = format!("AUTH {token}\nCLIENT SETNAME a\nSELECT 1\nPING\n");
+        let writes = "INCR key\n".repeat(9);
+        let attempt = format!("{handshake}MULTI\nINCR key\nEXEC\n{writes}");
+        client.send_raw(attempt.repeat(500).as_bytes());
+        let replies = Vec::from_iter((0..16 * 500).map(|_| client.read()));
+        assert_eq!(replies[..3], [(); 3].map(|()| Value::ok()));
+        assert_eq!(replies[3], Value::simple("PONG"));
+        replies[6].expect_error("UNAVAILABLE");
+
+        set_limits(&format!("--{user}-per-second none"));
+        wait_until("the user is within its other limit", || {
+            client.run("ECHO a") == Value::bulk("a")
+        });
+        cluster.admin(&format!("quota remove --user {user}"));
+        watcher.send_raw(b"MULTI\nINCR key\nEXEC\n");
+        [(); 3].map(|()| watcher.read())[2].expect_error("EXECABORT");
+    }
 }
 
 /// Takes the user of `client` a quarter of an hour above its limit, and waits for a refusal.

@@ -140,8 +140,9 @@ impl Wire {
             Reply::Bulk(value) if value.len() >= SHARED_BYTES_MIN => self.send_shared(value),
             _ => reply.encode(protocol, &mut self.output),
         }
-        // Refusals would keep a user above its limit.
-        if !reply.is_retryable() {
+        // A refusal, and the short replies that precede it, would keep a user above its limit.
+        let is_short = matches!(reply, Reply::Status(text) if text.len() <= "QUEUED".len());
+        if !is_short && !reply.is_retryable() {
             self.uncharged_bytes += self.unsent_bytes() - before;
         }
         self.set_aside();
