@@ -31,6 +31,8 @@ struct HeadChange {
     next: ChainConfig,
     /// The end of the deferral; `None` once the replica has been given the config.
     until: Option<Mono>,
+    /// The time by which a working chain has given its members their first lease of the epoch.
+    first_lease_by: Mono,
 }
 
 impl HeadChanges {
@@ -59,27 +61,35 @@ fn is_planned(held: &ChainConfig, next: &ChainConfig, config: &ClusterConfig) ->
     })
 }
 
-/// Returns false for a member without a lease, whose chain may be blocked. A learner or a former
-/// member waits too, because it would announce the config to the members.
-fn may_wait(replica: &Replica, now: Mono) -> bool {
-    replica.role().is_none() || replica.read_view().admit(now).is_ok()
+/// Returns false for a member whose lease is overdue, since its chain may be blocked. Each epoch
+/// starts without leases, and a move removes the head just after it has added a member. A learner or
+/// a former member waits too, because it would announce the config to the members.
+fn may_wait(replica: &Replica, first_lease_by: Mono, now: Mono) -> bool {
+    let lease_end = match replica.read_view().lease_until {
+        Mono::ZERO => first_lease_by,
+        until => until,
+    };
+    replica.role().is_none() || now < lease_end
 }
 
 impl Driver {
     /// Passes a chain's config from the masters to its replica, now or after a deferral.
     pub(super) fn pass_chain(&mut self, next: &ChainConfig, config: &ClusterConfig) {
         let now = clock::now();
+        let lease = Duration::from_millis(self.ctx.settings.get().lease_ms);
+        let first_lease_by = now.plus(lease);
         let is_deferred = self.shards.get(&next.shard).is_some_and(|shard| {
             let replica = shard.replica.read();
             replica
                 .newest_config()
                 .is_some_and(|held| is_planned(held, next, config))
-                && may_wait(&replica, now)
+                && may_wait(&replica, first_lease_by, now)
         });
         if is_deferred {
             let change = HeadChange {
                 next: next.clone(),
                 until: Some(now.plus(DEFERRAL_MAX)),
+                first_lease_by,
             };
             self.head_changes.0.entry(next.shard).or_insert(change);
         } else {
@@ -90,23 +100,22 @@ impl Driver {
     /// Passes on the deferred configs that are due, and forgets those that are in force.
     pub(super) fn advance_head_changes(&mut self) {
         let mut due = Vec::new();
-        self.head_changes
-            .0
-            .retain(|id, HeadChange { next, until }| {
-                let Some(shard) = self.shards.get(id) else {
-                    return false;
-                };
-                let (replica, now) = (shard.replica.read(), clock::now());
-                let is_older = |held: &ChainConfig| held.epoch < next.epoch;
-                let is_drained = replica.is_head() && !replica.has_pending_replies();
-                let is_due = is_drained || !may_wait(&replica, now);
-                if until.take_if(|end| is_due || *end <= now).is_some()
-                    && replica.newest_config().is_some_and(is_older)
-                {
-                    due.push(next.clone());
-                }
-                replica.chain().is_some_and(is_older)
-            });
+        self.head_changes.0.retain(|id, change| {
+            let HeadChange { next, until, .. } = change;
+            let Some(shard) = self.shards.get(id) else {
+                return false;
+            };
+            let (replica, now) = (shard.replica.read(), clock::now());
+            let is_older = |held: &ChainConfig| held.epoch < next.epoch;
+            let is_drained = replica.is_head() && !replica.has_pending_replies();
+            let is_due = is_drained || !may_wait(&replica, change.first_lease_by, now);
+            if until.take_if(|end| is_due || *end <= now).is_some()
+                && replica.newest_config().is_some_and(is_older)
+            {
+                due.push(next.clone());
+            }
+            replica.chain().is_some_and(is_older)
+        });
         for next in due {
             self.step(next.shard, Input::Config(next));
         }
