@@ -11,7 +11,7 @@ use catena_proto::access::{AccessTable, Digest, Identity, Name};
 use catena_proto::codec::ALPN_PIPE;
 use catena_proto::errors::Refusal;
 use catena_proto::ids::ClusterId;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, ServerConfig};
 use tokio::sync::watch;
@@ -40,7 +40,7 @@ struct State {
     /// The keys that `tls_cert` has held since the start, oldest first and without repetition.
     own_keys: Mutex<Vec<Digest>>,
     policy: RwLock<Policy>,
-    /// Increases after every change of `policy`. Streams compare it on every poll.
+    /// Increases with every change of `policy`. Streams compare it on every poll.
     revision: AtomicU64,
     /// Wakes idle streams and other tasks after a change of `policy` or `keyring`.
     changes: watch::Sender<()>,
@@ -127,17 +127,17 @@ impl Security {
         let replaced = policy.indexed.replace(indexed);
         let number = i64::try_from(version.number).unwrap_or(i64::MAX);
         self.0.metrics.access_version.set(number);
-        drop((policy, replaced));
-        self.announce();
+        self.publish(policy);
+        drop(replaced);
         true
     }
 
     /// Refuses users, or admits them again. A master suspends them while its table may lack a
     /// revocation. Admin certificates keep working.
     pub fn suspend_users(&self, is_suspended: bool) {
-        let was = std::mem::replace(&mut self.0.policy.write().are_users_suspended, is_suspended);
-        if was != is_suspended {
-            self.announce();
+        let mut policy = self.0.policy.write();
+        if std::mem::replace(&mut policy.are_users_suspended, is_suspended) != is_suspended {
+            self.publish(policy);
         }
     }
 
@@ -288,8 +288,11 @@ impl Security {
         self.0.changes.send_replace(());
     }
 
-    fn announce(&self) {
+    /// Puts a changed policy in force. The revision changes first, so that a pipe on which a request
+    /// is refused ends before the client's retry, which needs a connection with new credentials.
+    fn publish(&self, policy: RwLockWriteGuard<'_, Policy>) {
         self.0.revision.fetch_add(1, Ordering::AcqRel);
+        drop(policy);
         self.0.changes.send_replace(());
     }
 }

@@ -182,8 +182,9 @@ fn reload_deny_file(security: &Security) -> Result<(), String> {
     let invalid_line = list.invalid_line;
     if security.0.policy.read().deny != list {
         let entries = list.identities.len() + list.keys.len();
-        security.0.policy.write().deny = list;
-        security.announce();
+        let mut policy = security.0.policy.write();
+        policy.deny = list;
+        security.publish(policy);
         tracing::info!(file = %name, entries, "loaded the deny file");
     }
     invalid_line.map_or(Ok(()), |line| {

@@ -104,6 +104,30 @@ fn without_a_current_table_users_wait_and_admins_are_admitted() {
     assert_eq!(refusals(), [Some(Reason::NotReady), None]);
 }
 
+/// A pipe would otherwise refuse a request and its retry, instead of ending.
+#[test]
+fn no_decision_changes_before_the_revision() {
+    let security = Ca::new().process("node/1", TlsMode::Dial, AuthMode::Off);
+    let peer = holder("node/2");
+    let presented = Presented::Certificate(peer.clone());
+    let caller = security
+        .admit(&presented, Rule::Node, &HeaderMap::new())
+        .expect("a node");
+    std::thread::scope(|scope| {
+        let changer = scope.spawn(|| {
+            for _ in 0..20_000 {
+                change(&security, &AccessChange::RevokeKey(peer.key));
+                change(&security, &AccessChange::UnrevokeKey(peer.key));
+            }
+        });
+        while !changer.is_finished() {
+            let revision = security.revision();
+            let is_changed = caller.recheck().is_ok() != caller.recheck().is_ok();
+            assert!(!is_changed || security.revision() != revision);
+        }
+    });
+}
+
 #[test]
 fn a_peer_is_only_itself_and_only_until_its_key_is_revoked() {
     let security = Ca::new().process("node/1", TlsMode::Dial, AuthMode::Off);
