@@ -21,6 +21,7 @@ mod resp_channels;
 mod resp_rates;
 mod revocation;
 mod routes;
+mod sdk_rotation;
 mod tools;
 mod transactions;
 mod unauthenticated;

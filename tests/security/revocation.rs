@@ -7,7 +7,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use catena_client::Client;
 use catena_proto::access::Token;
 use catena_proto::errors::Reason;
 use catena_proto::ids::ConfigVersion;
@@ -143,40 +142,6 @@ async fn a_revocation_ends_exactly_the_streams_that_it_affects() {
         .iter()
         .find(|event| event.to_string().contains("remove user alice"));
     assert_eq!(removal.expect("an event")["actor"], "admin/root");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
-async fn a_token_rotation_fails_no_write_with_a_session() {
-    let cluster = SecureCluster::start();
-    let file = cluster.write("token", &cluster.add_user("alice", "--read-write a/"));
-    let client = Client::builder([cluster.addr(NODES[0])]).ca_file(cluster.path("ca.pem"));
-    let client = client.token_file(file).connect().await.expect("connected");
-    client.put("a/0", "opens the pipe").await.expect("put");
-    let (stop, stopped) = tokio::sync::watch::channel(false);
-    let writers = ["a/1", "a/2", "a/3", "a/4"].map(|key| {
-        let (client, stopped) = (client.clone(), stopped.clone());
-        tokio::spawn(async move {
-            for count in 1.. {
-                let is_last = *stopped.borrow();
-                assert_eq!(
-                    client.increment(key, 1).await.map(|counter| counter.value),
-                    Ok(count)
-                );
-                if is_last {
-                    break;
-                }
-            }
-        })
-    });
-    for _ in 0..3 {
-        cluster.write("token", &cluster.admin("user token add alice"));
-        cluster.admin("user token revoke alice --oldest");
-    }
-    stop.send_replace(true);
-    for writer in writers {
-        writer.await.expect("no write failed");
-    }
 }
 
 #[test]

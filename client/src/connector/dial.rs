@@ -41,7 +41,7 @@ const USER_AGENT: &str = concat!("catena-client/", env!("CARGO_PKG_VERSION"));
 #[derive(Clone, Debug)]
 pub(crate) struct Dialer {
     endpoint: Endpoint,
-    pub(super) connector: Connector,
+    pub(crate) connector: Connector,
     /// Shared by all clones. A channel connects once per call while it is down, which would
     /// otherwise cost the server a handshake per call.
     failed: Arc<Mutex<Option<FailedHandshake>>>,

@@ -133,6 +133,24 @@ impl Connector {
         }
     }
 
+    /// Returns a number that grows each time the files are found changed.
+    pub(crate) fn files_version(&self) -> u64 {
+        self.secure.as_ref().map_or(0, |secure| {
+            secure.tls.changes() + secure.token.as_ref().map_or(0, Reloading::changes)
+        })
+    }
+
+    /// Reads the files again, and returns their [version](Self::files_version).
+    pub(crate) async fn reload(&self) -> u64 {
+        if let Some(secure) = &self.secure {
+            drop(secure.tls.config(Duration::ZERO).await);
+            if let Some(token) = &secure.token {
+                token.current(Duration::ZERO).await;
+            }
+        }
+        self.files_version()
+    }
+
     /// Makes the next call read the files again, after a server has refused the credentials.
     pub(crate) fn expire(&self) {
         if let Some(secure) = &self.secure {

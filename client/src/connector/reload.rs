@@ -135,6 +135,8 @@ pub(super) struct Reloading<T> {
 
 struct Latest<T> {
     value: T,
+    /// The number of reloads that have changed the value.
+    changes: u64,
     /// The start of the last reload; `None` if the next use must reload.
     checked: Option<Instant>,
 }
@@ -157,6 +159,7 @@ impl<T: Clone + Send + 'static> Reloading<T> {
         let inputs = inputs?;
         let latest = Latest {
             value: parser(&inputs)?,
+            changes: 0,
             checked: None,
         };
         let has_files = sources
@@ -171,6 +174,11 @@ impl<T: Clone + Send + 'static> Reloading<T> {
             latest: Arc::new(Mutex::new(latest)),
             reloader: has_files.then(|| Arc::new(reloader.into())),
         })
+    }
+
+    /// Returns the number of reloads that have changed the value.
+    pub(super) fn changes(&self) -> u64 {
+        self.latest.lock().changes
     }
 
     /// Makes the next use reload.
@@ -217,7 +225,9 @@ impl<T> Reloader<T> {
             Ok(value) => {
                 self.logged = None;
                 if let Some(value) = value {
-                    latest.lock().value = value;
+                    let mut latest = latest.lock();
+                    latest.value = value;
+                    latest.changes += 1;
                 }
             }
             Err(why) if self.logged.as_ref() == Some(&why) => {}
@@ -271,6 +281,7 @@ mod tests {
             drop(reloader.lock().await);
             assert_eq!(number.latest.lock().value, expected, "{text:?}");
         }
+        assert_eq!(number.changes(), 2);
         std::fs::remove_file(&path).expect("removed");
         assert_eq!(number.current(Duration::ZERO).await, 3);
     }

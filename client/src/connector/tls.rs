@@ -66,6 +66,14 @@ impl Tls {
         }
     }
 
+    /// Returns the number of times that the files were found changed.
+    pub(super) fn changes(&self) -> u64 {
+        match self {
+            Self::Configured(config) => config.changes(),
+            Self::System => 0,
+        }
+    }
+
     /// Makes the next use read the files again.
     pub(super) fn expire(&self) {
         if let Self::Configured(config) = self {

@@ -76,6 +76,8 @@ pub(crate) async fn keep_connected(pipe: Arc<Pipe>, dial: Dial) {
     let (mut tries_socket, mut has_greeted) = (true, false);
     loop {
         pipe.wanted.store(false, Ordering::Relaxed);
+        let connector = &dial.dialer.connector;
+        let files_version = connector.files_version();
         let end = run(&pipe, &dial, tries_socket.then_some(&mut has_greeted)).await;
         tries_socket = has_greeted || !matches!(end, ConnectionEnd::NoResponse(_));
         tracing::debug!(node = dial.dialer.addr(), ?end, "connection lost");
@@ -89,6 +91,11 @@ pub(crate) async fn keep_connected(pipe: Arc<Pipe>, dial: Dial) {
             None => Arc::from(why),
         };
         match end {
+            // The node may have refused credentials that were replaced during the attempt.
+            ConnectionEnd::Refused(why) if connector.reload().await != files_version => {
+                pipe.reject(&reconnecting(&why));
+                tokio::time::sleep(delays.next().unwrap_or(RECONNECT_MAX)).await;
+            }
             ConnectionEnd::Refused(why) => {
                 pipe.reject(&why.as_str().into());
                 dial.changed.send_modify(|count| *count += 1);

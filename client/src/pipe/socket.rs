@@ -62,9 +62,12 @@ pub(super) async fn run(
             ConnectionEnd::Disconnected(located(addr, &describe(&why)))
         }
         (Failure::Refused(why), false) => {
-            // The node has read no request.
-            pipe.reject(&located(addr, &describe(&why)).into());
-            ConnectionEnd::of_refusal(addr, &why, &describe(&why))
+            // The node has read no request. The caller decides whether a refusal is final.
+            let end = ConnectionEnd::of_refusal(addr, &why, &describe(&why));
+            if let ConnectionEnd::ConnectFailed(why) = &end {
+                pipe.reject(&why.as_str().into());
+            }
+            end
         }
         (Failure::Broken(why), true) => ConnectionEnd::Disconnected(format!("{addr}: {why}")),
         (Failure::Broken(why), false) => ConnectionEnd::ConnectFailed(format!("{addr}: {why}")),

@@ -58,7 +58,7 @@ impl Refusals {
         let refusal = failure.security();
         if let Some((class, why)) = &refusal {
             let is_caller = *class == SecurityFailure::Unauthenticated;
-            // A pipe that refuses without sending has just connected with the current files.
+            // A pipe that refuses without sending has found that its files are current.
             if is_caller && failure.was_sent() && !std::mem::replace(&mut self.reloaded, true) {
                 return Reaction::Reload;
             }

@@ -1,0 +1,77 @@
+//! An SDK client whose credential files are replaced while it works.
+
+use std::time::Duration;
+
+use catena_client::{Client, ClientBuilder, Options};
+use catena_testkit::WAIT_TIMEOUT;
+use rustix::process::Signal;
+
+use crate::harness::signal;
+use crate::security::cluster::{NODES, SecureCluster};
+
+/// The time for a request to reach a node. If that takes longer, a test only proves less.
+const SENDING: Duration = Duration::from_millis(400);
+
+fn builder(cluster: &SecureCluster) -> ClientBuilder {
+    let options = Options {
+        timeout: WAIT_TIMEOUT,
+        ..Options::default()
+    };
+    let builder = Client::builder([cluster.addr(NODES[0])]).options(options);
+    builder.ca_file(cluster.path("ca.pem"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_token_rotation_fails_no_write_with_a_session() {
+    let cluster = SecureCluster::start();
+    let file = cluster.write("token", &cluster.add_user("alice", "--read-write a/"));
+    let client = builder(&cluster).token_file(file).connect().await;
+    let client = client.expect("connected");
+    client.put("a/0", "opens the pipe").await.expect("put");
+    let (stop, stopped) = tokio::sync::watch::channel(false);
+    let writers = ["a/1", "a/2", "a/3", "a/4"].map(|key| {
+        let (client, stopped) = (client.clone(), stopped.clone());
+        tokio::spawn(async move {
+            for count in 1.. {
+                let is_last = *stopped.borrow();
+                assert_eq!(
+                    client.increment(key, 1).await.map(|counter| counter.value),
+                    Ok(count)
+                );
+                if is_last {
+                    break;
+                }
+            }
+        })
+    });
+    for _ in 0..3 {
+        cluster.write("token", &cluster.admin("user token add alice"));
+        cluster.admin("user token revoke alice --oldest");
+    }
+    stop.send_replace(true);
+    for writer in writers {
+        writer.await.expect("no write failed");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_refused_connection_fails_no_request_if_its_files_have_changed_meanwhile() {
+    let cluster = SecureCluster::start();
+    cluster.add_user("alice", "--read-write a/");
+    let alice = cluster.issue("user/alice");
+    let [cert, key] = cluster.install("client", &alice);
+    let client = builder(&cluster).certificate_files(cert, key);
+    let client = client.connect().await.expect("connected");
+    cluster.admin("controller pause membership");
+    let signal_nodes = |sent| NODES.map(|node| signal(cluster.pid(node), sent));
+
+    signal_nodes(Signal::STOP);
+    cluster.install("client", &cluster.issue("user/unknown"));
+    let write = tokio::spawn(async move { client.put("a/1", "x").await.map(drop) });
+    tokio::time::sleep(SENDING).await;
+    cluster.install("client", &alice);
+    signal_nodes(Signal::CONT);
+    assert_eq!(write.await.expect("no panic"), Ok(()));
+}
