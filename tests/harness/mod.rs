@@ -38,7 +38,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 pub(crate) use self::command::{Finished, catena, finish, run};
-pub(crate) use self::processes::{is_alive, signal};
+pub(crate) use self::processes::{is_alive, signal, sockets_to};
 
 /// The ready file of `catena dev`.
 #[derive(Clone, Debug, Deserialize)]

@@ -1,4 +1,7 @@
-//! Liveness checks and signals for processes that need not be children of the test.
+//! The liveness, signals and sockets of processes that need not be children of the test.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddrV4;
 
 use catena_testkit::wait_until;
 use rustix::process::{Pid, Signal, kill_process};
@@ -32,4 +35,22 @@ fn is_stopped(pid: u32) -> bool {
     let mut stats = { threads.into_iter().flatten().flatten() }
         .filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
     stats.all(|stat| state(&stat) == Some('T'))
+}
+
+/// Returns the inodes of the sockets that the process has connected to `addr`.
+pub(crate) fn sockets_to(pid: u32, addr: &str) -> BTreeSet<String> {
+    let addr: SocketAddrV4 = addr.parse().expect("an address");
+    let host = u32::from_ne_bytes(addr.ip().octets());
+    let remote = format!("{host:08X}:{:04X}", addr.port());
+    let files = std::fs::read_dir(format!("/proc/{pid}/fd")).expect("the process runs");
+    let targets = files.filter_map(|file| std::fs::read_link(file.ok()?.path()).ok());
+    let open = BTreeSet::from_iter(targets.map(|target| target.display().to_string()));
+    let table = std::fs::read_to_string("/proc/net/tcp").expect("the table of sockets");
+    let rows = table
+        .lines()
+        .map(|line| Vec::from_iter(line.split_whitespace()));
+    rows.filter(|row| row[2] == remote)
+        .map(|row| format!("socket:[{}]", row[9]))
+        .filter(|socket| open.contains(socket))
+        .collect()
 }

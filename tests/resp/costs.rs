@@ -1,28 +1,15 @@
 //! The cost of a read through the listener, counted rather than timed.
 
 use std::collections::BTreeSet;
-use std::fs;
 
 use catena_testkit::wait_until;
 
 use crate::harness::wire::{Connection, Value, encode};
-use crate::harness::{Cluster, Process};
+use crate::harness::{Cluster, Process, sockets_to};
 
 /// Returns the inodes of the sockets that a node has connected to its own gRPC port.
 fn sockets_to_itself(node: &Process) -> BTreeSet<String> {
-    let (_, port) = node.addr.rsplit_once(':').expect("an address");
-    let port = format!(":{:04X}", port.parse::<u16>().expect("a port"));
-    let files = fs::read_dir(format!("/proc/{}/fd", node.pid)).expect("the node runs");
-    let targets = files.filter_map(|file| fs::read_link(file.ok()?.path()).ok());
-    let open = BTreeSet::from_iter(targets.map(|target| target.display().to_string()));
-    let table = fs::read_to_string("/proc/net/tcp").expect("the table of sockets");
-    let rows = table
-        .lines()
-        .map(|line| Vec::from_iter(line.split_whitespace()));
-    rows.filter(|row| row[2].ends_with(&port))
-        .map(|row| format!("socket:[{}]", row[9]))
-        .filter(|socket| open.contains(socket))
-        .collect()
+    sockets_to(node.pid, &node.addr)
 }
 
 #[test]

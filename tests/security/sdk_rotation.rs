@@ -1,16 +1,13 @@
 //! An SDK client whose credential files are replaced while it works.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
 
 use catena_client::{Client, ClientBuilder, Options};
-use catena_testkit::WAIT_TIMEOUT;
+use catena_testkit::{WAIT_TIMEOUT, wait_until};
 use rustix::process::Signal;
 
-use crate::harness::signal;
+use crate::harness::{signal, sockets_to};
 use crate::security::cluster::{NODES, SecureCluster};
-
-/// The time for a request to reach a node. If that takes longer, a test only proves less.
-const SENDING: Duration = Duration::from_millis(400);
 
 fn builder(cluster: &SecureCluster) -> ClientBuilder {
     let options = Options {
@@ -66,11 +63,16 @@ async fn a_refused_connection_fails_no_request_if_its_files_have_changed_meanwhi
     let client = client.connect().await.expect("connected");
     cluster.admin("controller pause membership");
     let signal_nodes = |sent| NODES.map(|node| signal(cluster.pid(node), sent));
+    let to_node = |node| sockets_to(std::process::id(), &cluster.addr(node));
+    let sockets = || BTreeSet::from_iter(NODES.into_iter().flat_map(to_node));
 
     signal_nodes(Signal::STOP);
     cluster.install("client", &cluster.issue("user/unknown"));
+    let before = sockets();
     let write = tokio::spawn(async move { client.put("a/1", "x").await.map(drop) });
-    tokio::time::sleep(SENDING).await;
+    wait_until("the client dials with the new files", || {
+        !sockets().is_subset(&before)
+    });
     cluster.install("client", &alice);
     signal_nodes(Signal::CONT);
     assert_eq!(write.await.expect("no panic"), Ok(()));

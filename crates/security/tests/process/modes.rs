@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use catena_proto::access::{AccessChange, AccessTable, Action, Digest, Rule, User};
 use catena_proto::errors::Reason;
-use catena_security::{AuthMode, Holder, Presented, Security, TlsMode};
+use catena_security::{AuthMode, Caller, Holder, Presented, Security, TlsMode};
 use tonic::codegen::http::HeaderMap;
 
 use crate::{Ca, identity};
@@ -104,15 +104,21 @@ fn without_a_current_table_users_wait_and_admins_are_admitted() {
     assert_eq!(refusals(), [Some(Reason::NotReady), None]);
 }
 
-/// A pipe would otherwise refuse a request and its retry, instead of ending.
-#[test]
-fn no_decision_changes_before_the_revision() {
+/// Returns the security of node 1, and node 2 as a holder and as its admitted caller.
+fn node_with_peer() -> (Security, Holder, Caller) {
     let security = Ca::new().process("node/1", TlsMode::Dial, AuthMode::Off);
     let peer = holder("node/2");
     let presented = Presented::Certificate(peer.clone());
     let caller = security
         .admit(&presented, Rule::Node, &HeaderMap::new())
         .expect("a node");
+    (security, peer, caller)
+}
+
+/// A pipe would otherwise refuse a request and its retry, instead of ending.
+#[test]
+fn no_decision_changes_before_the_revision() {
+    let (security, peer, caller) = node_with_peer();
     std::thread::scope(|scope| {
         let changer = scope.spawn(|| {
             for _ in 0..20_000 {
@@ -130,12 +136,7 @@ fn no_decision_changes_before_the_revision() {
 
 #[test]
 fn a_peer_is_only_itself_and_only_until_its_key_is_revoked() {
-    let security = Ca::new().process("node/1", TlsMode::Dial, AuthMode::Off);
-    let peer = holder("node/2");
-    let presented = Presented::Certificate(peer.clone());
-    let caller = security
-        .admit(&presented, Rule::Node, &HeaderMap::new())
-        .expect("a node");
+    let (security, peer, caller) = node_with_peer();
     assert!(caller.check_is(&identity("node/2")).is_ok());
     assert!(caller.check_is(&identity("node/3")).is_err());
 
