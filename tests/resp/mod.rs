@@ -19,6 +19,7 @@ mod introspection;
 mod listener;
 mod maxmemory;
 mod pubsub;
+mod requeues;
 mod sentinel;
 mod shards;
 mod watch;

@@ -25,7 +25,7 @@ fn give_up(cluster: &Cluster, node: u64, commands: &[&[&str]]) {
 }
 
 /// Waits until the first node has `count` connections, and no write that has outlived its own.
-fn wait_for_abandoned_writes(cluster: &Cluster, count: u8) {
+pub(super) fn wait_for_abandoned_writes(cluster: &Cluster, count: u8) {
     wait_until("no abandoned write is left", || {
         cluster.gauge(1, "catena_resp_connections") == f64::from(count)
             && cluster.gauge(1, "catena_resp_buffered_bytes") == 0.0
@@ -121,109 +121,6 @@ fn an_abandoned_record_stops_later_workers_and_a_resent_retry_is_stored_once() {
     wait_for_abandoned_writes(&cluster, 2);
     let last = retry_of(&job, 2);
     assert_eq!(worker.run("LRANGE retries 0 -1"), Value::bulks(&[&last]));
-}
-
-#[test]
-#[ignore = "slow"]
-fn sidekiqs_abandoned_requeues_stop_no_pop_and_are_each_stored_once() {
-    let cluster = full_database("job", 1);
-    fill_both_margins(&cluster);
-    let small = r#"{"jid":"b","created_at":1}"#;
-    let job = format!(
-        r#"{{"jid":"a","created_at":1,"args":"{}"}}"#,
-        "j".repeat(250_000)
-    );
-    let received = || cluster.gauge(1, "catena_resp_commands_total");
-    for _ in 0..2 {
-        let (mut stopping, before) = (Connection::open(cluster.resp_addr(1)), received());
-        stopping.send(&["RPUSH", "queue:a", &job]);
-        // They are more than are kept, and than would stop pops if each counted.
-        (0..300).for_each(|_| stopping.send(&["RPUSH", "queue:b", small]));
-        wait_until("a push has arrived", || received() > before);
-    }
-    wait_until("their connections have ended", || {
-        cluster.gauge(1, "catena_resp_connections") == 0.0
-    });
-    let mut worker = Connection::open(cluster.resp_addr(1));
-    assert_eq!(worker.run("BRPOP jobs 60").items().len(), 2);
-    assert_eq!(worker.run("CONFIG SET maxmemory 1gb"), Value::ok());
-    wait_for_abandoned_writes(&cluster, 1);
-    assert_eq!(
-        ["LLEN queue:a", "LLEN queue:b"].map(|line| worker.run(line).integer()),
-        [1, 256]
-    );
-    cluster.wait_logged(1, "only a part of its pipeline");
-}
-
-/// Sends what Sidekiq does at its shutdown: a push of about `bytes` to each of `count` queues.
-fn requeue(cluster: &Cluster, name: &str, count: usize, bytes: usize) -> Connection {
-    let mut stopping = Connection::open(cluster.resp_addr(1));
-    let args = "j".repeat(bytes);
-    let job = format!(r#"{{"jid":"{name}","created_at":1,"args":"{args}"}}"#);
-    (0..count).for_each(|no| stopping.send(&["RPUSH", &format!("queue:{name}{no}"), &job]));
-    stopping
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_large_requeue_waits_for_room_with_or_without_its_worker() {
-    let cluster = full_database("job", 1);
-    fill_both_margins(&cluster);
-    let mut patient = requeue(&cluster, "patient", 3, 300_000);
-    // This is more than the buffers of the sockets hold.
-    drop(requeue(&cluster, "gone", 4, 3_000_000));
-    wait_until("the second connection has ended", || {
-        cluster.gauge(1, "catena_resp_connections") == 1.0
-    });
-    let mut other = Connection::open(cluster.resp_addr(1));
-    assert_eq!(other.run("CONFIG SET maxmemory 1gb"), Value::ok());
-    assert_eq!([(); 3].map(|()| patient.read().integer()), [1; 3]);
-    wait_for_abandoned_writes(&cluster, 2);
-    for no in 0..4 {
-        assert_eq!(other.run(&format!("LLEN queue:gone{no}")).integer(), 1);
-    }
-    assert!(!cluster.log(1).contains("cannot store the job"));
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_requeue_that_ends_within_a_push_keeps_the_earlier_ones_and_is_reported() {
-    let cluster = full_database("job", 1);
-    fill_both_margins(&cluster);
-    let mut stopping = requeue(&cluster, "cut", 2, 300_000);
-    stopping.send_raw(b"*3\r\n$5\r\nRPUSH\r\n$7\r\nqueue:a\r\n$300000\r\n{");
-    drop(stopping);
-    cluster.wait_logged(1, "only a part of its pipeline");
-    let mut other = Connection::open(cluster.resp_addr(1));
-    assert_eq!(other.run("CONFIG SET maxmemory 1gb"), Value::ok());
-    wait_for_abandoned_writes(&cluster, 1);
-    assert_eq!(other.run("KEYS queue:*").items().len(), 2);
-}
-
-#[test]
-#[ignore = "slow"]
-fn requeues_that_fill_the_memory_budget_are_kept_when_their_connections_close() {
-    if skips_long_check() {
-        return;
-    }
-    let cluster = full_database("job", 1);
-    fill_both_margins(&cluster);
-    // Together they take 90% of the budget for input.
-    let input_budget = catena_chainnode::internal::scale_to_memory(128 << 20).max(40 << 20);
-    let (workers, queues, bytes) = (8, 10, input_budget / 89);
-    let stopping =
-        Vec::from_iter((0..workers).map(|no| requeue(&cluster, &format!("w{no}-"), queues, bytes)));
-    wait_until("the listener has read nearly all of them", || {
-        cluster.gauge(1, "catena_resp_buffered_bytes") > ((workers * queues - 1) * bytes) as f64
-    });
-    drop(stopping);
-    wait_until("their connections have ended", || {
-        cluster.gauge(1, "catena_resp_connections") == 0.0
-    });
-    let mut other = Connection::open(cluster.resp_addr(1));
-    assert_eq!(other.run("CONFIG SET maxmemory 1gb"), Value::ok());
-    wait_for_abandoned_writes(&cluster, 1);
-    assert_eq!(other.run("KEYS queue:*").items().len(), workers * queues);
 }
 
 #[test]

@@ -37,3 +37,17 @@ impl Node {
         }
     }
 }
+
+/// The reasons for which a listener closes its connections.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Phase {
+    /// True while the node is cut off, or a restore loads its cluster.
+    pub(crate) is_held: bool,
+    pub(crate) is_stopping: bool,
+}
+
+impl Phase {
+    pub(crate) const fn is_serving(self) -> bool {
+        !self.is_held && !self.is_stopping
+    }
+}

@@ -16,7 +16,7 @@ use crate::database_quotas::DatabaseQuotas;
 use crate::feed::{Chore, LevelSource};
 use crate::info::Listener;
 use crate::limits::PATIENCE;
-use crate::node::Node;
+use crate::node::{Node, Phase};
 use crate::sentinel::{Address, Peers, Report};
 use crate::store::Resources;
 use crate::{Access, Stats, Store};
@@ -26,8 +26,8 @@ use crate::{Access, Stats, Store};
 pub struct Server {
     resources: Arc<Resources>,
     listener: Arc<Listener>,
-    /// True while the node is stopping or cut off. Each connection holds one receiver.
-    is_draining: watch::Sender<bool>,
+    /// Each connection holds one receiver.
+    phase: watch::Sender<Phase>,
 }
 
 /// Creates the listener of `node`, as [`Server::new`] does for an address.
@@ -36,7 +36,7 @@ pub fn server_of(internal: Store, node: Node) -> Server {
     Server {
         resources: Arc::new(Resources::new(internal.clone(), node.scale_to_memory)),
         listener: Arc::new(Listener::new(internal, node)),
-        is_draining: watch::Sender::new(false),
+        phase: watch::Sender::default(),
     }
 }
 
@@ -96,15 +96,15 @@ impl Server {
         access: Box<dyn Access>,
     ) -> BoxFuture<'static, ()> {
         let listener = Arc::clone(&self.listener);
-        let (resources, is_draining) = (Arc::clone(&self.resources), self.is_draining.subscribe());
-        connection::serve(socket, from, access, resources, listener, is_draining).boxed()
+        let (resources, phase) = (Arc::clone(&self.resources), self.phase.subscribe());
+        connection::serve(socket, from, access, resources, listener, phase).boxed()
     }
 
     /// Makes each connection finish the commands that it has received, and waits until all are
     /// closed. The caller should set a time limit.
     pub async fn drain(&self) {
-        self.set_closing(true);
-        self.is_draining.closed().await;
+        self.change_phase(|phase| phase.is_stopping = true);
+        self.phase.closed().await;
         // The other nodes would count the closed subscriptions for some seconds more.
         let feed = &self.resources.feed;
         if feed.directory.lock().is_listed() {
@@ -112,11 +112,18 @@ impl Server {
         }
     }
 
-    /// While `is_closing`, each connection ends after the commands that it has received.
+    /// If `is_closing`, each connection ends after the commands that it has received. Until the next
+    /// call, a new one can only leave the jobs of a worker, which are stored afterwards.
     #[doc(hidden)]
     pub fn set_closing(&self, is_closing: bool) {
-        self.listener.sentinel.set_serving(!is_closing);
-        self.is_draining.send_replace(is_closing);
+        self.change_phase(|phase| phase.is_held = is_closing);
+    }
+
+    fn change_phase(&self, change: impl FnOnce(&mut Phase)) {
+        self.phase.send_modify(|phase| {
+            change(phase);
+            self.listener.sentinel.set_serving(phase.is_serving());
+        });
     }
 
     /// Returns the current statistics.

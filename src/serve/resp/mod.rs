@@ -9,7 +9,7 @@ mod stores;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use catena_chainnode::internal::scale_to_memory;
@@ -69,7 +69,6 @@ struct Service {
     security: Security,
     stores: Arc<Stores>,
     rejected: Arc<AtomicU64>,
-    is_cut_off: AtomicBool,
     plaintext_passwords: bool,
 }
 
@@ -109,7 +108,6 @@ impl BoundListener {
             security: security.clone(),
             stores,
             rejected,
-            is_cut_off: AtomicBool::new(false),
             plaintext_passwords: start.plaintext_passwords,
         });
         let cluster = cluster.clone();
@@ -132,7 +130,7 @@ impl BoundListener {
         Arc::<Service>::clone(&self.service)
     }
 
-    /// Starts accepting connections, except while `is_held`. The node must be listening.
+    /// Starts serving connections, except while `is_held`. The node must be listening.
     pub(super) fn start(
         self,
         mut is_held: watch::Receiver<bool>,
@@ -140,12 +138,9 @@ impl BoundListener {
     ) -> RunningListener {
         let service = self.service;
         set_database_quotas(&service.server, Box::new(LocalQuotas::of(node)));
-        let followed = Arc::clone(&service);
+        let server = service.server.clone();
         // A Redis client moves to another node only when its connection fails.
-        let hold = move |is_held: bool| {
-            followed.is_cut_off.store(is_held, Ordering::Relaxed);
-            followed.server.set_closing(is_held);
-        };
+        let hold = move |is_held: bool| server.set_closing(is_held);
         hold(*is_held.borrow_and_update());
         let watching = watch_peers(&service.server, Box::new(OtherListeners(node.prober())));
         let (security, served) = (&service.security, Arc::clone(&service));
@@ -203,9 +198,5 @@ impl RespService for Service {
 
     fn accepts_plaintext_passwords(&self) -> bool {
         self.plaintext_passwords
-    }
-
-    fn is_cut_off(&self) -> bool {
-        self.is_cut_off.load(Ordering::Relaxed)
     }
 }

@@ -5,43 +5,58 @@
 //! closed connection is completed in the same way.
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::Bytes;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Connection;
 use super::blocking::ROOM_POLL_INTERVAL;
 use super::rates::{Cost, pay_or_delay};
+use super::wire::Wire;
 use crate::Access;
-use crate::commands::{Call, Handler, resolve};
-use crate::limits::{INPUT_WAIT_TIMEOUT, MEMORY_EXEMPT_BYTES};
+use crate::commands::{Call, Cancellation, Handler, resolve};
+use crate::keyspace::Database;
+use crate::limits::{INPUT_WAIT_TIMEOUT, MEMORY_EXEMPT_BYTES, RETRY_TIMEOUT};
 use crate::memory::Charge;
+use crate::node::Phase;
 use crate::reply::{ErrorKind, Reply};
-use crate::request::Limits;
+use crate::request::{ARGUMENT_OVERHEAD_BYTES, Limits, Parser};
 use crate::store::{Executor, HeldJob, Pipeline};
-use crate::transaction::Unit;
+use crate::transaction::{Unit, is_requeue};
 
 /// Time for which the worker may send a push again. Celery does so within a second.
 const RESEND_WINDOW: Duration = Duration::from_secs(3);
-/// The memory that is charged beyond the write's size, for its task and its input buffer. This also
-/// bounds the number of such writes.
-const OVERHEAD_BYTES: usize = 64 << 10;
+/// The memory that is charged beyond the size of a connection's writes, for their task. This also
+/// bounds the number of such tasks.
+const OVERHEAD_BYTES: usize = MEMORY_EXEMPT_BYTES + (64 << 10);
 /// The number of pipelined commands among which records are kept, and whose handles that overhead covers.
 /// Sidekiq sends at most one for each of its threads.
 const COMMANDS_MAX: usize = 256;
 
+/// The writes that a connection has left, in order.
 pub(super) struct Abandoned {
-    /// The write, and the records that were pipelined behind it. They are sent again together.
-    units: Vec<Unit>,
-    /// The cost of each unit, unless it has counted toward the rate limits already.
-    costs: Vec<Option<Cost>>,
-    /// The entry of the first unit.
-    job: HeldJob,
+    writes: VecDeque<Write>,
+    /// Counts the connection among those that make pops wait.
+    entry: Option<HeldJob>,
     executor: Executor,
-    _charge: Charge,
+    charge: Charge,
+}
+
+struct Write {
+    unit: Unit,
+    /// The cost, unless the write has counted toward the rate limits already.
+    unpaid: Option<Cost>,
+    job: HeldJob,
+}
+
+impl Write {
+    fn bytes(&self) -> usize {
+        self.unit.bytes() + self.unit.earlier_jobs().len() * ARGUMENT_OVERHEAD_BYTES
+    }
 }
 
 impl Connection {
@@ -54,8 +69,7 @@ impl Connection {
         let mut units = VecDeque::from([push.cancelable(&Arc::default())]);
         match executor.run(&mut units, &mut self.pipeline).await.remove(0) {
             Reply::Error(_, kind) if can_repeat(&push, kind) => {
-                self.keep(vec![push], vec![None], executor.hold(&row), executor)
-                    .await;
+                self.abandon(Some((push, executor.hold(&row))), executor);
             }
             Reply::Error(why, _) => warn_of_loss(&why),
             _ => {}
@@ -64,116 +78,186 @@ impl Connection {
 
     /// Keeps the `held` write, which has not been executed, and the records in the rest of the input,
     /// for after the end of the connection.
-    pub(super) async fn abandon(&mut self, held: Option<(Unit, HeldJob)>, executor: Executor) {
-        let (first, job) = held.unzip();
-        let first_cost = self.unpaid.take();
-        let rest = std::iter::from_fn(|| self.next_call(&executor)).take(COMMANDS_MAX);
-        let rest = rest
-            .filter(Unit::is_record)
-            .map(|unit| (Some(Cost::of(&unit)), unit));
-        let first = first.map(|unit| (first_cost, unit));
-        let (costs, mut units): (Vec<_>, Vec<_>) = first.into_iter().chain(rest).unzip();
-        let has_more = !self.wire.input.is_empty() || self.parser.held_bytes() > 0;
-        if has_more && !units.is_empty() {
-            warn_of_loss(b"only a part of its pipeline is kept");
+    pub(super) fn abandon(&mut self, held: Option<(Unit, HeldJob)>, executor: Executor) {
+        let abandoned = self.abandoned.get_or_insert_with(|| {
+            Box::new(Abandoned {
+                writes: VecDeque::new(),
+                entry: None,
+                charge: Charge::for_input(&self.resources.budget, executor.party),
+                executor,
+            })
+        });
+        let unpaid = self.unpaid.take();
+        if let Some((unit, job)) = held {
+            abandoned.add(Write { unit, unpaid, job });
         }
-        let job = job.or_else(|| executor.hold_job(units.first_mut()?, self.active_at));
-        if let Some(job) = job {
-            self.keep(units, costs, job, executor).await;
-        }
-    }
-
-    /// Returns the next command of the input, unless it could change the meaning of later ones.
-    fn next_call(&mut self, executor: &Executor) -> Option<Unit> {
-        let parsed = self
-            .parser
-            .next(&mut self.wire.input, &Limits::AUTHENTICATED);
-        let args = parsed.ok()??;
-        let spec = resolve(&args)
-            .ok()
-            .filter(|spec| matches!(spec.handler, Handler::Data(..)))?;
-        let mut unit = Unit::Call(Call::new(spec, args, self.session.database).ok()?);
-        executor.mark_retry(&mut unit);
-        Some(unit)
-    }
-
-    async fn keep(
-        &mut self,
-        mut units: Vec<Unit>,
-        costs: Vec<Option<Cost>>,
-        mut job: HeldJob,
-        executor: Executor,
-    ) {
-        let bytes =
-            MEMORY_EXEMPT_BYTES + OVERHEAD_BYTES + units.iter().map(Unit::bytes).sum::<usize>();
-        units.iter_mut().for_each(Unit::mark_overdue);
-        if !units.iter().all(Unit::is_possible_output) {
-            job.abandon();
-        } else if !job.abandon_possible(bytes) {
-            return warn_of_loss(b"too many pushes of Celery's protocol 1 wait for room");
-        }
-        // The units take over the input's memory. A second charge might wait for the first to end.
-        self.wire.input = BytesMut::new();
-        let empty = Charge::for_input(&self.resources.budget, executor.party);
-        let mut charge = std::mem::replace(&mut self.wire.input_charge, empty);
-        let deadline = Instant::now() + INPUT_WAIT_TIMEOUT;
-        if !charge.keep_before(bytes, deadline).await {
-            return warn_of_loss(b"this node has no memory for it");
-        }
-        self.abandoned = Some(Box::new(Abandoned {
-            units,
-            costs,
-            job,
-            executor,
-            _charge: charge,
-        }));
     }
 }
 
 impl Abandoned {
+    fn add(&mut self, mut write: Write) {
+        write.unit.mark_overdue();
+        if !write.unit.is_possible_output() {
+            if let (None, Some(row)) = (&self.entry, write.unit.first_row()) {
+                self.entry.insert(self.executor.hold(row)).abandon();
+            }
+        } else if !(write.job).abandon_possible(OVERHEAD_BYTES + write.bytes()) {
+            return warn_of_loss(b"too many pushes of Celery's protocol 1 wait for room");
+        }
+        self.writes.push_back(write);
+    }
+
+    fn bytes(&self) -> usize {
+        self.writes.iter().map(Write::bytes).sum()
+    }
+
+    /// Adds the records that the client has sent or is still sending, and takes over their memory.
+    pub(super) async fn collect(
+        &mut self,
+        wire: &mut Wire,
+        mut parser: Parser,
+        database: Database,
+    ) {
+        let is_complete = self.read_records(wire, &mut parser, database).await;
+        drop(parser);
+        if self.writes.is_empty() {
+            return;
+        }
+        if !is_complete {
+            warn_of_loss(b"only a part of its pipeline is kept");
+        }
+        // A second charge might wait for the first to end.
+        wire.discard_input();
+        std::mem::swap(&mut self.charge, &mut wire.input_charge);
+        let (bytes, deadline) = (
+            OVERHEAD_BYTES + self.bytes(),
+            Instant::now() + INPUT_WAIT_TIMEOUT,
+        );
+        if !self.charge.keep_before(bytes, deadline).await {
+            self.writes.clear();
+            warn_of_loss(b"this node has no memory for it");
+        }
+    }
+
+    /// Returns true if it has reached the end of the input.
+    async fn read_records(&mut self, wire: &mut Wire, parser: &mut Parser, of: Database) -> bool {
+        let mut commands = 0;
+        loop {
+            let args = match parser.next_part(&mut wire.input, &Limits::AUTHENTICATED, is_requeue) {
+                Ok(Some(args)) if commands < COMMANDS_MAX => args,
+                Ok(Some(_)) | Err(_) => return false,
+                Ok(None) => {
+                    let bytes = self.bytes() + parser.held_bytes() + wire.unparsed_bytes();
+                    // The earlier copy of a record that is sent again is freed within this time.
+                    let deadline = Instant::now() + RETRY_TIMEOUT;
+                    let has_room = wire.is_ahead()
+                        || wire.input_charge.try_grow(bytes)
+                        || wire.input_charge.set_before(bytes, deadline).await;
+                    let is_sending = !self.writes.is_empty() || parser.is_within_command();
+                    if has_room && wire.receive_rest(is_sending).await {
+                        continue;
+                    }
+                    return !parser.is_within_command() && wire.input.is_empty();
+                }
+            };
+            commands += usize::from(!parser.is_within_command());
+            // Another kind of command could change the meaning of later ones.
+            let Some(mut unit) = data_command(args, of) else {
+                return false;
+            };
+            self.executor.mark_retry(&mut unit);
+            if unit.is_record()
+                && let Some(job) = self.executor.hold_job(&mut unit, Instant::now())
+            {
+                let unpaid = Some(Cost::of(&unit));
+                self.add(Write { unit, unpaid, job });
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
     /// Repeats each write until it is executed or replaced. A node that stops waits for that, within
     /// its time limit.
-    pub(super) async fn complete(
-        mut self,
-        mut access: Box<dyn Access>,
-        mut is_draining: watch::Receiver<bool>,
-    ) {
-        if self.job.is_replaceable() && !self.units.iter().all(Unit::is_repeatable_record) {
-            let draining = is_draining.wait_for(|is_draining| *is_draining);
-            drop(timeout(RESEND_WINDOW, draining).await);
+    pub(super) async fn complete(mut self, access: Box<dyn Access>, phase: watch::Receiver<Phase>) {
+        let may_be_resent =
+            |write: &Write| write.job.is_replaceable() && !write.unit.is_repeatable_record();
+        let has_window = self.writes.iter().any(may_be_resent);
+        let mut writer = Writer {
+            access,
+            executor: self.executor.clone(),
+            phase,
+            starts_at: Instant::now() + RESEND_WINDOW * u32::from(has_window),
+        };
+        while let Some(write) = self.writes.pop_front() {
+            let state = Arc::<Cancellation>::default();
+            let mut storing = pin!(writer.store(&write, &state));
+            while timeout(ROOM_POLL_INTERVAL, &mut storing).await.is_err() {
+                if write.job.is_replaced() {
+                    state.cancel(true);
+                }
+                // A worker that keeps sending its jobs again must not fill the budget with copies.
+                self.writes.retain(|later| !later.job.is_replaced());
+                self.charge
+                    .set(OVERHEAD_BYTES + self.bytes() + write.bytes());
+            }
         }
-        let units = std::mem::take(&mut self.units);
-        for (unit, mut unpaid) in units.into_iter().zip(std::mem::take(&mut self.costs)) {
-            while !self.job.is_replaced() {
-                // Closing a connection must not be a way around the user's limits.
-                if let Some(delay) = pay_or_delay(&mut unpaid, &*access)
-                    && !*is_draining.borrow()
-                {
-                    sleep(delay).await;
-                    continue;
+    }
+}
+
+fn data_command(args: Vec<Bytes>, database: Database) -> Option<Unit> {
+    let spec = resolve(&args).ok();
+    let spec = spec.filter(|spec| matches!(spec.handler, Handler::Data(..)))?;
+    Call::new(spec, args, database).ok().map(Unit::Call)
+}
+
+/// Executes abandoned writes as the user who has sent them.
+struct Writer {
+    access: Box<dyn Access>,
+    executor: Executor,
+    phase: watch::Receiver<Phase>,
+    /// The end of the [`RESEND_WINDOW`].
+    starts_at: Instant,
+}
+
+impl Writer {
+    async fn store(&mut self, write: &Write, state: &Arc<Cancellation>) {
+        let stopping = self.phase.wait_for(|phase| phase.is_stopping);
+        drop(timeout_at(self.starts_at, stopping).await);
+        let mut unpaid = write.unpaid;
+        while !write.job.is_replaced() {
+            let phase = *self.phase.borrow();
+            // A write during a restore would replace the backup's queue.
+            if phase.is_held {
+                if phase.is_stopping {
+                    return warn_of_loss(b"this node stops before it can serve again");
                 }
-                match self.attempt(&unit, &mut *access).await {
-                    Reply::Error(_, kind) if can_repeat(&unit, kind) => {
-                        sleep(ROOM_POLL_INTERVAL).await;
-                    }
-                    Reply::Error(why, _) => {
-                        warn_of_loss(&why);
-                        break;
-                    }
-                    _ => break,
+                sleep(ROOM_POLL_INTERVAL).await;
+                continue;
+            }
+            // Closing a connection must not be a way around the user's limits.
+            if let Some(delay) = pay_or_delay(&mut unpaid, &*self.access)
+                && !phase.is_stopping
+            {
+                sleep(delay).await;
+                continue;
+            }
+            match self.attempt(write.unit.cancelable(state)).await {
+                Reply::Error(_, kind) if can_repeat(&write.unit, kind) => {
+                    sleep(ROOM_POLL_INTERVAL).await;
                 }
+                Reply::Error(why, _) => return warn_of_loss(&why),
+                _ => return,
             }
         }
     }
 
-    async fn attempt(&mut self, unit: &Unit, access: &mut dyn Access) -> Reply {
-        self.executor.store = match access.store() {
+    async fn attempt(&mut self, unit: Unit) -> Reply {
+        self.executor.store = match self.access.store() {
             Ok(store) => store,
             Err(denied) => return denied.into(),
         };
-        let mut units = VecDeque::from([unit.cancelable(&Arc::default())]);
-        let pipeline = &mut Pipeline::default();
-        self.executor.run(&mut units, pipeline).await.remove(0)
+        let (units, pipeline) = (&mut VecDeque::from([unit]), &mut Pipeline::default());
+        self.executor.run(units, pipeline).await.remove(0)
     }
 }
 

@@ -268,9 +268,9 @@ impl Connection {
         }
         // Only reading all input reveals its end, so the commands behind this one pile up.
         let arguments: usize = waiting.call.args().iter().map(Bytes::len).sum();
-        let bytes = self.wire.input.len() + self.multi.bytes() + arguments + rows.len() * KEY_BYTES;
-        let fits =
-            self.wire.input.len() <= COMMAND_BYTES_MAX && self.wire.input_charge.try_set(bytes);
+        let behind = self.wire.unparsed_bytes();
+        let bytes = behind + self.multi.bytes() + arguments + rows.len() * KEY_BYTES;
+        let fits = behind <= COMMAND_BYTES_MAX && self.wire.input_charge.try_set(bytes);
         (!fits).then(|| {
             Reply::error(
                 "ERR this node has no memory for the blocked command and those behind it: wait for \

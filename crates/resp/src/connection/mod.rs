@@ -5,9 +5,11 @@
 
 mod abandoned;
 mod blocking;
+mod close;
 mod config;
 mod follow_ups;
 mod grants;
+mod hold;
 mod local;
 mod multi;
 mod pushes;
@@ -29,7 +31,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use self::abandoned::Abandoned;
+use self::abandoned::{Abandoned, warn_of_loss};
 use self::grants::Grants;
 use self::multi::Multi;
 use self::rates::Cost;
@@ -45,10 +47,11 @@ use crate::keyspace::Database;
 use crate::limits::{
     GROUP_BYTES_MAX, GROUP_OPS_MAX, INPUT_WAIT_TIMEOUT, MEMORY_EXEMPT_BYTES, RETRY_TIMEOUT,
 };
+use crate::node::Phase;
 use crate::reply::Reply;
 use crate::request::{Limits, Parser, ProtocolError};
 use crate::store::{Executor, Meter, Pipeline, Resources};
-use crate::transaction::Unit;
+use crate::transaction::{Unit, is_requeue, may_store_jobs};
 use crate::{Access, Denied};
 
 struct Connection {
@@ -87,6 +90,9 @@ struct Connection {
     /// True until a command has been admitted.
     is_new: bool,
     is_closing: bool,
+    /// The first error among the parts of the current command.
+    part_error: Option<Reply>,
+    has_sent_record: bool,
     abandoned: Option<Box<Abandoned>>,
 }
 
@@ -96,12 +102,12 @@ pub(crate) async fn serve(
     access: Box<dyn Access>,
     resources: Arc<Resources>,
     listener: Arc<Listener>,
-    is_draining: watch::Receiver<bool>,
+    phase: watch::Receiver<Phase>,
 ) {
     let open = Open::new(&resources);
     let mailbox = Mailbox::new(&resources.budget);
     let mut connection = Connection {
-        wire: Wire::new(socket, &resources.budget, is_draining.clone()),
+        wire: Wire::new(socket, &resources.budget, phase.clone()),
         parser: Parser::default(),
         session: Session::new(
             listener
@@ -130,37 +136,15 @@ pub(crate) async fn serve(
         may_publish: false,
         is_new: true,
         is_closing: false,
+        part_error: None,
+        has_sent_record: false,
         abandoned: None,
     };
     let ran = connection.run().await;
-    if ran.is_err() {
-        connection.invalidate_redirected();
-    }
-    // Closing the socket may take long, and the subscriptions must not count meanwhile.
-    connection.mailbox.close("the connection has ended");
-    drop(connection.session);
-    let ended = match ran {
-        Ok(()) => connection.wire.close().await,
-        failed => {
-            drop(connection.wire);
-            failed
-        }
-    };
-    match ended {
-        Err(why)
-            if matches!(
-                why.kind(),
-                io::ErrorKind::TimedOut | io::ErrorKind::ConnectionAborted
-            ) =>
-        {
-            tracing::info!(%from, %why, "closed the connection of a Redis client");
-        }
-        Err(why) => tracing::debug!(%from, %why, "a Redis client's connection broke"),
-        Ok(()) => {}
-    }
+    let last_writes = Box::pin(connection.close(ran, from)).await;
     drop(open);
-    if let Some(write) = connection.abandoned {
-        Box::pin(write.complete(connection.access, is_draining)).await;
+    if let Some((writes, access)) = last_writes {
+        Box::pin(writes.complete(access, phase)).await;
     }
 }
 
@@ -198,15 +182,17 @@ impl Connection {
             let arrived = Instant::now();
             self.pipeline.arrived = Some(arrived);
             while !self.is_closing {
-                // A client without credentials must not make the node buffer large commands.
-                let limits = if self.is_denied() {
-                    &Limits::UNAUTHENTICATED
-                } else {
-                    &Limits::AUTHENTICATED
-                };
-                match self.parser.next(&mut self.wire.input, limits) {
+                match self.next_command() {
                     Ok(None) if self.has_follow_up() => Box::pin(self.run_follow_up()).await?,
                     Ok(None) => break,
+                    Ok(Some(args)) if self.wire.is_held() => {
+                        Box::pin(self.accept_while_held(args, arrived)).await?;
+                    }
+                    Ok(Some(args))
+                        if self.parser.is_within_command() || self.part_error.is_some() =>
+                    {
+                        Box::pin(self.run_part(args)).await?;
+                    }
                     Ok(Some(args)) => {
                         self.pipeline.has_more = !self.wire.input.is_empty();
                         self.accept(args, arrived).await?;
@@ -222,6 +208,7 @@ impl Connection {
                         if self.parser.skipped_name().eq_ignore_ascii_case(b"watch") {
                             self.multi.lose_watch();
                         }
+                        self.part_error = None;
                         self.reject(Reply::error(why.to_string()));
                     }
                 }
@@ -237,13 +224,33 @@ impl Connection {
             self.recent_script = None;
             self.session.publish(self.multi.is_open());
             let held_bytes = self.parser.held_bytes() + self.multi.bytes();
-            if !self.wire.input_charge.try_set(held_bytes) {
+            // Input that was read ahead keeps its charge until all of it is parsed.
+            let is_charged = self.is_closing || self.wire.is_ahead();
+            if !is_charged && !self.wire.input_charge.try_set(held_bytes) {
                 Box::pin(self.wait_for_memory(held_bytes)).await;
             }
             // An idle connection must not keep its user's client open.
             self.executor = Err(Denied(String::new()));
         }
         Box::pin(self.send_confirmations()).await
+    }
+
+    /// Returns the next command of the input, or the next part of a worker's long push.
+    fn next_command(&mut self) -> Result<Option<Vec<Bytes>>, ProtocolError> {
+        // A client without credentials must not make the node buffer large commands.
+        let limits = if self.is_denied() {
+            &Limits::UNAUTHENTICATED
+        } else {
+            &Limits::AUTHENTICATED
+        };
+        let is_divisible = |args: &[Bytes]| {
+            is_requeue(args)
+                && !(self.multi.is_open() || self.multi.is_watching())
+                && self.session.tracker.is_none()
+                && self.session.subscriptions.is_empty()
+        };
+        self.parser
+            .next_part(&mut self.wire.input, limits, is_divisible)
     }
 
     /// Stops reading until the budget covers the incomplete command and the `MULTI` block, or else
@@ -257,6 +264,13 @@ impl Connection {
             INPUT_WAIT_TIMEOUT
         };
         if !charge.set_before(bytes, Instant::now() + patience).await {
+            // Sidekiq sends its jobs again after a failed connection, but not after an error.
+            if may_store_jobs(self.parser.args())
+                && self.executor.as_ref().is_ok_and(Executor::has_workers)
+            {
+                self.is_closing = true;
+                return warn_of_loss(b"this node has no memory for it");
+            }
             if self.parser.held_bytes() > MEMORY_EXEMPT_BYTES {
                 self.parser.skip(ProtocolError::NoMemory);
             }
@@ -364,8 +378,14 @@ impl Connection {
             Handler::Range(_) | Handler::Local(_) => {
                 Box::pin(self.execute_pending()).await?;
                 let mut outcome = Box::pin(self.run_local(spec, &args)).await;
-                if is_handshake && outcome.is_ok() {
-                    outcome = Box::pin(self.check_handshake()).await.and(outcome);
+                if is_handshake
+                    && outcome.is_ok()
+                    && let Err(error) = Box::pin(self.check_handshake()).await
+                {
+                    let Some(refusal) = sentinel::refusal_of(&args, error) else {
+                        return Ok(());
+                    };
+                    outcome = Err(refusal);
                 }
                 self.send(outcome);
                 return Ok(());

@@ -102,7 +102,7 @@ impl Connection {
             executor.mark_retry(&mut unit);
             executor.note_worker(&unit);
             takes_job = unit.takes_job();
-            let is_last = self.wire.input.is_empty();
+            let is_last = self.wire.unparsed_bytes() == 0;
             // These must outlive their connection, so they wait in the same way as during an outage.
             if self.session.tracker.is_none()
                 && (unit.is_record() || is_last && unit.job_identity().is_some())
@@ -119,7 +119,7 @@ impl Connection {
         if self.belongs_to_workers() {
             let is_admitted = self.wait_as_worker(size_of_command(args), takes_job).await;
             if !is_admitted {
-                self.drop_command().await;
+                self.drop_command();
             }
             return Ok(is_admitted);
         }
@@ -142,7 +142,7 @@ impl Connection {
     }
 
     /// Returns the unit of a data command, or of the block of such commands that it ends.
-    fn preview(&self, spec: &'static Spec, args: &[Bytes]) -> Option<Unit> {
+    pub(super) fn preview(&self, spec: &'static Spec, args: &[Bytes]) -> Option<Unit> {
         let call = |spec: &'static Spec, args: &[Bytes]| {
             let args = matches!(spec.handler, Handler::Data(..)).then(|| args.to_vec())?;
             let call = Call::new(spec, args, self.session.database).ok()?;
@@ -223,7 +223,7 @@ impl Connection {
     async fn wait_as_worker(&mut self, bytes: usize, takes_job: bool) -> bool {
         let grace = Grace {
             began: Instant::now(),
-            ends_early: false,
+            carries_job: false,
             held_bytes: bytes + self.multi.bytes(),
         };
         let is_bounded = !takes_job && grace.held_bytes <= MEMORY_EXEMPT_BYTES;
@@ -246,11 +246,11 @@ impl Connection {
 
     /// Closes the connection without a reply, so that a client that is still there sends the command to
     /// another node.
-    async fn drop_command(&mut self) {
+    pub(super) fn drop_command(&mut self) {
         self.is_closing = true;
         // The rest of a block must not run by itself.
         if let (false, Ok(executor)) = (self.multi.is_open(), self.executor.clone()) {
-            self.abandon(None, executor).await;
+            self.abandon(None, executor);
         }
     }
 

@@ -21,6 +21,9 @@ const SUBCOMMANDS: &[&str] = &[
     "slaves",
 ];
 
+/// The address that makes a client ask the next sentinel.
+const UNKNOWN_MASTER: Reply = Reply::NullArray;
+
 /// The subcommands of `SENTINEL`.
 #[derive(Clone, Copy)]
 enum Query {
@@ -107,6 +110,19 @@ pub(super) fn role() -> Reply {
     Reply::Array(vec![Reply::text("master"), Reply::Integer(0), replicas])
 }
 
+/// Returns the reply with which a node that cannot read refuses a command, or `None` if it must only
+/// close the connection. After an error reply to these two commands, redis-rb neither asks the next
+/// sentinel nor tries again.
+pub(super) fn refusal_of(args: &[Bytes], error: Reply) -> Option<Reply> {
+    match word(&args[0]).as_str() {
+        "auth" => None,
+        "sentinel" if args.len() > 1 && matches!(Query::parse(args), Ok(Query::Address)) => {
+            Some(UNKNOWN_MASTER)
+        }
+        _ => Some(error),
+    }
+}
+
 impl Connection {
     pub(super) async fn sentinel(&mut self, args: &[Bytes]) -> Outcome {
         let query = Query::parse(args)?;
@@ -114,7 +130,10 @@ impl Connection {
         // up.
         self.listener.sentinel.refresh().await;
         // A node that is cut off finds every other node down, and must not name itself.
-        let nodes = self.check_reading().await?;
+        let nodes = match self.check_reading().await {
+            Err(_) if matches!(query, Query::Address) => return Ok(UNKNOWN_MASTER),
+            nodes => nodes?,
+        };
         let sentinel = &self.listener.sentinel;
         let view = sentinel.view();
         self.session.subscriptions.on_query(&view);

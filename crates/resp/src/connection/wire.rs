@@ -25,6 +25,7 @@ use crate::limits::{
     OUTPUT_PROGRESS_TIMEOUT, PROGRESS_TIMEOUT, RETRY_TIMEOUT,
 };
 use crate::memory::{Budget, Charge};
+use crate::node::Phase;
 use crate::reply::{Protocol, Reply, encode_bulk_header, encode_push};
 
 /// The size of the input buffer at rest.
@@ -42,6 +43,9 @@ const PROGRESS_BYTES_MIN: usize = 64 << 10;
 /// Time for which input is discarded before a close. Unread input would reset the connection, and
 /// the client could lose the last reply.
 const LINGER: Duration = Duration::from_millis(500);
+/// Time for which a worker may pause while it sends the last jobs of a closing connection. Its other
+/// threads may keep the interpreter busy for seconds.
+const REST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which a waiting command looks for the end of its connection. It must know that before a
 /// worker has reconnected, and pops or sends its write again.
 const READ_AHEAD_DELAY: Duration = Duration::from_millis(250);
@@ -66,8 +70,9 @@ pub(super) enum Received {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Grace {
     pub(super) began: Instant,
-    /// True if the command has no such time once its client is gone and has sent nothing behind it.
-    pub(super) ends_early: bool,
+    /// True if the command carries a job. It then has no such time once its client is gone and has
+    /// sent nothing behind it, and the input behind it may hold more jobs.
+    pub(super) carries_job: bool,
     /// The memory of the command, and of others that are parsed.
     pub(super) held_bytes: usize,
 }
@@ -75,6 +80,9 @@ pub(super) struct Grace {
 pub(super) struct Wire {
     socket: Box<dyn Socket>,
     pub(super) input: BytesMut,
+    /// The input that follows, and was read to find its end. It is freed chunk by chunk.
+    ahead: VecDeque<Vec<u8>>,
+    ahead_bytes: usize,
     /// The number of bytes to read next.
     read_bytes: usize,
     /// Unsent replies: `chunks`, and then `output`.
@@ -94,22 +102,32 @@ pub(super) struct Wire {
     output_charge: Charge,
     /// Covers the commands that have been received and not executed.
     pub(super) input_charge: Charge,
-    /// Resolves when the node stops.
+    /// Resolves when the node stops, or a new hold begins.
     draining: BoxFuture<'static, ()>,
+    /// True if the connection was opened during a hold.
+    was_held: bool,
     /// The node waits for this to be dropped.
-    _open: watch::Receiver<bool>,
+    phase: watch::Receiver<Phase>,
 }
 
 impl Wire {
     pub(super) fn new(
         socket: Box<dyn Socket>,
         budget: &Arc<Budget>,
-        is_draining: watch::Receiver<bool>,
+        phase: watch::Receiver<Phase>,
     ) -> Self {
-        let mut watched = is_draining.clone();
+        let (mut watched, was_held) = (phase.clone(), phase.borrow().is_held);
+        let draining = async move {
+            if was_held {
+                drop(watched.wait_for(|at| !at.is_held || at.is_stopping).await);
+            }
+            drop(watched.wait_for(|at| !at.is_serving()).await);
+        };
         Self {
             socket,
             input: BytesMut::new(),
+            ahead: VecDeque::new(),
+            ahead_bytes: 0,
             read_bytes: BUFFER_BYTES_MIN,
             chunks: VecDeque::new(),
             chunk_bytes: 0,
@@ -122,10 +140,24 @@ impl Wire {
             progress_bytes: 0,
             output_charge: Charge::new(budget, Party::default()),
             input_charge: Charge::for_input(budget, Party::default()),
-            draining: async move { drop(watched.wait_for(|is_draining| *is_draining).await) }
-                .boxed(),
-            _open: is_draining,
+            draining: draining.boxed(),
+            was_held,
+            phase,
         }
+    }
+
+    /// Returns true if the connection was opened during a hold, and the node is still held.
+    pub(super) fn is_held(&self) -> bool {
+        self.was_held && self.phase.borrow().is_held
+    }
+
+    /// Returns true if input has been read that [`Self::receive`] has yet to return.
+    pub(super) const fn is_ahead(&self) -> bool {
+        self.ahead_bytes > 0
+    }
+
+    pub(super) fn unparsed_bytes(&self) -> usize {
+        self.input.len() + self.ahead_bytes
     }
 
     /// Names the party that pays for the buffers.
@@ -215,6 +247,23 @@ impl Wire {
         mailbox: &Mailbox,
         input_max: usize,
     ) -> io::Result<Received> {
+        if self.input.len() < input_max && self.catch_up() {
+            return Ok(Received::Input);
+        }
+        self.read(mailbox, input_max).await
+    }
+
+    /// Moves a chunk that was read ahead to the input. Returns false if there is none.
+    fn catch_up(&mut self) -> bool {
+        let Some(chunk) = self.ahead.pop_front() else {
+            return false;
+        };
+        self.ahead_bytes -= chunk.len();
+        self.input.extend_from_slice(&chunk);
+        true
+    }
+
+    async fn read(&mut self, mailbox: &Mailbox, input_max: usize) -> io::Result<Received> {
         // A connection would otherwise keep the buffer of its largest burst for as long as it is
         // open.
         if self.input.is_empty() && self.input.capacity() > 2 * self.read_bytes {
@@ -264,31 +313,71 @@ impl Wire {
     pub(super) async fn read_ahead(&mut self, mailbox: &Mailbox, grace: Grace) {
         sleep_until(grace.began + READ_AHEAD_DELAY).await;
         while !self.has_ended {
-            let bytes = self.input.len();
+            let (bytes, start) = (self.unparsed_bytes(), self.input.len());
             let has_room = bytes < MEMORY_EXEMPT_BYTES
-                || bytes <= COMMAND_BYTES_MAX
+                || (grace.carries_job || bytes <= COMMAND_BYTES_MAX)
                     && self.input_charge.try_grow(grace.held_bytes + bytes);
             if has_room {
-                drop(self.receive(mailbox, usize::MAX).await);
+                drop(self.read(mailbox, usize::MAX).await);
+                if self.is_ahead() || start >= INPUT_BYTES_MAX {
+                    self.keep_ahead(start);
+                }
             } else if grace.began.elapsed() < INPUT_WAIT_TIMEOUT {
                 drop(timeout(READ_AHEAD_DELAY, self.receive(mailbox, 0)).await);
             } else {
                 self.end_input();
             }
         }
-        if !(grace.ends_early && self.is_closed && self.input.is_empty()) {
+        if !(grace.carries_job && self.is_closed && self.unparsed_bytes() == 0) {
             sleep_until(grace.began + RETRY_TIMEOUT).await;
         }
     }
 
-    /// Sends the remaining replies, and closes the connection.
-    pub(super) async fn close(mut self) -> io::Result<()> {
+    /// Moves the input from `start` on behind that which was read ahead before.
+    fn keep_ahead(&mut self, start: usize) {
+        let new = &self.input[start..];
+        self.ahead_bytes += new.len();
+        match self.ahead.back_mut() {
+            Some(last) if last.len() + new.len() <= CHUNK_BYTES => last.extend_from_slice(new),
+            _ if new.is_empty() => {}
+            _ => self.ahead.push_back(new.to_vec()),
+        }
+        self.input.truncate(start);
+    }
+
+    /// Sends the remaining replies, and then the end of the output.
+    pub(super) async fn end_output(&mut self) -> io::Result<()> {
         self.wait(OUTPUT_PROGRESS_TIMEOUT, Self::poll_send).await?;
-        let linger = async {
-            self.socket.shutdown().await?;
-            tokio::io::copy(&mut self.socket, &mut tokio::io::sink()).await
-        };
-        timeout(LINGER, linger)
+        self.waiting_since = None;
+        let ended = timeout(LINGER, self.socket.shutdown()).await;
+        ended.unwrap_or(Ok(()))
+    }
+
+    /// Receives what the client still sends after the output has ended. Returns false at the end, or
+    /// if the client pauses. One that `is_sending` jobs may pause for longer, unless the node stops.
+    pub(super) async fn receive_rest(&mut self, is_sending: bool) -> bool {
+        if self.catch_up() {
+            return true;
+        }
+        let is_patient = is_sending && !self.phase.borrow().is_stopping;
+        let patience = if is_patient { REST_TIMEOUT } else { LINGER };
+        self.input.reserve(INPUT_BYTES_MAX);
+        let reading = self.wait(patience, |wire, context| {
+            pin!(wire.socket.read_buf(&mut wire.input)).poll(context)
+        });
+        let read = reading.await.unwrap_or(0);
+        self.progress_bytes += read;
+        read > 0
+    }
+
+    pub(super) fn discard_input(&mut self) {
+        (self.input, self.ahead, self.ahead_bytes) = Default::default();
+    }
+
+    /// Closes a connection whose output has ended.
+    pub(super) async fn close(mut self) -> io::Result<()> {
+        let mut sink = tokio::io::sink();
+        timeout(LINGER, tokio::io::copy(&mut self.socket, &mut sink))
             .await
             .map_or(Ok(()), |copied| copied.map(drop))
     }
@@ -378,41 +467,57 @@ mod tests {
     /// are read.
     async fn wait(
         cause: Cause,
-        ends_early: bool,
+        carries_job: bool,
         behind: usize,
         budget: &Arc<Budget>,
     ) -> (Duration, usize) {
         let (socket, mut client) = tokio::io::duplex(INPUT_BYTES_MAX);
+        let pattern = Vec::from_iter(0..251);
+        let sent = Bytes::from(pattern.repeat(behind.div_ceil(251))).slice(..behind);
+        let sending = sent.clone();
         tokio::spawn(async move {
-            drop(client.write_all(&vec![0; behind]).await);
+            drop(client.write_all(&sending).await);
             if cause == Cause::NodeStops {
                 std::future::pending::<()>().await;
             }
         });
-        let (_node, is_draining) = watch::channel(cause == Cause::NodeStops);
-        let mut wire = Wire::new(Box::new(socket), budget, is_draining);
+        let (_node, phase) = watch::channel(Phase {
+            is_held: false,
+            is_stopping: cause == Cause::NodeStops,
+        });
+        let mut wire = Wire::new(Box::new(socket), budget, phase);
         let grace = Grace {
             began: Instant::now(),
-            ends_early,
+            carries_job,
             held_bytes: MEMORY_EXEMPT_BYTES,
         };
-        wire.read_ahead(&Mailbox::new(budget), grace).await;
-        assert!(budget.used() + 2 * INPUT_BYTES_MAX >= wire.input.len());
-        (grace.began.elapsed(), wire.input.len())
+        let mailbox = Mailbox::new(budget);
+        wire.read_ahead(&mailbox, grace).await;
+        let (waited, read) = (grace.began.elapsed(), wire.unparsed_bytes());
+        assert!(budget.used() + 2 * INPUT_BYTES_MAX >= read);
+        while wire.receive(&mailbox, usize::MAX).await.ok() == Some(Received::Input) {}
+        assert!(wire.input == sent[..read]);
+        (waited, read)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_command_ends_early_only_if_its_client_is_gone_and_nothing_follows_it() {
+    async fn a_command_carries_job_only_if_its_client_is_gone_and_nothing_follows_it() {
         let budget = Budget::new(|bytes| bytes);
-        for (cause, ends_early, behind, expected) in [
+        for (cause, carries_job, behind, expected) in [
             (Cause::ClientCloses, true, 0, READ_AHEAD_DELAY),
             (Cause::ClientCloses, false, 0, RETRY_TIMEOUT),
             (Cause::ClientCloses, true, 1, RETRY_TIMEOUT),
-            (Cause::ClientCloses, true, COMMAND_BYTES_MAX, RETRY_TIMEOUT),
+            (Cause::ClientCloses, false, COMMAND_BYTES_MAX, RETRY_TIMEOUT),
+            (
+                Cause::ClientCloses,
+                true,
+                2 * COMMAND_BYTES_MAX,
+                RETRY_TIMEOUT,
+            ),
             (Cause::NodeStops, true, 0, RETRY_TIMEOUT),
         ] {
-            let waited = wait(cause, ends_early, behind, &budget).await;
-            assert_eq!(waited, (expected, behind), "{cause:?} {ends_early}");
+            let waited = wait(cause, carries_job, behind, &budget).await;
+            assert_eq!(waited, (expected, behind), "{cause:?} {carries_job}");
         }
     }
 
@@ -420,7 +525,7 @@ mod tests {
     async fn input_whose_end_is_out_of_reach_is_ended_after_a_while() {
         let budget = Budget::new(|bytes| bytes);
         let behind = 2 * COMMAND_BYTES_MAX;
-        let (waited, read) = wait(Cause::ClientCloses, true, behind, &budget).await;
+        let (waited, read) = wait(Cause::ClientCloses, false, behind, &budget).await;
         assert_eq!(waited, INPUT_WAIT_TIMEOUT);
         assert!(read <= COMMAND_BYTES_MAX + INPUT_BYTES_MAX);
 

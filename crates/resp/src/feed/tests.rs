@@ -10,19 +10,19 @@ use super::watches::State;
 use super::*;
 use crate::info::Listener;
 use crate::memory::Budget;
-use crate::node::Node;
+use crate::node::{Node, Phase};
 use crate::store::Resources;
 use crate::transaction::driver::{show, unit};
 use crate::transaction::{self, Context, Rows, Void};
 use crate::{OpenAccess, connection};
 
 /// Returns a client that has sent `PSUBSCRIBE *` and read the confirmation.
-async fn subscribe_to_all() -> (Arc<Feed>, DuplexStream, watch::Sender<bool>) {
+async fn subscribe_to_all() -> (Arc<Feed>, DuplexStream, watch::Sender<Phase>) {
     let store = Store::new(Box::new(|| Box::pin(std::future::pending())));
     let resources = Arc::new(Resources::new(store.clone(), |bytes| bytes));
     let (feed, address) = (Arc::clone(&resources.feed), ([127, 0, 0, 1], 1).into());
     let listener = Arc::new(Listener::new(store.clone(), Node::at(address)));
-    let ((mut client, socket), (draining, is_draining)) = (duplex(1024), watch::channel(false));
+    let ((mut client, socket), draining) = (duplex(1024), watch::Sender::default());
     let (socket, access) = (Box::new(socket), Box::new(OpenAccess(store)));
     tokio::spawn(connection::serve(
         socket,
@@ -30,7 +30,7 @@ async fn subscribe_to_all() -> (Arc<Feed>, DuplexStream, watch::Sender<bool>) {
         access,
         resources,
         listener,
-        is_draining,
+        draining.subscribe(),
     ));
     client.write_all(b"PSUBSCRIBE *\r\n").await.expect("open");
     let confirmation = b"*3\r\n$10\r\npsubscribe\r\n$1\r\n*\r\n:1\r\n";

@@ -99,13 +99,24 @@ impl Sentinel {
         monitor.on_probe(now(), from, master)
     }
 
+    /// Returns true once a client of the cluster has used Sentinel.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.monitor.lock().is_active()
+    }
+
+    /// Records a client's query, and returns the time from which the peers are probed again.
+    pub(crate) fn on_query(&self) -> Instant {
+        let since = self.monitor.lock().on_query(now());
+        self.wake.notify_one();
+        since
+    }
+
     /// Waits until every node in the view has just responded, and knows the view's master.
     pub(crate) async fn refresh(&self) {
         if self.peers.get().is_none() {
             return;
         }
-        let since = self.monitor.lock().on_query(now());
-        self.wake.notify_one();
+        let since = self.on_query();
         let mut confirmed_at = self.confirmed_at.subscribe();
         let confirming = confirmed_at.wait_for(|at| *at >= Some(since));
         let _ = timeout(QUERY_TIMEOUT, confirming).await;

@@ -68,7 +68,8 @@ impl Executor {
     /// an earlier write.
     pub(crate) fn hold_job(&self, unit: &mut Unit, sent_at: Instant) -> Option<HeldJob> {
         let (identity, row) = (unit.job_identity()?, unit.first_row()?);
-        let digest = self.store.0.queues.hasher.hash_one((row, identity));
+        let hasher = &self.store.0.queues.hasher;
+        let digest = hasher.hash_one((row, unit.earlier_jobs(), identity));
         let mut job = self.hold(row);
         job.digest = Some(digest);
         if let Some(state) = unit.celery_record().and(unit.cancellation()) {

@@ -20,17 +20,49 @@ pub(crate) fn sidekiq_id(job: &[u8]) -> Option<&[u8]> {
     Some(&id[..memchr(b'"', id)?])
 }
 
+/// Returns true if these are the first arguments of the push with which Sidekiq returns its running
+/// jobs at a shutdown.
+pub(crate) fn is_requeue(args: &[Bytes]) -> bool {
+    matches!(args, [name, _, .., job]
+        if name.eq_ignore_ascii_case(b"rpush") && may_store_jobs(args) && sidekiq_id(job).is_some())
+}
+
+/// Returns true if a command has the name and the key of a write that stores running jobs.
+pub(crate) fn may_store_jobs(args: &[Bytes]) -> bool {
+    match args {
+        [name, key, ..] if name.eq_ignore_ascii_case(b"rpush") => contains(key, b"queue:"),
+        [name, key, ..] if name.eq_ignore_ascii_case(b"zadd") => {
+            key.ends_with(b"retry") || key.ends_with(b"dead")
+        }
+        _ => false,
+    }
+}
+
 impl Unit {
     /// Returns the last job of a write with which Sidekiq stores popped jobs.
     pub(super) fn sidekiq_record(&self) -> Option<&[u8]> {
         let call = self.first_call()?;
         let job = match (call.spec().name, call.args()) {
-            ("zadd", [_, row, _, job]) if row.ends_with(b"retry") || row.ends_with(b"dead") => job,
-            ("rpush", [_, row, .., job]) if contains(row, b"queue:") => job,
+            ("zadd", args @ [_, _, _, job]) | ("rpush", args @ [_, _, .., job])
+                if may_store_jobs(args) =>
+            {
+                job
+            }
             ("lpush", [_, _, job]) if call.is_retry => job,
             _ => return None,
         };
         sidekiq_id(job).map(|_| &job[..])
+    }
+
+    /// Returns the jobs of a push that precede its last one.
+    pub(crate) fn earlier_jobs(&self) -> &[Bytes] {
+        match self
+            .first_call()
+            .map(|call| (call.spec().name, call.args()))
+        {
+            Some(("rpush", [_, _, jobs @ .., _])) => jobs,
+            _ => &[],
+        }
     }
 
     /// Returns true for the script with which the scheduler pops a job that is due.

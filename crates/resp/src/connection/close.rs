@@ -1,0 +1,54 @@
+//! The end of a connection.
+
+use std::io;
+use std::net::SocketAddr;
+
+use super::Connection;
+use super::abandoned::Abandoned;
+use crate::Access;
+
+impl Connection {
+    /// Closes the socket after the connection `ran`. Returns the writes that outlive it, with their
+    /// credentials.
+    pub(super) async fn close(
+        mut self,
+        ran: io::Result<()>,
+        from: SocketAddr,
+    ) -> Option<(Box<Abandoned>, Box<dyn Access>)> {
+        if ran.is_err() {
+            self.invalidate_redirected();
+        }
+        // Closing the socket may take long, and the subscriptions must not count meanwhile.
+        self.mailbox.close("the connection has ended");
+        // A worker that has not asked for the end may have more records on their way.
+        if self.has_sent_record && !self.is_closing {
+            self.authorize();
+            self.drop_command();
+        }
+        let (database, mut wire) = (self.session.database, self.wire);
+        drop(self.session);
+        let mut ended = match ran {
+            Ok(()) => wire.end_output().await,
+            failed => failed,
+        };
+        if let Some(writes) = &mut self.abandoned {
+            writes.collect(&mut wire, self.parser, database).await;
+        }
+        if ended.is_ok() {
+            ended = wire.close().await;
+        }
+        match ended {
+            Err(why)
+                if matches!(
+                    why.kind(),
+                    io::ErrorKind::TimedOut | io::ErrorKind::ConnectionAborted
+                ) =>
+            {
+                tracing::info!(%from, %why, "closed the connection of a Redis client");
+            }
+            Err(why) => tracing::debug!(%from, %why, "a Redis client's connection broke"),
+            Ok(()) => {}
+        }
+        self.abandoned.map(|writes| (writes, self.access))
+    }
+}

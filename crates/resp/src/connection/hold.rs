@@ -1,0 +1,84 @@
+//! A connection that was opened while its node is cut off, or while a restore loads the cluster.
+//!
+//! Its client must move to another node, so a command gets an error and ends the connection. But a
+//! worker drops a job after such an error, and there may be no other node. So a record is kept until
+//! the hold ends, and the commands that must precede it succeed.
+
+use std::io;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::Connection;
+use super::rates::Cost;
+use super::sentinel::refusal_of;
+use crate::commands::{Control, Handler, Local, Spec, word};
+use crate::reply::{ErrorKind, Reply};
+use crate::transaction::Unit;
+
+const REFUSAL: &str = "UNAVAILABLE this node is cut off from its cluster, or a restore has not \
+                       finished: use another node, or try again later";
+
+impl Connection {
+    pub(super) async fn accept_while_held(
+        &mut self,
+        args: Vec<Bytes>,
+        arrived: Instant,
+    ) -> io::Result<()> {
+        if let Ok(spec) = self.admit(&args) {
+            let opens_block = matches!(spec.handler, Handler::Control(Control::Multi));
+            if opens_block || self.multi.would_queue(spec) {
+                return self.accept(args, arrived).await;
+            }
+            self.execute_pending().await?;
+            if self.keep_record(spec, &args, arrived) || self.prepare_record(spec, &args).await {
+                return Ok(());
+            }
+            if matches!(spec.handler, Handler::Local(Local::Sentinel)) {
+                self.listener.sentinel.on_query();
+            }
+        }
+        self.is_closing = true;
+        let error = Reply::Error(REFUSAL.into(), ErrorKind::Unavailable);
+        if let Some(refusal) = refusal_of(&args, error) {
+            self.push(Unit::Ready(refusal));
+        }
+        Ok(())
+    }
+
+    /// Keeps the command if it is a record or ends one. The connection then closes without a reply,
+    /// so that the worker sends the record to another node if it can.
+    fn keep_record(&mut self, spec: &'static Spec, args: &[Bytes], arrived: Instant) -> bool {
+        let unit = self
+            .preview(spec, args)
+            .filter(|_| !self.multi.is_watching());
+        let (Some(mut unit), Ok(executor)) = (unit, self.executor.clone()) else {
+            return false;
+        };
+        executor.mark_retry(&mut unit);
+        if unit.is_record() {
+            let job = executor.hold_job(&mut unit, arrived);
+            self.unpaid = Some(Cost::of(&unit));
+            self.abandon(job.map(|job| (unit, job)), executor);
+            self.is_closing = true;
+        }
+        self.is_closing
+    }
+
+    /// Runs a command with which a worker sets up its connection. Returns false if it is another one,
+    /// or fails.
+    async fn prepare_record(&mut self, spec: &Spec, args: &[Bytes]) -> bool {
+        let is_setup = match spec.handler {
+            // Lettuce asks only the first sentinel that accepts its handshake.
+            Handler::Local(Local::Auth | Local::Hello) => !self.listener.sentinel.is_in_use(),
+            Handler::Local(Local::Client) => word(&args[1]) == "setname",
+            Handler::Local(Local::Select) => true,
+            _ => false,
+        };
+        if !is_setup || self.multi.is_open() {
+            return false;
+        }
+        let outcome = self.run_local(spec, args).await;
+        outcome.map(|reply| self.push(Unit::Ready(reply))).is_ok()
+    }
+}
