@@ -113,7 +113,7 @@ fn sidekiqs_abandoned_requeues_stop_no_pop_and_are_each_stored_once() {
         let (mut stopping, before) = (Connection::open(cluster.resp_addr(1)), received());
         stopping.send(&["RPUSH", "queue:a", &job("a", 250_000)]);
         // They are more than are kept, and than would stop pops if each counted.
-        (0..300).for_each(|no| stopping.send(&["RPUSH", "queue:b", &job(no, 0)]));
+        (0..300).for_each(|_| stopping.send(&["RPUSH", "queue:b", &job("b", 0)]));
         wait_until("a push has arrived", || received() > before);
     }
     wait_until("their connections have ended", || {

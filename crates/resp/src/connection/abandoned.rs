@@ -166,8 +166,9 @@ impl Abandoned {
                 return false;
             };
             self.executor.mark_retry(&mut unit);
+            let earlier = self.writes.iter().map(|write| &write.unit);
             if unit.is_record()
-                && let Some(job) = self.executor.hold_job(&mut unit, Instant::now())
+                && let Some(job) = (self.executor).hold_behind(earlier, &mut unit, Instant::now())
             {
                 let unpaid = Some(Cost::of(&unit));
                 self.add(Write { unit, unpaid, job });

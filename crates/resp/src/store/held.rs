@@ -63,13 +63,28 @@ pub(crate) struct HeldJob {
     possible_bytes: usize,
 }
 
+/// Returns all that a write has in common with one that replaces it.
+fn jobs_of(unit: &Unit) -> Option<(&Bytes, &[Bytes], &[u8])> {
+    Some((unit.first_row()?, unit.earlier_jobs(), unit.job_identity()?))
+}
+
 impl Executor {
     /// Registers `unit` as the latest write of its job, if it has one. It is overdue if it replaces
     /// an earlier write.
     pub(crate) fn hold_job(&self, unit: &mut Unit, sent_at: Instant) -> Option<HeldJob> {
-        let (identity, row) = (unit.job_identity()?, unit.first_row()?);
-        let hasher = &self.store.0.queues.hasher;
-        let digest = hasher.hash_one((row, unit.earlier_jobs(), identity));
+        self.hold_behind(std::iter::empty(), unit, sent_at)
+    }
+
+    /// Does the same for a write behind `earlier` ones of its connection, and replaces none of those.
+    pub(crate) fn hold_behind<'a>(
+        &self,
+        earlier: impl Iterator<Item = &'a Unit>,
+        unit: &mut Unit,
+        sent_at: Instant,
+    ) -> Option<HeldJob> {
+        let jobs @ (row, ..) = jobs_of(unit)?;
+        let copies = earlier.filter(|other| jobs_of(other) == Some(jobs)).count();
+        let digest = self.store.0.queues.hasher.hash_one((jobs, copies));
         let mut job = self.hold(row);
         job.digest = Some(digest);
         if let Some(state) = unit.celery_record().and(unit.cancellation()) {
