@@ -8,6 +8,7 @@ use catena_proto::internal::RESTORE_KEY;
 use catena_testkit::require::skips_long_check;
 use catena_testkit::wait_until;
 
+use super::worker_outages::queues_on_node_2;
 use super::worker_timeouts::wait_for_abandoned_writes;
 use super::workers::{fill_both_margins, full_database};
 use crate::harness::Cluster;
@@ -101,6 +102,81 @@ fn a_requeue_beyond_the_limit_of_a_command_is_kept_whole_and_once_in_a_full_data
     assert_queue(&mut other, "queue:a", &jobs);
     assert_queue(&mut other, "queue:b", &jobs[..10]);
     assert!(!cluster.log(1).contains("cannot store the job"));
+}
+
+/// Sends `request`, and closes the connection without reading.
+fn give_up(cluster: &Cluster, request: &[u8]) {
+    let open = cluster.gauge(1, "catena_resp_connections");
+    let mut stopping = Connection::open(cluster.resp_addr(1));
+    assert_eq!(stopping.run("SELECT 0"), Value::ok());
+    stopping.send_raw(request);
+    drop(stopping);
+    wait_until("the connection has ended", || {
+        cluster.gauge(1, "catena_resp_connections") == open
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_later_pushes_of_a_requeue_wait_while_its_worker_sends_it_again() {
+    let mut cluster = queues_on_node_2();
+    let mut other = Connection::open_when_serving(cluster.resp_addr(1));
+    cluster.kill(2);
+    other.run("SET probe 1").expect_error("UN");
+    let jobs = [job("a", 0)];
+    let request = [push("queue:a", &jobs), push("within-reach:queue:a", &jobs)].concat();
+    give_up(&cluster, &request);
+    let mut again = Connection::open(cluster.resp_addr(1));
+    again.send_raw(&request);
+    assert_eq!(other.run("BRPOP within-reach:queue:a 5"), Value::NullArray);
+    cluster.restart(2);
+    assert_eq!([(); 2].map(|()| again.read().integer()), [1, 1]);
+    wait_for_abandoned_writes(&cluster, 2);
+    assert_queue(&mut other, "within-reach:queue:a", &jobs);
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_stored_parts_of_a_requeue_are_skipped_only_if_its_own_worker_sends_them_again() {
+    let (cluster, jobs) = (full_database("job", 1), large_jobs());
+    let mut other = Connection::open(cluster.resp_addr(1));
+    // The first parts fit into the margins.
+    for _ in 0..2 {
+        give_up(&cluster, &push("queue:a", &jobs));
+    }
+    let popped = other.run("LPOP queue:a 7");
+    assert!(
+        popped
+            .items()
+            .iter()
+            .map(Value::text)
+            .eq(jobs[..7].to_vec())
+    );
+    let mut second = Connection::open(cluster.resp_addr(1));
+    second.send_raw(&push("queue:a", &[&jobs[..6], &[job("own", 0)]].concat()));
+    assert_eq!(other.run("CONFIG SET maxmemory 1gb"), Value::ok());
+    second.read().integer();
+    wait_for_abandoned_writes(&cluster, 2);
+    assert_eq!(other.run("LLEN queue:a").integer(), 50);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_record_is_not_kept_without_the_command_that_selects_its_database() {
+    let cluster = Cluster::start_with_resp(1);
+    let mut other = Connection::open_when_serving(cluster.resp_addr(1));
+    other.run("SETRANGE large 4000000 x").integer();
+    let mut worker = Connection::open(cluster.resp_addr(1));
+    assert_eq!(
+        worker.call(&["ZADD", "retry", "1", &job("a", 0)]).integer(),
+        1
+    );
+    // The connection fails while it sends these replies, which must precede the `SELECT`.
+    let reads = "GET large\n".repeat(30) + "SELECT 3\n";
+    worker.send_raw(&[reads.into_bytes(), push("queue:a", &[job("b", 0)])].concat());
+    drop(worker);
+    wait_for_abandoned_writes(&cluster, 1);
+    assert_eq!(other.run("EXISTS queue:a").integer(), 0);
 }
 
 #[test]
@@ -324,8 +400,8 @@ fn a_requeue_that_finds_no_memory_gets_a_closed_connection_and_no_error() {
     if skips_long_check() {
         return;
     }
-    let cluster = full_database("job", 1);
-    fill_both_margins(&cluster);
+    let cluster = Cluster::start_with_resp(1);
+    begin_restore(&cluster);
     let flood = |name| {
         let jobs = Vec::from_iter((0..60).map(|no| job(format!("{name}{no}"), 3_000_000)));
         let mut stopping = Connection::open(cluster.resp_addr(1));

@@ -91,7 +91,7 @@ fn the_commands_that_move_a_job_wait_through_an_outage() {
 }
 
 /// Returns a cluster with Sidekiq's queues on node 2, and its schedule on node 1.
-fn queues_on_node_2() -> Cluster {
+pub(super) fn queues_on_node_2() -> Cluster {
     let cluster = Cluster::start(&["--nodes", "2", "--replicas", "1", "--masters", "1"]);
     for change in ["chain split 1 --at resp/0/r", "chain move 1 1 2"] {
         let words = Vec::from_iter(change.split(' '));

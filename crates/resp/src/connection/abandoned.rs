@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Connection;
 use super::blocking::ROOM_POLL_INTERVAL;
+use super::parts::{Parts, size_of_write};
 use super::rates::{Cost, pay_or_delay};
 use super::wire::Wire;
 use crate::Access;
@@ -24,12 +25,14 @@ use crate::limits::{INPUT_WAIT_TIMEOUT, MEMORY_EXEMPT_BYTES, RETRY_TIMEOUT};
 use crate::memory::Charge;
 use crate::node::Phase;
 use crate::reply::{ErrorKind, Reply};
-use crate::request::{ARGUMENT_OVERHEAD_BYTES, Limits, Parser};
-use crate::store::{Executor, HeldJob, Pipeline};
+use crate::request::{Limits, Parser};
+use crate::store::{Executor, HeldJob, Pipeline, Progress};
 use crate::transaction::{Unit, is_requeue};
 
 /// Time for which the worker may send a push again. Celery does so within a second.
 const RESEND_WINDOW: Duration = Duration::from_secs(3);
+/// Interval at which waiting writes check whether they were replaced, or may run.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The memory that is charged beyond the size of a connection's writes, for their task. This also
 /// bounds the number of such tasks.
 const OVERHEAD_BYTES: usize = MEMORY_EXEMPT_BYTES + (64 << 10);
@@ -40,6 +43,12 @@ const COMMANDS_MAX: usize = 256;
 /// The writes that a connection has left, in order.
 pub(super) struct Abandoned {
     writes: VecDeque<Write>,
+    /// The entries of the writes that are stored, by which a resent push skips them.
+    stored: Vec<HeldJob>,
+    /// The entry of the last write that was replaced.
+    resent: Option<HeldJob>,
+    /// The end of the [`RESEND_WINDOW`].
+    starts_at: Instant,
     /// Counts the connection among those that make pops wait.
     entry: Option<HeldJob>,
     executor: Executor,
@@ -51,12 +60,6 @@ struct Write {
     /// The cost, unless the write has counted toward the rate limits already.
     unpaid: Option<Cost>,
     job: HeldJob,
-}
-
-impl Write {
-    fn bytes(&self) -> usize {
-        self.unit.bytes() + self.unit.earlier_jobs().len() * ARGUMENT_OVERHEAD_BYTES
-    }
 }
 
 impl Connection {
@@ -82,6 +85,9 @@ impl Connection {
         let abandoned = self.abandoned.get_or_insert_with(|| {
             Box::new(Abandoned {
                 writes: VecDeque::new(),
+                stored: Vec::new(),
+                resent: None,
+                starts_at: Instant::now(),
                 entry: None,
                 charge: Charge::for_input(&self.resources.budget, executor.party),
                 executor,
@@ -97,18 +103,42 @@ impl Connection {
 impl Abandoned {
     fn add(&mut self, mut write: Write) {
         write.unit.mark_overdue();
+        write.job.set_progress(Progress::Abandoned);
         if !write.unit.is_possible_output() {
             if let (None, Some(row)) = (&self.entry, write.unit.first_row()) {
                 self.entry.insert(self.executor.hold(row)).abandon();
             }
-        } else if !(write.job).abandon_possible(OVERHEAD_BYTES + write.bytes()) {
+        } else if !(write.job).abandon_possible(OVERHEAD_BYTES + size_of_write(&write.unit)) {
             return warn_of_loss(b"too many pushes of Celery's protocol 1 wait for room");
         }
         self.writes.push_back(write);
     }
 
+    /// Adds a write that has not begun to run, if it is a record.
+    async fn add_record(&mut self, mut unit: Unit) {
+        self.executor.mark_retry(&mut unit);
+        let earlier = self.writes.iter().map(|write| &write.unit);
+        if unit.is_record()
+            && let Some(job) = (self.executor).hold_behind(earlier, &mut unit, Instant::now())
+        {
+            let unpaid = Some(Cost::of(&unit));
+            self.add(Write { unit, unpaid, job });
+        }
+        tokio::task::yield_now().await;
+    }
+
+    pub(super) async fn add_parts(&mut self, parts: Parts) {
+        self.stored = parts.stored;
+        for part in parts.unexecuted {
+            self.add_record(part).await;
+        }
+    }
+
     fn bytes(&self) -> usize {
-        self.writes.iter().map(Write::bytes).sum()
+        self.writes
+            .iter()
+            .map(|write| size_of_write(&write.unit))
+            .sum()
     }
 
     /// Adds the records that the client has sent or is still sending, and takes over their memory.
@@ -133,7 +163,10 @@ impl Abandoned {
             OVERHEAD_BYTES + self.bytes(),
             Instant::now() + INPUT_WAIT_TIMEOUT,
         );
-        if !self.charge.keep_before(bytes, deadline).await {
+        // A write that has replaced another gets its memory, or both could be lost.
+        if self.writes.iter().any(|write| write.job.is_replacement) {
+            self.charge.set(bytes);
+        } else if !self.charge.keep_before(bytes, deadline).await {
             self.writes.clear();
             warn_of_loss(b"this node has no memory for it");
         }
@@ -162,45 +195,96 @@ impl Abandoned {
             };
             commands += usize::from(!parser.is_within_command());
             // Another kind of command could change the meaning of later ones.
-            let Some(mut unit) = data_command(args, of) else {
+            let Some(unit) = data_command(args, of) else {
                 return false;
             };
-            self.executor.mark_retry(&mut unit);
-            let earlier = self.writes.iter().map(|write| &write.unit);
-            if unit.is_record()
-                && let Some(job) = (self.executor).hold_behind(earlier, &mut unit, Instant::now())
-            {
-                let unpaid = Some(Cost::of(&unit));
-                self.add(Write { unit, unpaid, job });
-            }
-            tokio::task::yield_now().await;
+            self.add_record(unit).await;
         }
     }
 
     /// Repeats each write until it is executed or replaced. A node that stops waits for that, within
     /// its time limit.
-    pub(super) async fn complete(mut self, access: Box<dyn Access>, phase: watch::Receiver<Phase>) {
+    pub(super) async fn complete(
+        mut self,
+        mut access: Box<dyn Access>,
+        phases: watch::Receiver<Phase>,
+    ) {
         let may_be_resent =
             |write: &Write| write.job.is_replaceable() && !write.unit.is_repeatable_record();
-        let has_window = self.writes.iter().any(may_be_resent);
-        let mut writer = Writer {
-            access,
-            executor: self.executor.clone(),
-            phase,
-            starts_at: Instant::now() + RESEND_WINDOW * u32::from(has_window),
-        };
-        while let Some(write) = self.writes.pop_front() {
-            let state = Arc::<Cancellation>::default();
-            let mut storing = pin!(writer.store(&write, &state));
-            while timeout(ROOM_POLL_INTERVAL, &mut storing).await.is_err() {
-                if write.job.is_replaced() {
-                    state.cancel(true);
-                }
-                // A worker that keeps sending its jobs again must not fill the budget with copies.
-                self.writes.retain(|later| !later.job.is_replaced());
-                self.charge
-                    .set(OVERHEAD_BYTES + self.bytes() + write.bytes());
+        if self.writes.iter().any(may_be_resent) {
+            self.starts_at = Instant::now() + RESEND_WINDOW;
+        }
+        loop {
+            self.discard_replaced(0);
+            let Some(mut write) = self.writes.pop_front() else {
+                return;
+            };
+            let phase = *phases.borrow();
+            if phase.is_held && phase.is_stopping {
+                return warn_of_loss(b"this node stops before it can serve again");
             }
+            // A write during a restore would replace the backup's queue.
+            let delay = if phase.is_held || !phase.is_stopping && Instant::now() < self.starts_at {
+                POLL_INTERVAL
+            // Closing a connection must not be a way around the user's limits.
+            } else if let Some(delay) = pay_or_delay(&mut write.unpaid, &*access)
+                && !phase.is_stopping
+            {
+                delay
+            } else {
+                match self.attempt(&write, &mut *access).await {
+                    Reply::Error(_, kind) if can_repeat(&write.unit, kind) => ROOM_POLL_INTERVAL,
+                    Reply::Error(why, _) => {
+                        warn_of_loss(&why);
+                        continue;
+                    }
+                    _ if write.job.is_replaced() => Duration::ZERO,
+                    _ => {
+                        write.job.set_progress(Progress::Stored);
+                        self.stored.push(write.job);
+                        continue;
+                    }
+                }
+            };
+            self.writes.push_front(write);
+            sleep(delay).await;
+        }
+    }
+
+    /// Frees the writes that were sent again, except for one of `running_bytes`. While the worker waits
+    /// for one of those, the later ones are still to come.
+    fn discard_replaced(&mut self, running_bytes: usize) {
+        let mut is_resending = false;
+        for write in std::mem::take(&mut self.writes) {
+            if write.job.is_replaced() {
+                (self.resent, is_resending) = (Some(write.job), true);
+            } else {
+                self.writes.push_back(write);
+            }
+        }
+        if is_resending || self.resent.as_ref().is_some_and(HeldJob::is_awaited) {
+            self.starts_at = Instant::now() + RESEND_WINDOW;
+        }
+        (self.charge).set(OVERHEAD_BYTES + self.bytes() + running_bytes);
+    }
+
+    async fn attempt(&mut self, write: &Write, access: &mut dyn Access) -> Reply {
+        let mut executor = self.executor.clone();
+        executor.store = match access.store() {
+            Ok(store) => store,
+            Err(denied) => return denied.into(),
+        };
+        let (state, mut pipeline) = (Arc::<Cancellation>::default(), Pipeline::default());
+        let mut units = VecDeque::from([write.unit.cancelable(&state)]);
+        let mut running = pin!(executor.run(&mut units, &mut pipeline));
+        loop {
+            if let Ok(mut replies) = timeout(POLL_INTERVAL, &mut running).await {
+                return replies.remove(0);
+            }
+            if write.job.is_replaced() {
+                state.cancel(true);
+            }
+            self.discard_replaced(size_of_write(&write.unit));
         }
     }
 }
@@ -209,57 +293,6 @@ fn data_command(args: Vec<Bytes>, database: Database) -> Option<Unit> {
     let spec = resolve(&args).ok();
     let spec = spec.filter(|spec| matches!(spec.handler, Handler::Data(..)))?;
     Call::new(spec, args, database).ok().map(Unit::Call)
-}
-
-/// Executes abandoned writes as the user who has sent them.
-struct Writer {
-    access: Box<dyn Access>,
-    executor: Executor,
-    phase: watch::Receiver<Phase>,
-    /// The end of the [`RESEND_WINDOW`].
-    starts_at: Instant,
-}
-
-impl Writer {
-    async fn store(&mut self, write: &Write, state: &Arc<Cancellation>) {
-        let stopping = self.phase.wait_for(|phase| phase.is_stopping);
-        drop(timeout_at(self.starts_at, stopping).await);
-        let mut unpaid = write.unpaid;
-        while !write.job.is_replaced() {
-            let phase = *self.phase.borrow();
-            // A write during a restore would replace the backup's queue.
-            if phase.is_held {
-                if phase.is_stopping {
-                    return warn_of_loss(b"this node stops before it can serve again");
-                }
-                sleep(ROOM_POLL_INTERVAL).await;
-                continue;
-            }
-            // Closing a connection must not be a way around the user's limits.
-            if let Some(delay) = pay_or_delay(&mut unpaid, &*self.access)
-                && !phase.is_stopping
-            {
-                sleep(delay).await;
-                continue;
-            }
-            match self.attempt(write.unit.cancelable(state)).await {
-                Reply::Error(_, kind) if can_repeat(&write.unit, kind) => {
-                    sleep(ROOM_POLL_INTERVAL).await;
-                }
-                Reply::Error(why, _) => return warn_of_loss(&why),
-                _ => return,
-            }
-        }
-    }
-
-    async fn attempt(&mut self, unit: Unit) -> Reply {
-        self.executor.store = match self.access.store() {
-            Ok(store) => store,
-            Err(denied) => return denied.into(),
-        };
-        let (units, pipeline) = (&mut VecDeque::from([unit]), &mut Pipeline::default());
-        self.executor.run(units, pipeline).await.remove(0)
-    }
 }
 
 /// Returns true if an abandoned `unit` may succeed after an error of this `kind`, and is not stored

@@ -20,11 +20,6 @@ impl Connection {
         }
         // Closing the socket may take long, and the subscriptions must not count meanwhile.
         self.mailbox.close("the connection has ended");
-        // A worker that has not asked for the end may have more records on their way.
-        if self.has_sent_record && !self.is_closing {
-            self.authorize();
-            self.drop_command();
-        }
         let (database, mut wire) = (self.session.database, self.wire);
         drop(self.session);
         let mut ended = match ran {
@@ -32,6 +27,7 @@ impl Connection {
             failed => failed,
         };
         if let Some(writes) = &mut self.abandoned {
+            writes.add_parts(*self.parts.unwrap_or_default()).await;
             writes.collect(&mut wire, self.parser, database).await;
         }
         if ended.is_ok() {

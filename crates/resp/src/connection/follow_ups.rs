@@ -7,19 +7,17 @@
 use std::io;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 
 use super::Connection;
 use super::abandoned::{can_repeat, warn_of_loss};
 use super::blocking::{RETRY_DELAY, ROOM_POLL_INTERVAL};
-use super::rates::{Cost, pay_or_delay};
+use super::rates::pay_or_delay;
 use super::wire::Grace;
 use crate::Denied;
-use crate::commands::Call;
 use crate::limits::POP_TIMEOUT;
 use crate::reply::{ErrorKind, Reply};
-use crate::store::Executor;
+use crate::store::{Executor, HeldJob};
 use crate::transaction::Unit;
 
 impl Connection {
@@ -45,47 +43,21 @@ impl Connection {
             return Ok(());
         };
         let reply = self.follow_up(unit).await?;
-        self.end_long_command(reply);
+        self.end_long_command(reply.map(|(reply, _)| reply));
         Ok(())
     }
 
-    /// Runs a part of a push that is too long for one commit. The last part gives the reply, unless an
-    /// earlier one has failed. The others run even then, because each holds the only copy of its jobs.
-    pub(super) async fn run_part(&mut self, args: Vec<Bytes>) -> io::Result<()> {
-        if self.unconfirmed > 0 {
-            self.send_confirmations().await?;
-        }
-        let admitted = self.admit(&args);
-        let reply = match admitted.and_then(|spec| Call::new(spec, args, self.session.database)) {
-            Ok(call) => {
-                let unit = Unit::Call(call);
-                self.unpaid = Some(Cost::of(&unit));
-                self.follow_up(unit).await?
-            }
-            Err(error) => Some(error),
-        };
-        // Later commands may have arrived during the wait.
-        self.recent_script = None;
-        self.authorize();
-        match reply {
-            None => self.is_closing = true,
-            Some(error @ Reply::Error(..)) => drop(self.part_error.get_or_insert(error)),
-            Some(_) => {}
-        }
-        let is_last = !self.is_closing && !self.parser.is_within_command();
-        if let Some(error) = self.part_error.take_if(|_| is_last) {
-            self.push(Unit::Ready(error));
-        }
-        Ok(())
-    }
-
-    /// Runs the pending units and then `unit`. Returns its reply, or `None` if it is given up.
-    async fn follow_up(&mut self, unit: Unit) -> io::Result<Option<Reply>> {
+    /// Runs the pending units and then `unit`. Returns its reply and its entry, or `None` if it is
+    /// given up.
+    pub(super) async fn follow_up(
+        &mut self,
+        unit: Unit,
+    ) -> io::Result<Option<(Reply, Option<HeldJob>)>> {
         self.execute_pending().await?;
         self.has_sent_record |= unit.is_record();
         let (mut unit, began) = (unit.cancelable(&Arc::default()), Instant::now());
         let executor = self.executor.clone().ok();
-        let job = executor
+        let mut job = executor
             .as_ref()
             .and_then(|executor| executor.hold_job(&mut unit, self.active_at));
         let grace = Grace {
@@ -108,19 +80,19 @@ impl Connection {
                 }
             }
             (_, Some(executor)) if is_given_up => {
-                self.abandon(job.map(|job| (unit, job)), executor);
+                self.abandon(job.take().map(|job| (unit, job)), executor);
             }
             (Reply::Error(why, kind), Some(executor)) if job.is_some() && is_closed => {
                 is_given_up = can_repeat(&unit, *kind);
                 if is_given_up {
-                    self.abandon(job.map(|job| (unit, job)), executor);
+                    self.abandon(job.take().map(|job| (unit, job)), executor);
                 } else {
                     warn_of_loss(why);
                 }
             }
             _ => {}
         }
-        Ok((!is_given_up).then_some(reply))
+        Ok((!is_given_up).then_some((reply, job)))
     }
 
     /// Returns the final reply to `unit`, or null if the input has ended before it was executed.

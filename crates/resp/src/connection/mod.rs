@@ -12,6 +12,7 @@ mod grants;
 mod hold;
 mod local;
 mod multi;
+mod parts;
 mod pushes;
 mod rates;
 mod scripts;
@@ -34,6 +35,7 @@ use tokio::time::Instant;
 use self::abandoned::{Abandoned, warn_of_loss};
 use self::grants::Grants;
 use self::multi::Multi;
+use self::parts::Parts;
 use self::rates::Cost;
 use self::scripts::RecentScript;
 use self::session::Session;
@@ -90,8 +92,7 @@ struct Connection {
     /// True until a command has been admitted.
     is_new: bool,
     is_closing: bool,
-    /// The first error among the parts of the current command.
-    part_error: Option<Reply>,
+    parts: Option<Box<Parts>>,
     has_sent_record: bool,
     abandoned: Option<Box<Abandoned>>,
 }
@@ -136,7 +137,7 @@ pub(crate) async fn serve(
         may_publish: false,
         is_new: true,
         is_closing: false,
-        part_error: None,
+        parts: None,
         has_sent_record: false,
         abandoned: None,
     };
@@ -168,11 +169,16 @@ impl Connection {
     async fn run(&mut self) -> io::Result<()> {
         while !self.is_closing {
             let received = if self.expects_pushes() {
-                Box::pin(self.attend(None)).await?
+                Box::pin(self.attend(None)).await
             } else {
-                self.wire.receive(&self.mailbox, usize::MAX).await?
+                self.wire.receive(&self.mailbox, usize::MAX).await
             };
-            match received {
+            // A worker may have more records on their way.
+            if self.has_sent_record && matches!(received, Ok(Received::End) | Err(_)) {
+                self.authorize();
+                self.drop_command();
+            }
+            match received? {
                 Received::Input => {}
                 Received::Nothing => continue,
                 Received::End => break,
@@ -188,10 +194,8 @@ impl Connection {
                     Ok(Some(args)) if self.wire.is_held() => {
                         Box::pin(self.accept_while_held(args, arrived)).await?;
                     }
-                    Ok(Some(args))
-                        if self.parser.is_within_command() || self.part_error.is_some() =>
-                    {
-                        Box::pin(self.run_part(args)).await?;
+                    Ok(Some(args)) if self.parser.is_within_command() || self.parts.is_some() => {
+                        Box::pin(self.run_part(args, arrived)).await?;
                     }
                     Ok(Some(args)) => {
                         self.pipeline.has_more = !self.wire.input.is_empty();
@@ -208,7 +212,7 @@ impl Connection {
                         if self.parser.skipped_name().eq_ignore_ascii_case(b"watch") {
                             self.multi.lose_watch();
                         }
-                        self.part_error = None;
+                        self.parts = None;
                         self.reject(Reply::error(why.to_string()));
                     }
                 }
@@ -223,7 +227,8 @@ impl Connection {
             // Later commands may have been sent after a `SCRIPT FLUSH` on another connection.
             self.recent_script = None;
             self.session.publish(self.multi.is_open());
-            let held_bytes = self.parser.held_bytes() + self.multi.bytes();
+            let part_bytes = self.parts.as_ref().map_or(0, |parts| parts.bytes());
+            let held_bytes = self.parser.held_bytes() + self.multi.bytes() + part_bytes;
             // Input that was read ahead keeps its charge until all of it is parsed.
             let is_charged = self.is_closing || self.wire.is_ahead();
             if !is_charged && !self.wire.input_charge.try_set(held_bytes) {
@@ -265,10 +270,8 @@ impl Connection {
         };
         if !charge.set_before(bytes, Instant::now() + patience).await {
             // Sidekiq sends its jobs again after a failed connection, but not after an error.
-            if may_store_jobs(self.parser.args())
-                && self.executor.as_ref().is_ok_and(Executor::has_workers)
-            {
-                self.is_closing = true;
+            if may_store_jobs(self.parser.args()) {
+                self.drop_command();
                 return warn_of_loss(b"this node has no memory for it");
             }
             if self.parser.held_bytes() > MEMORY_EXEMPT_BYTES {

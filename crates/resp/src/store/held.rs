@@ -22,11 +22,21 @@ const ABANDONED_MAX: usize = 16;
 /// else bounds them.
 const POSSIBLE_BYTES_MAX: usize = 16 << 20;
 
+/// The state of a job's latest write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Progress {
+    /// Its worker waits for the reply.
+    Awaited,
+    Abandoned,
+    /// It is executed, but its worker cannot know that, and may send it again.
+    Stored,
+}
+
 /// The held jobs of one user in one database.
 #[derive(Debug, Default)]
 pub(super) struct HeldJobs {
-    /// The number of the latest write for each digest of a job.
-    latest: HashMap<u64, u64>,
+    /// The number and the state of the latest write for each digest of a job.
+    latest: HashMap<u64, (u64, Progress)>,
     writes: u64,
     /// Celery's records, with the time of each and the state of its connection.
     records: HashMap<u64, (Instant, Arc<Cancellation>)>,
@@ -59,6 +69,7 @@ pub(crate) struct HeldJob {
     row: Bytes,
     digest: Option<u64>,
     number: u64,
+    pub(crate) is_replacement: bool,
     is_abandoned: bool,
     possible_bytes: usize,
 }
@@ -91,10 +102,20 @@ impl Executor {
             let record = (sent_at, Arc::clone(state));
             job.queue().held.records.insert(job.number, record);
         }
-        if job.queue().held.latest.insert(digest, job.number).is_some() {
+        let latest = (job.number, Progress::Awaited);
+        let replaced = job.queue().held.latest.insert(digest, latest);
+        if replaced.is_some() {
+            job.is_replacement = true;
             unit.mark_overdue();
         }
         Some(job)
+    }
+
+    /// Returns the state of the write that `unit` would replace.
+    pub(crate) fn progress_of(&self, unit: &Unit) -> Option<Progress> {
+        let (jobs @ (row, ..), queues) = (jobs_of(unit)?, &self.store.0.queues);
+        let digest = queues.hasher.hash_one((jobs, 0_usize));
+        Some(queues.of(Some(row)).held.latest.get(&digest)?.1)
     }
 
     /// Registers a write to `row` that no other one replaces.
@@ -106,6 +127,7 @@ impl Executor {
             row: row.clone(),
             digest: None,
             number: jobs.writes,
+            is_replacement: false,
             is_abandoned: false,
             possible_bytes: 0,
         }
@@ -139,11 +161,30 @@ impl HeldJob {
         self.digest.is_some()
     }
 
+    fn latest(&self) -> Option<(u64, Progress)> {
+        self.queue().held.latest.get(&self.digest?).copied()
+    }
+
     /// Returns true if the worker has sent the write again.
     pub(crate) fn is_replaced(&self) -> bool {
-        let jobs = &self.queue().held;
-        self.digest
-            .is_some_and(|digest| jobs.latest.get(&digest) != Some(&self.number))
+        self.is_replaceable()
+            && self
+                .latest()
+                .is_none_or(|(number, _)| number != self.number)
+    }
+
+    /// Returns true while the worker waits for this write, or for one that has replaced it.
+    pub(crate) fn is_awaited(&self) -> bool {
+        matches!(self.latest(), Some((_, Progress::Awaited)))
+    }
+
+    /// Changes the state of the write, unless it has been replaced.
+    pub(crate) fn set_progress(&self, progress: Progress) {
+        let jobs = &mut self.queue().held;
+        let latest = self.digest.and_then(|digest| jobs.latest.get_mut(&digest));
+        if let Some(latest) = latest.filter(|(number, _)| *number == self.number) {
+            latest.1 = progress;
+        }
     }
 }
 
@@ -154,7 +195,7 @@ impl Drop for HeldJob {
         jobs.abandoned -= usize::from(self.is_abandoned);
         jobs.possible_bytes -= self.possible_bytes;
         if let Some(digest) = self.digest
-            && jobs.latest.get(&digest) == Some(&self.number)
+            && matches!(jobs.latest.get(&digest), Some((number, _)) if *number == self.number)
         {
             jobs.latest.remove(&digest);
         }

@@ -52,7 +52,7 @@ pub(crate) use self::elements::scan_page;
 use self::failure::Failure;
 use self::fairness::Costs;
 pub(crate) use self::fairness::{Kind, Meter};
-pub(crate) use self::held::HeldJob;
+pub(crate) use self::held::{HeldJob, Progress};
 use self::lanes::Lanes;
 use self::ordered::Window;
 use self::outage::Outage;
