@@ -501,7 +501,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_command_carries_job_only_if_its_client_is_gone_and_nothing_follows_it() {
+    async fn a_command_ends_early_only_if_its_client_is_gone_and_nothing_follows_it() {
         let budget = Budget::new(|bytes| bytes);
         for (cause, carries_job, behind, expected) in [
             (Cause::ClientCloses, true, 0, READ_AHEAD_DELAY),
