@@ -284,12 +284,12 @@ fn is_held(cluster: &Cluster, node: u64) -> bool {
     reply.is_ok_and(|reply| reply.is_error("UNAVAILABLE this node is cut off"))
 }
 
-fn begin_restore(cluster: &Cluster) {
+pub(super) fn begin_restore(cluster: &Cluster) {
     cluster.run(&["put", RESTORE_KEY, "1"]).ended(0);
     wait_until("the node is held", || is_held(cluster, 1));
 }
 
-fn end_restore(cluster: &Cluster) -> Connection {
+pub(super) fn end_restore(cluster: &Cluster) -> Connection {
     cluster.run(&["del", RESTORE_KEY]).ended(0);
     let client = Connection::open_when_serving(cluster.resp_addr(1));
     wait_until("no abandoned write is left", || {
@@ -358,7 +358,7 @@ fn a_held_node_keeps_records_for_later_and_refuses_other_commands() {
 
 #[test]
 #[ignore = "slow"]
-fn a_held_sentinel_makes_clients_ask_the_next_one() {
+fn a_held_sentinel_makes_clients_move_on_but_lets_workers_log_in() {
     let cluster = Cluster::start_with_resp(1);
     let open = || Connection::open(cluster.resp_addr(1));
     begin_restore(&cluster);
@@ -367,9 +367,15 @@ fn a_held_sentinel_makes_clients_ask_the_next_one() {
     for line in ["SENTINEL MASTERS", "HELLO 2", "SENTINEL"] {
         open().run(line).expect_error("UNAVAILABLE");
     }
-    let mut client = open();
-    client.send(&["AUTH", "default", "any"]);
-    assert!(client.is_closed());
+    for line in ["AUTH default any\n", "ZCARD dead\n"] {
+        let mut client = open();
+        client.send_raw(line.as_bytes());
+        assert!(client.is_closed(), "{line}");
+    }
+    end_restore(&cluster).run("BRPOP jobs 0.01");
+    begin_restore(&cluster);
+    assert_eq!(open().run("AUTH default any"), Value::ok());
+    open().run("HELLO 2").expect_error("UNAVAILABLE");
 }
 
 #[test]

@@ -6,6 +6,7 @@ use catena_testkit::require::skips_long_check;
 use catena_testkit::wait_until;
 use rustix::process::Signal;
 
+use super::requeues::{begin_restore, end_restore};
 use crate::harness::wire::{Connection, Value};
 use crate::harness::{Cluster, signal};
 
@@ -221,4 +222,92 @@ fn the_record_of_a_closed_connection_is_repeated_if_a_merge_leaves_its_outcome_u
         other.run("ZCARD retry") == Value::Integer(1)
     });
     assert_eq!(unknown(&cluster), before + 1.0);
+}
+
+/// Returns a connection that has sent the heartbeat of an RQ worker, and has popped `job` with `pop`.
+fn rq_worker_with_job(cluster: &Cluster, node: u64, pop: &str, job: &str) -> Connection {
+    let mut worker = Connection::open_when_serving(cluster.resp_addr(node));
+    worker.call(&["LPUSH", "app:rq:queue:a", job]).integer();
+    worker
+        .run("HSET app:rq:worker:w last_heartbeat 1")
+        .integer();
+    assert!(!worker.run(pop).is_nil());
+    worker
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_job_of_an_rq_worker_is_put_back_only_if_its_connection_ends_before_it_starts() {
+    let cluster = Cluster::start_with_resp(1);
+    let (blocking, burst) = ("BLPOP app:rq:queue:a other 0", "LPOP app:rq:queue:a");
+    let mut workers = [
+        (blocking, "a"),
+        (burst, "b"),
+        (blocking, "started"),
+        (blocking, "skipped"),
+        (blocking, "other"),
+    ]
+    .map(|(pop, job)| rq_worker_with_job(&cluster, 1, pop, job));
+    workers[0].run("HGETALL app:rq:job:a");
+    pipeline(
+        &mut workers[2],
+        &["MULTI", "ZADD app:rq:wip:a 1 started", "EXEC"],
+    );
+    assert_eq!([(); 3].map(|()| workers[2].read())[2].items().len(), 1);
+    assert!(workers[3].run("BLPOP app:rq:queue:a 0.01").is_nil());
+    workers[4].run("GET other");
+    let mut consumer = Connection::open(cluster.resp_addr(1));
+    consumer.run("LPUSH app:rq:queue:a consumed");
+    consumer.run(blocking);
+    begin_restore(&cluster);
+    assert!(workers.iter_mut().all(Connection::is_closed));
+    let mut other = end_restore(&cluster);
+    assert_eq!(
+        other.run("SORT app:rq:queue:a ALPHA"),
+        Value::bulks(&["a", "b"])
+    );
+}
+
+#[test]
+#[ignore = "slow"]
+fn in_a_long_outage_rq_gets_its_job_back_and_sidekiq_waits_to_store_a_dead_one() {
+    if skips_long_check() {
+        return;
+    }
+    let mut cluster = queues_on_node_2();
+    let mut rq = rq_worker_with_job(&cluster, 1, "BLPOP app:rq:queue:a 0", "a");
+    let mut sidekiq = Connection::open(cluster.resp_addr(1));
+    cluster.kill(2);
+    sidekiq.send(&["ZCARD", "dead"]);
+    rq.run("HGETALL app:rq:job:a").expect_error("UNAVAILABLE");
+    assert!(rq.is_closed());
+    cluster.restart(2);
+    assert_eq!(sidekiq.read().integer(), 0);
+    assert_eq!(
+        sidekiq.run("BLPOP app:rq:queue:a 60").items()[1].text(),
+        "a"
+    );
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_node_that_is_cut_off_closes_connections_whose_outcome_is_unknown() {
+    let cluster = Cluster::start(&["--nodes", "2", "--replicas", "1", "--masters", "1"]);
+    let member = cluster.json(&["status"])["chains"][0]["members"][0]["node"].as_u64();
+    let member = member.expect("a node ID");
+    let [mut popper, mut worker] =
+        [(); 2].map(|()| Connection::open_when_serving(cluster.resp_addr(3 - member)));
+    popper.run("RPUSH jobs a");
+    worker.run("HSET rq:worker:w a 1");
+    signal(cluster.pid(member), Signal::STOP);
+    popper.send(&["BLPOP", "jobs", "0"]);
+    worker.send(&["HSET", "rq:worker:w", "a", "2"]);
+    let are_closed = [popper.is_closed(), worker.is_closed()];
+    signal(cluster.pid(member), Signal::CONT);
+    assert_eq!(are_closed, [true; 2]);
+    let mut other = Connection::open_when_serving(cluster.resp_addr(3 - member));
+    wait_until("their outcomes are known", || {
+        cluster.gauge(3 - member, "catena_resp_connections") == 1.0
+    });
+    assert_eq!(other.run("BLPOP jobs 60"), Value::bulks(&["jobs", "a"]));
 }

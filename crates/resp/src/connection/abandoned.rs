@@ -45,6 +45,8 @@ pub(super) struct Abandoned {
     writes: VecDeque<Write>,
     /// The entries of the writes that are stored, by which a resent push skips them.
     stored: Vec<HeldJob>,
+    /// True if the rest of the input may have more records.
+    reads_on: bool,
     /// The entry of the last write that was replaced.
     resent: Option<HeldJob>,
     /// The end of the [`RESEND_WINDOW`].
@@ -65,27 +67,37 @@ struct Write {
 impl Connection {
     /// Executes the push that undoes the pop of a closed connection, or keeps it for later.
     pub(super) async fn put_back(&mut self, push: Call) {
-        let (Ok(executor), Some(row)) = (self.executor.clone(), push.rows().next().cloned()) else {
+        let Ok(executor) = self.executor.clone() else {
             return;
         };
         let push = Unit::Call(push);
         let mut units = VecDeque::from([push.cancelable(&Arc::default())]);
         match executor.run(&mut units, &mut self.pipeline).await.remove(0) {
-            Reply::Error(_, kind) if can_repeat(&push, kind) => {
-                self.abandon(Some((push, executor.hold(&row))), executor);
-            }
+            Reply::Error(_, kind) if can_repeat(&push, kind) => self.keep_put_back(push),
             Reply::Error(why, _) => warn_of_loss(&why),
             _ => {}
+        }
+    }
+
+    pub(super) fn keep_put_back(&mut self, push: Unit) {
+        if let (Ok(executor), Some(row)) = (self.executor.clone(), push.first_row()) {
+            let job = executor.hold(row);
+            self.keep(Some((push, job)), executor);
         }
     }
 
     /// Keeps the `held` write, which has not been executed, and the records in the rest of the input,
     /// for after the end of the connection.
     pub(super) fn abandon(&mut self, held: Option<(Unit, HeldJob)>, executor: Executor) {
+        self.keep(held, executor).reads_on = true;
+    }
+
+    fn keep(&mut self, held: Option<(Unit, HeldJob)>, executor: Executor) -> &mut Abandoned {
         let abandoned = self.abandoned.get_or_insert_with(|| {
             Box::new(Abandoned {
                 writes: VecDeque::new(),
                 stored: Vec::new(),
+                reads_on: false,
                 resent: None,
                 starts_at: Instant::now(),
                 entry: None,
@@ -97,6 +109,7 @@ impl Connection {
         if let Some((unit, job)) = held {
             abandoned.add(Write { unit, unpaid, job });
         }
+        abandoned
     }
 }
 
@@ -148,7 +161,7 @@ impl Abandoned {
         mut parser: Parser,
         database: Database,
     ) {
-        let is_complete = self.read_records(wire, &mut parser, database).await;
+        let is_complete = !self.reads_on || self.read_records(wire, &mut parser, database).await;
         drop(parser);
         if self.writes.is_empty() {
             return;

@@ -139,6 +139,7 @@ impl Connection {
             }
             None => reply,
         };
+        self.unstarted.on_pop(|| call.put_back(&reply));
         self.session.description().wait = Wait::None;
         let is_given_up = reply == Reply::Null && self.wire.has_ended();
         self.end_long_command((!is_given_up).then_some(reply));
@@ -154,6 +155,7 @@ impl Connection {
         match reply {
             // The client is gone, or the node is stopping and the client must go to another one.
             None => self.is_closing = true,
+            Some(_) if self.wire.has_hung_up => self.drop_command(),
             Some(reply) => self.send(Ok(reply)),
         }
     }
@@ -305,7 +307,13 @@ impl Connection {
                 Some(grace) => wire.read_ahead(mailbox, grace).await,
                 None => wire.wait_for_end(mailbox, input_max).await,
             }
-            cancellation.cancel(wire.is_closed);
+            // The outcome of a batch may stay unknown for as long as the node is cut off.
+            let must_hang_up = wire.is_node_held();
+            cancellation.cancel(wire.is_closed || must_hang_up);
+            if must_hang_up {
+                wire.is_closed = true;
+                drop(wire.end_output().await);
+            }
         });
         if futures::poll!(&mut ended).is_ready() {
             return Reply::Null;

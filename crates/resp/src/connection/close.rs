@@ -20,6 +20,10 @@ impl Connection {
         }
         // Closing the socket may take long, and the subscriptions must not count meanwhile.
         self.mailbox.close("the connection has ended");
+        if let Some(push) = self.unstarted.put_back.take() {
+            self.authorize();
+            self.keep_put_back(*push);
+        }
         let (database, mut wire) = (self.session.database, self.wire);
         drop(self.session);
         let mut ended = match ran {

@@ -70,6 +70,7 @@ impl Connection {
         // A read may have a null reply too.
         let mut is_given_up =
             reply == Reply::Null && unit.cancellation().is_some_and(|state| state.is_canceled());
+        self.is_closing |= self.unstarted.on_follow_up(&unit, &reply);
         match (&reply, executor) {
             (Reply::Bulk(element), Some(executor)) if unit.fetches_job() => {
                 if let Some(push) = unit.put_back(element).filter(|_| is_closed) {
@@ -77,6 +78,7 @@ impl Connection {
                     is_given_up = true;
                 } else {
                     executor.note_fetched(&unit, element);
+                    self.unstarted.on_pop(|| unit.put_back(element));
                 }
             }
             (_, Some(executor)) if is_given_up => {

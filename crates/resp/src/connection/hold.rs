@@ -68,17 +68,23 @@ impl Connection {
     /// Runs a command with which a worker sets up its connection. Returns false if it is another one,
     /// or fails.
     async fn prepare_record(&mut self, spec: &Spec, args: &[Bytes]) -> bool {
+        let is_handshake = matches!(spec.handler, Handler::Local(Local::Auth | Local::Hello));
         let is_setup = match spec.handler {
-            // Lettuce asks only the first sentinel that accepts its handshake.
-            Handler::Local(Local::Auth | Local::Hello) => !self.listener.sentinel.is_in_use(),
             Handler::Local(Local::Client) => word(&args[1]) == "setname",
             Handler::Local(Local::Select) => true,
-            _ => false,
+            _ => is_handshake,
         };
         if !is_setup || self.multi.is_open() {
             return false;
         }
-        let outcome = self.run_local(spec, args).await;
-        outcome.map(|reply| self.push(Unit::Ready(reply))).is_ok()
+        let Ok(reply) = self.run_local(spec, args).await else {
+            return false;
+        };
+        // Lettuce asks only the first sentinel that accepts its handshake.
+        if is_handshake && self.listener.sentinel.is_in_use() && !self.is_workers_login(spec) {
+            return false;
+        }
+        self.push(Unit::Ready(reply));
+        true
     }
 }

@@ -21,6 +21,7 @@ mod sentinel_events;
 mod session;
 mod subscriptions;
 mod tracking;
+mod unstarted;
 mod wire;
 
 use std::collections::VecDeque;
@@ -40,6 +41,7 @@ use self::rates::Cost;
 use self::scripts::RecentScript;
 use self::session::Session;
 use self::tracking::is_caching;
+use self::unstarted::Unstarted;
 pub use self::wire::Socket;
 use self::wire::{Received, Wire};
 use crate::commands::{self, Call, Control, Handler, Local, Outcome, Spec};
@@ -94,6 +96,7 @@ struct Connection {
     is_closing: bool,
     parts: Option<Box<Parts>>,
     has_sent_record: bool,
+    unstarted: Unstarted,
     abandoned: Option<Box<Abandoned>>,
 }
 
@@ -139,6 +142,7 @@ pub(crate) async fn serve(
         is_closing: false,
         parts: None,
         has_sent_record: false,
+        unstarted: Unstarted::default(),
         abandoned: None,
     };
     let ran = connection.run().await;
@@ -383,6 +387,7 @@ impl Connection {
                 let mut outcome = Box::pin(self.run_local(spec, &args)).await;
                 if is_handshake
                     && outcome.is_ok()
+                    && !self.is_workers_login(spec)
                     && let Err(error) = Box::pin(self.check_handshake()).await
                 {
                     let Some(refusal) = sentinel::refusal_of(&args, error) else {
@@ -525,6 +530,8 @@ impl Connection {
             self.authorize();
             match &self.executor {
                 Ok(executor) => {
+                    // RQ sends only follow-ups before it starts a job.
+                    self.unstarted.put_back = None;
                     let replies = executor.run(&mut self.pending, &mut self.pipeline).await;
                     let now = Instant::now();
                     for reply in replies {

@@ -6,11 +6,12 @@ use futures::future::select_ok;
 
 use super::Connection;
 use crate::INTERNAL_PREFIX;
-use crate::commands::{Outcome, bad_subcommand, quoted, word};
+use crate::commands::{Outcome, Spec, bad_subcommand, quoted, word};
 use crate::info::DATABASE_ROWS;
 use crate::reply::{ErrorKind, Reply};
 use crate::sentinel::{Address, SERVICE_NAME, View};
 use crate::store::Executor;
+use crate::transaction::counts_dead_jobs;
 
 const SUBCOMMANDS: &[&str] = &[
     "get-master-addr-by-name",
@@ -111,11 +112,12 @@ pub(super) fn role() -> Reply {
 }
 
 /// Returns the reply with which a node that cannot read refuses a command, or `None` if it must only
-/// close the connection. After an error reply to these two commands, redis-rb neither asks the next
-/// sentinel nor tries again.
+/// close the connection. After an error reply, redis-rb neither asks the next sentinel nor tries
+/// again.
 pub(super) fn refusal_of(args: &[Bytes], error: Reply) -> Option<Reply> {
     match word(&args[0]).as_str() {
         "auth" => None,
+        _ if counts_dead_jobs(args) => None,
         "sentinel" if args.len() > 1 && matches!(Query::parse(args), Ok(Query::Address)) => {
             Some(UNKNOWN_MASTER)
         }
@@ -181,6 +183,12 @@ impl Connection {
             return Err(refusal);
         }
         Ok(())
+    }
+
+    /// Returns true if the command has logged in a user who has workers. That handshake is never
+    /// refused, because Sidekiq may have no other node for its jobs. Lettuce prefers `HELLO`.
+    pub(super) fn is_workers_login(&self, spec: &Spec) -> bool {
+        spec.name == "auth" && self.executor.as_ref().is_ok_and(Executor::has_workers)
     }
 
     /// Returns the user's first row and an internal one, each with the executor that may read it.

@@ -91,8 +91,10 @@ pub(super) struct Wire {
     output: BytesMut,
     is_flushed: bool,
     has_ended: bool,
-    /// True if the client has ended the input, or the socket has failed.
+    /// True if the client has ended the input, or can get no further reply.
     pub(super) is_closed: bool,
+    /// True once the output has ended.
+    pub(super) has_hung_up: bool,
     /// The size of the replies that the user's rate limits have not counted yet.
     pub(super) uncharged_bytes: usize,
     /// The time since which the connection has waited with little progress.
@@ -135,6 +137,7 @@ impl Wire {
             is_flushed: true,
             has_ended: false,
             is_closed: false,
+            has_hung_up: false,
             uncharged_bytes: 0,
             waiting_since: None,
             progress_bytes: 0,
@@ -148,7 +151,11 @@ impl Wire {
 
     /// Returns true if the connection was opened during a hold, and the node is still held.
     pub(super) fn is_held(&self) -> bool {
-        self.was_held && self.phase.borrow().is_held
+        self.was_held && self.is_node_held()
+    }
+
+    pub(super) fn is_node_held(&self) -> bool {
+        self.phase.borrow().is_held
     }
 
     /// Returns true if input has been read that [`Self::receive`] has yet to return.
@@ -347,6 +354,7 @@ impl Wire {
 
     /// Sends the remaining replies, and then the end of the output.
     pub(super) async fn end_output(&mut self) -> io::Result<()> {
+        self.has_hung_up = true;
         self.wait(OUTPUT_PROGRESS_TIMEOUT, Self::poll_send).await?;
         self.waiting_since = None;
         let ended = timeout(LINGER, self.socket.shutdown()).await;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::Unit;
+use super::{Unit, counts_dead_jobs};
 use crate::commands::{Call, find};
 
 impl Unit {
@@ -17,7 +17,10 @@ impl Unit {
 
     /// Returns true if an error could drop a job, so that the unit waits for room instead.
     pub(crate) fn holds_job(&self) -> bool {
-        self.holds_celery_job() || self.sidekiq_record().is_some() || self.changes_rq_job()
+        self.holds_celery_job()
+            || self.sidekiq_record().is_some()
+            || self.changes_rq_job()
+            || matches!(self, Self::Call(call) if counts_dead_jobs(call.args()))
     }
 
     /// Returns true for a record that only overwrites an earlier copy of itself.

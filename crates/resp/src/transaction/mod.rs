@@ -35,7 +35,7 @@ pub(crate) use self::context::Context;
 pub(crate) use self::events::Class;
 pub(crate) use self::rows::{Expiry, Pattern, ReadTime, Row, Rows};
 pub(crate) use self::script::{RowSource, ScriptClock, Scripting};
-pub(crate) use self::sidekiq::{is_requeue, may_store_jobs, sidekiq_id};
+pub(crate) use self::sidekiq::{counts_dead_jobs, is_requeue, may_store_jobs, sidekiq_id};
 pub(crate) use self::space::{Space, Wrote};
 pub(crate) use self::unit::{Eval, Exec, Unit};
 use crate::collection::Refusal;

@@ -14,7 +14,7 @@ const WORKER_NAMES: [&[u8]; 5] = [
 
 impl Unit {
     /// Returns true for a write of a worker, which no enqueue resembles.
-    pub(super) fn is_rq_workers_write(&self) -> bool {
+    pub(crate) fn is_rq_workers_write(&self) -> bool {
         let mut is_workers = false;
         self.visit_rows(&mut |row, _| {
             is_workers |=
@@ -25,7 +25,7 @@ impl Unit {
 
     /// Returns true for a block that may change the state of a job. RQ logs its error, and then
     /// forgets the job.
-    pub(super) fn changes_rq_job(&self) -> bool {
+    pub(crate) fn changes_rq_job(&self) -> bool {
         matches!(self, Self::Exec(_)) && self.is_rq_workers_write()
     }
 
@@ -39,12 +39,13 @@ impl Unit {
 
     /// Returns true for the pop of a worker in burst mode, which does not block.
     pub(super) fn pops_rq_job(&self) -> bool {
-        let Self::Call(call) = self else {
-            return false;
-        };
-        match (call.spec().name, call.args()) {
-            ("lpop", [_, row]) | ("lmove", [_, row, ..]) => contains(row, b"rq:queue:"),
-            _ => false,
-        }
+        matches!(self, Self::Call(call)
+            if matches!((call.spec().name, call.args()), ("lpop", [_, _]) | ("lmove", _)))
+            && self.names_rq_queue()
+    }
+
+    pub(crate) fn names_rq_queue(&self) -> bool {
+        self.first_row()
+            .is_some_and(|row| contains(row, b"rq:queue:"))
     }
 }

@@ -38,6 +38,11 @@ pub(crate) fn may_store_jobs(args: &[Bytes]) -> bool {
     }
 }
 
+/// Returns true for the read that Sidekiq sends before it stores a dead job.
+pub(crate) fn counts_dead_jobs(args: &[Bytes]) -> bool {
+    matches!(args, [name, key] if name.eq_ignore_ascii_case(b"zcard") && key.ends_with(b"dead"))
+}
+
 impl Unit {
     /// Returns the last job of a write with which Sidekiq stores popped jobs.
     pub(super) fn sidekiq_record(&self) -> Option<&[u8]> {
