@@ -162,6 +162,22 @@ fn the_stored_parts_of_a_requeue_are_skipped_only_if_its_own_worker_sends_them_a
 
 #[test]
 #[ignore = "slow"]
+fn equal_parts_are_all_stored_while_their_clients_wait() {
+    let (cluster, jobs) = (full_database("job", 1), large_jobs());
+    let [mut first, mut second, mut other] =
+        [(); 3].map(|()| Connection::open(cluster.resp_addr(1)));
+    for client in [&mut first, &mut second] {
+        client.send_raw(&push("queue:a", &jobs));
+    }
+    assert_eq!(other.run("CONFIG SET maxmemory 1gb"), Value::ok());
+    assert_eq!(first.read().integer().max(second.read().integer()), 100);
+    // These exceed the memory budget.
+    first.send_raw(&push("queue:b", &vec![job("same", 1_500_000); 100]));
+    assert_eq!(first.read().integer(), 100);
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_record_is_not_kept_without_the_command_that_selects_its_database() {
     let cluster = Cluster::start_with_resp(1);
     let mut other = Connection::open_when_serving(cluster.resp_addr(1));

@@ -241,21 +241,38 @@ fn the_job_of_an_rq_worker_is_put_back_only_if_its_connection_ends_before_it_sta
     let cluster = Cluster::start_with_resp(1);
     let (blocking, burst) = ("BLPOP app:rq:queue:a other 0", "LPOP app:rq:queue:a");
     let mut workers = [
-        (blocking, "a"),
-        (burst, "b"),
-        (blocking, "started"),
-        (blocking, "skipped"),
-        (blocking, "other"),
+        "a",
+        "b",
+        "c",
+        "started",
+        "skipped",
+        "none",
+        "unreadable",
+        "other",
     ]
-    .map(|(pop, job)| rq_worker_with_job(&cluster, 1, pop, job));
-    workers[0].run("HGETALL app:rq:job:a");
-    pipeline(
-        &mut workers[2],
-        &["MULTI", "ZADD app:rq:wip:a 1 started", "EXEC"],
-    );
-    assert_eq!([(); 3].map(|()| workers[2].read())[2].items().len(), 1);
-    assert!(workers[3].run("BLPOP app:rq:queue:a 0.01").is_nil());
-    workers[4].run("GET other");
+    .map(|job| {
+        let pop = if matches!(job, "b" | "none") {
+            burst
+        } else {
+            blocking
+        };
+        rq_worker_with_job(&cluster, 1, pop, job)
+    });
+    let [a, _, c, _, skipped, none, unreadable, other] = &mut workers;
+    a.run("HGETALL app:rq:job:a");
+    c.run("HSET app:rq:worker:w last_heartbeat 2");
+    let mut pooled = Connection::open(cluster.resp_addr(1));
+    for (connection, line) in [
+        (&mut pooled, "ZADD app:rq:wip:a 1 started:first"),
+        (c, "HSET app:rq:worker:w death 1"),
+        (unreadable, "HSET app:rq:worker:w death 1"),
+    ] {
+        pipeline(connection, &["MULTI", line, "EXEC"]);
+        assert_eq!([(); 3].map(|()| connection.read())[2].items().len(), 1);
+    }
+    assert!(skipped.run("BLPOP app:rq:queue:a 0.01").is_nil());
+    assert!(none.run(burst).is_nil());
+    other.run("GET other");
     let mut consumer = Connection::open(cluster.resp_addr(1));
     consumer.run("LPUSH app:rq:queue:a consumed");
     consumer.run(blocking);
@@ -264,7 +281,7 @@ fn the_job_of_an_rq_worker_is_put_back_only_if_its_connection_ends_before_it_sta
     let mut other = end_restore(&cluster);
     assert_eq!(
         other.run("SORT app:rq:queue:a ALPHA"),
-        Value::bulks(&["a", "b"])
+        Value::bulks(&["a", "b", "c"])
     );
 }
 

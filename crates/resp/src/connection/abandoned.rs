@@ -67,23 +67,19 @@ struct Write {
 impl Connection {
     /// Executes the push that undoes the pop of a closed connection, or keeps it for later.
     pub(super) async fn put_back(&mut self, push: Call) {
-        let Ok(executor) = self.executor.clone() else {
+        let (Ok(executor), Some(row)) = (self.executor.clone(), push.rows().next().cloned()) else {
             return;
         };
         let push = Unit::Call(push);
-        let mut units = VecDeque::from([push.cancelable(&Arc::default())]);
-        match executor.run(&mut units, &mut self.pipeline).await.remove(0) {
-            Reply::Error(_, kind) if can_repeat(&push, kind) => self.keep_put_back(push),
-            Reply::Error(why, _) => warn_of_loss(&why),
-            _ => {}
+        if !self.wire.is_node_held() {
+            let mut units = VecDeque::from([push.cancelable(&Arc::default())]);
+            match executor.run(&mut units, &mut self.pipeline).await.remove(0) {
+                Reply::Error(_, kind) if can_repeat(&push, kind) => {}
+                Reply::Error(why, _) => return warn_of_loss(&why),
+                _ => return,
+            }
         }
-    }
-
-    pub(super) fn keep_put_back(&mut self, push: Unit) {
-        if let (Ok(executor), Some(row)) = (self.executor.clone(), push.first_row()) {
-            let job = executor.hold(row);
-            self.keep(Some((push, job)), executor);
-        }
+        self.keep(Some((push, executor.hold(&row))), executor);
     }
 
     /// Keeps the `held` write, which has not been executed, and the records in the rest of the input,
@@ -92,7 +88,12 @@ impl Connection {
         self.keep(held, executor).reads_on = true;
     }
 
-    fn keep(&mut self, held: Option<(Unit, HeldJob)>, executor: Executor) -> &mut Abandoned {
+    /// Keeps only the `held` write.
+    pub(super) fn keep(
+        &mut self,
+        held: Option<(Unit, HeldJob)>,
+        executor: Executor,
+    ) -> &mut Abandoned {
         let abandoned = self.abandoned.get_or_insert_with(|| {
             Box::new(Abandoned {
                 writes: VecDeque::new(),
@@ -176,12 +177,13 @@ impl Abandoned {
             OVERHEAD_BYTES + self.bytes(),
             Instant::now() + INPUT_WAIT_TIMEOUT,
         );
-        // A write that has replaced another gets its memory, or both could be lost.
-        if self.writes.iter().any(|write| write.job.is_replacement) {
-            self.charge.set(bytes);
-        } else if !self.charge.keep_before(bytes, deadline).await {
-            self.writes.clear();
-            warn_of_loss(b"this node has no memory for it");
+        if !self.charge.keep_before(bytes, deadline).await {
+            let count = self.writes.len();
+            // A write that has replaced another takes over its memory, or both would be lost.
+            self.writes.retain(|write| write.job.is_replacement);
+            if self.writes.len() < count {
+                warn_of_loss(b"this node has no memory for it");
+            }
         }
     }
 

@@ -139,7 +139,10 @@ impl Connection {
             }
             None => reply,
         };
-        self.unstarted.on_pop(|| call.put_back(&reply));
+        self.unstarted.forget();
+        if let Ok(executor) = &self.executor {
+            self.unstarted.on_pop(executor, || call.put_back(&reply));
+        }
         self.session.description().wait = Wait::None;
         let is_given_up = reply == Reply::Null && self.wire.has_ended();
         self.end_long_command((!is_given_up).then_some(reply));

@@ -20,9 +20,11 @@ impl Connection {
         }
         // Closing the socket may take long, and the subscriptions must not count meanwhile.
         self.mailbox.close("the connection has ended");
-        if let Some(push) = self.unstarted.put_back.take() {
+        if let Some(held) = self.unstarted.take() {
             self.authorize();
-            self.keep_put_back(*push);
+            if let Ok(executor) = self.executor.clone() {
+                self.keep(Some(held), executor);
+            }
         }
         let (database, mut wire) = (self.session.database, self.wire);
         drop(self.session);

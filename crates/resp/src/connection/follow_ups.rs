@@ -63,6 +63,7 @@ impl Connection {
         let grace = Grace {
             began,
             carries_job: unit.carries_job(),
+            is_part: self.parser.is_within_command(),
             held_bytes: unit.bytes() + self.parser.held_bytes(),
         };
         let reply = self.repeat(&unit, grace).await;
@@ -70,7 +71,9 @@ impl Connection {
         // A read may have a null reply too.
         let mut is_given_up =
             reply == Reply::Null && unit.cancellation().is_some_and(|state| state.is_canceled());
-        self.is_closing |= self.unstarted.on_follow_up(&unit, &reply);
+        if let Some(executor) = executor.as_ref().filter(|_| !is_given_up) {
+            self.is_closing |= self.unstarted.on_follow_up(executor, &unit, &reply);
+        }
         match (&reply, executor) {
             (Reply::Bulk(element), Some(executor)) if unit.fetches_job() => {
                 if let Some(push) = unit.put_back(element).filter(|_| is_closed) {
@@ -78,7 +81,7 @@ impl Connection {
                     is_given_up = true;
                 } else {
                     executor.note_fetched(&unit, element);
-                    self.unstarted.on_pop(|| unit.put_back(element));
+                    self.unstarted.on_pop(&executor, || unit.put_back(element));
                 }
             }
             (_, Some(executor)) if is_given_up => {

@@ -531,7 +531,7 @@ impl Connection {
             match &self.executor {
                 Ok(executor) => {
                     // RQ sends only follow-ups before it starts a job.
-                    self.unstarted.put_back = None;
+                    self.unstarted.forget();
                     let replies = executor.run(&mut self.pending, &mut self.pipeline).await;
                     let now = Instant::now();
                     for reply in replies {

@@ -3,7 +3,7 @@
 //! A worker that times out sends all parts again, including those that are stored. It would repeat
 //! their jobs at each attempt, and they would take the room of the others. But another worker may have
 //! popped the same jobs, and be returning them. So such parts are set aside, and are skipped only if a
-//! later part is one that is not stored yet. No other worker can have its jobs.
+//! later part is abandoned and not stored yet. No other worker can have its jobs.
 
 use std::collections::VecDeque;
 use std::io;
@@ -86,19 +86,20 @@ impl Connection {
     /// Executes `part` and those before it, unless it is set aside.
     async fn add_part(&mut self, parts: &mut Parts, part: Unit) -> io::Result<()> {
         self.has_sent_record = true;
-        if let Ok(executor) = &self.executor {
+        // The parts that are stored come first.
+        if let (None, Ok(executor)) = (&parts.reply, &self.executor) {
             match executor.progress_of(&part) {
                 Some(Progress::Stored) if self.parser.is_within_command() => {
                     parts.unexecuted.push_back(part);
                     return Ok(());
                 }
-                Some(Progress::Awaited | Progress::Abandoned) => {
+                Some(Progress::Abandoned) => {
                     while let Some(mut skipped) = parts.unexecuted.pop_front() {
                         parts.on_stored(executor.hold_job(&mut skipped, self.active_at));
                         tokio::task::yield_now().await;
                     }
                 }
-                Some(Progress::Stored) | None => {}
+                Some(Progress::Awaited | Progress::Stored) | None => {}
             }
         }
         parts.unexecuted.push_back(part);

@@ -224,6 +224,7 @@ impl Connection {
         let grace = Grace {
             began: Instant::now(),
             carries_job: false,
+            is_part: false,
             held_bytes: bytes + self.multi.bytes(),
         };
         let is_bounded = !takes_job && grace.held_bytes <= MEMORY_EXEMPT_BYTES;

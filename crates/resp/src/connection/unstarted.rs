@@ -4,32 +4,55 @@
 //! the connection remembers how to put it back, and does so if it ends first.
 
 use crate::commands::Call;
-use crate::reply::Reply;
-use crate::transaction::Unit;
+use crate::reply::{ErrorKind, Reply};
+use crate::store::{Executor, HeldJob};
+use crate::transaction::{Unit, is_rq_queue};
 
 #[derive(Default)]
 pub(super) struct Unstarted {
     /// True once the connection has sent a worker's heartbeat. Other clients keep what they pop.
     is_worker: bool,
-    pub(super) put_back: Option<Box<Unit>>,
+    /// True once a heartbeat has followed the pop, which shows that RQ could load the job. One that it
+    /// cannot load would make the next worker exit too.
+    is_loaded: bool,
+    /// The put-back. The start of the job replaces it, on any connection.
+    held: Option<Box<(Unit, HeldJob)>>,
 }
 
 impl Unstarted {
-    /// Takes the end of a pop, and the command that would undo it.
-    pub(super) fn on_pop(&mut self, put_back: impl FnOnce() -> Option<Call>) {
-        let push = self.is_worker.then(put_back).flatten().map(Unit::Call);
-        self.put_back = push.filter(Unit::names_rq_queue).map(Box::new);
+    pub(super) fn forget(&mut self) {
+        self.held = None;
+    }
+
+    pub(super) fn take(&mut self) -> Option<(Unit, HeldJob)> {
+        self.held.take().map(|held| *held)
+    }
+
+    /// Takes the command that would undo a pop.
+    pub(super) fn on_pop(&mut self, executor: &Executor, put_back: impl FnOnce() -> Option<Call>) {
+        self.is_loaded = false;
+        if let Some(push) = self.is_worker.then(put_back).flatten()
+            && let [_, row, id] = push.args()
+            && is_rq_queue(row)
+        {
+            let job = executor.hold_id(row, id);
+            self.held = Some(Box::new((Unit::Call(push), job)));
+        }
     }
 
     /// Takes the reply to a follow-up. Returns true if the connection must end after it, because its
     /// worker drops the job.
-    pub(super) fn on_follow_up(&mut self, unit: &Unit, reply: &Reply) -> bool {
-        self.is_worker |= unit.is_rq_workers_write();
-        match reply {
-            // A job that RQ cannot load would make the next worker exit too.
-            Reply::Error(_, kind) => return self.put_back.is_some() && !kind.is_rejection(),
-            Reply::Array(_) if unit.changes_rq_job() => self.put_back = None,
-            _ => {}
+    pub(super) fn on_follow_up(&mut self, executor: &Executor, unit: &Unit, reply: &Reply) -> bool {
+        if let Reply::Error(_, kind) = reply {
+            return self.held.is_some() && *kind != ErrorKind::Rejected;
+        }
+        if let Some((row, id)) = unit.started_rq_job() {
+            drop(executor.hold_id(row, id));
+            self.forget();
+        } else if unit.fetches_job() || unit.changes_rq_job() && !self.is_loaded {
+            self.forget();
+        } else if unit.is_rq_workers_write() {
+            (self.is_worker, self.is_loaded) = (true, true);
         }
         false
     }

@@ -73,6 +73,9 @@ pub(super) struct Grace {
     /// True if the command carries a job. It then has no such time once its client is gone and has
     /// sent nothing behind it, and the input behind it may hold more jobs.
     pub(super) carries_job: bool,
+    /// True for a part of a push. It has no such time once its client is gone, so that it is abandoned
+    /// before the push is sent again.
+    pub(super) is_part: bool,
     /// The memory of the command, and of others that are parsed.
     pub(super) held_bytes: usize,
 }
@@ -335,7 +338,8 @@ impl Wire {
                 self.end_input();
             }
         }
-        if !(grace.carries_job && self.is_closed && self.unparsed_bytes() == 0) {
+        let ends_early = grace.is_part || grace.carries_job && self.unparsed_bytes() == 0;
+        if !(ends_early && self.is_closed) {
             sleep_until(grace.began + RETRY_TIMEOUT).await;
         }
     }
@@ -497,6 +501,7 @@ mod tests {
         let grace = Grace {
             began: Instant::now(),
             carries_job,
+            is_part: false,
             held_bytes: MEMORY_EXEMPT_BYTES,
         };
         let mailbox = Mailbox::new(budget);
@@ -527,6 +532,23 @@ mod tests {
             let waited = wait(cause, carries_job, behind, &budget).await;
             assert_eq!(waited, (expected, behind), "{cause:?} {carries_job}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_part_ends_with_its_client_although_input_follows() {
+        let (budget, (socket, mut client)) = (Budget::new(|bytes| bytes), tokio::io::duplex(8));
+        client.write_all(b"rest").await.expect("open");
+        drop(client);
+        let phase = watch::Sender::default();
+        let mut wire = Wire::new(Box::new(socket), &budget, phase.subscribe());
+        let grace = Grace {
+            began: Instant::now(),
+            carries_job: true,
+            is_part: true,
+            held_bytes: 0,
+        };
+        wire.read_ahead(&Mailbox::new(&budget), grace).await;
+        assert_eq!(grace.began.elapsed(), READ_AHEAD_DELAY);
     }
 
     #[tokio::test(start_paused = true)]

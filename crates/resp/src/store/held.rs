@@ -96,19 +96,28 @@ impl Executor {
         let jobs @ (row, ..) = jobs_of(unit)?;
         let copies = earlier.filter(|other| jobs_of(other) == Some(jobs)).count();
         let digest = self.store.0.queues.hasher.hash_one((jobs, copies));
-        let mut job = self.hold(row);
-        job.digest = Some(digest);
+        let job = self.hold_latest(row, digest);
         if let Some(state) = unit.celery_record().and(unit.cancellation()) {
             let record = (sent_at, Arc::clone(state));
             job.queue().held.records.insert(job.number, record);
         }
-        let latest = (job.number, Progress::Awaited);
-        let replaced = job.queue().held.latest.insert(digest, latest);
-        if replaced.is_some() {
-            job.is_replacement = true;
+        if job.is_replacement {
             unit.mark_overdue();
         }
         Some(job)
+    }
+
+    /// Registers the latest write of the job with this `id`, whichever `row` of its database that is.
+    pub(crate) fn hold_id(&self, row: &Bytes, id: &[u8]) -> HeldJob {
+        self.hold_latest(row, self.store.0.queues.hasher.hash_one(id))
+    }
+
+    fn hold_latest(&self, row: &Bytes, digest: u64) -> HeldJob {
+        let mut job = self.hold(row);
+        let latest = (job.number, Progress::Awaited);
+        let replaced = job.queue().held.latest.insert(digest, latest);
+        (job.digest, job.is_replacement) = (Some(digest), replaced.is_some());
+        job
     }
 
     /// Returns the state of the write that `unit` would replace.

@@ -1,5 +1,7 @@
 //! The commands of RQ's workers at whose failure RQ drops a job, fails it without running it, or exits.
 
+use bytes::Bytes;
+
 use super::Unit;
 use super::bookkeeping::contains;
 
@@ -11,6 +13,10 @@ const WORKER_NAMES: [&[u8]; 5] = [
     b"rq:scheduler-lock:",
     b":first_seen:",
 ];
+
+pub(crate) fn is_rq_queue(row: &[u8]) -> bool {
+    contains(row, b"rq:queue:")
+}
 
 impl Unit {
     /// Returns true for a write of a worker, which no enqueue resembles.
@@ -39,13 +45,27 @@ impl Unit {
 
     /// Returns true for the pop of a worker in burst mode, which does not block.
     pub(super) fn pops_rq_job(&self) -> bool {
-        matches!(self, Self::Call(call)
-            if matches!((call.spec().name, call.args()), ("lpop", [_, _]) | ("lmove", _)))
-            && self.names_rq_queue()
+        let Self::Call(call) = self else {
+            return false;
+        };
+        match (call.spec().name, call.args()) {
+            ("lpop", [_, row]) | ("lmove", [_, row, ..]) => is_rq_queue(row),
+            _ => false,
+        }
     }
 
-    pub(crate) fn names_rq_queue(&self) -> bool {
-        self.first_row()
-            .is_some_and(|row| contains(row, b"rq:queue:"))
+    /// Returns the row of the running jobs and the ID of a job, if the unit adds it to those.
+    pub(crate) fn started_rq_job(&self) -> Option<(&Bytes, &[u8])> {
+        match self {
+            Self::Exec(exec) => exec.units.iter().find_map(Self::started_rq_job),
+            Self::Call(call) => match (call.spec().name, call.args()) {
+                // The ID of the execution follows a colon.
+                ("zadd", [_, row, .., member]) if contains(row, b"rq:wip:") => {
+                    Some((row, member.split(|byte| *byte == b':').next()?))
+                }
+                _ => None,
+            },
+            Self::Eval(_) | Self::Ready(_) => None,
+        }
     }
 }

@@ -40,7 +40,9 @@ pub(crate) fn may_store_jobs(args: &[Bytes]) -> bool {
 
 /// Returns true for the read that Sidekiq sends before it stores a dead job.
 pub(crate) fn counts_dead_jobs(args: &[Bytes]) -> bool {
-    matches!(args, [name, key] if name.eq_ignore_ascii_case(b"zcard") && key.ends_with(b"dead"))
+    // The key may have a namespace, or be a row.
+    matches!(args, [name, key] if name.eq_ignore_ascii_case(b"zcard")
+        && matches!(key.strip_suffix(b"dead"), Some([] | [.., b':' | b'/'])))
 }
 
 impl Unit {
@@ -92,6 +94,15 @@ impl Unit {
 #[cfg(test)]
 mod tests {
     use super::super::driver::unit;
+
+    #[test]
+    fn only_the_count_of_the_dead_set_precedes_a_record() {
+        let lines = ["ZCARD dead", "ZCARD app:dead", "ZCARD undead", "SCARD dead"];
+        assert_eq!(
+            lines.map(|line| unit(line).holds_job()),
+            [true, true, false, false]
+        );
+    }
 
     #[test]
     fn only_the_writes_of_workers_are_records() {
