@@ -240,17 +240,20 @@ fn rq_worker_with_job(cluster: &Cluster, node: u64, pop: &str, job: &str) -> Con
 fn the_job_of_an_rq_worker_is_put_back_only_if_its_connection_ends_before_it_starts() {
     let cluster = Cluster::start_with_resp(1);
     let (blocking, burst) = ("BLPOP app:rq:queue:a other 0", "LPOP app:rq:queue:a");
-    let mut workers = [
-        "a",
-        "b",
-        "c",
-        "started",
-        "skipped",
-        "none",
-        "unreadable",
-        "other",
-    ]
-    .map(|job| {
+    let sign_off = "HSET app:rq:worker:w death 1";
+    let block = |connection: &mut Connection, line| {
+        pipeline(connection, &["MULTI", line, "EXEC"]);
+        assert_eq!([(); 3].map(|()| connection.read())[2].items().len(), 1);
+    };
+    block(
+        &mut rq_worker_with_job(&cluster, 1, blocking, "unreadable"),
+        sign_off,
+    );
+    let mut second = Connection::open(cluster.resp_addr(1));
+    second.run("HSET app:rq:worker:w last_heartbeat 1");
+    assert_eq!(second.run(blocking).items()[1].text(), "unreadable");
+    block(&mut second, sign_off);
+    let mut workers = ["a", "b", "c", "started", "skipped", "none", "other"].map(|job| {
         let pop = if matches!(job, "b" | "none") {
             burst
         } else {
@@ -258,18 +261,11 @@ fn the_job_of_an_rq_worker_is_put_back_only_if_its_connection_ends_before_it_sta
         };
         rq_worker_with_job(&cluster, 1, pop, job)
     });
-    let [a, _, c, _, skipped, none, unreadable, other] = &mut workers;
+    let [a, _, c, _, skipped, none, other] = &mut workers;
     a.run("HGETALL app:rq:job:a");
-    c.run("HSET app:rq:worker:w last_heartbeat 2");
     let mut pooled = Connection::open(cluster.resp_addr(1));
-    for (connection, line) in [
-        (&mut pooled, "ZADD app:rq:wip:a 1 started:first"),
-        (c, "HSET app:rq:worker:w death 1"),
-        (unreadable, "HSET app:rq:worker:w death 1"),
-    ] {
-        pipeline(connection, &["MULTI", line, "EXEC"]);
-        assert_eq!([(); 3].map(|()| connection.read())[2].items().len(), 1);
-    }
+    block(&mut pooled, "ZADD app:rq:wip:a 1 started:first");
+    block(c, sign_off);
     assert!(skipped.run("BLPOP app:rq:queue:a 0.01").is_nil());
     assert!(none.run(burst).is_nil());
     other.run("GET other");

@@ -12,9 +12,6 @@ use crate::transaction::{Unit, is_rq_queue};
 pub(super) struct Unstarted {
     /// True once the connection has sent a worker's heartbeat. Other clients keep what they pop.
     is_worker: bool,
-    /// True once a heartbeat has followed the pop, which shows that RQ could load the job. One that it
-    /// cannot load would make the next worker exit too.
-    is_loaded: bool,
     /// The put-back. The start of the job replaces it, on any connection.
     held: Option<Box<(Unit, HeldJob)>>,
 }
@@ -30,7 +27,6 @@ impl Unstarted {
 
     /// Takes the command that would undo a pop.
     pub(super) fn on_pop(&mut self, executor: &Executor, put_back: impl FnOnce() -> Option<Call>) {
-        self.is_loaded = false;
         if let Some(push) = self.is_worker.then(put_back).flatten()
             && let [_, row, id] = push.args()
             && is_rq_queue(row)
@@ -49,11 +45,17 @@ impl Unstarted {
         if let Some((row, id)) = unit.started_rq_job() {
             drop(executor.hold_id(row, id));
             self.forget();
-        } else if unit.fetches_job() || unit.changes_rq_job() && !self.is_loaded {
+        } else if unit.fetches_job() {
             self.forget();
-        } else if unit.is_rq_workers_write() {
-            (self.is_worker, self.is_loaded) = (true, true);
+        // The worker signs off. It may be unable to load the job, which must not stop all others too.
+        } else if unit.changes_rq_job()
+            && let Some((Unit::Call(push), _)) = self.held.as_deref()
+            && let [_, row, id] = push.args()
+            && !executor.remember(Some(row), id)
+        {
+            self.forget();
         }
+        self.is_worker |= unit.is_rq_workers_write();
         false
     }
 }

@@ -1,7 +1,8 @@
 //! The IDs of the jobs that a listener has popped recently, and whose next push looks like a producer's.
 //!
 //! A message of Celery's protocol 1 counts its retries only in its body, which may be pickled or
-//! compressed. Sidekiq's scheduler enqueues a due job as any client does.
+//! compressed. Sidekiq's scheduler enqueues a due job as any client does. The IDs of the jobs that RQ has
+//! left unstarted are kept here too.
 
 use std::collections::HashSet;
 use std::hash::BuildHasher;
@@ -49,12 +50,18 @@ impl Executor {
 
     /// Takes the `job` that `unit` has fetched.
     pub(crate) fn note_fetched(&self, unit: &Unit, job: &[u8]) {
-        sidekiq_id(job).inspect(|id| self.remember(unit.first_row(), id));
+        if let Some(id) = sidekiq_id(job) {
+            self.remember(unit.first_row(), id);
+        }
     }
 
-    fn remember(&self, row: Option<&Bytes>, id: &[u8]) {
+    /// Returns false if the ID was remembered already.
+    pub(crate) fn remember(&self, row: Option<&Bytes>, id: &[u8]) -> bool {
         let queues = &self.store.0.queues;
-        queues.of(row).popped.insert(queues.hasher.hash_one(id));
+        let (digest, ids) = (queues.hasher.hash_one(id), &mut queues.of(row).popped);
+        let is_new = !ids.contains(digest);
+        ids.insert(digest);
+        is_new
     }
 
     pub(crate) fn mark_retry(&self, unit: &mut Unit) {
