@@ -305,22 +305,23 @@ fn in_a_long_outage_rq_gets_its_job_back_and_sidekiq_waits_to_store_a_dead_one()
 #[test]
 #[ignore = "slow"]
 fn a_node_that_is_cut_off_closes_connections_whose_outcome_is_unknown() {
-    let cluster = Cluster::start(&["--nodes", "2", "--replicas", "1", "--masters", "1"]);
-    let member = cluster.json(&["status"])["chains"][0]["members"][0]["node"].as_u64();
-    let member = member.expect("a node ID");
-    let [mut popper, mut worker] =
-        [(); 2].map(|()| Connection::open_when_serving(cluster.resp_addr(3 - member)));
-    popper.run("RPUSH jobs a");
-    worker.run("HSET rq:worker:w a 1");
-    signal(cluster.pid(member), Signal::STOP);
+    let mut cluster = Cluster::start(&["--nodes", "2", "--masters", "1"]);
+    let (head, tail) = (cluster.with_role(1, "head"), cluster.with_role(1, "tail"));
+    let open = |cluster: &Cluster| Connection::open_when_serving(cluster.resp_addr(head));
+    let [mut popper, mut worker] = [(); 2].map(|()| open(&cluster));
+    cluster.kill_master(1);
+    popper.run("RPUSH jobs a").integer();
+    worker.run("HSET rq:worker:w a 1").integer();
+    // The head still has its lease, so it logs these batches, which cannot commit.
+    signal(cluster.pid(tail), Signal::STOP);
     popper.send(&["BLPOP", "jobs", "0"]);
     worker.send(&["HSET", "rq:worker:w", "a", "2"]);
-    let are_closed = [popper.is_closed(), worker.is_closed()];
-    signal(cluster.pid(member), Signal::CONT);
-    assert_eq!(are_closed, [true; 2]);
-    let mut other = Connection::open_when_serving(cluster.resp_addr(3 - member));
+    let are_closed = popper.is_closed() && worker.is_closed();
+    signal(cluster.pid(tail), Signal::CONT);
+    assert!(are_closed);
     wait_until("their outcomes are known", || {
-        cluster.gauge(3 - member, "catena_resp_connections") == 1.0
+        cluster.gauge(head, "catena_resp_connections") == 0.0
     });
-    assert_eq!(other.run("BLPOP jobs 60"), Value::bulks(&["jobs", "a"]));
+    let popped = open(&cluster).run("BLPOP jobs 60");
+    assert_eq!(popped, Value::bulks(&["jobs", "a"]));
 }
