@@ -325,3 +325,32 @@ fn a_node_that_is_cut_off_closes_connections_whose_outcome_is_unknown() {
     let popped = open(&cluster).run("BLPOP jobs 60");
     assert_eq!(popped, Value::bulks(&["jobs", "a"]));
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_pop_that_a_restore_interrupts_is_put_back_only_after_it() {
+    let mut cluster = Cluster::start(&["--nodes", "3", "--replicas", "2", "--masters", "1"]);
+    // The queue is on nodes 1 and 2, and the key of the restore on nodes 1 and 3.
+    for change in ["chain split 1 --at resp/0/r", "chain move 2 2 3"] {
+        let words = Vec::from_iter(change.split(' '));
+        wait_until(change, || cluster.run(&words).status == 0);
+    }
+    assert_eq!(cluster.with_role(1, "tail"), 2);
+    let mut popper = Connection::open_when_serving(cluster.resp_addr(1));
+    wait_until("both shards commit", || {
+        popper.run("SET z 1") == Value::ok()
+    });
+    cluster.kill_master(1);
+    popper.run("RPUSH jobs a").integer();
+    signal(cluster.pid(2), Signal::STOP);
+    popper.send(&["BLPOP", "jobs", "0"]);
+    begin_restore(&cluster);
+    let is_closed = popper.is_closed();
+    signal(cluster.pid(2), Signal::CONT);
+    assert!(is_closed);
+    wait_until("the connection has ended", || {
+        cluster.gauge(1, "catena_resp_connections") == 0.0
+    });
+    cluster.run(&["get", "resp/0/jobs"]).ended(3);
+    assert_eq!(end_restore(&cluster).run("LPOP jobs").text(), "a");
+}

@@ -94,18 +94,9 @@ impl Connection {
         held: Option<(Unit, HeldJob)>,
         executor: Executor,
     ) -> &mut Abandoned {
-        let abandoned = self.abandoned.get_or_insert_with(|| {
-            Box::new(Abandoned {
-                writes: VecDeque::new(),
-                stored: Vec::new(),
-                reads_on: false,
-                resent: None,
-                starts_at: Instant::now(),
-                entry: None,
-                charge: Charge::for_input(&self.resources.budget, executor.party),
-                executor,
-            })
-        });
+        let abandoned = self
+            .abandoned
+            .get_or_insert_with(|| Box::new(Abandoned::new(executor)));
         let unpaid = self.unpaid.take();
         if let Some((unit, job)) = held {
             abandoned.add(Write { unit, unpaid, job });
@@ -115,6 +106,19 @@ impl Connection {
 }
 
 impl Abandoned {
+    fn new(executor: Executor) -> Self {
+        Self {
+            writes: VecDeque::new(),
+            stored: Vec::new(),
+            reads_on: false,
+            resent: None,
+            starts_at: Instant::now(),
+            entry: None,
+            charge: Charge::for_input(&executor.resources.budget, executor.party),
+            executor,
+        }
+    }
+
     fn add(&mut self, mut write: Write) {
         write.unit.mark_overdue();
         write.job.set_progress(Progress::Abandoned);
@@ -326,8 +330,44 @@ pub(super) fn warn_of_loss(why: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Store;
+    use crate::limits::MEMORY_BYTES_MAX;
+    use crate::store::Resources;
     use crate::transaction::Exec;
     use crate::transaction::driver::unit;
+
+    #[tokio::test(start_paused = true)]
+    async fn without_memory_only_the_writes_that_have_replaced_others_are_kept() {
+        let store = Store::new(Box::new(|| Box::pin(std::future::pending())));
+        let resources = Arc::new(Resources::new(store.clone(), |bytes| bytes));
+        let (budget, party) = (Arc::clone(&resources.budget), store.party(1));
+        let executor = Executor {
+            store,
+            resources,
+            party,
+            meter: Arc::default(),
+        };
+        let push = |id| unit(&format!(r#"RPUSH queue:a {{"jid":"{id}","created_at":1}}"#));
+        let earlier = executor.hold_job(&mut push("resent"), Instant::now());
+        let mut others = Charge::for_input(&budget, party);
+        others.set(MEMORY_BYTES_MAX);
+
+        let mut abandoned = Abandoned::new(executor);
+        for id in ["resent", "new"] {
+            abandoned.add_record(push(id)).await;
+        }
+        let phase = watch::Sender::default();
+        let mut wire = Wire::new(Box::new(tokio::io::empty()), &budget, phase.subscribe());
+        abandoned
+            .collect(&mut wire, Parser::default(), Database::default())
+            .await;
+        assert!(earlier.is_some_and(|job| job.is_replaced()));
+        let kept = abandoned
+            .writes
+            .iter()
+            .map(|write| write.unit.job_identity());
+        assert!(kept.eq([push("resent").job_identity()]));
+    }
 
     #[test]
     fn only_a_repeatable_record_is_repeated_after_an_unknown_outcome() {
