@@ -1,9 +1,10 @@
 //! A blocking RESP client that shows exactly what a server sends. It shares no code with the server.
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 
 use catena_testkit::{WAIT_TIMEOUT, wait_until};
+use socket2::{Domain, Socket, Type};
 
 /// A reply in RESP2 or RESP3.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -150,6 +151,16 @@ impl Connection {
     #[track_caller]
     pub(crate) fn open(addr: SocketAddr) -> Self {
         Self::over(socket(addr))
+    }
+
+    /// Connects as a client on another host, whose loopback address is `host`.
+    pub(crate) fn open_from(host: IpAddr, addr: SocketAddr) -> Self {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
+        (socket.bind(&SocketAddr::new(host, 0).into()))
+            .and_then(|()| socket.connect(&addr.into()))
+            .and_then(|()| socket.set_read_timeout(Some(WAIT_TIMEOUT)))
+            .expect("connected");
+        Self::over(socket.into())
     }
 
     /// Connects once the node serves reads, as after a restart. A killed process may keep its port

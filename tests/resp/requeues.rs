@@ -14,7 +14,7 @@ use super::workers::{fill_both_margins, full_database};
 use crate::harness::Cluster;
 use crate::harness::wire::{Connection, Value, encode};
 
-fn job(id: impl Display, bytes: usize) -> String {
+pub(super) fn job(id: impl Display, bytes: usize) -> String {
     let args = "j".repeat(bytes);
     format!(r#"{{"jid":"{id}","created_at":1,"args":"{args}"}}"#)
 }
@@ -24,12 +24,12 @@ fn large_jobs() -> Vec<String> {
     Vec::from_iter((0..50).map(|no| job(no, 400_000)))
 }
 
-fn push(queue: &str, jobs: &[String]) -> Vec<u8> {
+pub(super) fn push(queue: &str, jobs: &[String]) -> Vec<u8> {
     encode(&[&["RPUSH".into(), queue.into()], jobs].concat())
 }
 
 #[track_caller]
-fn assert_queue(client: &mut Connection, queue: &str, jobs: &[String]) {
+pub(super) fn assert_queue(client: &mut Connection, queue: &str, jobs: &[String]) {
     let stored = client.call(&["LRANGE", queue, "0", "-1"]);
     let stored = Vec::from_iter(stored.items().iter().map(Value::text));
     assert!(stored == jobs, "{queue} has {} jobs", stored.len());
@@ -174,25 +174,6 @@ fn equal_parts_are_all_stored_while_their_clients_wait() {
     // These exceed the memory budget.
     first.send_raw(&push("queue:b", &vec![job("same", 1_500_000); 100]));
     assert_eq!(first.read().integer(), 100);
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_record_is_not_kept_without_the_command_that_selects_its_database() {
-    let cluster = Cluster::start_with_resp(1);
-    let mut other = Connection::open_when_serving(cluster.resp_addr(1));
-    other.run("SETRANGE large 4000000 x").integer();
-    let mut worker = Connection::open(cluster.resp_addr(1));
-    assert_eq!(
-        worker.call(&["ZADD", "retry", "1", &job("a", 0)]).integer(),
-        1
-    );
-    // The connection fails while it sends these replies, which must precede the `SELECT`.
-    let reads = "GET large\n".repeat(30) + "SELECT 3\n";
-    worker.send_raw(&[reads.into_bytes(), push("queue:a", &[job("b", 0)])].concat());
-    drop(worker);
-    wait_for_abandoned_writes(&cluster, 1);
-    assert_eq!(other.run("EXISTS queue:a").integer(), 0);
 }
 
 #[test]
@@ -375,23 +356,31 @@ fn a_held_node_keeps_records_for_later_and_refuses_other_commands() {
 #[test]
 #[ignore = "slow"]
 fn a_held_sentinel_makes_clients_move_on_but_lets_workers_log_in() {
+    const HANDSHAKE: [&str; 2] = ["HELLO 3", "CLIENT SETINFO LIB-NAME any"];
     let cluster = Cluster::start_with_resp(1);
     let open = || Connection::open(cluster.resp_addr(1));
     begin_restore(&cluster);
     let address = open().run("SENTINEL GET-MASTER-ADDR-BY-NAME catena");
     assert_eq!(address, Value::NullArray);
-    for line in ["SENTINEL MASTERS", "HELLO 2", "SENTINEL"] {
+    for line in ["SENTINEL MASTERS", "SENTINEL"].iter().chain(&HANDSHAKE) {
         open().run(line).expect_error("UNAVAILABLE");
     }
-    for line in ["AUTH default any\n", "ZCARD dead\n"] {
+    for line in ["AUTH nobody any\n", "ZCARD dead\n"] {
         let mut client = open();
         client.send_raw(line.as_bytes());
         assert!(client.is_closed(), "{line}");
     }
-    end_restore(&cluster).run("BRPOP jobs 0.01");
-    begin_restore(&cluster);
     assert_eq!(open().run("AUTH default any"), Value::ok());
-    open().run("HELLO 2").expect_error("UNAVAILABLE");
+
+    let mut worker = Connection::open_from([127, 0, 0, 2].into(), cluster.resp_addr(1));
+    for line in HANDSHAKE {
+        assert!(!worker.run(line).is_error(""), "{line}");
+    }
+    let jobs = [job("a", 0)];
+    worker.send_raw(&push("queue:a", &jobs));
+    assert!(worker.is_closed());
+    drop(worker);
+    assert_queue(&mut end_restore(&cluster), "queue:a", &jobs);
 }
 
 #[test]

@@ -280,6 +280,10 @@ fn a_node_that_is_cut_off_refuses_handshakes_as_soon_as_queries() {
     wait_until("the node finds that it is alone", || {
         client.run("SENTINEL MASTERS").is_error("UNAVAILABLE")
     });
+    // These may be workers that have no other node for their jobs.
+    assert_eq!(connect().run("AUTH default any"), Value::ok());
+    let mut direct = Connection::open_from([127, 0, 0, 2].into(), cluster.resp_addr(3 - frozen));
+    assert_eq!(direct.run("HELLO 2").items().len(), 14);
     for (connection, command) in &mut handshakes {
         connection.send(&[*command]);
     }

@@ -28,6 +28,7 @@ mod limits;
 mod lua;
 mod memory;
 mod node;
+mod recent;
 mod reply;
 pub mod request;
 mod sentinel;

@@ -35,7 +35,7 @@ impl Connection {
                 return Ok(());
             }
             if matches!(spec.handler, Handler::Local(Local::Sentinel)) {
-                self.listener.sentinel.on_query();
+                self.note_sentinel_client();
             }
         }
         self.is_closing = true;
@@ -68,20 +68,16 @@ impl Connection {
     /// Runs a command with which a worker sets up its connection. Returns false if it is another one,
     /// or fails.
     async fn prepare_record(&mut self, spec: &Spec, args: &[Bytes]) -> bool {
-        let is_handshake = matches!(spec.handler, Handler::Local(Local::Auth | Local::Hello));
-        let is_setup = match spec.handler {
-            Handler::Local(Local::Client) => word(&args[1]) == "setname",
-            Handler::Local(Local::Select) => true,
-            _ => is_handshake,
-        };
-        if !is_setup || self.multi.is_open() {
+        let is_client = |name| spec.name == "client" && word(&args[1]) == name;
+        let is_needed = matches!(spec.name, "auth" | "select") || is_client("setname");
+        if !(is_needed || spec.name == "hello" || is_client("setinfo")) || self.multi.is_open() {
             return false;
         }
         let Ok(reply) = self.run_local(spec, args).await else {
             return false;
         };
         // Lettuce asks only the first sentinel that accepts its handshake.
-        if is_handshake && self.listener.sentinel.is_in_use() && !self.is_workers_login(spec) {
+        if !is_needed && self.is_sentinel_client() {
             return false;
         }
         self.push(Unit::Ready(reply));

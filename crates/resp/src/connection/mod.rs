@@ -362,7 +362,7 @@ impl Connection {
             tracker.on_command();
         }
         let is_handshake =
-            std::mem::take(&mut self.is_new) && matches!(spec.name, "hello" | "auth" | "ping");
+            std::mem::take(&mut self.is_new) && matches!(spec.name, "hello" | "ping");
         let unit = match spec.handler {
             Handler::Control(control) => return Box::pin(self.control(control, args)).await,
             _ if self.multi.is_open() => self.multi.queue(spec, args).map(Unit::Ready),
@@ -387,12 +387,8 @@ impl Connection {
                 let mut outcome = Box::pin(self.run_local(spec, &args)).await;
                 if is_handshake
                     && outcome.is_ok()
-                    && !self.is_workers_login(spec)
-                    && let Err(error) = Box::pin(self.check_handshake()).await
+                    && let Err(refusal) = Box::pin(self.check_handshake()).await
                 {
-                    let Some(refusal) = sentinel::refusal_of(&args, error) else {
-                        return Ok(());
-                    };
                     outcome = Err(refusal);
                 }
                 self.send(outcome);

@@ -6,7 +6,7 @@ use futures::future::select_ok;
 
 use super::Connection;
 use crate::INTERNAL_PREFIX;
-use crate::commands::{Outcome, Spec, bad_subcommand, quoted, word};
+use crate::commands::{Outcome, bad_subcommand, quoted, word};
 use crate::info::DATABASE_ROWS;
 use crate::reply::{ErrorKind, Reply};
 use crate::sentinel::{Address, SERVICE_NAME, View};
@@ -128,6 +128,7 @@ pub(super) fn refusal_of(args: &[Bytes], error: Reply) -> Option<Reply> {
 impl Connection {
     pub(super) async fn sentinel(&mut self, args: &[Bytes]) -> Outcome {
         let query = Query::parse(args)?;
+        self.note_sentinel_client();
         // Clients ask right after their node has failed, when the last probe may still show it as
         // up.
         self.listener.sentinel.refresh().await;
@@ -177,6 +178,7 @@ impl Connection {
     /// So a failed read counts only on a node that lacks a majority.
     pub(super) async fn check_handshake(&mut self) -> Result<(), Reply> {
         if self.listener.sentinel.lacks_majority()
+            && self.is_sentinel_client()
             && let Err(refusal) = self.check_reading().await
         {
             self.is_closing = true;
@@ -185,10 +187,16 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns true if the command has logged in a user who has workers. That handshake is never
-    /// refused, because Sidekiq may have no other node for its jobs. Lettuce prefers `HELLO`.
-    pub(super) fn is_workers_login(&self, spec: &Spec) -> bool {
-        spec.name == "auth" && self.executor.as_ref().is_ok_and(Executor::has_workers)
+    pub(super) fn note_sentinel_client(&self) {
+        let host = self.session.description().from.ip();
+        self.listener.sentinel.add_client(host, &self.access.user());
+    }
+
+    /// Returns true if the connection's user has queried this sentinel from the same host. Any other
+    /// client may be a worker that has only this node for its jobs.
+    pub(super) fn is_sentinel_client(&self) -> bool {
+        let host = self.session.description().from.ip();
+        self.listener.sentinel.has_client(host, &self.access.user())
     }
 
     /// Returns the user's first row and an internal one, each with the executor that may read it.

@@ -26,7 +26,7 @@ pub(crate) enum Wait {
 #[derive(Debug)]
 pub(crate) struct Description {
     pub(crate) id: u64,
-    from: SocketAddr,
+    pub(crate) from: SocketAddr,
     local: SocketAddr,
     opened: Instant,
     /// `None` until the connection has authenticated.

@@ -10,6 +10,8 @@ mod tests;
 mod view;
 
 use std::fmt::Debug;
+use std::hash::{BuildHasher, RandomState};
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -25,6 +27,7 @@ pub use self::monitor::Report;
 use self::monitor::{Monitor, Now, PROBE_TIMEOUT};
 pub use self::view::Address;
 pub(crate) use self::view::{SERVICE_NAME, View};
+use crate::recent::RecentDigests;
 use crate::store::now_us;
 
 /// Time between two checks for probes that are due.
@@ -52,6 +55,9 @@ pub(crate) struct Sentinel {
     view: watch::Sender<Arc<View>>,
     /// The latest result of [`Monitor::confirmed_at`].
     confirmed_at: watch::Sender<Option<Instant>>,
+    /// The hosts that have sent a query, each with its user.
+    clients: Mutex<RecentDigests>,
+    hasher: RandomState,
 }
 
 fn now() -> Now {
@@ -72,6 +78,8 @@ impl Sentinel {
             wake: Notify::new(),
             view: watch::Sender::new(Arc::new(View::alone(&address))),
             confirmed_at: watch::Sender::new(None),
+            clients: Mutex::default(),
+            hasher: RandomState::new(),
             address,
         }
     }
@@ -99,16 +107,15 @@ impl Sentinel {
         monitor.on_probe(now(), from, master)
     }
 
-    /// Returns true once a client of the cluster has used Sentinel.
-    pub(crate) fn is_in_use(&self) -> bool {
-        self.monitor.lock().is_active()
+    /// Remembers that `user` has sent a query from `host`.
+    pub(crate) fn add_client(&self, host: IpAddr, user: &str) {
+        let digest = self.hasher.hash_one((host, user));
+        self.clients.lock().insert(digest);
     }
 
-    /// Records a client's query, and returns the time from which the peers are probed again.
-    pub(crate) fn on_query(&self) -> Instant {
-        let since = self.monitor.lock().on_query(now());
-        self.wake.notify_one();
-        since
+    pub(crate) fn has_client(&self, host: IpAddr, user: &str) -> bool {
+        let digest = self.hasher.hash_one((host, user));
+        self.clients.lock().contains(digest)
     }
 
     /// Waits until every node in the view has just responded, and knows the view's master.
@@ -116,7 +123,8 @@ impl Sentinel {
         if self.peers.get().is_none() {
             return;
         }
-        let since = self.on_query();
+        let since = self.monitor.lock().on_query(now());
+        self.wake.notify_one();
         let mut confirmed_at = self.confirmed_at.subscribe();
         let confirming = confirmed_at.wait_for(|at| *at >= Some(since));
         let _ = timeout(QUERY_TIMEOUT, confirming).await;

@@ -4,7 +4,6 @@
 //! compressed. Sidekiq's scheduler enqueues a due job as any client does. The IDs of the jobs that RQ has
 //! left unstarted are kept here too.
 
-use std::collections::HashSet;
 use std::hash::BuildHasher;
 
 use bytes::Bytes;
@@ -13,29 +12,6 @@ use super::Executor;
 use crate::commands::Call;
 use crate::reply::Reply;
 use crate::transaction::{Unit, id_in_protocol_1, sidekiq_id};
-
-/// The number of later tasks for which an ID is remembered at least. It fills a table of 1 MiB.
-const IDS_MAX: usize = 100_000;
-
-/// The digests of the IDs of one user in one database.
-#[derive(Debug, Default)]
-pub(super) struct PoppedIds {
-    earlier: HashSet<u64>,
-    current: HashSet<u64>,
-}
-
-impl PoppedIds {
-    fn insert(&mut self, digest: u64) {
-        if self.current.len() >= IDS_MAX {
-            self.earlier = std::mem::take(&mut self.current);
-        }
-        self.current.insert(digest);
-    }
-
-    fn contains(&self, digest: u64) -> bool {
-        self.current.contains(&digest) || self.earlier.contains(&digest)
-    }
-}
 
 impl Executor {
     /// Takes the reply of a blocking command.
@@ -70,18 +46,5 @@ impl Executor {
             let digest = queues.hasher.hash_one(id);
             queues.of(Some(row)).popped.contains(digest)
         });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_id_is_remembered_for_a_bounded_number_of_later_ones() {
-        let (mut ids, count) = (PoppedIds::default(), IDS_MAX as u64);
-        (0..=2 * count).for_each(|digest| ids.insert(digest));
-        assert!(ids.contains(count) && ids.contains(2 * count));
-        assert!(!ids.contains(count - 1));
     }
 }

@@ -19,9 +19,9 @@ use super::Executor;
 use super::credit::{Credit, Pool};
 use super::failure::Failure;
 use super::held::HeldJobs;
-use super::popped::PoppedIds;
 use crate::keyspace::database_of;
 use crate::limits::DATABASES;
+use crate::recent::RecentDigests;
 use crate::transaction::Unit;
 use crate::transaction::events::ROW_TTL;
 
@@ -58,7 +58,8 @@ pub(super) struct Queue {
     routes_at: Option<Instant>,
     pub(super) unrecorded: Unrecorded,
     pub(super) held: HeldJobs,
-    pub(super) popped: PoppedIds,
+    /// The IDs of popped jobs.
+    pub(super) popped: RecentDigests,
 }
 
 impl Queue {
