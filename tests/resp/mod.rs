@@ -7,6 +7,7 @@
 
 mod blocking;
 mod bounds;
+mod broken_pipelines;
 mod bulk;
 mod collection_rows;
 mod collections;

@@ -9,7 +9,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -17,28 +16,24 @@ use super::Connection;
 use super::blocking::ROOM_POLL_INTERVAL;
 use super::parts::{Parts, size_of_write};
 use super::rates::{Cost, pay_or_delay};
+use super::rest::{Rest, Unreadable};
 use super::wire::Wire;
 use crate::Access;
-use crate::commands::{Call, Cancellation, Handler, resolve};
-use crate::keyspace::Database;
+use crate::commands::{Call, Cancellation};
 use crate::limits::{INPUT_WAIT_TIMEOUT, MEMORY_EXEMPT_BYTES, RETRY_TIMEOUT};
 use crate::memory::Charge;
 use crate::node::Phase;
 use crate::reply::{ErrorKind, Reply};
-use crate::request::{Limits, Parser};
 use crate::store::{Executor, HeldJob, Pipeline, Progress};
-use crate::transaction::{Unit, is_requeue};
+use crate::transaction::Unit;
 
 /// Time for which the worker may send a push again. Celery does so within a second.
 const RESEND_WINDOW: Duration = Duration::from_secs(3);
 /// Interval at which waiting writes check whether they were replaced, or may run.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The memory that is charged beyond the size of a connection's writes, for their task. This also
-/// bounds the number of such tasks.
+/// The memory that is charged beyond the size of a connection's writes, for their task and their
+/// handles. This also bounds the number of such tasks.
 const OVERHEAD_BYTES: usize = MEMORY_EXEMPT_BYTES + (64 << 10);
-/// The number of pipelined commands among which records are kept, and whose handles that overhead covers.
-/// Sidekiq sends at most one for each of its threads.
-const COMMANDS_MAX: usize = 256;
 
 /// The writes that a connection has left, in order.
 pub(super) struct Abandoned {
@@ -80,6 +75,17 @@ impl Connection {
             }
         }
         self.keep(Some((push, executor.hold(&row))), executor);
+    }
+
+    /// Closes the connection without a reply, so that a client that is still there sends its command to
+    /// another node. The records in the rest of the input are kept.
+    pub(super) fn drop_command(&mut self) {
+        self.is_closing = true;
+        // The data commands of a subscriber may be invalid.
+        if let (true, Ok(executor)) = (self.session.subscriptions.is_empty(), self.executor.clone())
+        {
+            self.abandon(None, executor);
+        }
     }
 
     /// Keeps the `held` write, which has not been executed, and the records in the rest of the input,
@@ -145,10 +151,11 @@ impl Abandoned {
         tokio::task::yield_now().await;
     }
 
-    pub(super) async fn add_parts(&mut self, parts: Parts) {
+    /// Adds the records among the connection's `pending` units, and the `parts` behind them.
+    pub(super) async fn add_unexecuted(&mut self, pending: VecDeque<Unit>, parts: Parts) {
         self.stored = parts.stored;
-        for part in parts.unexecuted {
-            self.add_record(part).await;
+        for unit in pending.into_iter().chain(parts.unexecuted) {
+            self.add_record(unit).await;
         }
     }
 
@@ -160,14 +167,8 @@ impl Abandoned {
     }
 
     /// Adds the records that the client has sent or is still sending, and takes over their memory.
-    pub(super) async fn collect(
-        &mut self,
-        wire: &mut Wire,
-        mut parser: Parser,
-        database: Database,
-    ) {
-        let is_complete = !self.reads_on || self.read_records(wire, &mut parser, database).await;
-        drop(parser);
+    pub(super) async fn collect(&mut self, wire: &mut Wire, rest: Rest) {
+        let is_complete = !self.reads_on || self.read_records(wire, rest).await;
         if self.writes.is_empty() {
             return;
         }
@@ -192,32 +193,24 @@ impl Abandoned {
     }
 
     /// Returns true if it has reached the end of the input.
-    async fn read_records(&mut self, wire: &mut Wire, parser: &mut Parser, of: Database) -> bool {
-        let mut commands = 0;
+    async fn read_records(&mut self, wire: &mut Wire, mut rest: Rest) -> bool {
         loop {
-            let args = match parser.next_part(&mut wire.input, &Limits::AUTHENTICATED, is_requeue) {
-                Ok(Some(args)) if commands < COMMANDS_MAX => args,
-                Ok(Some(_)) | Err(_) => return false,
+            match rest.next(&mut wire.input) {
+                Ok(Some(unit)) => self.add_record(unit).await,
+                Err(Unreadable) => return false,
                 Ok(None) => {
-                    let bytes = self.bytes() + parser.held_bytes() + wire.unparsed_bytes();
+                    let bytes = self.bytes() + rest.held_bytes() + wire.unparsed_bytes();
                     // The earlier copy of a record that is sent again is freed within this time.
                     let deadline = Instant::now() + RETRY_TIMEOUT;
                     let has_room = wire.is_ahead()
                         || wire.input_charge.try_grow(bytes)
                         || wire.input_charge.set_before(bytes, deadline).await;
-                    let is_sending = !self.writes.is_empty() || parser.is_within_command();
-                    if has_room && wire.receive_rest(is_sending).await {
-                        continue;
+                    let is_sending = !self.writes.is_empty() || rest.is_incomplete();
+                    if !(has_room && wire.receive_rest(is_sending).await) {
+                        return !rest.is_incomplete() && wire.input.is_empty();
                     }
-                    return !parser.is_within_command() && wire.input.is_empty();
                 }
-            };
-            commands += usize::from(!parser.is_within_command());
-            // Another kind of command could change the meaning of later ones.
-            let Some(unit) = data_command(args, of) else {
-                return false;
-            };
-            self.add_record(unit).await;
+            }
         }
     }
 
@@ -308,12 +301,6 @@ impl Abandoned {
     }
 }
 
-fn data_command(args: Vec<Bytes>, database: Database) -> Option<Unit> {
-    let spec = resolve(&args).ok();
-    let spec = spec.filter(|spec| matches!(spec.handler, Handler::Data(..)))?;
-    Call::new(spec, args, database).ok().map(Unit::Call)
-}
-
 /// Returns true if an abandoned `unit` may succeed after an error of this `kind`, and is not stored
 /// twice then.
 pub(super) fn can_repeat(unit: &Unit, kind: ErrorKind) -> bool {
@@ -358,9 +345,7 @@ mod tests {
         }
         let phase = watch::Sender::default();
         let mut wire = Wire::new(Box::new(tokio::io::empty()), &budget, phase.subscribe());
-        abandoned
-            .collect(&mut wire, Parser::default(), Database::default())
-            .await;
+        abandoned.collect(&mut wire, Rest::default()).await;
         assert!(earlier.is_some_and(|job| job.is_replaced()));
         let kept = abandoned
             .writes

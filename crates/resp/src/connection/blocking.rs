@@ -155,10 +155,9 @@ impl Connection {
         // Later commands may have arrived during the wait.
         self.recent_script = None;
         self.authorize();
-        match reply {
+        match reply.filter(|_| !self.wire.has_hung_up) {
             // The client is gone, or the node is stopping and the client must go to another one.
-            None => self.is_closing = true,
-            Some(_) if self.wire.has_hung_up => self.drop_command(),
+            None => self.drop_command(),
             Some(reply) => self.send(Ok(reply)),
         }
     }

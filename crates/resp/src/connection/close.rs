@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use super::Connection;
 use super::abandoned::Abandoned;
+use super::rest::Rest;
 use crate::Access;
 
 impl Connection {
@@ -17,6 +18,9 @@ impl Connection {
     ) -> Option<(Box<Abandoned>, Box<dyn Access>)> {
         if ran.is_err() {
             self.invalidate_redirected();
+            self.wire.discard_output();
+            self.authorize();
+            self.drop_command();
         }
         // Closing the socket may take long, and the subscriptions must not count meanwhile.
         self.mailbox.close("the connection has ended");
@@ -33,8 +37,10 @@ impl Connection {
             failed => failed,
         };
         if let Some(writes) = &mut self.abandoned {
-            writes.add_parts(*self.parts.unwrap_or_default()).await;
-            writes.collect(&mut wire, self.parser, database).await;
+            let parts = *self.parts.unwrap_or_default();
+            writes.add_unexecuted(self.pending, parts).await;
+            let rest = Rest::new(self.interrupted, self.parser, self.multi, database);
+            writes.collect(&mut wire, rest).await;
         }
         if ended.is_ok() {
             ended = wire.close().await;

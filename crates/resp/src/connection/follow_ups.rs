@@ -42,18 +42,18 @@ impl Connection {
         let Some(unit) = self.pending.pop_back() else {
             return Ok(());
         };
-        let reply = self.follow_up(unit).await?;
+        if let Err(why) = self.execute_pending().await {
+            self.pending.push_back(unit);
+            return Err(why);
+        }
+        let reply = self.follow_up(unit).await;
         self.end_long_command(reply.map(|(reply, _)| reply));
         Ok(())
     }
 
-    /// Runs the pending units and then `unit`. Returns its reply and its entry, or `None` if it is
+    /// Runs `unit`, while no other one is pending. Returns its reply and its entry, or `None` if it is
     /// given up.
-    pub(super) async fn follow_up(
-        &mut self,
-        unit: Unit,
-    ) -> io::Result<Option<(Reply, Option<HeldJob>)>> {
-        self.execute_pending().await?;
+    pub(super) async fn follow_up(&mut self, unit: Unit) -> Option<(Reply, Option<HeldJob>)> {
         self.has_sent_record |= unit.is_record();
         let (mut unit, began) = (unit.cancelable(&Arc::default()), Instant::now());
         let executor = self.executor.clone().ok();
@@ -97,7 +97,7 @@ impl Connection {
             }
             _ => {}
         }
-        Ok((!is_given_up).then_some((reply, job)))
+        (!is_given_up).then_some((reply, job))
     }
 
     /// Returns the final reply to `unit`, or null if the input has ended before it was executed.

@@ -22,16 +22,16 @@ const REFUSAL: &str = "UNAVAILABLE this node is cut off from its cluster, or a r
 impl Connection {
     pub(super) async fn accept_while_held(
         &mut self,
-        args: Vec<Bytes>,
+        args: &mut Vec<Bytes>,
         arrived: Instant,
     ) -> io::Result<()> {
-        if let Ok(spec) = self.admit(&args) {
+        if let Ok(spec) = self.admit(args) {
             let opens_block = matches!(spec.handler, Handler::Control(Control::Multi));
             if opens_block || self.multi.would_queue(spec) {
                 return self.accept(args, arrived).await;
             }
             self.execute_pending().await?;
-            if self.keep_record(spec, &args, arrived) || self.prepare_record(spec, &args).await {
+            if self.keep_record(spec, args, arrived) || self.prepare_record(spec, args).await {
                 return Ok(());
             }
             if matches!(spec.handler, Handler::Local(Local::Sentinel)) {
@@ -40,7 +40,7 @@ impl Connection {
         }
         self.is_closing = true;
         let error = Reply::Error(REFUSAL.into(), ErrorKind::Unavailable);
-        if let Some(refusal) = refusal_of(&args, error) {
+        if let Some(refusal) = refusal_of(args, error) {
             self.push(Unit::Ready(refusal));
         }
         Ok(())
@@ -49,9 +49,8 @@ impl Connection {
     /// Keeps the command if it is a record or ends one. The connection then closes without a reply,
     /// so that the worker sends the record to another node if it can.
     fn keep_record(&mut self, spec: &'static Spec, args: &[Bytes], arrived: Instant) -> bool {
-        let unit = self
-            .preview(spec, args)
-            .filter(|_| !self.multi.is_watching());
+        let unit = self.multi.preview(spec, args, self.session.database);
+        let unit = unit.filter(|_| !self.multi.is_conditional());
         let (Some(mut unit), Ok(executor)) = (unit, self.executor.clone()) else {
             return false;
         };

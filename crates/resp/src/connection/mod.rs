@@ -15,6 +15,7 @@ mod multi;
 mod parts;
 mod pushes;
 mod rates;
+mod rest;
 mod scripts;
 mod sentinel;
 mod sentinel_events;
@@ -26,6 +27,7 @@ mod wire;
 
 use std::collections::VecDeque;
 use std::io;
+use std::mem::take;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -95,6 +97,8 @@ struct Connection {
     is_new: bool,
     is_closing: bool,
     parts: Option<Box<Parts>>,
+    /// The command at which the connection has ended, unless it has become a unit.
+    interrupted: Option<Vec<Bytes>>,
     has_sent_record: bool,
     unstarted: Unstarted,
     abandoned: Option<Box<Abandoned>>,
@@ -141,6 +145,7 @@ pub(crate) async fn serve(
         is_new: true,
         is_closing: false,
         parts: None,
+        interrupted: None,
         has_sent_record: false,
         unstarted: Unstarted::default(),
         abandoned: None,
@@ -178,7 +183,7 @@ impl Connection {
                 self.wire.receive(&self.mailbox, usize::MAX).await
             };
             // A worker may have more records on their way.
-            if self.has_sent_record && matches!(received, Ok(Received::End) | Err(_)) {
+            if self.has_sent_record && matches!(received, Ok(Received::End)) {
                 self.authorize();
                 self.drop_command();
             }
@@ -195,15 +200,19 @@ impl Connection {
                 match self.next_command() {
                     Ok(None) if self.has_follow_up() => Box::pin(self.run_follow_up()).await?,
                     Ok(None) => break,
-                    Ok(Some(args)) if self.wire.is_held() => {
-                        Box::pin(self.accept_while_held(args, arrived)).await?;
-                    }
-                    Ok(Some(args)) if self.parser.is_within_command() || self.parts.is_some() => {
-                        Box::pin(self.run_part(args, arrived)).await?;
-                    }
-                    Ok(Some(args)) => {
-                        self.pipeline.has_more = !self.wire.input.is_empty();
-                        self.accept(args, arrived).await?;
+                    Ok(Some(mut args)) => {
+                        let accepted = if self.wire.is_held() {
+                            Box::pin(self.accept_while_held(&mut args, arrived)).await
+                        } else if self.parser.is_within_command() || self.parts.is_some() {
+                            Box::pin(self.run_part(&mut args, arrived)).await
+                        } else {
+                            self.pipeline.has_more = !self.wire.input.is_empty();
+                            self.accept(&mut args, arrived).await
+                        };
+                        if accepted.is_err() {
+                            self.interrupted = (!args.is_empty()).then_some(args);
+                            return accepted;
+                        }
                         if self.unpaid.is_some() || self.has_record() {
                             Box::pin(self.run_follow_up()).await?;
                         }
@@ -326,12 +335,13 @@ impl Connection {
         self.executor.as_ref().map_err(|why| why.clone().into())
     }
 
-    async fn accept(&mut self, args: Vec<Bytes>, arrived: Instant) -> io::Result<()> {
+    /// Takes `args` if they become a unit, or join a block.
+    async fn accept(&mut self, args: &mut Vec<Bytes>, arrived: Instant) -> io::Result<()> {
         self.resources.counters.commands.increment();
-        let admitted = self.admit(&args);
+        let admitted = self.admit(args);
         if let Ok(spec) = admitted
-            && self.is_over_rate(spec, &args, arrived)
-            && !Box::pin(self.admit_over_rate(spec, &args)).await?
+            && self.is_over_rate(spec, args, arrived)
+            && !Box::pin(self.admit_over_rate(spec, args)).await?
         {
             return Ok(());
         }
@@ -346,12 +356,12 @@ impl Connection {
                 return Ok(());
             }
         };
-        self.charge_command(spec, &args);
+        self.charge_command(spec, args);
         self.tally.on_admitted(spec, arrived);
         if !self.session.record_command(spec.name, arrived) {
             self.publish_user();
         }
-        if let Some(reply) = self.reply_to_subscriber(spec, &args) {
+        if let Some(reply) = self.reply_to_subscriber(spec, args) {
             self.push(Unit::Ready(reply));
             return Ok(());
         }
@@ -361,30 +371,31 @@ impl Connection {
         {
             tracker.on_command();
         }
-        let is_handshake =
-            std::mem::take(&mut self.is_new) && matches!(spec.name, "hello" | "ping");
+        let is_handshake = take(&mut self.is_new) && matches!(spec.name, "hello" | "ping");
         let unit = match spec.handler {
             Handler::Control(control) => return Box::pin(self.control(control, args)).await,
-            _ if self.multi.is_open() => self.multi.queue(spec, args).map(Unit::Ready),
+            _ if self.multi.is_open() => self.multi.queue(spec, take(args)).map(Unit::Ready),
             Handler::Data(..) if is_handshake => {
                 let checked = Box::pin(self.check_handshake()).await;
-                checked.and(Call::new(spec, args, self.session.database).map(Unit::Call))
+                checked.and(Call::new(spec, take(args), self.session.database).map(Unit::Call))
             }
-            Handler::Data(..) => Call::new(spec, args, self.session.database).map(Unit::Call),
-            Handler::Eval { .. } => Box::pin(self.unit(spec, args, self.session.database)).await,
+            Handler::Data(..) => Call::new(spec, take(args), self.session.database).map(Unit::Call),
+            Handler::Eval { .. } => {
+                Box::pin(self.unit(spec, take(args), self.session.database)).await
+            }
             Handler::Local(Local::Subscribe(topic) | Local::Unsubscribe(topic)) => {
                 Box::pin(self.execute_pending()).await?;
                 return Box::pin(self.change_subscriptions(spec, topic, &args[1..])).await;
             }
             // A caching client sends this before each read, which must not end its pipeline.
-            Handler::Local(Local::Client) if is_caching(&args) => {
+            Handler::Local(Local::Client) if is_caching(args) => {
                 self.set_caching(&args[2]).map(Unit::Ready)
             }
             // Such a command may change the user or the protocol, or scan keys, so the commands
             // before it must have taken effect.
             Handler::Range(_) | Handler::Local(_) => {
                 Box::pin(self.execute_pending()).await?;
-                let mut outcome = Box::pin(self.run_local(spec, &args)).await;
+                let mut outcome = Box::pin(self.run_local(spec, args)).await;
                 if is_handshake
                     && outcome.is_ok()
                     && let Err(refusal) = Box::pin(self.check_handshake()).await

@@ -9,7 +9,7 @@ use catena_client::Seq;
 use super::Connection;
 use super::tracking::is_caching;
 use crate::commands::numbers::integer;
-use crate::commands::{self, Control, Handler, Local, Outcome, Spec};
+use crate::commands::{self, Call, Control, Handler, Local, Outcome, Spec};
 use crate::keyspace::Database;
 use crate::limits::{COMMAND_BYTES_MAX, WATCHED_KEYS_MAX};
 use crate::reply::Reply;
@@ -54,6 +54,35 @@ impl Multi {
 
     pub(super) fn is_watching(&self) -> bool {
         !self.watched.is_empty()
+    }
+
+    /// Returns true if `EXEC` depends on a `WATCH`.
+    pub(super) fn is_conditional(&self) -> bool {
+        self.is_watching() || self.is_watch_lost
+    }
+
+    /// Returns the unit of a data command, or of the block of such commands that it ends. It checks no
+    /// watched key.
+    pub(super) fn preview(
+        &self,
+        spec: &'static Spec,
+        args: &[Bytes],
+        of: Database,
+    ) -> Option<Unit> {
+        let call = |spec: &'static Spec, args: &[Bytes]| {
+            let args = matches!(spec.handler, Handler::Data(..)).then(|| args.to_vec())?;
+            Call::new(spec, args, of).ok().map(Unit::Call)
+        };
+        if matches!(spec.handler, Handler::Control(Control::Exec)) {
+            let commands = self.commands().iter();
+            let units: Option<_> = commands.map(|(spec, args)| call(spec, args)).collect();
+            return units.map(|units| Unit::Exec(Exec::new(units, Vec::new())));
+        }
+        call(spec, args).filter(|_| !self.is_open())
+    }
+
+    pub(super) fn open(&mut self) {
+        self.block = Some(Block::default());
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -110,7 +139,7 @@ impl Multi {
 }
 
 impl Connection {
-    pub(super) async fn control(&mut self, control: Control, args: Vec<Bytes>) -> io::Result<()> {
+    pub(super) async fn control(&mut self, control: Control, args: &[Bytes]) -> io::Result<()> {
         let error = |text| Reply::error(format!("ERR {text}"));
         let reply = match (control, self.multi.is_open()) {
             (Control::Multi, true) => error("MULTI calls can not be nested"),
@@ -119,7 +148,7 @@ impl Connection {
             (Control::Discard, false) => error("DISCARD without MULTI"),
             (Control::Exec, true) => return self.exec().await,
             (Control::Multi, false) => {
-                self.multi.block = Some(Block::default());
+                self.multi.open();
                 Reply::OK
             }
             (Control::Discard, true) => {

@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::mem::take;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -57,15 +58,19 @@ impl Parts {
 }
 
 impl Connection {
-    pub(super) async fn run_part(&mut self, args: Vec<Bytes>, arrived: Instant) -> io::Result<()> {
+    pub(super) async fn run_part(
+        &mut self,
+        args: &mut Vec<Bytes>,
+        arrived: Instant,
+    ) -> io::Result<()> {
         if self.unconfirmed > 0 {
             self.send_confirmations().await?;
         }
         self.execute_pending().await?;
-        let (mut parts, admitted) = (self.parts.take().unwrap_or_default(), self.admit(&args));
+        let (mut parts, admitted) = (self.parts.take().unwrap_or_default(), self.admit(args));
         let database = self.session.database;
-        match (admitted.clone()).and_then(|spec| Call::new(spec, args, database)) {
-            Ok(call) => self.add_part(&mut parts, Unit::Call(call)).await?,
+        match (admitted.clone()).and_then(|spec| Call::new(spec, take(args), database)) {
+            Ok(call) => self.add_part(&mut parts, Unit::Call(call)).await,
             Err(error) => parts.on_reply(error),
         }
         // Later commands may have arrived during a wait.
@@ -84,14 +89,14 @@ impl Connection {
     }
 
     /// Executes `part` and those before it, unless it is set aside.
-    async fn add_part(&mut self, parts: &mut Parts, part: Unit) -> io::Result<()> {
+    async fn add_part(&mut self, parts: &mut Parts, part: Unit) {
         self.has_sent_record = true;
         // The parts that are stored come first.
         if let (None, Ok(executor)) = (&parts.reply, &self.executor) {
             match executor.progress_of(&part) {
                 Some(Progress::Stored) if self.parser.is_within_command() => {
                     parts.unexecuted.push_back(part);
-                    return Ok(());
+                    return;
                 }
                 Some(Progress::Abandoned) => {
                     while let Some(mut skipped) = parts.unexecuted.pop_front() {
@@ -105,13 +110,12 @@ impl Connection {
         parts.unexecuted.push_back(part);
         while let Some(part) = parts.unexecuted.pop_front() {
             self.unpaid = Some(Cost::of(&part));
-            let Some((reply, job)) = self.follow_up(part).await? else {
+            let Some((reply, job)) = self.follow_up(part).await else {
                 self.is_closing = true;
                 break;
             };
             parts.on_stored(job.filter(|_| !matches!(reply, Reply::Error(..))));
             parts.on_reply(reply);
         }
-        Ok(())
     }
 }

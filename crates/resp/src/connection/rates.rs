@@ -16,10 +16,10 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::Connection;
 use super::wire::Grace;
 use crate::Access;
-use crate::commands::{Call, Control, Handler, Local, Spec, word};
+use crate::commands::{Control, Handler, Local, Spec, word};
 use crate::limits::{MEMORY_EXEMPT_BYTES, RATE_WAIT_MAX, WORKER_RATE_WAIT_MAX};
 use crate::store::Executor;
-use crate::transaction::{Exec, Unit};
+use crate::transaction::Unit;
 
 /// The commands with which clients renew and release locks.
 const LOCK_COMMANDS: [&str; 6] = ["del", "eval", "evalsha", "expire", "pexpire", "unlink"];
@@ -98,7 +98,8 @@ impl Connection {
         args: &[Bytes],
     ) -> io::Result<bool> {
         let mut takes_job = false;
-        if let (Some(mut unit), Ok(executor)) = (self.preview(spec, args), &self.executor) {
+        let unit = self.multi.preview(spec, args, self.session.database);
+        if let (Some(mut unit), Ok(executor)) = (unit, &self.executor) {
             executor.mark_retry(&mut unit);
             executor.note_worker(&unit);
             takes_job = unit.takes_job();
@@ -119,6 +120,7 @@ impl Connection {
         if self.belongs_to_workers() {
             let is_admitted = self.wait_as_worker(size_of_command(args), takes_job).await;
             if !is_admitted {
+                self.interrupted = Some(args.to_vec());
                 self.drop_command();
             }
             return Ok(is_admitted);
@@ -139,21 +141,6 @@ impl Connection {
         self.tally.on_rejected(spec);
         self.push(Unit::Ready(self.resources.over_rate()));
         Ok(false)
-    }
-
-    /// Returns the unit of a data command, or of the block of such commands that it ends.
-    pub(super) fn preview(&self, spec: &'static Spec, args: &[Bytes]) -> Option<Unit> {
-        let call = |spec: &'static Spec, args: &[Bytes]| {
-            let args = matches!(spec.handler, Handler::Data(..)).then(|| args.to_vec())?;
-            let call = Call::new(spec, args, self.session.database).ok()?;
-            Some(Unit::Call(call))
-        };
-        if matches!(spec.handler, Handler::Control(Control::Exec)) {
-            let commands = self.multi.commands().iter();
-            let units: Option<_> = commands.map(|(spec, args)| call(spec, args)).collect();
-            return units.map(|units| Unit::Exec(Exec::new(units, Vec::new())));
-        }
-        call(spec, args).filter(|_| !self.multi.is_open())
     }
 
     /// Counts an admitted command. A queued one counts with the end of its block.
@@ -243,16 +230,6 @@ impl Connection {
             self.authorize();
         }
         true
-    }
-
-    /// Closes the connection without a reply, so that a client that is still there sends the command to
-    /// another node.
-    pub(super) fn drop_command(&mut self) {
-        self.is_closing = true;
-        // The rest of a block must not run by itself.
-        if let (false, Ok(executor)) = (self.multi.is_open(), self.executor.clone()) {
-            self.abandon(None, executor);
-        }
     }
 
     /// Counts the replies since the last call, and returns their size.

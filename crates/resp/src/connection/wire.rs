@@ -382,6 +382,11 @@ impl Wire {
         read > 0
     }
 
+    pub(super) fn discard_output(&mut self) {
+        (self.output, self.chunks, self.chunk_bytes) = Default::default();
+        self.output_charge.set(0);
+    }
+
     pub(super) fn discard_input(&mut self) {
         (self.input, self.ahead, self.ahead_bytes) = Default::default();
     }
