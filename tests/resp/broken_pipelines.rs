@@ -75,7 +75,7 @@ fn each_record_is_stored_once_in_its_database_whichever_write_fails() {
             &push(&format!("queue:{no}"), &jobs)[..],
             b"SELECT 3\nMULTI\n",
             &encode(&["ZADD", &format!("{no}:dead"), "1", &job("dead", 5000)]),
-            b"ZREMRANGEBYRANK dead 0 -9\nEXEC\nEVAL return 0\n",
+            b"ZREMRANGEBYRANK dead 0 -9\nEXEC\nEVAL return 0\nCLIENT ID\n",
             &encode(&["ECHO", &"e".repeat(100_000)]),
             &record(&format!("{no}:retry")),
             b"BRPOP empty 0\n",
@@ -107,25 +107,44 @@ fn each_part_of_a_requeue_is_stored_once_whichever_write_fails() {
 
 #[test]
 #[ignore = "slow"]
-fn nothing_is_executed_behind_a_failure_except_for_records_that_are_sure_to_run() {
+fn only_records_of_a_known_user_and_database_are_executed_behind_a_failure() {
     let cluster = Cluster::start_with_resp(1);
     let pipelines = [
-        ("SELECT 0\nDEL large\nFLUSHALL\n", ""),
-        ("WATCH large\nMULTI\n", "EXEC\n"),
-        ("SELECT 0\nMULTI\n", ""),
-        ("SELECT 0\nMULTI\n", "DISCARD\n"),
-        ("SELECT 0\nMULTI\n", "NONE\nEXEC\n"),
-        ("MULTI\nSELECT 3\nEXEC\n", ""),
-        ("SELECT 0\nMULTI\nSELECT 3\nEXEC\n", ""),
-        ("SELECT 99\n", ""),
-        ("AUTH default any\n", ""),
-        ("SELECT 0\nQUIT\n", ""),
-        ("SUBSCRIBE news\n", ""),
+        "SELECT 0\nDEL large\nFLUSHALL\n",
+        "MULTI\nSELECT 3\nEXEC\n",
+        "SELECT 0\nMULTI\nSELECT 3\nEXEC\n",
+        "SELECT 99\n",
+        "AUTH default any\n",
+        "HELLO 3\n",
+        "RESET\n",
     ];
-    let pipelines = (0..).zip(pipelines).map(|(no, (before, after))| {
+    let pipelines = (0..).zip(pipelines).map(|(no, before)| {
         let record = record(&format!("{no}:retry"));
-        (0, [before.as_bytes(), &record, after.as_bytes()].concat())
+        (0, [before.as_bytes(), &record].concat())
     });
     let mut other = serve(&cluster, pipelines);
     assert_eq!(other.run("KEYS *"), Value::bulks(&["0:retry", "large"]));
+}
+
+#[test]
+#[ignore = "slow"]
+fn no_failure_stores_a_record_that_an_intact_connection_would_not() {
+    let cluster = Cluster::start_with_resp(1);
+    let pipelines = [
+        ("WATCH large\nAPPEND large x\nSELECT 0\nMULTI\n", "EXEC\n"),
+        ("SELECT 0\nMULTI\n", ""),
+        ("SELECT 0\nMULTI\n", "DISCARD\n"),
+        ("SELECT 0\nMULTI\n", "NONE\nEXEC\n"),
+        ("QUIT\n", ""),
+        ("POST / HTTP/1.1\n", ""),
+        ("*x\r\n", ""),
+        ("SUBSCRIBE +sdown\n", ""),
+    ];
+    let pipelines = (0..).zip(pipelines).flat_map(|(no, (before, after))| {
+        let record = record(&format!("{no}:retry"));
+        let pipeline = [before.as_bytes(), &record, after.as_bytes()].concat();
+        (0..10).map(move |writes| (writes, pipeline.clone()))
+    });
+    let mut other = serve(&cluster, pipelines);
+    assert_eq!(other.run("KEYS *"), Value::bulks(&["large"]));
 }

@@ -335,6 +335,7 @@ fn a_held_node_keeps_records_for_later_and_refuses_other_commands() {
         assert_eq!(queued, Value::simple("QUEUED"));
         client.send(&["EXEC"]);
     }
+    giving_up.send_raw(&push("queue:c", &jobs[..1]));
     producer.read().expect_error("UNAVAILABLE");
     for mut client in [stopping, failing, giving_up, producer] {
         assert!(client.is_closed());
@@ -346,8 +347,8 @@ fn a_held_node_keeps_records_for_later_and_refuses_other_commands() {
 
     drop(end_restore(&cluster));
     assert_queue(&mut idle, "queue:a", &jobs);
-    assert_eq!(idle.run("EXISTS queue:b retry dead").integer(), 3);
-    assert_eq!(idle.run("DBSIZE").integer(), 4);
+    assert_eq!(idle.run("EXISTS queue:b queue:c retry dead").integer(), 4);
+    assert_eq!(idle.run("DBSIZE").integer(), 5);
     begin_restore(&cluster);
     assert!(idle.is_closed());
     assert!(!cluster.log(1).contains("cannot store the job"));

@@ -145,7 +145,12 @@ impl Connection {
         }
         self.session.description().wait = Wait::None;
         let is_given_up = reply == Reply::Null && self.wire.has_ended();
-        self.end_long_command((!is_given_up).then_some(reply));
+        if is_given_up && self.wire.unparsed_bytes() == 0 {
+            // No record follows, and a wait for one would delay a node that stops.
+            self.is_closing = true;
+        } else {
+            self.end_long_command((!is_given_up).then_some(reply));
+        }
         Ok(())
     }
 

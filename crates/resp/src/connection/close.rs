@@ -19,8 +19,11 @@ impl Connection {
         if ran.is_err() {
             self.invalidate_redirected();
             self.wire.discard_output();
-            self.authorize();
-            self.drop_command();
+            // Nothing may run behind a command that has ended the connection, such as `QUIT`.
+            if !self.is_closing {
+                self.authorize();
+                self.drop_command();
+            }
         }
         // Closing the socket may take long, and the subscriptions must not count meanwhile.
         self.mailbox.close("the connection has ended");

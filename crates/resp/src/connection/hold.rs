@@ -59,6 +59,7 @@ impl Connection {
             let job = executor.hold_job(&mut unit, arrived);
             self.unpaid = Some(Cost::of(&unit));
             self.abandon(job.map(|job| (unit, job)), executor);
+            self.multi.reset();
             self.is_closing = true;
         }
         self.is_closing

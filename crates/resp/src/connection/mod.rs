@@ -218,7 +218,6 @@ impl Connection {
                         }
                     }
                     Err(why) => {
-                        Box::pin(self.send_confirmations()).await?;
                         self.is_closing = why.is_fatal();
                         // A pipelined `EXEC` may follow, and must not commit without the check that
                         // its client wanted.
@@ -226,6 +225,7 @@ impl Connection {
                             self.multi.lose_watch();
                         }
                         self.parts = None;
+                        Box::pin(self.send_confirmations()).await?;
                         self.reject(Reply::error(why.to_string()));
                     }
                 }

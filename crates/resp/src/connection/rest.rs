@@ -93,7 +93,8 @@ impl Rest {
                 let database = integer(&args[1]).and_then(Database::new);
                 self.database = database.map_err(|_| Unreadable)?;
             }
-            (Handler::Control(_) | Handler::Local(_), false) | (Handler::Control(_), true) => {
+            (Handler::Control(_), _)
+            | (Handler::Local(Local::Auth | Local::Hello | Local::Subscribe(_)), false) => {
                 return Err(Unreadable);
             }
             (_, true) => drop(self.multi.queue(spec, args)),
