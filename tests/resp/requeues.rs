@@ -304,7 +304,6 @@ fn a_held_node_keeps_records_for_later_and_refuses_other_commands() {
     for line in [
         "RPUSH queue:a 1",
         "BRPOP queue:a 0",
-        "ROLE",
         "SELECT 99",
         "CLIENT ID",
         "NONE",
@@ -357,16 +356,23 @@ fn a_held_node_keeps_records_for_later_and_refuses_other_commands() {
 #[test]
 #[ignore = "slow"]
 fn a_held_sentinel_makes_clients_move_on_but_lets_workers_log_in() {
-    const HANDSHAKE: [&str; 2] = ["HELLO 3", "CLIENT SETINFO LIB-NAME any"];
+    const SETINFO: &str = "CLIENT SETINFO LIB-NAME any";
     let cluster = Cluster::start_with_resp(1);
     let open = || Connection::open(cluster.resp_addr(1));
     begin_restore(&cluster);
     let address = open().run("SENTINEL GET-MASTER-ADDR-BY-NAME catena");
     assert_eq!(address, Value::NullArray);
-    for line in ["SENTINEL MASTERS", "SENTINEL"].iter().chain(&HANDSHAKE) {
+    for line in ["SENTINEL MASTERS", "SENTINEL", SETINFO] {
         open().run(line).expect_error("UNAVAILABLE");
     }
-    for line in ["AUTH nobody any\n", "ZCARD dead\n"] {
+    for line in [
+        "AUTH nobody any\n",
+        "HELLO 3\n",
+        "ROLE\n",
+        "SENTINEL SENTINELS catena\n",
+        "ZCARD dead\n",
+        "SET process_cleanup 1 NX EX 60\n",
+    ] {
         let mut client = open();
         client.send_raw(line.as_bytes());
         assert!(client.is_closed(), "{line}");
@@ -374,7 +380,7 @@ fn a_held_sentinel_makes_clients_move_on_but_lets_workers_log_in() {
     assert_eq!(open().run("AUTH default any"), Value::ok());
 
     let mut worker = Connection::open_from([127, 0, 0, 2].into(), cluster.resp_addr(1));
-    for line in HANDSHAKE {
+    for line in ["HELLO 3", SETINFO] {
         assert!(!worker.run(line).is_error(""), "{line}");
     }
     let jobs = [job("a", 0)];

@@ -27,14 +27,15 @@ fn master(cluster: &Cluster, sentinel: &mut Connection) -> u64 {
     let mut reply = Value::Null;
     wait_until("the sentinel names a master", || {
         reply = sentinel.run("SENTINEL get-master-addr-by-name catena");
-        !reply.is_error("UNAVAILABLE")
+        !reply.is_nil()
     });
     node_at(cluster, &reply.items()[1].text())
 }
 
 /// Returns the `replicas` or the `sentinels`.
 fn listed(cluster: &Cluster, sentinel: &mut Connection, list: &str) -> Option<BTreeSet<u64>> {
-    let reply = sentinel.run(&format!("SENTINEL {list} catena"));
+    sentinel.send(&["SENTINEL", list, "catena"]);
+    let reply = sentinel.try_read().ok()?;
     if reply.is_error("UNAVAILABLE") {
         return None;
     }
@@ -275,7 +276,7 @@ fn a_node_that_is_cut_off_refuses_handshakes_as_soon_as_queries() {
     let frozen = wait_for_agreement(&cluster, &[1, 2]);
     let connect = || Connection::open(cluster.resp_addr(3 - frozen));
     let mut client = connect();
-    let mut handshakes = ["HELLO", "PING"].map(|command| (connect(), command));
+    let [mut hello, mut list, mut ping] = [(); 3].map(|()| connect());
     signal(cluster.pid(frozen), Signal::STOP);
     wait_until("the node finds that it is alone", || {
         client.run("SENTINEL MASTERS").is_error("UNAVAILABLE")
@@ -284,13 +285,14 @@ fn a_node_that_is_cut_off_refuses_handshakes_as_soon_as_queries() {
     assert_eq!(connect().run("AUTH default any"), Value::ok());
     let mut direct = Connection::open_from([127, 0, 0, 2].into(), cluster.resp_addr(3 - frozen));
     assert_eq!(direct.run("HELLO 2").items().len(), 14);
-    for (connection, command) in &mut handshakes {
-        connection.send(&[*command]);
-    }
-    let replies = handshakes.map(|(mut connection, _)| connection.try_read());
+    hello.send(&["HELLO"]);
+    list.send(&["SENTINEL", "SENTINELS", "catena"]);
+    ping.send(&["PING"]);
+    let (are_closed, pong) = ([hello.is_closed(), list.is_closed()], ping.try_read());
     signal(cluster.pid(frozen), Signal::CONT);
+    assert_eq!(are_closed, [true; 2]);
     // A connection that the node has closed is refused too.
-    for reply in replies.into_iter().flatten() {
+    if let Ok(reply) = pong {
         reply.expect_error("UNAVAILABLE");
     }
     wait_for_agreement(&cluster, &[1, 2]);

@@ -289,13 +289,15 @@ fn in_a_long_outage_rq_gets_its_job_back_and_sidekiq_waits_to_store_a_dead_one()
     }
     let mut cluster = queues_on_node_2();
     let mut rq = rq_worker_with_job(&cluster, 1, "BLPOP app:rq:queue:a 0", "a");
-    let mut sidekiq = Connection::open(cluster.resp_addr(1));
+    let [mut sidekiq, mut scheduler] = [(); 2].map(|()| Connection::open(cluster.resp_addr(1)));
     cluster.kill(2);
     sidekiq.send(&["ZCARD", "dead"]);
+    pipeline(&mut scheduler, &["SET process_cleanup 1 NX EX 60"]);
     rq.run("HGETALL app:rq:job:a").expect_error("UNAVAILABLE");
     assert!(rq.is_closed());
     cluster.restart(2);
     assert_eq!(sidekiq.read().integer(), 0);
+    assert_eq!(scheduler.read(), Value::ok());
     assert_eq!(
         sidekiq.run("BLPOP app:rq:queue:a 60").items()[1].text(),
         "a"

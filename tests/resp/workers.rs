@@ -166,6 +166,8 @@ fn sidekiq_stores_the_jobs_that_it_has_popped_in_a_full_database() {
     open()
         .call(&["ZADD", "schedule", "1", &job])
         .expect_error("OOM");
+    open().run("SET other 1 NX EX 60").expect_error("OOM");
+    assert_eq!(open().run("SET process_cleanup 1 NX EX 60"), Value::ok());
     assert_eq!(open().call(&["ZADD", "retry", "1", &job]).integer(), 1);
     let mut stopping = open();
     stopping.run("MULTI");

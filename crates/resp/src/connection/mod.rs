@@ -402,7 +402,10 @@ impl Connection {
                 {
                     outcome = Err(refusal);
                 }
-                self.send(outcome);
+                // Only a node that cannot read closes the connection here, and it may send no reply.
+                if !(self.is_closing && outcome.is_err()) {
+                    self.send(outcome);
+                }
                 return Ok(());
             }
         };

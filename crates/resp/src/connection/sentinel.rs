@@ -11,7 +11,7 @@ use crate::info::DATABASE_ROWS;
 use crate::reply::{ErrorKind, Reply};
 use crate::sentinel::{Address, SERVICE_NAME, View};
 use crate::store::Executor;
-use crate::transaction::counts_dead_jobs;
+use crate::transaction::endangers_jobs;
 
 const SUBCOMMANDS: &[&str] = &[
     "get-master-addr-by-name",
@@ -112,15 +112,17 @@ pub(super) fn role() -> Reply {
 }
 
 /// Returns the reply with which a node that cannot read refuses a command, or `None` if it must only
-/// close the connection. After an error reply, redis-rb neither asks the next sentinel nor tries
-/// again.
+/// close the connection. Ruby's clients try again after a failed connection, but not after an error reply
+/// to the commands with which they find and greet a master.
 pub(super) fn refusal_of(args: &[Bytes], error: Reply) -> Option<Reply> {
     match word(&args[0]).as_str() {
-        "auth" => None,
-        _ if counts_dead_jobs(args) => None,
-        "sentinel" if args.len() > 1 && matches!(Query::parse(args), Ok(Query::Address)) => {
-            Some(UNKNOWN_MASTER)
-        }
+        "auth" | "hello" | "role" => None,
+        _ if endangers_jobs(args) => None,
+        "sentinel" if args.len() > 1 => match Query::parse(args) {
+            Ok(Query::Address) => Some(UNKNOWN_MASTER),
+            Ok(Query::Sentinels) => None,
+            _ => Some(error),
+        },
         _ => Some(error),
     }
 }
@@ -134,8 +136,12 @@ impl Connection {
         self.listener.sentinel.refresh().await;
         // A node that is cut off finds every other node down, and must not name itself.
         let nodes = match self.check_reading().await {
-            Err(_) if matches!(query, Query::Address) => return Ok(UNKNOWN_MASTER),
-            nodes => nodes?,
+            Ok(nodes) => nodes,
+            Err(error) => {
+                let refusal = refusal_of(args, error.clone());
+                self.is_closing |= refusal.is_none();
+                return Err(refusal.unwrap_or(error));
+            }
         };
         let sentinel = &self.listener.sentinel;
         let view = sentinel.view();

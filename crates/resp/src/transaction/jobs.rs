@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Unit, counts_dead_jobs};
+use super::Unit;
 use crate::commands::{Call, find};
 
 impl Unit {
@@ -20,7 +20,7 @@ impl Unit {
         self.holds_celery_job()
             || self.sidekiq_record().is_some()
             || self.changes_rq_job()
-            || matches!(self, Self::Call(call) if counts_dead_jobs(call.args()))
+            || self.endangers_sidekiq_jobs()
     }
 
     /// Returns true for a record that only overwrites an earlier copy of itself.
@@ -99,6 +99,7 @@ impl Unit {
         self.is_record()
             || self.is_rq_workers_write()
             || self.starts_celery_worker()
+            || self.endangers_sidekiq_jobs()
             || self.first_call().is_some_and(|call| call.is_overdue)
     }
 }

@@ -38,11 +38,19 @@ pub(crate) fn may_store_jobs(args: &[Bytes]) -> bool {
     }
 }
 
-/// Returns true for the read that Sidekiq sends before it stores a dead job.
-pub(crate) fn counts_dead_jobs(args: &[Bytes]) -> bool {
+/// Returns true for a command that has no job, but whose failure makes Sidekiq drop some. It counts its
+/// dead jobs before it stores one. And if a new scheduler cannot take its lock, it ends, and its process
+/// exits at the shutdown before it returns any job.
+pub(crate) fn endangers_jobs(args: &[Bytes]) -> bool {
     // The key may have a namespace, or be a row.
-    matches!(args, [name, key] if name.eq_ignore_ascii_case(b"zcard")
-        && matches!(key.strip_suffix(b"dead"), Some([] | [.., b':' | b'/'])))
+    let is_key = |key: &[u8], name| matches!(key.strip_suffix(name), Some([] | [.., b':' | b'/']));
+    match args {
+        [name, key] if name.eq_ignore_ascii_case(b"zcard") => is_key(key, &b"dead"[..]),
+        [name, key, value, _, _, _] if name.eq_ignore_ascii_case(b"set") => {
+            is_key(key, b"process_cleanup") && value == "1"
+        }
+        _ => false,
+    }
 }
 
 impl Unit {
@@ -59,6 +67,10 @@ impl Unit {
             _ => return None,
         };
         sidekiq_id(job).map(|_| &job[..])
+    }
+
+    pub(super) fn endangers_sidekiq_jobs(&self) -> bool {
+        matches!(self, Self::Call(call) if endangers_jobs(call.args()))
     }
 
     /// Returns the jobs of a push that precede its last one.
@@ -96,12 +108,18 @@ mod tests {
     use super::super::driver::unit;
 
     #[test]
-    fn only_the_count_of_the_dead_set_precedes_a_record() {
-        let lines = ["ZCARD dead", "ZCARD app:dead", "ZCARD undead", "SCARD dead"];
-        assert_eq!(
-            lines.map(|line| unit(line).holds_job()),
-            [true, true, false, false]
-        );
+    fn only_the_count_of_the_dead_set_and_the_lock_of_the_scheduler_endanger_jobs() {
+        for (line, expected) in [
+            ("ZCARD dead", true),
+            ("ZCARD app:dead", true),
+            ("ZCARD undead", false),
+            ("SCARD dead", false),
+            ("SET process_cleanup 1 NX EX 60", true),
+            ("SET process_cleanup large NX EX 60", false),
+            ("SET lock 1 NX EX 60", false),
+        ] {
+            assert_eq!(unit(line).holds_job(), expected, "{line}");
+        }
     }
 
     #[test]
