@@ -15,6 +15,7 @@ mod concurrency;
 mod contention;
 mod costs;
 mod failures;
+mod handshakes;
 mod interop;
 mod introspection;
 mod listener;

@@ -300,6 +300,9 @@ pub(super) fn end_restore(cluster: &Cluster) -> Connection {
 fn a_held_node_keeps_records_for_later_and_refuses_other_commands() {
     let (cluster, jobs) = (Cluster::start_with_resp(1), large_jobs());
     let open = || Connection::open(cluster.resp_addr(1));
+    let mut worker = Connection::open_when_serving(cluster.resp_addr(1));
+    assert!(worker.run("BRPOP queue:a 0.01").is_nil());
+    drop(worker);
     begin_restore(&cluster);
     for line in [
         "RPUSH queue:a 1",
@@ -351,43 +354,6 @@ fn a_held_node_keeps_records_for_later_and_refuses_other_commands() {
     begin_restore(&cluster);
     assert!(idle.is_closed());
     assert!(!cluster.log(1).contains("cannot store the job"));
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_held_sentinel_makes_clients_move_on_but_lets_workers_log_in() {
-    const SETINFO: &str = "CLIENT SETINFO LIB-NAME any";
-    let cluster = Cluster::start_with_resp(1);
-    let open = || Connection::open(cluster.resp_addr(1));
-    begin_restore(&cluster);
-    let address = open().run("SENTINEL GET-MASTER-ADDR-BY-NAME catena");
-    assert_eq!(address, Value::NullArray);
-    for line in ["SENTINEL MASTERS", "SENTINEL", SETINFO] {
-        open().run(line).expect_error("UNAVAILABLE");
-    }
-    for line in [
-        "AUTH nobody any\n",
-        "HELLO 3\n",
-        "ROLE\n",
-        "SENTINEL SENTINELS catena\n",
-        "ZCARD dead\n",
-        "SET process_cleanup 1 NX EX 60\n",
-    ] {
-        let mut client = open();
-        client.send_raw(line.as_bytes());
-        assert!(client.is_closed(), "{line}");
-    }
-    assert_eq!(open().run("AUTH default any"), Value::ok());
-
-    let mut worker = Connection::open_from([127, 0, 0, 2].into(), cluster.resp_addr(1));
-    for line in ["HELLO 3", SETINFO] {
-        assert!(!worker.run(line).is_error(""), "{line}");
-    }
-    let jobs = [job("a", 0)];
-    worker.send_raw(&push("queue:a", &jobs));
-    assert!(worker.is_closed());
-    drop(worker);
-    assert_queue(&mut end_restore(&cluster), "queue:a", &jobs);
 }
 
 #[test]

@@ -276,21 +276,29 @@ fn a_node_that_is_cut_off_refuses_handshakes_as_soon_as_queries() {
     let frozen = wait_for_agreement(&cluster, &[1, 2]);
     let connect = || Connection::open(cluster.resp_addr(3 - frozen));
     let mut client = connect();
-    let [mut hello, mut list, mut ping] = [(); 3].map(|()| connect());
+    let [mut hello, mut auth, mut list, mut ping] = [(); 4].map(|()| connect());
+    let connect_from = |host| Connection::open_from(host, cluster.resp_addr(3 - frozen));
+    let [new_host, workers_host] = [2, 3].map(|host| [127, 0, 0, host].into());
+    let mut worker = connect_from(workers_host);
+    assert!(worker.run("BRPOP queue:a 0.01").is_nil());
+    master(&cluster, &mut worker);
     signal(cluster.pid(frozen), Signal::STOP);
     wait_until("the node finds that it is alone", || {
         client.run("SENTINEL MASTERS").is_error("UNAVAILABLE")
     });
-    // These may be workers that have no other node for their jobs.
-    assert_eq!(connect().run("AUTH default any"), Value::ok());
-    let mut direct = Connection::open_from([127, 0, 0, 2].into(), cluster.resp_addr(3 - frozen));
-    assert_eq!(direct.run("HELLO 2").items().len(), 14);
+    // A worker may have no other node for its jobs, and a health probe uses no sentinel.
+    let mut worker = connect_from(workers_host);
+    assert_eq!(worker.run("HELLO 2").items().len(), 14);
+    assert_eq!(connect_from(new_host).run("PING"), Value::simple("PONG"));
     hello.send(&["HELLO"]);
+    auth.send(&["AUTH", "default", "any"]);
     list.send(&["SENTINEL", "SENTINELS", "catena"]);
+    worker.send(&["SENTINEL", "MASTERS"]);
     ping.send(&["PING"]);
-    let (are_closed, pong) = ([hello.is_closed(), list.is_closed()], ping.try_read());
+    let are_closed = [hello, auth, list, worker].map(|mut client| client.is_closed());
+    let pong = ping.try_read();
     signal(cluster.pid(frozen), Signal::CONT);
-    assert_eq!(are_closed, [true; 2]);
+    assert_eq!(are_closed, [true; 4]);
     // A connection that the node has closed is refused too.
     if let Ok(reply) = pong {
         reply.expect_error("UNAVAILABLE");

@@ -6,8 +6,10 @@ mod metrics;
 mod peers;
 mod quotas;
 mod stores;
+mod workers;
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -17,7 +19,9 @@ use catena_chainnode::runtime::{ProbeHandler, RunningNode};
 use catena_daemon::essential;
 use catena_etcd::internal::LevelSource;
 use catena_platform::process::Process;
-use catena_resp::internal::{Node, server_of, set_database_quotas, set_level_source, watch_peers};
+use catena_resp::internal::{
+    Node, known_workers, server_of, set_database_quotas, set_level_source, watch_peers,
+};
 use catena_resp::{Access, OpenAccess, Server};
 use catena_security::{Security, TlsMode};
 use catena_transport::{Login, RespConnection, RespLimits, RespService, open_files_max};
@@ -54,6 +58,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) struct BoundListener {
     socket: TcpListener,
     limits: RespLimits,
+    dir: Arc<Path>,
     service: Arc<Service>,
 }
 
@@ -115,6 +120,7 @@ impl BoundListener {
         Ok(Some(Self {
             socket,
             limits,
+            dir: start.common.dir.as_path().into(),
             service,
         }))
     }
@@ -151,8 +157,11 @@ impl BoundListener {
             }
         };
         let reporting = report_evictions(service.server.clone(), node.evictions());
-        let all = async {
-            tokio::join!(accepting, following, watching, reporting);
+        let known = known_workers(&service.server).clone();
+        let all = async move {
+            known.send_replace(workers::load(Arc::clone(&self.dir)).await);
+            let saving = workers::save_changes(self.dir, known.subscribe());
+            tokio::join!(accepting, following, watching, reporting, saving);
         };
         RunningListener {
             accepting: essential::spawn("resp listener", all),

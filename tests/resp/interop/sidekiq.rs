@@ -87,7 +87,7 @@ fn sidekiq_leaves_its_jobs_with_its_only_node_although_that_is_cut_off() {
     let sidekiq = Sidekiq::start(&json!({"url": format!("redis://default:any@{addr}")}), 1);
     cluster.kill(member);
     cluster.kill(other);
-    // The node forgets its workers, and learns that this host uses Sentinel.
+    // The node must remember its workers, although their host then uses Sentinel.
     cluster.restart(other);
     cluster.wait_logged(other, "cut off");
     assert!(Connection::open(addr).run(QUERY).is_nil());

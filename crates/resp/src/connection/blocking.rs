@@ -303,7 +303,7 @@ impl Connection {
             Ok(executor) => executor.clone(),
             Err(refusal) => return refusal,
         };
-        executor.note_worker(unit);
+        self.note_worker(&executor, unit);
         let cancellation = unit.cancellation().cloned().unwrap_or_default();
         let mut units = VecDeque::from([unit.cancelable(&cancellation)]);
         let (wire, mailbox) = (&mut self.wire, &self.mailbox);

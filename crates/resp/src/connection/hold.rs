@@ -2,18 +2,19 @@
 //!
 //! Its client must move to another node, so a command gets an error and ends the connection. But a
 //! worker drops a job after such an error, and there may be no other node. So a record is kept until
-//! the hold ends, and the commands that must precede it succeed.
+//! the hold ends, and a known worker's handshake succeeds.
 
 use std::io;
+use std::net::IpAddr;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::Connection;
 use super::rates::Cost;
-use super::sentinel::refusal_of;
 use crate::commands::{Control, Handler, Local, Spec, word};
 use crate::reply::{ErrorKind, Reply};
+use crate::store::{Executor, now_us};
 use crate::transaction::Unit;
 
 const REFUSAL: &str = "UNAVAILABLE this node is cut off from its cluster, or a restore has not \
@@ -35,12 +36,12 @@ impl Connection {
                 return Ok(());
             }
             if matches!(spec.handler, Handler::Local(Local::Sentinel)) {
-                self.note_sentinel_client();
+                self.listener.sentinel.add_client(&self.origin());
             }
         }
         self.is_closing = true;
         let error = Reply::Error(REFUSAL.into(), ErrorKind::Unavailable);
-        if let Some(refusal) = refusal_of(args, error) {
+        if let Some(refusal) = self.refusal_of(args, error) {
             self.push(Unit::Ready(refusal));
         }
         Ok(())
@@ -66,21 +67,39 @@ impl Connection {
     }
 
     /// Runs a command with which a worker sets up its connection. Returns false if it is another one,
-    /// or fails.
+    /// fails, or comes from another client.
     async fn prepare_record(&mut self, spec: &Spec, args: &[Bytes]) -> bool {
-        let is_client = |name| spec.name == "client" && word(&args[1]) == name;
-        let is_needed = matches!(spec.name, "auth" | "select") || is_client("setname");
-        if !(is_needed || spec.name == "hello" || is_client("setinfo")) || self.multi.is_open() {
-            return false;
-        }
-        let Ok(reply) = self.run_local(spec, args).await else {
-            return false;
+        let is_setup = match spec.name {
+            "client" => matches!(word(&args[1]).as_str(), "setname" | "setinfo"),
+            name => matches!(name, "auth" | "hello" | "select"),
         };
-        // Lettuce asks only the first sentinel that accepts its handshake.
-        if !is_needed && self.is_sentinel_client() {
+        if !is_setup || self.multi.is_open() {
             return false;
         }
-        self.push(Unit::Ready(reply));
+        // The command may change the user, or name the library.
+        match self.run_local(spec, args).await {
+            Ok(reply) if self.may_be_worker() => self.push(Unit::Ready(reply)),
+            _ => return false,
+        }
         true
+    }
+
+    /// Remembers the connection's user and host, if `unit` shows that they have workers.
+    pub(super) fn note_worker(&self, executor: &Executor, unit: &Unit) {
+        executor.note_worker(unit);
+        if unit.shows_worker() {
+            self.listener.workers.add(self.origin(), now_us());
+        }
+    }
+
+    /// Returns true if the client may be a worker that has only this node for its jobs.
+    pub(super) fn may_be_worker(&self) -> bool {
+        !self.session.is_lettuce() && self.listener.workers.contains(&self.origin(), now_us())
+    }
+
+    /// Returns the client's host and user.
+    pub(super) fn origin(&self) -> (IpAddr, String) {
+        let host = self.session.description().from.ip();
+        (host.to_canonical(), self.access.user())
     }
 }

@@ -371,7 +371,7 @@ impl Connection {
         {
             tracker.on_command();
         }
-        let is_handshake = take(&mut self.is_new) && matches!(spec.name, "hello" | "ping");
+        let is_handshake = take(&mut self.is_new) && matches!(spec.name, "auth" | "hello" | "ping");
         let unit = match spec.handler {
             Handler::Control(control) => return Box::pin(self.control(control, args)).await,
             _ if self.multi.is_open() => self.multi.queue(spec, take(args)).map(Unit::Ready),

@@ -111,26 +111,28 @@ pub(super) fn role() -> Reply {
     Reply::Array(vec![Reply::text("master"), Reply::Integer(0), replicas])
 }
 
-/// Returns the reply with which a node that cannot read refuses a command, or `None` if it must only
-/// close the connection. Ruby's clients try again after a failed connection, but not after an error reply
-/// to the commands with which they find and greet a master.
-pub(super) fn refusal_of(args: &[Bytes], error: Reply) -> Option<Reply> {
-    match word(&args[0]).as_str() {
-        "auth" | "hello" | "role" => None,
-        _ if endangers_jobs(args) => None,
-        "sentinel" if args.len() > 1 => match Query::parse(args) {
-            Ok(Query::Address) => Some(UNKNOWN_MASTER),
-            Ok(Query::Sentinels) => None,
-            _ => Some(error),
-        },
-        _ => Some(error),
-    }
-}
-
 impl Connection {
+    /// Returns the reply with which a node that cannot read refuses a command, or `None` if it must only
+    /// close the connection. Ruby's clients try again after a failed connection, but not after an error
+    /// reply to the commands with which they find and greet a master.
+    pub(super) fn refusal_of(&self, args: &[Bytes], error: Reply) -> Option<Reply> {
+        match word(&args[0]).as_str() {
+            "auth" | "hello" | "role" => None,
+            _ if endangers_jobs(args) => None,
+            "sentinel" if args.len() > 1 => match Query::parse(args) {
+                Ok(Query::Address) => Some(UNKNOWN_MASTER),
+                Ok(Query::Sentinels) => None,
+                // Its handshake has succeeded, and redis-py 6 asks no other sentinel after an error.
+                Ok(_) if self.may_be_worker() => None,
+                _ => Some(error),
+            },
+            _ => Some(error),
+        }
+    }
+
     pub(super) async fn sentinel(&mut self, args: &[Bytes]) -> Outcome {
         let query = Query::parse(args)?;
-        self.note_sentinel_client();
+        self.listener.sentinel.add_client(&self.origin());
         // Clients ask right after their node has failed, when the last probe may still show it as
         // up.
         self.listener.sentinel.refresh().await;
@@ -138,7 +140,7 @@ impl Connection {
         let nodes = match self.check_reading().await {
             Ok(nodes) => nodes,
             Err(error) => {
-                let refusal = refusal_of(args, error.clone());
+                let refusal = self.refusal_of(args, error.clone());
                 self.is_closing |= refusal.is_none();
                 return Err(refusal.unwrap_or(error));
             }
@@ -184,25 +186,14 @@ impl Connection {
     /// So a failed read counts only on a node that lacks a majority.
     pub(super) async fn check_handshake(&mut self) -> Result<(), Reply> {
         if self.listener.sentinel.lacks_majority()
-            && self.is_sentinel_client()
+            && self.listener.sentinel.has_client(&self.origin())
+            && !self.may_be_worker()
             && let Err(refusal) = self.check_reading().await
         {
             self.is_closing = true;
             return Err(refusal);
         }
         Ok(())
-    }
-
-    pub(super) fn note_sentinel_client(&self) {
-        let host = self.session.description().from.ip();
-        self.listener.sentinel.add_client(host, &self.access.user());
-    }
-
-    /// Returns true if the connection's user has queried this sentinel from the same host. Any other
-    /// client may be a worker that has only this node for its jobs.
-    pub(super) fn is_sentinel_client(&self) -> bool {
-        let host = self.session.description().from.ip();
-        self.listener.sentinel.has_client(host, &self.access.user())
     }
 
     /// Returns the user's first row and an internal one, each with the executor that may read it.

@@ -146,6 +146,12 @@ impl Session {
         library.starts_with("ioredis") || library.starts_with("iovalkey")
     }
 
+    /// Returns true if the client is a release of Lettuce that names itself in its handshake.
+    pub(super) fn is_lettuce(&self) -> bool {
+        let library = &self.registration.description().library_name;
+        library.starts_with("Lettuce")
+    }
+
     const fn protocol_version(&self) -> i64 {
         match self.protocol {
             Protocol::Resp2 => 2,

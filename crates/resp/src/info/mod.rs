@@ -7,6 +7,7 @@ mod census;
 mod clients;
 mod replicas;
 mod tally;
+mod workers;
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -22,6 +23,8 @@ use self::census::{Census, Count};
 pub(crate) use self::clients::{Clients, Description, Registration, Wait};
 use self::replicas::Replicas;
 pub(crate) use self::tally::{Tally, Totals};
+use self::workers::KnownWorkers;
+pub use self::workers::WorkerHours;
 use crate::Store;
 use crate::commands::config::Maxmemory;
 use crate::commands::introspection::REDIS_VERSION;
@@ -43,6 +46,7 @@ pub(crate) struct Listener {
     pub(crate) clients: Arc<Clients>,
     pub(crate) totals: Arc<Totals>,
     pub(crate) sentinel: Sentinel,
+    pub(crate) workers: KnownWorkers,
     pub(crate) database_quotas: OnceLock<Box<dyn DatabaseQuotas>>,
     census: Census,
     replicas: Replicas,
@@ -69,6 +73,7 @@ impl Listener {
         };
         Self {
             sentinel: Sentinel::new(address),
+            workers: KnownWorkers::default(),
             node,
             internal,
             clients: Arc::default(),

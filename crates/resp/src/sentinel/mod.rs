@@ -107,15 +107,13 @@ impl Sentinel {
         monitor.on_probe(now(), from, master)
     }
 
-    /// Remembers that `user` has sent a query from `host`.
-    pub(crate) fn add_client(&self, host: IpAddr, user: &str) {
-        let digest = self.hasher.hash_one((host, user));
-        self.clients.lock().insert(digest);
+    /// Remembers the host and the user of a query.
+    pub(crate) fn add_client(&self, client: &(IpAddr, String)) {
+        self.clients.lock().insert(self.hasher.hash_one(client));
     }
 
-    pub(crate) fn has_client(&self, host: IpAddr, user: &str) -> bool {
-        let digest = self.hasher.hash_one((host, user));
-        self.clients.lock().contains(digest)
+    pub(crate) fn has_client(&self, client: &(IpAddr, String)) -> bool {
+        self.clients.lock().contains(self.hasher.hash_one(client))
     }
 
     /// Waits until every node in the view has just responded, and knows the view's master.

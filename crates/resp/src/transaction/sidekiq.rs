@@ -84,6 +84,12 @@ impl Unit {
         }
     }
 
+    /// Returns true for the pop with which a worker waits for a job.
+    pub(super) fn pops_sidekiq_queue(&self) -> bool {
+        matches!(self, Self::Call(call)
+            if call.spec().name == "brpop" && call.rows().all(|row| contains(row, b"queue:")))
+    }
+
     /// Returns true for the script with which the scheduler pops a job that is due.
     pub(super) fn pops_sidekiq_job(&self) -> bool {
         matches!(self, Self::Eval(eval)
