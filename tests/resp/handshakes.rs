@@ -11,6 +11,9 @@ use crate::harness::wire::{Connection, Value};
 
 const ADDRESS_QUERY: &str = "SENTINEL GET-MASTER-ADDR-BY-NAME catena";
 
+/// The start of Sidekiq's heartbeat, which makes a worker known.
+pub(super) const HEARTBEAT: &str = "MULTI;SADD processes host:1;EXISTS host:1;EXEC";
+
 /// The first commands of client libraries.
 const HANDSHAKES: [&str; 6] = [
     "HELLO 3",
@@ -38,19 +41,30 @@ fn accepts(client: &mut Connection, line: &str) -> bool {
     is_accepted
 }
 
+/// Runs commands that are separated by semicolons.
+pub(super) fn run_all(client: &mut Connection, lines: &str) {
+    for line in lines.split_terminator(';') {
+        assert!(accepts(client, line), "{line}");
+    }
+}
+
 #[test]
 #[ignore = "slow"]
 fn a_held_node_accepts_only_the_handshakes_of_workers_also_after_a_restart() {
-    // Each host has sent one of these commands, except the last, which is new.
+    // Each host has sent these commands.
+    let pop = format!("RPUSH queue:a '{}';BRPOP queue:a 0", job("a", 0));
+    let record = "MULTI;ZADD unacked_index 1 a;HSET unacked a job;EXEC";
     let hosts = [
-        (Some("BRPOP queue:a 0.01"), true),
-        (Some("LPOP rq:queue:a"), true),
-        (Some("SADD _kombu.binding.celery a"), true),
-        (Some("LPUSH queue:b 1"), false),
-        (Some("BRPOP tasks 0.01"), false),
-        (Some("SET key 1"), false),
-        (Some(ADDRESS_QUERY), false),
-        (None, false),
+        (pop.as_str(), true),
+        (HEARTBEAT, true),
+        (record, true),
+        ("RPUSH queue:a other;BRPOP queue:a 0", false),
+        ("MULTI;SADD processes a;HSET a b c;EXEC", false),
+        ("MULTI;SADD subprocesses a;EXISTS a;EXEC", false),
+        ("SADD _kombu.binding.celery a;LPUSH celery a", false),
+        ("SET key 1", false),
+        (ADDRESS_QUERY, false),
+        ("", false),
     ];
     let mut cluster = Cluster::start_with_resp(1);
     let file = cluster.node(1).dir.join("redis-workers.json");
@@ -62,15 +76,15 @@ fn a_held_node_accepts_only_the_handshakes_of_workers_also_after_a_restart() {
     // A directory in the place of the temporary file fails the first writes.
     let obstacle = file.with_extension("json.new");
     std::fs::create_dir(&obstacle).expect("created");
-    for (host, (line, _)) in (2..).zip(hosts) {
-        assert!(line.is_none_or(|line| accepts(&mut open(&cluster, host), line)));
+    for (host, (lines, _)) in (2..).zip(hosts) {
+        run_all(&mut open(&cluster, host), lines);
     }
     let check = |cluster: &Cluster| {
         begin_restore(cluster);
-        for (host, (line, is_worker)) in (2..).zip(hosts) {
+        for (host, (lines, is_worker)) in (2..).zip(hosts) {
             for handshake in HANDSHAKES {
                 let is_accepted = accepts(&mut open(cluster, host), handshake);
-                assert_eq!(is_accepted, is_worker, "{handshake} after {line:?}");
+                assert_eq!(is_accepted, is_worker, "{handshake} after {lines:?}");
             }
             assert!(!accepts(&mut open(cluster, host), "PING"));
         }
@@ -95,7 +109,7 @@ fn a_held_node_accepts_only_the_handshakes_of_workers_also_after_a_restart() {
 fn a_worker_and_the_clients_of_a_held_sentinel_can_share_a_host_and_a_user() {
     let cluster = Cluster::start_with_resp(1);
     let mut earlier = Connection::open_when_serving(cluster.resp_addr(1));
-    assert!(earlier.run("BRPOP queue:a 0.01").is_nil());
+    run_all(&mut earlier, HEARTBEAT);
     assert_eq!(earlier.run(ADDRESS_QUERY).items().len(), 2);
     drop(earlier);
     begin_restore(&cluster);
@@ -104,7 +118,10 @@ fn a_worker_and_the_clients_of_a_held_sentinel_can_share_a_host_and_a_user() {
         assert!(accepts(&mut client, "HELLO 3"));
         client
     });
-    assert!(!accepts(&mut lettuce, "CLIENT SETINFO lib-name Lettuce"));
+    assert_eq!(
+        reply_to(&mut lettuce, "CLIENT SETINFO lib-name Lettuce"),
+        None
+    );
     assert!(ruby.run(ADDRESS_QUERY).is_nil());
     // redis-py 6 asks no other sentinel after an error reply.
     assert_eq!(reply_to(&mut python, "SENTINEL MASTERS"), None);

@@ -8,6 +8,7 @@ use catena_proto::internal::RESTORE_KEY;
 use catena_testkit::require::skips_long_check;
 use catena_testkit::wait_until;
 
+use super::handshakes::{HEARTBEAT, run_all};
 use super::worker_outages::queues_on_node_2;
 use super::worker_timeouts::wait_for_abandoned_writes;
 use super::workers::{fill_both_margins, full_database};
@@ -301,7 +302,7 @@ fn a_held_node_keeps_records_for_later_and_refuses_other_commands() {
     let (cluster, jobs) = (Cluster::start_with_resp(1), large_jobs());
     let open = || Connection::open(cluster.resp_addr(1));
     let mut worker = Connection::open_when_serving(cluster.resp_addr(1));
-    assert!(worker.run("BRPOP queue:a 0.01").is_nil());
+    run_all(&mut worker, HEARTBEAT);
     drop(worker);
     begin_restore(&cluster);
     for line in [

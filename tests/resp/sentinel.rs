@@ -7,6 +7,7 @@ use std::time::Duration;
 use catena_testkit::wait_until;
 use rustix::process::Signal;
 
+use super::handshakes::{HEARTBEAT, run_all};
 use crate::harness::wire::{Connection, Value};
 use crate::harness::{Cluster, signal};
 
@@ -280,25 +281,27 @@ fn a_node_that_is_cut_off_refuses_handshakes_as_soon_as_queries() {
     let connect_from = |host| Connection::open_from(host, cluster.resp_addr(3 - frozen));
     let [new_host, workers_host] = [2, 3].map(|host| [127, 0, 0, host].into());
     let mut worker = connect_from(workers_host);
-    assert!(worker.run("BRPOP queue:a 0.01").is_nil());
+    run_all(&mut worker, HEARTBEAT);
     master(&cluster, &mut worker);
     signal(cluster.pid(frozen), Signal::STOP);
     wait_until("the node finds that it is alone", || {
         client.run("SENTINEL MASTERS").is_error("UNAVAILABLE")
     });
     // A worker may have no other node for its jobs, and a health probe uses no sentinel.
-    let mut worker = connect_from(workers_host);
-    assert_eq!(worker.run("HELLO 2").items().len(), 14);
+    let [mut worker, mut lettuce] = [workers_host; 2].map(connect_from);
+    run_all(&mut worker, "HELLO 2;CLIENT SETINFO lib-name redis-py");
+    run_all(&mut lettuce, "HELLO 2");
+    lettuce.send(&["CLIENT", "SETINFO", "lib-name", "Lettuce"]);
     assert_eq!(connect_from(new_host).run("PING"), Value::simple("PONG"));
     hello.send(&["HELLO"]);
     auth.send(&["AUTH", "default", "any"]);
     list.send(&["SENTINEL", "SENTINELS", "catena"]);
     worker.send(&["SENTINEL", "MASTERS"]);
     ping.send(&["PING"]);
-    let are_closed = [hello, auth, list, worker].map(|mut client| client.is_closed());
+    let are_closed = [hello, auth, list, worker, lettuce].map(|mut client| client.is_closed());
     let pong = ping.try_read();
     signal(cluster.pid(frozen), Signal::CONT);
-    assert_eq!(are_closed, [true; 4]);
+    assert_eq!(are_closed, [true; 5]);
     // A connection that the node has closed is refused too.
     if let Ok(reply) = pong {
         reply.expect_error("UNAVAILABLE");

@@ -51,7 +51,7 @@ pub mod internal {
     pub use crate::feed::SUBSCRIBERS_PREFIX;
     pub use crate::generations::{Build, HeadedShards, seal_of, sweep};
     pub use crate::import::{Import, ImportError, Importer, Part, PartKind};
-    pub use crate::info::WorkerHours;
+    pub use crate::info::{KnownWorkers, WorkerAges};
     pub use crate::keyspace::database_prefix;
     pub use crate::node::Node;
     pub use crate::sentinel::{Address, Peers, Report};

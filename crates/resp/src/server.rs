@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use crate::connection::{self, Socket};
 use crate::database_quotas::DatabaseQuotas;
 use crate::feed::{Chore, LevelSource};
-use crate::info::{Listener, WorkerHours};
+use crate::info::{KnownWorkers, Listener};
 use crate::limits::PATIENCE;
 use crate::node::{Node, Phase};
 use crate::sentinel::{Address, Peers, Report};
@@ -65,8 +65,8 @@ pub fn set_level_source(server: &Server, level: Box<dyn Fn() -> Level + Send + S
 
 /// Returns the workers that may connect to `server` while it is held, for its node to save and restore.
 #[must_use]
-pub fn known_workers(server: &Server) -> &watch::Sender<WorkerHours> {
-    &server.listener.workers.hours
+pub fn known_workers(server: &Server) -> &KnownWorkers {
+    &server.listener.workers
 }
 
 /// Handles a probe in which the node `from` names `master`. Returns a report if `server` serves.

@@ -151,17 +151,20 @@ impl BoundListener {
         let watching = watch_peers(&service.server, Box::new(OtherListeners(node.prober())));
         let (security, served) = (&service.security, Arc::clone(&service));
         let accepting = catena_transport::serve_resp(self.socket, self.limits, security, served);
+        let holds = is_held.clone();
         let following = async move {
             while is_held.changed().await.is_ok() {
                 hold(*is_held.borrow());
             }
         };
         let reporting = report_evictions(service.server.clone(), node.evictions());
-        let known = known_workers(&service.server).clone();
+        let server = service.server.clone();
         let all = async move {
-            known.send_replace(workers::load(Arc::clone(&self.dir)).await);
-            let saving = workers::save_changes(self.dir, known.subscribe());
-            tokio::join!(accepting, following, watching, reporting, saving);
+            let known = known_workers(&server);
+            let changes = known.restore(workers::load(Arc::clone(&self.dir)).await);
+            let saving = workers::save_changes(self.dir, changes);
+            let aging = workers::count_hours(known, holds);
+            tokio::join!(accepting, following, watching, reporting, saving, aging);
         };
         RunningListener {
             accepting: essential::spawn("resp listener", all),

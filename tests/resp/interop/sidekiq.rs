@@ -85,6 +85,8 @@ fn sidekiq_leaves_its_jobs_with_its_only_node_although_that_is_cut_off() {
     };
     let addr = cluster.resp_addr(other);
     let sidekiq = Sidekiq::start(&json!({"url": format!("redis://default:any@{addr}")}), 1);
+    let file = cluster.node(other).dir.join("redis-workers.json");
+    wait_until("the node has saved its workers", || file.exists());
     cluster.kill(member);
     cluster.kill(other);
     // The node must remember its workers, although their host then uses Sentinel.

@@ -23,7 +23,7 @@ use crate::info::Wait;
 use crate::limits::{COMMAND_BYTES_MAX, MEMORY_EXEMPT_BYTES, POP_TIMEOUT, UNIT_OPS_MAX};
 use crate::reply::{Blocked, ErrorKind, Reply};
 use crate::store::Executor;
-use crate::transaction::{Buffer, Context, Rows, Unit};
+use crate::transaction::{Buffer, Context, Rows, Unit, has_sidekiq_job};
 
 /// Delay after an attempt that found its shard unavailable, or the node busy.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -130,6 +130,9 @@ impl Connection {
         let reply = self.block(call.clone()).await?;
         if let Ok(executor) = &self.executor {
             executor.note_popped(&call, &reply);
+        }
+        if has_sidekiq_job(&reply) {
+            self.note_worker();
         }
         let is_closed = self.wire.is_closed;
         let reply = match is_closed.then(|| call.put_back(&reply)).flatten() {
@@ -303,7 +306,7 @@ impl Connection {
             Ok(executor) => executor.clone(),
             Err(refusal) => return refusal,
         };
-        self.note_worker(&executor, unit);
+        executor.note_worker(unit);
         let cancellation = unit.cancellation().cloned().unwrap_or_default();
         let mut units = VecDeque::from([unit.cancelable(&cancellation)]);
         let (wire, mailbox) = (&mut self.wire, &self.mailbox);

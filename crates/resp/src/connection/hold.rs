@@ -14,7 +14,6 @@ use super::Connection;
 use super::rates::Cost;
 use crate::commands::{Control, Handler, Local, Spec, word};
 use crate::reply::{ErrorKind, Reply};
-use crate::store::{Executor, now_us};
 use crate::transaction::Unit;
 
 const REFUSAL: &str = "UNAVAILABLE this node is cut off from its cluster, or a restore has not \
@@ -84,17 +83,14 @@ impl Connection {
         true
     }
 
-    /// Remembers the connection's user and host, if `unit` shows that they have workers.
-    pub(super) fn note_worker(&self, executor: &Executor, unit: &Unit) {
-        executor.note_worker(unit);
-        if unit.shows_worker() {
-            self.listener.workers.add(self.origin(), now_us());
-        }
+    /// Remembers that the client's host and user have workers.
+    pub(super) fn note_worker(&self) {
+        self.listener.workers.add(self.origin());
     }
 
     /// Returns true if the client may be a worker that has only this node for its jobs.
     pub(super) fn may_be_worker(&self) -> bool {
-        !self.session.is_lettuce() && self.listener.workers.contains(&self.origin(), now_us())
+        !self.session.is_lettuce() && self.listener.workers.contains(&self.origin())
     }
 
     /// Returns the client's host and user.

@@ -256,6 +256,9 @@ impl Connection {
         };
         let watched = multi.watched.into_iter().collect();
         let unit = Unit::Exec(Exec::new(units, watched));
+        if unit.is_record() || unit.is_sidekiq_heartbeat() {
+            self.note_worker();
+        }
         // Such a block changes nothing in the connection, so it can share a commit with its
         // neighbors.
         if locals.is_empty() {

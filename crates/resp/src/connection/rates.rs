@@ -101,7 +101,7 @@ impl Connection {
         let unit = self.multi.preview(spec, args, self.session.database);
         if let (Some(mut unit), Ok(executor)) = (unit, &self.executor) {
             executor.mark_retry(&mut unit);
-            self.note_worker(executor, &unit);
+            executor.note_worker(&unit);
             takes_job = unit.takes_job();
             let is_last = self.wire.unparsed_bytes() == 0;
             // These must outlive their connection, so they wait in the same way as during an outage.

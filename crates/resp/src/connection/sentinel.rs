@@ -111,6 +111,12 @@ pub(super) fn role() -> Reply {
     Reply::Array(vec![Reply::text("master"), Reply::Integer(0), replicas])
 }
 
+/// Returns true for `CLIENT SETINFO`.
+pub(super) fn names_library(args: &[Bytes]) -> bool {
+    matches!(args, [name, subcommand, ..]
+        if name.eq_ignore_ascii_case(b"client") && subcommand.eq_ignore_ascii_case(b"setinfo"))
+}
+
 impl Connection {
     /// Returns the reply with which a node that cannot read refuses a command, or `None` if it must only
     /// close the connection. Ruby's clients try again after a failed connection, but not after an error
@@ -118,6 +124,8 @@ impl Connection {
     pub(super) fn refusal_of(&self, args: &[Bytes], error: Reply) -> Option<Reply> {
         match word(&args[0]).as_str() {
             "auth" | "hello" | "role" => None,
+            // Lettuce ignores an error here.
+            _ if names_library(args) => None,
             _ if endangers_jobs(args) => None,
             "sentinel" if args.len() > 1 => match Query::parse(args) {
                 Ok(Query::Address) => Some(UNKNOWN_MASTER),

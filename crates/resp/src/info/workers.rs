@@ -8,44 +8,50 @@ use std::net::IpAddr;
 
 use tokio::sync::watch;
 
-/// The hours after which a worker is forgotten, because another program may get its address.
-const HOURS_MAX: i64 = 24;
+/// The age in hours at which a worker is forgotten, because another program may get its address.
+const AGE_MAX: u8 = 24;
 /// As many workers as a listener can have connections.
 const WORKERS_MAX: usize = 10_000;
 
-/// For each host and user, the hour since the Unix epoch in which its workers were last seen.
-pub type WorkerHours = BTreeMap<(IpAddr, String), i64>;
+/// For each host and user, the hours for which the node has served without seeing its workers.
+pub type WorkerAges = BTreeMap<(IpAddr, String), u8>;
 
+/// The workers that a listener knows. No clock decides their age, so that they outlast any outage.
 #[derive(Debug, Default)]
-pub(crate) struct KnownWorkers {
-    /// Changes at most once an hour for each worker, so that the node can save every change.
-    pub(crate) hours: watch::Sender<WorkerHours>,
-}
-
-fn hour_of(unix_us: i64) -> i64 {
-    unix_us / 3_600_000_000
-}
+pub struct KnownWorkers(watch::Sender<WorkerAges>);
 
 impl KnownWorkers {
-    pub(crate) fn add(&self, worker: (IpAddr, String), now_us: i64) {
-        let now = hour_of(now_us);
-        if self.hours.borrow().get(&worker) == Some(&now) {
-            return;
-        }
-        self.hours.send_modify(|hours| {
-            hours.retain(|other, hour| *other != worker && *hour >= now - HOURS_MAX);
-            if hours.len() >= WORKERS_MAX
-                && let Some((oldest, _)) = hours.iter().min_by_key(|(_, hour)| **hour)
-            {
-                hours.remove(&oldest.clone());
-            }
-            hours.insert(worker, now);
+    /// Takes the list that the node has saved, and returns a receiver of its later versions.
+    pub fn restore(&self, saved: WorkerAges) -> watch::Receiver<WorkerAges> {
+        let bounded = saved.into_iter().take(WORKERS_MAX);
+        self.0.send_replace(bounded.collect());
+        self.0.subscribe()
+    }
+
+    /// Records that the node has served for another hour.
+    pub fn on_hour(&self) {
+        self.0.send_if_modified(|ages| {
+            let had_workers = !ages.is_empty();
+            ages.retain(|_, age| *age < AGE_MAX);
+            ages.values_mut().for_each(|age| *age += 1);
+            had_workers
         });
     }
 
-    pub(crate) fn contains(&self, worker: &(IpAddr, String), now_us: i64) -> bool {
-        let hour = self.hours.borrow().get(worker).copied();
-        hour.is_some_and(|hour| hour >= hour_of(now_us) - HOURS_MAX)
+    pub(crate) fn add(&self, worker: (IpAddr, String)) {
+        self.0.send_if_modified(|ages| {
+            if ages.len() >= WORKERS_MAX
+                && !ages.contains_key(&worker)
+                && let Some((oldest, _)) = ages.iter().max_by_key(|(_, age)| **age)
+            {
+                ages.remove(&oldest.clone());
+            }
+            ages.insert(worker, 0) != Some(0)
+        });
+    }
+
+    pub(crate) fn contains(&self, worker: &(IpAddr, String)) -> bool {
+        self.0.borrow().contains_key(worker)
     }
 }
 
@@ -53,37 +59,39 @@ impl KnownWorkers {
 mod tests {
     use super::*;
 
-    const HOUR_US: i64 = 3_600_000_000;
-
     fn worker(user: usize) -> (IpAddr, String) {
         ([127, 0, 0, 1].into(), user.to_string())
     }
 
     #[test]
-    fn a_worker_is_known_for_a_day_and_changes_the_list_once_an_hour() {
+    fn a_worker_is_known_for_a_day_and_only_a_change_is_saved() {
         let workers = KnownWorkers::default();
-        workers.add(worker(1), 0);
-        let saved = workers.hours.subscribe();
-        workers.add(worker(1), HOUR_US - 1);
-        assert_eq!(saved.has_changed().ok(), Some(false));
-        workers.add(worker(1), HOUR_US);
-        assert_eq!(saved.has_changed().ok(), Some(true));
-        assert!(workers.contains(&worker(1), 25 * HOUR_US));
-        assert!(!workers.contains(&worker(1), 26 * HOUR_US));
-        assert!(!workers.contains(&worker(2), 0));
-        workers.add(worker(2), 26 * HOUR_US);
-        assert_eq!(saved.borrow().len(), 1);
+        let mut saved = workers.restore(WorkerAges::new());
+        let mut has_changed = || saved.borrow_and_update().has_changed();
+        workers.on_hour();
+        assert!(!has_changed());
+        for _ in 0..2 {
+            workers.add(worker(1));
+            assert!(has_changed());
+            workers.add(worker(1));
+            assert!(!has_changed());
+            (0..24).for_each(|_| workers.on_hour());
+            assert!(has_changed());
+            assert!(workers.contains(&worker(1)) && !workers.contains(&worker(2)));
+        }
+        workers.on_hour();
+        assert!(has_changed() && !workers.contains(&worker(1)));
     }
 
     #[test]
     fn a_full_list_forgets_the_worker_that_was_seen_longest_ago() {
         let workers = KnownWorkers::default();
-        let full = (0..WORKERS_MAX).map(|no| (worker(no), i64::from(no != 7)));
-        workers.hours.send_replace(full.collect());
-        workers.add(worker(1), 2 * HOUR_US);
-        assert!(workers.contains(&worker(7), 0));
-        workers.add(worker(WORKERS_MAX), 2 * HOUR_US);
-        assert!(!workers.contains(&worker(7), 0));
-        assert_eq!(workers.hours.borrow().len(), WORKERS_MAX);
+        let too_many = (0..=WORKERS_MAX).map(|no| (worker(no), u8::from(no == 7)));
+        let saved = workers.restore(too_many.collect());
+        workers.add(worker(1));
+        assert!(workers.contains(&worker(7)));
+        workers.add(worker(2 * WORKERS_MAX));
+        assert!(!workers.contains(&worker(7)));
+        assert_eq!(saved.borrow().len(), WORKERS_MAX);
     }
 }

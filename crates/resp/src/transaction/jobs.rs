@@ -70,12 +70,6 @@ impl Unit {
         self.holds_job() || self.fetches_job() || self.declares_queue() || self.prepares_rq_job()
     }
 
-    /// Returns true for a command that only Celery, RQ or Sidekiq sends. Each of their workers sends one
-    /// before it has a job.
-    pub(crate) fn shows_worker(&self) -> bool {
-        self.moves_job() || self.pops_sidekiq_queue()
-    }
-
     /// Marks a push that is known by its job's ID to be a worker's. `was_popped` gets the queue's row
     /// and that ID.
     pub(crate) fn mark_retry(&mut self, was_popped: impl Fn(&Bytes, &[u8]) -> bool) {

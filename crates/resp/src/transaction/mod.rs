@@ -36,7 +36,9 @@ pub(crate) use self::events::Class;
 pub(crate) use self::rows::{Expiry, Pattern, ReadTime, Row, Rows};
 pub(crate) use self::rq::is_rq_queue;
 pub(crate) use self::script::{RowSource, ScriptClock, Scripting};
-pub(crate) use self::sidekiq::{endangers_jobs, is_requeue, may_store_jobs, sidekiq_id};
+pub(crate) use self::sidekiq::{
+    endangers_jobs, has_sidekiq_job, is_requeue, may_store_jobs, sidekiq_id,
+};
 pub(crate) use self::space::{Space, Wrote};
 pub(crate) use self::unit::{Eval, Exec, Unit};
 use crate::collection::Refusal;

@@ -8,6 +8,7 @@ use memchr::{memchr, memmem};
 
 use super::Unit;
 use super::bookkeeping::contains;
+use crate::reply::Reply;
 
 const ID_FIELD: &[u8] = br#""jid":"#;
 
@@ -18,6 +19,17 @@ pub(crate) fn sidekiq_id(job: &[u8]) -> Option<&[u8]> {
     // A producer in another language may add spaces.
     let id = value.trim_ascii_start().strip_prefix(b"\"")?;
     Some(&id[..memchr(b'"', id)?])
+}
+
+/// Returns true if the reply of a blocking pop has a job.
+pub(crate) fn has_sidekiq_job(reply: &Reply) -> bool {
+    matches!(reply, Reply::Array(items)
+        if matches!(&items[..], [_, Reply::Bulk(job)] if sidekiq_id(job).is_some()))
+}
+
+/// Returns true if `key` is `name`, which may have a namespace, or be a row.
+fn is_key(key: &[u8], name: &[u8]) -> bool {
+    matches!(key.strip_suffix(name), Some([] | [.., b':' | b'/']))
 }
 
 /// Returns true if these are the first arguments of the push with which Sidekiq returns its running
@@ -42,10 +54,8 @@ pub(crate) fn may_store_jobs(args: &[Bytes]) -> bool {
 /// dead jobs before it stores one. And if a new scheduler cannot take its lock, it ends, and its process
 /// exits at the shutdown before it returns any job.
 pub(crate) fn endangers_jobs(args: &[Bytes]) -> bool {
-    // The key may have a namespace, or be a row.
-    let is_key = |key: &[u8], name| matches!(key.strip_suffix(name), Some([] | [.., b':' | b'/']));
     match args {
-        [name, key] if name.eq_ignore_ascii_case(b"zcard") => is_key(key, &b"dead"[..]),
+        [name, key] if name.eq_ignore_ascii_case(b"zcard") => is_key(key, b"dead"),
         [name, key, value, _, _, _] if name.eq_ignore_ascii_case(b"set") => {
             is_key(key, b"process_cleanup") && value == "1"
         }
@@ -84,10 +94,12 @@ impl Unit {
         }
     }
 
-    /// Returns true for the pop with which a worker waits for a job.
-    pub(super) fn pops_sidekiq_queue(&self) -> bool {
-        matches!(self, Self::Call(call)
-            if call.spec().name == "brpop" && call.rows().all(|row| contains(row, b"queue:")))
+    /// Returns true for the block that a process sends every few seconds, even while it takes no jobs.
+    pub(crate) fn is_sidekiq_heartbeat(&self) -> bool {
+        matches!(self, Self::Exec(exec)
+            if matches!(&exec.units[..], [Self::Call(add), Self::Call(check), ..]
+                if (add.spec().name, check.spec().name) == ("sadd", "exists")
+                    && add.rows().all(|row| is_key(row, b"processes"))))
     }
 
     /// Returns true for the script with which the scheduler pops a job that is due.
