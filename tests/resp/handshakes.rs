@@ -123,8 +123,7 @@ fn a_worker_and_the_clients_of_a_held_sentinel_can_share_a_host_and_a_user() {
         None
     );
     assert!(ruby.run(ADDRESS_QUERY).is_nil());
-    // redis-py 6 asks no other sentinel after an error reply.
-    assert_eq!(reply_to(&mut python, "SENTINEL MASTERS"), None);
+    assert_eq!(python.run("SENTINEL MASTERS"), Value::Array(Vec::new()));
     let jobs = [job("a", 0)];
     sidekiq.send_raw(&push("queue:a", &jobs));
     assert!(sidekiq.is_closed());
@@ -134,22 +133,22 @@ fn a_worker_and_the_clients_of_a_held_sentinel_can_share_a_host_and_a_user() {
 
 #[test]
 #[ignore = "slow"]
-fn a_held_node_gives_rubys_clients_no_error_that_ends_their_retries() {
+fn a_held_node_gives_clients_no_error_that_ends_their_retries() {
     let cluster = Cluster::start_with_resp(1);
     begin_restore(&cluster);
     assert_eq!(open(&cluster, 1).run(ADDRESS_QUERY), Value::NullArray);
-    for line in ["SENTINEL MASTERS", "SENTINEL"] {
+    let masters = open(&cluster, 1).run("SENTINEL MASTERS");
+    assert_eq!(masters, Value::Array(Vec::new()));
+    for line in ["SENTINEL MASTER catena", "SENTINEL", "CLIENT", "PING"] {
         open(&cluster, 1).run(line).expect_error("UNAVAILABLE");
     }
-    for line in [
+    for line in HANDSHAKES.into_iter().chain([
         "AUTH nobody any",
-        "AUTH default any",
-        "HELLO 3",
         "ROLE",
         "SENTINEL SENTINELS catena",
         "ZCARD dead",
         "SET process_cleanup 1 NX EX 60",
-    ] {
+    ]) {
         assert_eq!(reply_to(&mut open(&cluster, 1), line), None, "{line}");
     }
 }

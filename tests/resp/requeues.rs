@@ -305,13 +305,7 @@ fn a_held_node_keeps_records_for_later_and_refuses_other_commands() {
     run_all(&mut worker, HEARTBEAT);
     drop(worker);
     begin_restore(&cluster);
-    for line in [
-        "RPUSH queue:a 1",
-        "BRPOP queue:a 0",
-        "SELECT 99",
-        "CLIENT ID",
-        "NONE",
-    ] {
+    for line in ["RPUSH queue:a 1", "BRPOP queue:a 0", "CLIENT ID", "NONE"] {
         let mut client = open();
         client.run(line).expect_error("UNAVAILABLE");
         assert!(client.is_closed(), "{line}");

@@ -262,7 +262,7 @@ fn a_node_that_cannot_commit_does_not_call_clients_to_itself() {
     subscriber.run("SUBSCRIBE +switch-master");
     signal(cluster.pid(frozen), Signal::STOP);
     wait_until("the node finds that it is alone", || {
-        let reply = client.run("SENTINEL MASTERS");
+        let reply = client.run("SENTINEL MASTER catena");
         reply.is_error("UNAVAILABLE this node cannot read")
     });
     let pong = subscriber.run("PING");
@@ -285,7 +285,7 @@ fn a_node_that_is_cut_off_refuses_handshakes_as_soon_as_queries() {
     master(&cluster, &mut worker);
     signal(cluster.pid(frozen), Signal::STOP);
     wait_until("the node finds that it is alone", || {
-        client.run("SENTINEL MASTERS").is_error("UNAVAILABLE")
+        client.run("SENTINEL MASTER catena").is_error("UNAVAILABLE")
     });
     // A worker may have no other node for its jobs, and a health probe uses no sentinel.
     let [mut worker, mut lettuce] = [workers_host; 2].map(connect_from);
@@ -296,12 +296,12 @@ fn a_node_that_is_cut_off_refuses_handshakes_as_soon_as_queries() {
     hello.send(&["HELLO"]);
     auth.send(&["AUTH", "default", "any"]);
     list.send(&["SENTINEL", "SENTINELS", "catena"]);
-    worker.send(&["SENTINEL", "MASTERS"]);
+    assert_eq!(worker.run("SENTINEL MASTERS"), Value::Array(Vec::new()));
     ping.send(&["PING"]);
-    let are_closed = [hello, auth, list, worker, lettuce].map(|mut client| client.is_closed());
+    let are_closed = [hello, auth, list, lettuce].map(|mut client| client.is_closed());
     let pong = ping.try_read();
     signal(cluster.pid(frozen), Signal::CONT);
-    assert_eq!(are_closed, [true; 5]);
+    assert_eq!(are_closed, [true; 4]);
     // A connection that the node has closed is refused too.
     if let Ok(reply) = pong {
         reply.expect_error("UNAVAILABLE");

@@ -12,7 +12,8 @@ use tokio::time::Instant;
 
 use super::Connection;
 use super::rates::Cost;
-use crate::commands::{Control, Handler, Local, Spec, word};
+use super::sentinel::{is_setup, refusal_of};
+use crate::commands::{Control, Handler, Local, Spec};
 use crate::reply::{ErrorKind, Reply};
 use crate::transaction::Unit;
 
@@ -40,7 +41,7 @@ impl Connection {
         }
         self.is_closing = true;
         let error = Reply::Error(REFUSAL.into(), ErrorKind::Unavailable);
-        if let Some(refusal) = self.refusal_of(args, error) {
+        if let Some(refusal) = refusal_of(args, error) {
             self.push(Unit::Ready(refusal));
         }
         Ok(())
@@ -68,11 +69,7 @@ impl Connection {
     /// Runs a command with which a worker sets up its connection. Returns false if it is another one,
     /// fails, or comes from another client.
     async fn prepare_record(&mut self, spec: &Spec, args: &[Bytes]) -> bool {
-        let is_setup = match spec.name {
-            "client" => matches!(word(&args[1]).as_str(), "setname" | "setinfo"),
-            name => matches!(name, "auth" | "hello" | "select"),
-        };
-        if !is_setup || self.multi.is_open() {
+        if !is_setup(args) || self.multi.is_open() {
             return false;
         }
         // The command may change the user, or name the library.

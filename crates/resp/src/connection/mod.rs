@@ -41,7 +41,7 @@ use self::multi::Multi;
 use self::parts::Parts;
 use self::rates::Cost;
 use self::scripts::RecentScript;
-use self::sentinel::names_library;
+use self::sentinel::is_setup;
 use self::session::Session;
 use self::tracking::is_caching;
 use self::unstarted::Unstarted;
@@ -397,7 +397,7 @@ impl Connection {
             Handler::Range(_) | Handler::Local(_) => {
                 Box::pin(self.execute_pending()).await?;
                 let mut outcome = Box::pin(self.run_local(spec, args)).await;
-                if (is_handshake || names_library(args) && self.session.is_lettuce())
+                if (is_handshake || self.session.is_lettuce() && is_setup(args))
                     && outcome.is_ok()
                     && let Err(refusal) = Box::pin(self.check_handshake()).await
                 {

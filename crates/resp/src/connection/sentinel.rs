@@ -22,9 +22,6 @@ const SUBCOMMANDS: &[&str] = &[
     "slaves",
 ];
 
-/// The address that makes a client ask the next sentinel.
-const UNKNOWN_MASTER: Reply = Reply::NullArray;
-
 /// The subcommands of `SENTINEL`.
 #[derive(Clone, Copy)]
 enum Query {
@@ -111,33 +108,32 @@ pub(super) fn role() -> Reply {
     Reply::Array(vec![Reply::text("master"), Reply::Integer(0), replicas])
 }
 
-/// Returns true for `CLIENT SETINFO`.
-pub(super) fn names_library(args: &[Bytes]) -> bool {
-    matches!(args, [name, subcommand, ..]
-        if name.eq_ignore_ascii_case(b"client") && subcommand.eq_ignore_ascii_case(b"setinfo"))
+/// Returns true for a command with which a client library sets up a connection.
+pub(super) fn is_setup(args: &[Bytes]) -> bool {
+    match (word(&args[0]).as_str(), args.get(1)) {
+        ("client", Some(subcommand)) => matches!(word(subcommand).as_str(), "setinfo" | "setname"),
+        (name, _) => matches!(name, "auth" | "hello" | "select"),
+    }
+}
+
+/// Returns the reply with which a node that cannot read refuses a command, or `None` if it must only
+/// close the connection. Clients try again after a failed connection or an unknown master, but many give
+/// up after an error reply to the commands with which they find and greet a master.
+pub(super) fn refusal_of(args: &[Bytes], error: Reply) -> Option<Reply> {
+    match word(&args[0]).as_str() {
+        "role" => None,
+        _ if is_setup(args) || endangers_jobs(args) => None,
+        "sentinel" if args.len() > 1 => match Query::parse(args) {
+            Ok(Query::Address) => Some(Reply::NullArray),
+            Ok(Query::Masters) => Some(Reply::Array(Vec::new())),
+            Ok(Query::Sentinels) => None,
+            _ => Some(error),
+        },
+        _ => Some(error),
+    }
 }
 
 impl Connection {
-    /// Returns the reply with which a node that cannot read refuses a command, or `None` if it must only
-    /// close the connection. Ruby's clients try again after a failed connection, but not after an error
-    /// reply to the commands with which they find and greet a master.
-    pub(super) fn refusal_of(&self, args: &[Bytes], error: Reply) -> Option<Reply> {
-        match word(&args[0]).as_str() {
-            "auth" | "hello" | "role" => None,
-            // Lettuce ignores an error here.
-            _ if names_library(args) => None,
-            _ if endangers_jobs(args) => None,
-            "sentinel" if args.len() > 1 => match Query::parse(args) {
-                Ok(Query::Address) => Some(UNKNOWN_MASTER),
-                Ok(Query::Sentinels) => None,
-                // Its handshake has succeeded, and redis-py 6 asks no other sentinel after an error.
-                Ok(_) if self.may_be_worker() => None,
-                _ => Some(error),
-            },
-            _ => Some(error),
-        }
-    }
-
     pub(super) async fn sentinel(&mut self, args: &[Bytes]) -> Outcome {
         let query = Query::parse(args)?;
         self.listener.sentinel.add_client(&self.origin());
@@ -148,7 +144,7 @@ impl Connection {
         let nodes = match self.check_reading().await {
             Ok(nodes) => nodes,
             Err(error) => {
-                let refusal = self.refusal_of(args, error.clone());
+                let refusal = refusal_of(args, error.clone());
                 self.is_closing |= refusal.is_none();
                 return Err(refusal.unwrap_or(error));
             }
