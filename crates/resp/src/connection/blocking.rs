@@ -144,7 +144,7 @@ impl Connection {
         };
         self.unstarted.forget();
         if let Ok(executor) = &self.executor {
-            self.unstarted.on_pop(executor, || call.put_back(&reply));
+            self.unstarted.on_blocking(executor, &call, &reply);
         }
         self.session.description().wait = Wait::None;
         let is_given_up = reply == Reply::Null && self.wire.has_ended();

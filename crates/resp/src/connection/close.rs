@@ -27,9 +27,11 @@ impl Connection {
         }
         // Closing the socket may take long, and the subscriptions must not count meanwhile.
         self.mailbox.close("the connection has ended");
-        if let Some(held) = self.unstarted.take() {
+        if self.unstarted.has_job() {
             self.authorize();
-            if let Ok(executor) = self.executor.clone() {
+            if let Ok(executor) = self.executor.clone()
+                && let Some(held) = self.unstarted.take(&executor)
+            {
                 self.keep(Some(held), executor);
             }
         }

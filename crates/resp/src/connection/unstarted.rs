@@ -1,61 +1,116 @@
-//! The job that an RQ worker has popped, and has not yet recorded as running.
+//! The job that a worker of RQ or Celery has popped, and has not yet recorded as running.
 //!
-//! RQ sends several commands in between, and exits if one of them fails. None of them holds the job, so
-//! the connection remembers how to put it back, and does so if it ends first.
+//! RQ sends several commands in between, and exits if one of them fails. Celery sends its record on another
+//! connection, which may still lead to a node that has fallen silent. So the connection of the pop
+//! remembers how to put the job back, and does so if it ends first.
 
+use bytes::Bytes;
+
+use super::abandoned::warn_of_loss;
 use crate::commands::Call;
 use crate::reply::{ErrorKind, Reply};
 use crate::store::{Executor, HeldJob};
-use crate::transaction::{Unit, is_rq_queue};
+use crate::transaction::{Unit, is_rq_queue, popped_celery_tag};
+
+/// Celery does not tell why it closes a connection, and a silent node may fail several workers in turn.
+const CELERY_PUT_BACKS_MAX: u8 = 10;
 
 #[derive(Default)]
 pub(super) struct Unstarted {
-    /// True once the connection has sent a worker's heartbeat. Other clients keep what they pop.
-    is_worker: bool,
+    /// True once the connection has sent the heartbeat of RQ's worker. Other clients keep what they pop.
+    is_rq_worker: bool,
+    popped: Option<Box<Popped>>,
+}
+
+struct Popped {
     /// The put-back. The start of the job replaces it, on any connection.
-    held: Option<Box<(Unit, HeldJob)>>,
+    job: HeldJob,
+    row: Bytes,
+    id: Vec<u8>,
+    /// Set if the worker may have failed to load the job, which must not stop all others too.
+    put_backs_max: Option<u8>,
 }
 
 impl Unstarted {
-    pub(super) fn forget(&mut self) {
-        self.held = None;
+    pub(super) const fn has_job(&self) -> bool {
+        self.popped.is_some()
     }
 
-    pub(super) fn take(&mut self) -> Option<(Unit, HeldJob)> {
-        self.held.take().map(|held| *held)
+    pub(super) fn forget(&mut self) {
+        self.popped = None;
+    }
+
+    /// Returns the put-back, unless the job has started, or has been put back too often.
+    pub(super) fn take(&mut self, executor: &Executor) -> Option<(Unit, HeldJob)> {
+        let popped = self.popped.take()?;
+        let push = popped.job.take_put_back()?;
+        let is_new = |no| executor.remember(Some(&popped.row), &[&popped.id[..], &[no]].concat());
+        if (popped.put_backs_max).is_some_and(|max| !(0..max).any(is_new)) {
+            warn_of_loss(b"too many workers have ended before they started it");
+            return None;
+        }
+        Some((Unit::Call(push), popped.job))
+    }
+
+    /// Takes a blocking command and its reply.
+    pub(super) fn on_blocking(&mut self, executor: &Executor, call: &Call, reply: &Reply) {
+        match popped_celery_tag(call, reply) {
+            Some(tag) => self.hold(
+                executor,
+                call.put_back(reply),
+                tag,
+                Some(CELERY_PUT_BACKS_MAX),
+            ),
+            None => self.on_pop(executor, || call.put_back(reply)),
+        }
     }
 
     /// Takes the command that would undo a pop.
     pub(super) fn on_pop(&mut self, executor: &Executor, put_back: impl FnOnce() -> Option<Call>) {
-        if let Some(push) = self.is_worker.then(put_back).flatten()
+        if let Some(push) = self.is_rq_worker.then(put_back).flatten()
             && let [_, row, id] = push.args()
             && is_rq_queue(row)
         {
-            let job = executor.hold_id(row, id);
-            self.held = Some(Box::new((Unit::Call(push), job)));
+            self.hold(executor, Some(push.clone()), id, None);
         }
+    }
+
+    fn hold(
+        &mut self,
+        executor: &Executor,
+        push: Option<Call>,
+        id: &[u8],
+        put_backs_max: Option<u8>,
+    ) {
+        self.popped = push.and_then(|push| {
+            let row = push.rows().next()?.clone();
+            Some(Box::new(Popped {
+                row,
+                job: executor.hold_put_back(push, id)?,
+                id: id.to_vec(),
+                put_backs_max,
+            }))
+        });
     }
 
     /// Takes the reply to a follow-up. Returns true if the connection must end after it, because its
     /// worker drops the job.
     pub(super) fn on_follow_up(&mut self, executor: &Executor, unit: &Unit, reply: &Reply) -> bool {
         if let Reply::Error(_, kind) = reply {
-            return self.held.is_some() && *kind != ErrorKind::Rejected;
+            return self.has_job() && *kind != ErrorKind::Rejected;
         }
         if let Some((row, id)) = unit.started_rq_job() {
-            drop(executor.hold_id(row, id));
+            executor.drop_put_back(row, id);
             self.forget();
         } else if unit.fetches_job() {
             self.forget();
-        // The worker signs off. It may be unable to load the job, which must not stop all others too.
+        // RQ's worker signs off.
         } else if unit.changes_rq_job()
-            && let Some((Unit::Call(push), _)) = self.held.as_deref()
-            && let [_, row, id] = push.args()
-            && !executor.remember(Some(row), id)
+            && let Some(popped) = &mut self.popped
         {
-            self.forget();
+            popped.put_backs_max = Some(1);
         }
-        self.is_worker |= unit.is_rq_workers_write();
+        self.is_rq_worker |= unit.is_rq_workers_write();
         false
     }
 }

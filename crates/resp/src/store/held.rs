@@ -13,7 +13,8 @@ use tokio::time::Instant;
 
 use super::queues::Queue;
 use super::{Executor, Store};
-use crate::commands::Cancellation;
+use crate::commands::{Call, Cancellation};
+use crate::memory::Charge;
 use crate::transaction::Unit;
 
 /// The number of abandoned writes at which pops wait, so that no more jobs run and leave theirs.
@@ -40,6 +41,8 @@ pub(super) struct HeldJobs {
     writes: u64,
     /// Celery's records, with the time of each and the state of its connection.
     records: HashMap<u64, (Instant, Arc<Cancellation>)>,
+    /// The pushes that would undo the pops of jobs which have not started, by their numbers.
+    put_backs: HashMap<u64, (Call, Charge)>,
     abandoned: usize,
     /// The size of the abandoned possible outputs, which do not count in `abandoned`.
     possible_bytes: usize,
@@ -97,9 +100,12 @@ impl Executor {
         let copies = earlier.filter(|other| jobs_of(other) == Some(jobs)).count();
         let digest = self.store.0.queues.hasher.hash_one((jobs, copies));
         let job = self.hold_latest(row, digest);
-        if let Some(state) = unit.celery_record().and(unit.cancellation()) {
-            let record = (sent_at, Arc::clone(state));
-            job.queue().held.records.insert(job.number, record);
+        if let Some(tag) = unit.celery_record() {
+            self.drop_put_back(row, tag);
+            if let Some(state) = unit.cancellation() {
+                let record = (sent_at, Arc::clone(state));
+                job.queue().held.records.insert(job.number, record);
+            }
         }
         if job.is_replacement {
             unit.mark_overdue();
@@ -107,15 +113,30 @@ impl Executor {
         Some(job)
     }
 
-    /// Registers the latest write of the job with this `id`, whichever `row` of its database that is.
-    pub(crate) fn hold_id(&self, row: &Bytes, id: &[u8]) -> HeldJob {
-        self.hold_latest(row, self.store.0.queues.hasher.hash_one(id))
+    /// Keeps the `push` that would undo the pop of the job with this `id`, if there is memory for it.
+    pub(crate) fn hold_put_back(&self, push: Call, id: &[u8]) -> Option<HeldJob> {
+        let mut charge = Charge::for_input(&self.resources.budget, self.party);
+        if !charge.try_set(push.args().iter().map(Bytes::len).sum()) {
+            return None;
+        }
+        let job = self.hold_latest(push.rows().next()?, self.store.0.queues.hasher.hash_one(id));
+        let put_back = (push, charge);
+        job.queue().held.put_backs.insert(job.number, put_back);
+        Some(job)
+    }
+
+    /// Records that the job with this `id` has started, whichever `row` of its database that is.
+    pub(crate) fn drop_put_back(&self, row: &Bytes, id: &[u8]) {
+        drop(self.hold_latest(row, self.store.0.queues.hasher.hash_one(id)));
     }
 
     fn hold_latest(&self, row: &Bytes, digest: u64) -> HeldJob {
         let mut job = self.hold(row);
-        let latest = (job.number, Progress::Awaited);
-        let replaced = job.queue().held.latest.insert(digest, latest);
+        let jobs = &mut self.store.0.queues.of(Some(row)).held;
+        let replaced = jobs.latest.insert(digest, (job.number, Progress::Awaited));
+        if let Some((number, _)) = replaced {
+            jobs.put_backs.remove(&number);
+        }
         (job.digest, job.is_replacement) = (Some(digest), replaced.is_some());
         job
     }
@@ -166,6 +187,11 @@ impl HeldJob {
         fits
     }
 
+    /// Returns the push of [`Executor::hold_put_back`], unless the job has started.
+    pub(crate) fn take_put_back(&self) -> Option<Call> {
+        Some(self.queue().held.put_backs.remove(&self.number)?.0)
+    }
+
     pub(crate) const fn is_replaceable(&self) -> bool {
         self.digest.is_some()
     }
@@ -201,6 +227,7 @@ impl Drop for HeldJob {
     fn drop(&mut self) {
         let jobs = &mut self.queue().held;
         jobs.records.remove(&self.number);
+        jobs.put_backs.remove(&self.number);
         jobs.abandoned -= usize::from(self.is_abandoned);
         jobs.possible_bytes -= self.possible_bytes;
         if let Some(digest) = self.digest

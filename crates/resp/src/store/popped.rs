@@ -1,8 +1,8 @@
 //! The IDs of the jobs that a listener has popped recently, and whose next push looks like a producer's.
 //!
 //! A message of Celery's protocol 1 counts its retries only in its body, which may be pickled or
-//! compressed. Sidekiq's scheduler enqueues a due job as any client does. The IDs of the jobs that RQ has
-//! left unstarted are kept here too.
+//! compressed. Sidekiq's scheduler enqueues a due job as any client does. The IDs of the jobs that a worker
+//! has left unstarted are kept here too.
 
 use std::hash::BuildHasher;
 

@@ -7,9 +7,13 @@ use memchr::{memchr, memmem};
 use super::Unit;
 use super::bookkeeping::{contains, sets_ttl};
 use crate::commands::Call;
+use crate::reply::Reply;
 
 const MESSAGE_START: &[u8] = br#"{"body": "#;
 const RETRIES_HEADER: &[u8] = br#", "retries": "#;
+const TAG_FIELD: &[u8] = br#", "delivery_tag": "#;
+/// Precedes the priority in the keys of a queue. A worker names them all in each pop.
+const PRIORITY_SEPARATOR: &[u8] = b"\x06\x16";
 /// The Base64 of `{"task`, with which a body of protocol 1 starts if it is plain JSON.
 const OBJECT_START: &[u8] = b"eyJ0YXNr";
 
@@ -53,6 +57,22 @@ fn retries_in_body(message: &[u8]) -> Option<u64> {
     let body = BASE64_STANDARD.decode(&encoded[..memchr(b'"', encoded)?]);
     let fields: serde_json::Value = serde_json::from_slice(&body.ok()?).ok()?;
     fields.get("retries")?.as_u64()
+}
+
+/// Returns the delivery tag of the task that a worker's `pop` has taken. Celery records no other message.
+pub(crate) fn popped_celery_tag<'a>(pop: &Call, reply: &'a Reply) -> Option<&'a [u8]> {
+    if pop.spec().name == "brpop"
+        && let Reply::Array(items) = reply
+        && let [_, Reply::Bulk(message)] = &items[..]
+        && message.starts_with(MESSAGE_START)
+        && pop.rows().any(|row| contains(row, PRIORITY_SEPARATOR))
+        && (memmem::find(message, RETRIES_HEADER).is_some() || retries_in_body(message).is_some())
+    {
+        let value = &message[memmem::rfind(message, TAG_FIELD)? + TAG_FIELD.len()..];
+        let tag = value.strip_prefix(b"\"")?;
+        return Some(&tag[..memchr(b'"', tag)?]);
+    }
+    None
 }
 
 /// Returns true for a row of Celery's result backend, which has the state of tasks and of chords.
@@ -112,7 +132,7 @@ impl Unit {
     pub(super) fn celery_push(&self) -> Option<&[u8]> {
         let message =
             pushed_message(self.first_call()?).filter(|_| self.holds_output(may_push_from_job))?;
-        let tag = memmem::rfind(message, br#", "delivery_tag": "#);
+        let tag = memmem::rfind(message, TAG_FIELD);
         Some(&message[..tag.unwrap_or(message.len())])
     }
 
