@@ -1,10 +1,12 @@
 //! The commands of workers that outlast the usual time limit, because an error would drop a job.
 
 use std::net::Shutdown;
+use std::time::Duration;
 
 use catena_testkit::require::skips_long_check;
 use catena_testkit::wait_until;
 use rustix::process::Signal;
+use socket2::SockRef;
 
 use super::handshakes::run_all;
 use super::requeues::{assert_queue, begin_restore, end_restore};
@@ -310,13 +312,25 @@ fn the_job_of_a_celery_worker_is_put_back_if_its_connection_ends_before_its_reco
     );
     // The record frees the put-back, although the connection of the pop stays open.
     wait_for_abandoned_writes(&cluster, 3);
-    let mut continued = push_and_take("recorded elsewhere", "retries", WORKERS_POP);
-    assert!(continued.call(WORKERS_POP).is_nil());
-    let consumer = push_and_take("consumed", "retries", &["BRPOP", "celery", "0"]);
+    // These workers send their records to another node.
+    let mut busy = push_and_take("first", "retries", WORKERS_POP);
+    pooled.call(&["LPUSH", "celery", &message("second", "retries")]);
+    assert_eq!(busy.call(WORKERS_POP).items().len(), 2);
+    let mut idle = push_and_take("finished", "retries", WORKERS_POP);
+    idle.send(&["BRPOP", "empty", "0"]);
+    wait_until("it blocks", || {
+        pooled
+            .run("INFO clients")
+            .text()
+            .contains("blocked_clients:1")
+    });
+    let reset_at_close = SockRef::from(&*idle.stream()).set_linger(Some(Duration::ZERO));
+    reset_at_close.expect("set");
+    let consumer = push_and_take("consumed", "retries", &["BRPOP", "celery", "other1", "0"]);
     let caller = push_and_take("result", "correlation_id", WORKERS_POP);
     let worker = push_and_take("unrecorded", "retries", WORKERS_POP);
     assert!(cluster.gauge(1, "catena_resp_buffered_bytes") > 50_000.0);
-    drop([recorded, pooled, continued, consumer, caller, worker]);
+    drop([recorded, pooled, busy, idle, consumer, caller, worker]);
     wait_until("a job is put back", || {
         other.run("LLEN celery").integer() > 0
     });
@@ -327,7 +341,7 @@ fn the_job_of_a_celery_worker_is_put_back_if_its_connection_ends_before_its_reco
         wait_until("it is put back again", || {
             other.run("LLEN celery").integer() > 0
         });
-        drop(take(WORKERS_POP));
+        drop(take(&["BRPOP", "celery", "celery:9", "0"]));
     }
     cluster.wait_logged(1, "too many workers have ended");
     assert_eq!(other.run("LLEN celery").integer(), 0);

@@ -127,6 +127,7 @@ impl Connection {
     /// Runs a command that may block, and sends its reply.
     pub(super) async fn run_blocking(&mut self, call: Call) -> io::Result<()> {
         self.execute_pending().await?;
+        self.unstarted.forget();
         let reply = self.block(call.clone()).await?;
         if let Ok(executor) = &self.executor {
             executor.note_popped(&call, &reply);
@@ -142,7 +143,6 @@ impl Connection {
             }
             None => reply,
         };
-        self.unstarted.forget();
         if let Ok(executor) = &self.executor {
             self.unstarted.on_blocking(executor, &call, &reply);
         }

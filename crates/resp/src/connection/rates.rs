@@ -113,6 +113,9 @@ impl Connection {
             }
         }
         self.execute_pending().await?;
+        if takes_job {
+            self.unstarted.forget();
+        }
         if !self.belongs_to_workers() && self.wait_for_rate().await? {
             return Ok(true);
         }

@@ -1,8 +1,10 @@
 //! The job that a worker of RQ or Celery has popped, and has not yet recorded as running.
 //!
 //! RQ sends several commands in between, and exits if one of them fails. Celery sends its record on another
-//! connection, which may still lead to a node that has fallen silent. So the connection of the pop
-//! remembers how to put the job back, and does so if it ends first.
+//! connection, which may still lead to the silent node that the worker has just left. So the connection of
+//! the pop remembers how to put the job back, and does so if it ends first.
+
+use std::mem::replace;
 
 use bytes::Bytes;
 
@@ -19,6 +21,8 @@ const CELERY_PUT_BACKS_MAX: u8 = 10;
 pub(super) struct Unstarted {
     /// True once the connection has sent the heartbeat of RQ's worker. Other clients keep what they pop.
     is_rq_worker: bool,
+    /// True once a blocking command has returned elements.
+    has_popped: bool,
     popped: Option<Box<Popped>>,
 }
 
@@ -54,7 +58,9 @@ impl Unstarted {
 
     /// Takes a blocking command and its reply.
     pub(super) fn on_blocking(&mut self, executor: &Executor, call: &Call, reply: &Reply) {
-        match popped_celery_tag(call, reply) {
+        // A worker that pops again has recorded its job, so its other connections work.
+        let is_first = matches!(reply, Reply::Array(_)) && !replace(&mut self.has_popped, true);
+        match is_first.then(|| popped_celery_tag(call, reply)).flatten() {
             Some(tag) => self.hold(
                 executor,
                 call.put_back(reply),

@@ -12,8 +12,6 @@ use crate::reply::Reply;
 const MESSAGE_START: &[u8] = br#"{"body": "#;
 const RETRIES_HEADER: &[u8] = br#", "retries": "#;
 const TAG_FIELD: &[u8] = br#", "delivery_tag": "#;
-/// Precedes the priority in the keys of a queue. A worker names them all in each pop.
-const PRIORITY_SEPARATOR: &[u8] = b"\x06\x16";
 /// The Base64 of `{"task`, with which a body of protocol 1 starts if it is plain JSON.
 const OBJECT_START: &[u8] = b"eyJ0YXNr";
 
@@ -59,13 +57,22 @@ fn retries_in_body(message: &[u8]) -> Option<u64> {
     fields.get("retries")?.as_u64()
 }
 
-/// Returns the delivery tag of the task that a worker's `pop` has taken. Celery records no other message.
+/// Returns true if `pop` names a queue and one of its priorities, as those of Celery do.
+fn names_priorities(pop: &Call) -> bool {
+    let mut rows = pop.rows();
+    rows.next().is_some_and(|queue| {
+        rows.any(|row| row.starts_with(queue) && row.last().is_some_and(u8::is_ascii_digit))
+    })
+}
+
+/// Returns the delivery tag of the task that a worker's `pop` has taken. A result has none here, because
+/// its receiver records nothing.
 pub(crate) fn popped_celery_tag<'a>(pop: &Call, reply: &'a Reply) -> Option<&'a [u8]> {
     if pop.spec().name == "brpop"
         && let Reply::Array(items) = reply
         && let [_, Reply::Bulk(message)] = &items[..]
         && message.starts_with(MESSAGE_START)
-        && pop.rows().any(|row| contains(row, PRIORITY_SEPARATOR))
+        && names_priorities(pop)
         && (memmem::find(message, RETRIES_HEADER).is_some() || retries_in_body(message).is_some())
     {
         let value = &message[memmem::rfind(message, TAG_FIELD)? + TAG_FIELD.len()..];
