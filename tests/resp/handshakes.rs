@@ -137,9 +137,7 @@ fn a_held_node_gives_clients_no_error_that_ends_their_retries() {
     let cluster = Cluster::start_with_resp(1);
     begin_restore(&cluster);
     assert_eq!(open(&cluster, 1).run(ADDRESS_QUERY), Value::NullArray);
-    let masters = open(&cluster, 1).run("SENTINEL MASTERS");
-    assert_eq!(masters, Value::Array(Vec::new()));
-    for line in ["SENTINEL MASTER catena", "SENTINEL", "CLIENT", "PING"] {
+    for line in ["SENTINEL MASTERS", "SENTINEL", "CLIENT", "PING"] {
         open(&cluster, 1).run(line).expect_error("UNAVAILABLE");
     }
     for line in HANDSHAKES.into_iter().chain([

@@ -262,7 +262,7 @@ fn a_node_that_cannot_commit_does_not_call_clients_to_itself() {
     subscriber.run("SUBSCRIBE +switch-master");
     signal(cluster.pid(frozen), Signal::STOP);
     wait_until("the node finds that it is alone", || {
-        let reply = client.run("SENTINEL MASTER catena");
+        let reply = client.run("SENTINEL MASTERS");
         reply.is_error("UNAVAILABLE this node cannot read")
     });
     let pong = subscriber.run("PING");
@@ -285,18 +285,19 @@ fn a_node_that_is_cut_off_refuses_handshakes_as_soon_as_queries() {
     master(&cluster, &mut worker);
     signal(cluster.pid(frozen), Signal::STOP);
     wait_until("the node finds that it is alone", || {
-        client.run("SENTINEL MASTER catena").is_error("UNAVAILABLE")
+        client.run("SENTINEL MASTERS").is_error("UNAVAILABLE")
     });
     // A worker may have no other node for its jobs, and a health probe uses no sentinel.
     let [mut worker, mut lettuce] = [workers_host; 2].map(connect_from);
-    run_all(&mut worker, "HELLO 2;CLIENT SETINFO lib-name redis-py");
+    run_all(&mut worker, "HELLO 2");
     run_all(&mut lettuce, "HELLO 2");
     lettuce.send(&["CLIENT", "SETINFO", "lib-name", "Lettuce"]);
     assert_eq!(connect_from(new_host).run("PING"), Value::simple("PONG"));
     hello.send(&["HELLO"]);
     auth.send(&["AUTH", "default", "any"]);
     list.send(&["SENTINEL", "SENTINELS", "catena"]);
-    assert_eq!(worker.run("SENTINEL MASTERS"), Value::Array(Vec::new()));
+    run_all(&mut client, "CLIENT SETINFO lib-name redis-py");
+    assert_eq!(client.run("SENTINEL MASTERS"), Value::Array(Vec::new()));
     ping.send(&["PING"]);
     let are_closed = [hello, auth, list, lettuce].map(|mut client| client.is_closed());
     let pong = ping.try_read();

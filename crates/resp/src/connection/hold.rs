@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::Connection;
 use super::rates::Cost;
-use super::sentinel::{is_setup, refusal_of};
+use super::sentinel::is_setup;
 use crate::commands::{Control, Handler, Local, Spec};
 use crate::reply::{ErrorKind, Reply};
 use crate::transaction::Unit;
@@ -41,7 +41,7 @@ impl Connection {
         }
         self.is_closing = true;
         let error = Reply::Error(REFUSAL.into(), ErrorKind::Unavailable);
-        if let Some(refusal) = refusal_of(args, error) {
+        if let Some(refusal) = self.refusal_of(args, error) {
             self.push(Unit::Ready(refusal));
         }
         Ok(())

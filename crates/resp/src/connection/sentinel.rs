@@ -116,24 +116,27 @@ pub(super) fn is_setup(args: &[Bytes]) -> bool {
     }
 }
 
-/// Returns the reply with which a node that cannot read refuses a command, or `None` if it must only
-/// close the connection. Clients try again after a failed connection or an unknown master, but many give
-/// up after an error reply to the commands with which they find and greet a master.
-pub(super) fn refusal_of(args: &[Bytes], error: Reply) -> Option<Reply> {
-    match word(&args[0]).as_str() {
-        "role" => None,
-        _ if is_setup(args) || endangers_jobs(args) => None,
-        "sentinel" if args.len() > 1 => match Query::parse(args) {
-            Ok(Query::Address) => Some(Reply::NullArray),
-            Ok(Query::Masters) => Some(Reply::Array(Vec::new())),
-            Ok(Query::Sentinels) => None,
-            _ => Some(error),
-        },
-        _ => Some(error),
-    }
-}
-
 impl Connection {
+    /// Returns the reply with which a node that cannot read refuses a command, or `None` if it must only
+    /// close the connection. Clients try again after a failed connection or an unknown master, but many
+    /// give up after an error reply to the commands with which they find and greet a master.
+    pub(super) fn refusal_of(&self, args: &[Bytes], error: Reply) -> Option<Reply> {
+        match word(&args[0]).as_str() {
+            "role" => None,
+            _ if is_setup(args) || endangers_jobs(args) => None,
+            "sentinel" if args.len() > 1 => match Query::parse(args) {
+                Ok(Query::Address) => Some(Reply::NullArray),
+                // Operators and their scripts send this too, and need the error.
+                Ok(Query::Masters) if self.session.is_library() || self.may_be_worker() => {
+                    Some(Reply::Array(Vec::new()))
+                }
+                Ok(Query::Sentinels) => None,
+                _ => Some(error),
+            },
+            _ => Some(error),
+        }
+    }
+
     pub(super) async fn sentinel(&mut self, args: &[Bytes]) -> Outcome {
         let query = Query::parse(args)?;
         self.listener.sentinel.add_client(&self.origin());
@@ -144,7 +147,7 @@ impl Connection {
         let nodes = match self.check_reading().await {
             Ok(nodes) => nodes,
             Err(error) => {
-                let refusal = refusal_of(args, error.clone());
+                let refusal = self.refusal_of(args, error.clone());
                 self.is_closing |= refusal.is_none();
                 return Err(refusal.unwrap_or(error));
             }

@@ -140,6 +140,11 @@ impl Session {
         description.redirect_id = self.redirect_id();
     }
 
+    /// Returns true if the client has named its library.
+    pub(super) fn is_library(&self) -> bool {
+        !self.registration.description().library_name.is_empty()
+    }
+
     /// Returns true if the client is ioredis, or its fork for Valkey.
     pub(super) fn is_ioredis(&self) -> bool {
         let library = &self.registration.description().library_name;
