@@ -1,5 +1,5 @@
-//! Who can connect to a node that cannot serve. Workers must, because they may have no other node for
-//! their jobs. Other clients must not, because some try the next node only if their handshake fails.
+//! Handshakes on a node that cannot serve. A worker's must succeed, because it may have no other node for
+//! its jobs. Others must fail, because some clients try the next node only then.
 
 use std::io::Write;
 
