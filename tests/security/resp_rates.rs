@@ -283,6 +283,38 @@ fn the_writes_that_hold_a_job_wait_for_the_limit_with_or_without_their_client() 
 
 #[test]
 #[ignore = "slow"]
+fn a_further_pop_that_waits_for_the_limit_shows_that_the_first_job_needs_no_put_back() {
+    let (cluster, mut free) = cluster_with_large_value();
+    let token = cluster.add_user("alice", "--read-write resp/");
+    let [mut recorded, mut unrecorded, mut other] =
+        [(); 3].map(|()| cluster.logged_in(NODES[0], &token));
+    let message = |tag: &str| {
+        format!(r#"{{"headers": {{"task": "t"}}, "properties": {{"delivery_tag": "{tag}"}}}}"#)
+    };
+    let pop = ["BRPOP", "celery", "celery:3", "0"];
+    for (worker, tag) in [(&mut recorded, "recorded"), (&mut unrecorded, "unrecorded")] {
+        free.call(&["LPUSH", "celery", &message(tag)]);
+        assert_eq!(worker.call(&pop).items().len(), 2);
+    }
+    keep_refusing(&mut other);
+    cluster.admin("quota set --user alice --bytes-per-second 1KiB");
+    exceed_limit(&mut other);
+    recorded.send(&pop);
+    for (worker, left) in [(recorded, 3), (unrecorded, 2)] {
+        drop(worker);
+        wait_until("its connection has ended", || {
+            cluster.metric(NODES[0], "resp_connections") == Some(left)
+        });
+    }
+    wait_until("no abandoned write is left", || {
+        cluster.metric(NODES[0], "resp_buffered_bytes") == Some(0)
+    });
+    let queue = free.run("LRANGE celery 0 -1");
+    assert_eq!(queue, Value::bulks(&[&message("unrecorded")]));
+}
+
+#[test]
+#[ignore = "slow"]
 fn the_records_that_a_closed_connection_leaves_behind_count_toward_its_limit() {
     if skips_long_check() {
         return;
