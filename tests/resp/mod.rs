@@ -21,6 +21,7 @@ mod introspection;
 mod listener;
 mod maxmemory;
 mod pubsub;
+mod put_backs;
 mod requeues;
 mod sentinel;
 mod shards;

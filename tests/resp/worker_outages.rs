@@ -1,16 +1,12 @@
 //! The commands of workers that outlast the usual time limit, because an error would drop a job.
 
 use std::net::Shutdown;
-use std::time::Duration;
 
 use catena_testkit::require::skips_long_check;
 use catena_testkit::wait_until;
 use rustix::process::Signal;
-use socket2::SockRef;
 
-use super::handshakes::run_all;
-use super::requeues::{assert_queue, begin_restore, end_restore};
-use super::worker_timeouts::wait_for_abandoned_writes;
+use super::requeues::{begin_restore, end_restore};
 use crate::harness::wire::{Connection, Value};
 use crate::harness::{Cluster, signal};
 
@@ -283,68 +279,6 @@ fn the_job_of_an_rq_worker_is_put_back_only_if_its_connection_ends_before_it_sta
         other.run("SORT app:rq:queue:a ALPHA"),
         Value::bulks(&["a", "b", "c"])
     );
-}
-
-#[test]
-#[ignore = "slow"]
-fn the_job_of_a_celery_worker_is_put_back_if_its_connection_ends_before_its_record() {
-    const WORKERS_POP: &[&str] = &["BRPOP", "celery", "celery\x06\x163", "0.01"];
-    let cluster = Cluster::start_with_resp(1);
-    let mut other = Connection::open_when_serving(cluster.resp_addr(1));
-    let message = |tag: &str, header: &str| {
-        let body = "j".repeat(100_000);
-        format!(r#"{{"body": "{body}", "{header}": 0, "delivery_tag": "{tag}"}}"#)
-    };
-    let take = |pop: &[&str]| {
-        let mut worker = Connection::open(cluster.resp_addr(1));
-        assert_eq!(worker.call(pop).items().len(), 2);
-        worker
-    };
-    let mut push_and_take = |tag, header, pop| {
-        other.call(&["LPUSH", "celery", &message(tag, header)]);
-        take(pop)
-    };
-    let recorded = push_and_take("recorded", "retries", WORKERS_POP);
-    let mut pooled = Connection::open(cluster.resp_addr(1));
-    run_all(
-        &mut pooled,
-        "MULTI;ZADD unacked_index 1 recorded;HSET unacked recorded a;EXEC",
-    );
-    // The record frees the put-back, although the connection of the pop stays open.
-    wait_for_abandoned_writes(&cluster, 3);
-    // These workers send their records to another node.
-    let mut busy = push_and_take("first", "retries", WORKERS_POP);
-    pooled.call(&["LPUSH", "celery", &message("second", "retries")]);
-    assert_eq!(busy.call(WORKERS_POP).items().len(), 2);
-    let mut idle = push_and_take("finished", "retries", WORKERS_POP);
-    idle.send(&["BRPOP", "empty", "0"]);
-    wait_until("it blocks", || {
-        pooled
-            .run("INFO clients")
-            .text()
-            .contains("blocked_clients:1")
-    });
-    let reset_at_close = SockRef::from(&*idle.stream()).set_linger(Some(Duration::ZERO));
-    reset_at_close.expect("set");
-    let consumer = push_and_take("consumed", "retries", &["BRPOP", "celery", "other1", "0"]);
-    let caller = push_and_take("result", "correlation_id", WORKERS_POP);
-    let worker = push_and_take("unrecorded", "retries", WORKERS_POP);
-    assert!(cluster.gauge(1, "catena_resp_buffered_bytes") > 50_000.0);
-    drop([recorded, pooled, busy, idle, consumer, caller, worker]);
-    wait_until("a job is put back", || {
-        other.run("LLEN celery").integer() > 0
-    });
-    wait_for_abandoned_writes(&cluster, 1);
-    assert_queue(&mut other, "celery", &[message("unrecorded", "retries")]);
-
-    for _ in 0..10 {
-        wait_until("it is put back again", || {
-            other.run("LLEN celery").integer() > 0
-        });
-        drop(take(&["BRPOP", "celery", "celery:9", "0"]));
-    }
-    cluster.wait_logged(1, "too many workers have ended");
-    assert_eq!(other.run("LLEN celery").integer(), 0);
 }
 
 #[test]

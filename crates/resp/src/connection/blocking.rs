@@ -128,6 +128,9 @@ impl Connection {
     pub(super) async fn run_blocking(&mut self, call: Call) -> io::Result<()> {
         self.execute_pending().await?;
         self.unstarted.forget();
+        if self.unstarted.is_first_pop(&call) {
+            self.listener.sentinel.start_probes();
+        }
         let reply = self.block(call.clone()).await?;
         if let Ok(executor) = &self.executor {
             executor.note_popped(&call, &reply);
@@ -144,7 +147,9 @@ impl Connection {
             None => reply,
         };
         if let Ok(executor) = &self.executor {
-            self.unstarted.on_blocking(executor, &call, &reply);
+            let sentinel = &self.listener.sentinel;
+            (self.unstarted).on_blocking(executor, sentinel, &call, &reply);
+            self.wire.job_charge = self.unstarted.charge();
         }
         self.session.description().wait = Wait::None;
         let is_given_up = reply == Reply::Null && self.wire.has_ended();

@@ -32,6 +32,9 @@ impl Connection {
             if let Ok(executor) = self.executor.clone()
                 && let Some(held) = self.unstarted.take(&executor)
             {
+                // The budget has admitted the job, so it must not wait for memory again.
+                let bytes = held.0.bytes() + self.wire.unparsed_bytes();
+                self.wire.input_charge.set(bytes);
                 self.keep(Some(held), executor);
             }
         }

@@ -4,15 +4,17 @@
 //! connection, which may still lead to the silent node that the worker has just left. So the connection of
 //! the pop remembers how to put the job back, and does so if it ends first.
 
-use std::mem::replace;
+use std::sync::Weak;
 
 use bytes::Bytes;
 
 use super::abandoned::warn_of_loss;
 use crate::commands::Call;
+use crate::memory::Charge;
 use crate::reply::{ErrorKind, Reply};
+use crate::sentinel::Sentinel;
 use crate::store::{Executor, HeldJob};
-use crate::transaction::{Unit, is_rq_queue, popped_celery_tag};
+use crate::transaction::{Unit, is_rq_queue, popped_celery_task};
 
 /// Celery does not tell why it closes a connection, and a silent node may fail several workers in turn.
 const CELERY_PUT_BACKS_MAX: u8 = 10;
@@ -21,7 +23,7 @@ const CELERY_PUT_BACKS_MAX: u8 = 10;
 pub(super) struct Unstarted {
     /// True once the connection has sent the heartbeat of RQ's worker. Other clients keep what they pop.
     is_rq_worker: bool,
-    /// True once a blocking command has returned elements.
+    /// True once `BRPOP` has returned an element.
     has_popped: bool,
     popped: Option<Box<Popped>>,
 }
@@ -56,19 +58,36 @@ impl Unstarted {
         Some((Unit::Call(push), popped.job))
     }
 
+    /// Returns the memory of the put-back. The start of the job frees it.
+    pub(super) fn charge(&self) -> Option<Weak<Charge>> {
+        self.popped.as_ref()?.job.put_back_charge()
+    }
+
+    /// Returns true if `call` may take the first job of Celery on this connection. A worker that pops
+    /// again has recorded that job, so its other connections work.
+    pub(super) fn is_first_pop(&self, call: &Call) -> bool {
+        !self.has_popped && call.spec().name == "brpop"
+    }
+
     /// Takes a blocking command and its reply.
-    pub(super) fn on_blocking(&mut self, executor: &Executor, call: &Call, reply: &Reply) {
-        // A worker that pops again has recorded its job, so its other connections work.
-        let is_first = matches!(reply, Reply::Array(_)) && !replace(&mut self.has_popped, true);
-        match is_first.then(|| popped_celery_tag(call, reply)).flatten() {
-            Some(tag) => self.hold(
-                executor,
-                call.put_back(reply),
-                tag,
-                Some(CELERY_PUT_BACKS_MAX),
-            ),
-            None => self.on_pop(executor, || call.put_back(reply)),
+    pub(super) fn on_blocking(
+        &mut self,
+        executor: &Executor,
+        sentinel: &Sentinel,
+        call: &Call,
+        reply: &Reply,
+    ) {
+        if self.is_first_pop(call) {
+            self.has_popped = matches!(reply, Reply::Array(_));
+            // Other consumers record nothing, and must keep what they pop while all nodes serve.
+            if let Some(task) = popped_celery_task(call, reply)
+                && (task.is_workers || sentinel.has_lost_peer())
+                && let Some(push) = call.put_back(reply)
+            {
+                return self.hold(executor, &push, task.tag, Some(CELERY_PUT_BACKS_MAX));
+            }
         }
+        self.on_pop(executor, || call.put_back(reply));
     }
 
     /// Takes the command that would undo a pop.
@@ -77,25 +96,18 @@ impl Unstarted {
             && let [_, row, id] = push.args()
             && is_rq_queue(row)
         {
-            self.hold(executor, Some(push.clone()), id, None);
+            self.hold(executor, &push, id, None);
         }
     }
 
-    fn hold(
-        &mut self,
-        executor: &Executor,
-        push: Option<Call>,
-        id: &[u8],
-        put_backs_max: Option<u8>,
-    ) {
-        self.popped = push.and_then(|push| {
-            let row = push.rows().next()?.clone();
-            Some(Box::new(Popped {
-                row,
-                job: executor.hold_put_back(push, id)?,
+    fn hold(&mut self, executor: &Executor, push: &Call, id: &[u8], put_backs_max: Option<u8>) {
+        self.popped = push.rows().next().map(|row| {
+            Box::new(Popped {
+                row: row.clone(),
+                job: executor.hold_put_back(row, push.clone(), id),
                 id: id.to_vec(),
                 put_backs_max,
-            }))
+            })
         });
     }
 

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -107,6 +107,8 @@ pub(super) struct Wire {
     output_charge: Charge,
     /// Covers the commands that have been received and not executed.
     pub(super) input_charge: Charge,
+    /// Covers a popped job that the end of the connection would put back.
+    pub(super) job_charge: Option<Weak<Charge>>,
     /// Resolves when the node stops, or a new hold begins.
     draining: BoxFuture<'static, ()>,
     /// True if the connection was opened during a hold.
@@ -146,6 +148,7 @@ impl Wire {
             progress_bytes: 0,
             output_charge: Charge::new(budget, Party::default()),
             input_charge: Charge::for_input(budget, Party::default()),
+            job_charge: None,
             draining: draining.boxed(),
             was_held,
             phase,
@@ -399,6 +402,13 @@ impl Wire {
             .map_or(Ok(()), |copied| copied.map(drop))
     }
 
+    fn has_charge(&self, matches: fn(&Charge) -> bool) -> bool {
+        let job = self.job_charge.as_ref().and_then(Weak::upgrade);
+        matches(&self.output_charge)
+            || matches(&self.input_charge)
+            || job.as_deref().is_some_and(matches)
+    }
+
     /// Waits for `poll`. Fails after `patience` without progress, or sooner if others need the
     /// connection's memory.
     async fn wait<T>(
@@ -406,10 +416,8 @@ impl Wire {
         patience: Duration,
         mut poll: impl FnMut(&mut Self, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> io::Result<T> {
-        let is_unlimited = |wire: &Self| {
-            let holds_memory = wire.output_charge.is_counted() || wire.input_charge.is_counted();
-            !holds_memory && patience == Duration::MAX
-        };
+        let is_unlimited =
+            |wire: &Self| !wire.has_charge(Charge::is_counted) && patience == Duration::MAX;
         // This poll may finish without a timer, or free the memory.
         if !is_unlimited(self)
             && let Poll::Ready(result) = poll_fn(|context| Poll::Ready(poll(self, context))).await
@@ -428,7 +436,7 @@ impl Wire {
                 (self.waiting_since, self.progress_bytes) = (Some(now), 0);
             }
             let waited = now - self.waiting_since.unwrap_or(now);
-            let is_needed = self.output_charge.is_needed() || self.input_charge.is_needed();
+            let is_needed = self.has_charge(Charge::is_needed);
             if waited >= patience || (is_needed && waited >= PROGRESS_TIMEOUT) {
                 let why = "the client holds much memory, and neither sends nor reads";
                 return Err(io::Error::new(io::ErrorKind::TimedOut, why));

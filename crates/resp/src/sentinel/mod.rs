@@ -93,9 +93,23 @@ impl Sentinel {
         self.monitor.lock().set_serving(now(), is_serving);
     }
 
-    /// Returns [`Monitor::lacks_majority`], which is false until a client has used Sentinel.
+    /// Returns [`Monitor::lacks_majority`], which is false until the probes have begun.
     pub(crate) fn lacks_majority(&self) -> bool {
         self.monitor.lock().lacks_majority()
+    }
+
+    /// Returns [`Monitor::has_lost_peer`], which counts only losses since the probes have begun.
+    pub(crate) fn has_lost_peer(&self) -> bool {
+        self.monitor.lock().has_lost_peer(Instant::now())
+    }
+
+    /// Begins the probes without a query.
+    pub(crate) fn start_probes(&self) {
+        let mut monitor = self.monitor.lock();
+        if !monitor.is_active() && self.peers.get().is_some() {
+            monitor.advance(now());
+            self.wake.notify_one();
+        }
     }
 
     /// Handles the probe of another node.
@@ -139,7 +153,7 @@ impl Sentinel {
         self.view()
     }
 
-    /// Probes the peers. It sends nothing until some client of the cluster has used Sentinel.
+    /// Probes the peers. It sends nothing until some client of the cluster has used Sentinel or `BRPOP`.
     pub(crate) async fn run(&self) {
         let Some(peers) = self.peers.get() else {
             return;

@@ -28,6 +28,9 @@ const PEERS_MAX: usize = 32;
 const CHOICE_TTL: Duration = Duration::from_secs(10);
 /// Maximum number of peers whose choices are remembered.
 const CHOICES_MAX: usize = 256;
+/// Time for which the loss of a peer is remembered. It outlasts the timeouts after which that peer's
+/// clients have closed their connections.
+pub(super) const LOSS_TTL: Duration = Duration::from_secs(600);
 
 /// The current time on both clocks.
 #[derive(Clone, Copy, Debug)]
@@ -73,13 +76,15 @@ pub(super) struct Monitor {
     address: Address,
     /// `None` while this listener refuses clients.
     serving_since_us: Option<u64>,
-    /// The time of the latest input; `None` until a query or a probe has arrived.
+    /// The time of the latest input; `None` until the monitor is active.
     running_at: Option<Instant>,
     /// The end of the latest pause of this process.
     resumed_at: Option<Instant>,
     /// The time after which the latest query needs a probe of each peer that is up.
     wanted_since: Option<Instant>,
     peers: BTreeMap<NodeId, Peer>,
+    /// The time at which a peer that was up has last failed a probe.
+    lost_peer_at: Option<Instant>,
     /// The master that each peer has named last, and when.
     choices: BTreeMap<NodeId, (Address, Instant)>,
     /// `None` until every peer has been probed once.
@@ -95,6 +100,7 @@ impl Monitor {
             resumed_at: None,
             wanted_since: None,
             peers: BTreeMap::new(),
+            lost_peer_at: None,
             choices: BTreeMap::new(),
             view: None,
         }
@@ -115,12 +121,18 @@ impl Monitor {
         2 * self.peers.values().filter(is_down).count() > self.peers.len()
     }
 
+    /// Returns true if a peer has stopped serving within [`LOSS_TTL`].
+    pub(super) fn has_lost_peer(&self, now: Instant) -> bool {
+        (self.lost_peer_at).is_some_and(|at| now - at < LOSS_TTL)
+    }
+
     pub(super) fn set_serving(&mut self, now: Now, is_serving: bool) {
         self.serving_since_us = is_serving.then(|| self.serving_since_us.unwrap_or(now.unix_us));
     }
 
-    /// Notices a pause of this process that was long enough for the peers to replace it.
-    fn advance(&mut self, now: Now) {
+    /// Activates the monitor. Notices a pause of this process that was long enough for the peers to
+    /// replace it.
+    pub(super) fn advance(&mut self, now: Now) {
         let before = self.running_at.replace(now.instant);
         if before.is_some_and(|before| now.instant - before >= PROBE_TIMEOUT) {
             self.resumed_at = Some(now.instant);
@@ -174,7 +186,12 @@ impl Monitor {
             Some(report) => peer.health = Health::Up(probe, report),
             // The timeout may be due to this process's own pause.
             None if Some(probe.sent_at) < self.resumed_at => {}
-            None => peer.health = Health::Down(probe),
+            None => {
+                if matches!(peer.health, Health::Up(..)) {
+                    self.lost_peer_at = Some(now.instant);
+                }
+                peer.health = Health::Down(probe);
+            }
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use catena_proto::ids::NodeId;
 use tokio::time::Instant;
 
-use super::monitor::{Monitor, Now, PROBE_TIMEOUT};
+use super::monitor::{LOSS_TTL, Monitor, Now, PROBE_TIMEOUT};
 use super::{Address, TICK, View};
 
 fn address(node: u64) -> Address {
@@ -125,6 +125,23 @@ fn the_oldest_listener_is_the_master_and_one_that_returns_does_not_take_over() {
     network.monitors.remove(&2);
     network.settle();
     network.expect(1, &[1, 3]);
+}
+
+#[test]
+fn a_peer_counts_as_lost_for_a_while_after_it_has_stopped_serving() {
+    let mut network = Network::start(&[1, 2]);
+    let has_lost_peer = |network: &mut Network| {
+        network.settle();
+        let now = network.now.instant;
+        network.at(1).has_lost_peer(now)
+    };
+    // This node has no listener.
+    network.monitors.insert(3, Monitor::new(address(3)));
+    assert!(!has_lost_peer(&mut network));
+    network.frozen.insert(2);
+    assert!(has_lost_peer(&mut network));
+    network.now.instant += LOSS_TTL;
+    assert!(!has_lost_peer(&mut network));
 }
 
 #[test]

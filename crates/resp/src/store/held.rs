@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::MutexGuard;
@@ -42,7 +42,7 @@ pub(super) struct HeldJobs {
     /// Celery's records, with the time of each and the state of its connection.
     records: HashMap<u64, (Instant, Arc<Cancellation>)>,
     /// The pushes that would undo the pops of jobs which have not started, by their numbers.
-    put_backs: HashMap<u64, (Call, Charge)>,
+    put_backs: HashMap<u64, (Call, Arc<Charge>)>,
     abandoned: usize,
     /// The size of the abandoned possible outputs, which do not count in `abandoned`.
     possible_bytes: usize,
@@ -113,16 +113,15 @@ impl Executor {
         Some(job)
     }
 
-    /// Keeps the `push` that would undo the pop of the job with this `id`, if there is memory for it.
-    pub(crate) fn hold_put_back(&self, push: Call, id: &[u8]) -> Option<HeldJob> {
-        let mut charge = Charge::for_input(&self.resources.budget, self.party);
-        if !charge.try_set(push.args().iter().map(Bytes::len).sum()) {
-            return None;
-        }
-        let job = self.hold_latest(push.rows().next()?, self.store.0.queues.hasher.hash_one(id));
-        let put_back = (push, charge);
+    /// Keeps the `push` that would undo the pop of the job with this `id` from `row`.
+    pub(crate) fn hold_put_back(&self, row: &Bytes, push: Call, id: &[u8]) -> HeldJob {
+        // The budget has admitted the pop's read of the job, and admits no more while it is overdrawn.
+        let mut charge = self.charge();
+        charge.set(push.args().iter().map(Bytes::len).sum());
+        let job = self.hold_latest(row, self.store.0.queues.hasher.hash_one(id));
+        let put_back = (push, Arc::new(charge));
         job.queue().held.put_backs.insert(job.number, put_back);
-        Some(job)
+        job
     }
 
     /// Records that the job with this `id` has started, whichever `row` of its database that is.
@@ -190,6 +189,12 @@ impl HeldJob {
     /// Returns the push of [`Executor::hold_put_back`], unless the job has started.
     pub(crate) fn take_put_back(&self) -> Option<Call> {
         Some(self.queue().held.put_backs.remove(&self.number)?.0)
+    }
+
+    /// Returns the memory of that push.
+    pub(crate) fn put_back_charge(&self) -> Option<Weak<Charge>> {
+        let queue = self.queue();
+        Some(Arc::downgrade(&queue.held.put_backs.get(&self.number)?.1))
     }
 
     pub(crate) const fn is_replaceable(&self) -> bool {

@@ -3,6 +3,8 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use memchr::{memchr, memmem};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use super::Unit;
 use super::bookkeeping::{contains, sets_ttl};
@@ -57,7 +59,7 @@ fn retries_in_body(message: &[u8]) -> Option<u64> {
     fields.get("retries")?.as_u64()
 }
 
-/// Returns true if `pop` names a queue and one of its priorities, as those of Celery do.
+/// Returns true if `pop` names a queue and one of its priorities, as those of Celery do by default.
 fn names_priorities(pop: &Call) -> bool {
     let mut rows = pop.rows();
     rows.next().is_some_and(|queue| {
@@ -65,19 +67,49 @@ fn names_priorities(pop: &Call) -> bool {
     })
 }
 
-/// Returns the delivery tag of the task that a worker's `pop` has taken. A result has none here, because
-/// its receiver records nothing.
-pub(crate) fn popped_celery_tag<'a>(pop: &Call, reply: &'a Reply) -> Option<&'a [u8]> {
-    if pop.spec().name == "brpop"
-        && let Reply::Array(items) = reply
+/// The envelope of a message. It is JSON whatever the protocol and the encoding of the body are.
+#[derive(Deserialize)]
+struct Envelope<'a> {
+    headers: Option<Headers>,
+    #[serde(borrow)]
+    properties: Properties<'a>,
+}
+
+#[derive(Deserialize)]
+struct Headers {
+    /// Protocol 2 requires this name.
+    task: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+struct Properties<'a> {
+    delivery_tag: &'a str,
+    /// Celery sets it for all tasks and for no result, but the requests of other programs have it too.
+    reply_to: Option<IgnoredAny>,
+}
+
+/// A popped message that may be a task.
+pub(crate) struct PoppedTask<'a> {
+    pub(crate) tag: &'a [u8],
+    /// True if both the pop and the message show that a worker has taken it.
+    pub(crate) is_workers: bool,
+}
+
+/// Returns the task that `pop` has taken. A result is none, because its receiver records nothing.
+pub(crate) fn popped_celery_task<'a>(pop: &Call, reply: &'a Reply) -> Option<PoppedTask<'a>> {
+    if let Reply::Array(items) = reply
         && let [_, Reply::Bulk(message)] = &items[..]
-        && message.starts_with(MESSAGE_START)
-        && names_priorities(pop)
-        && (memmem::find(message, RETRIES_HEADER).is_some() || retries_in_body(message).is_some())
     {
-        let value = &message[memmem::rfind(message, TAG_FIELD)? + TAG_FIELD.len()..];
-        let tag = value.strip_prefix(b"\"")?;
-        return Some(&tag[..memchr(b'"', tag)?]);
+        let Envelope {
+            headers,
+            properties,
+        } = serde_json::from_slice(message).ok()?;
+        let is_task =
+            headers.is_some_and(|all| all.task.is_some()) || retries_in_body(message).is_some();
+        return (is_task || properties.reply_to.is_some()).then(|| PoppedTask {
+            tag: properties.delivery_tag.as_bytes(),
+            is_workers: is_task && names_priorities(pop),
+        });
     }
     None
 }
@@ -248,6 +280,26 @@ mod tests {
                 assert_ne!(whole.is_possible_output(), is_retry, "{body} {id}");
                 assert!(whole.holds_job() && whole.job_identity().is_some());
             }
+        }
+    }
+
+    #[test]
+    fn a_popped_task_is_recognized_by_its_envelope() {
+        let Unit::Call(pop) = unit("BRPOP queue queue:3 1") else {
+            panic!("a command");
+        };
+        let plain = BASE64_STANDARD.encode(r#"{"task": "t", "retries": 0}"#);
+        for (body, headers, properties, is_workers) in [
+            ("gASV", r#"{"task":"t"}"#, r#""priority":0"#, Some(true)),
+            (&plain, "{}", r#""priority": 0"#, Some(true)),
+            ("gASV", "null", r#""reply_to": """#, Some(false)),
+            ("gASV", "{}", r#""correlation_id": "b""#, None),
+        ] {
+            let properties = format!(r#""properties":{{"delivery_tag":"a",{properties}}}"#);
+            let message = format!(r#"{{"body": "{body}",{properties},"headers":{headers}}}"#);
+            let reply = Reply::Array(vec![Reply::text("queue"), Reply::Bulk(message.into())]);
+            let task = popped_celery_task(&pop, &reply).map(|task| (task.tag, task.is_workers));
+            assert_eq!(task, is_workers.map(|is| (&b"a"[..], is)), "{properties}");
         }
     }
 

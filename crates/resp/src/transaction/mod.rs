@@ -29,7 +29,7 @@ use catena_proto::ids::Seq;
 use catena_proto::internal::turn::is_stamp;
 
 pub(crate) use self::buffer::{Buffer, Needs, Ttl};
-pub(crate) use self::celery::{id_in_protocol_1, popped_celery_tag};
+pub(crate) use self::celery::{id_in_protocol_1, popped_celery_task};
 pub(crate) use self::commit::Commit;
 pub(crate) use self::context::Context;
 pub(crate) use self::events::Class;
