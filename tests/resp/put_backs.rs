@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use socket2::SockRef;
 
 use super::handshakes::run_all;
-use super::requeues::assert_queue;
+use super::requeues::{assert_queue, begin_restore, end_restore};
 use super::worker_timeouts::wait_for_abandoned_writes;
 use crate::harness::wire::Connection;
 use crate::harness::{Cluster, signal};
@@ -125,16 +125,25 @@ fn large_jobs_that_exceed_the_memory_budget_are_put_back_and_make_room() {
     let cluster = Cluster::start_with_resp(1);
     let mut other = Connection::open_when_serving(cluster.resp_addr(1));
     let budget = catena_chainnode::internal::scale_to_memory(256 << 20).max(80 << 20);
-    let (bytes, mut workers) = (4_000_000, Vec::new());
+    let bytes = 4_000_000;
     let count = budget / bytes + 8;
     for no in 0..count {
         let message = message_of_size(&no.to_string(), bytes);
         other.call(&["LPUSH", "celery", &message]).integer();
     }
-    for _ in 0..count {
-        workers.push(take(&cluster, WORKERS_POP));
-    }
-    drop(workers);
+    let start_workers = |count| Vec::from_iter((0..count).map(|_| take(&cluster, WORKERS_POP)));
+    // The last workers need the memory of the first ones.
+    drop(start_workers(count));
     wait_for_abandoned_writes(&cluster, 1);
     assert_eq!(other.run("LLEN celery").integer(), count as i64);
+
+    // These jobs exceed the budget for input, and none can be stored during the restore.
+    let workers = start_workers(budget / bytes * 3 / 4);
+    begin_restore(&cluster);
+    drop((workers, other));
+    wait_until("their connections have ended", || {
+        cluster.gauge(1, "catena_resp_connections") == 0.0
+    });
+    let stored = end_restore(&cluster).run("LLEN celery");
+    assert_eq!(stored.integer(), count as i64);
 }
