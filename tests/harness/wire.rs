@@ -221,6 +221,15 @@ impl<S: Read + Write> Connection<S> {
         self.try_read().expect("a reply")
     }
 
+    /// Waits until the node's probes find `count` other listeners that serve.
+    #[track_caller]
+    pub(crate) fn wait_for_other_sentinels(&mut self, count: usize) {
+        wait_until("the node has probed the others", || {
+            let reply = self.run("SENTINEL SENTINELS catena");
+            matches!(reply, Value::Array(others) if others.len() == count)
+        });
+    }
+
     /// Waits for the end of the connection. Returns false if data arrives first, or nothing in time.
     pub(crate) fn is_closed(&mut self) -> bool {
         match self.0.fill_buf() {

@@ -284,14 +284,17 @@ fn the_writes_that_hold_a_job_wait_for_the_limit_with_or_without_their_client() 
 #[test]
 #[ignore = "slow"]
 fn a_further_pop_that_waits_for_the_limit_shows_that_the_first_job_needs_no_put_back() {
-    let (cluster, mut free) = cluster_with_large_value();
+    let (mut cluster, mut free) = cluster_with_large_value();
     let token = cluster.add_user("alice", "--read-write resp/");
+    free.wait_for_other_sentinels(2);
+    cluster.kill(NODES[2]);
+    free.wait_for_other_sentinels(1);
     let [mut recorded, mut unrecorded, mut other] =
         [(); 3].map(|()| cluster.logged_in(NODES[0], &token));
     let message = |tag: &str| {
         format!(r#"{{"headers": {{"task": "t"}}, "properties": {{"delivery_tag": "{tag}"}}}}"#)
     };
-    let pop = ["BRPOP", "celery", "celery:3", "0"];
+    let pop = ["BRPOP", "celery", "0"];
     for (worker, tag) in [(&mut recorded, "recorded"), (&mut unrecorded, "unrecorded")] {
         free.call(&["LPUSH", "celery", &message(tag)]);
         assert_eq!(worker.call(&pop).items().len(), 2);

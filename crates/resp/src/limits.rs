@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use catena_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, LARGE_BATCH_OPS_MAX, LOG_TIME_TICK_MS};
+use catena_proto::limits::{
+    BATCH_BYTES_MAX, BATCH_OPS_MAX, LARGE_BATCH_OPS_MAX, LOG_TIME_TICK_MS, VALUE_BYTES_MAX,
+};
 
 /// The number of databases, as in Redis's default configuration.
 pub(crate) const DATABASES: u8 = 16;
@@ -29,6 +31,11 @@ pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
 /// Maximum size of one command, or of the commands of one `MULTI` block. It leaves room for the
 /// largest batch.
 pub(crate) const COMMAND_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
+/// Maximum size of a new job of Celery or Sidekiq. Its worker stores it again as one element, together with
+/// its route or with an error of up to 10,000 escaped characters and a backtrace.
+pub(crate) const JOB_BYTES_MAX: usize = VALUE_BYTES_MAX - (128 << 10);
+/// The same for a job in Sidekiq's schedule. The scheduler adds fields before it enqueues the job.
+pub(crate) const SCHEDULED_JOB_BYTES_MAX: usize = JOB_BYTES_MAX - (4 << 10);
 /// Maximum size of one reply, and of the values that one transaction reads or copies.
 pub(crate) const REPLY_BYTES_MAX: usize = 64 << 20;
 /// Unsent replies at which a connection stops executing commands. Some clients send a whole

@@ -58,7 +58,7 @@ use crate::node::Phase;
 use crate::reply::Reply;
 use crate::request::{Limits, Parser, ProtocolError};
 use crate::store::{Executor, Meter, Pipeline, Resources};
-use crate::transaction::{Unit, is_requeue, may_store_jobs};
+use crate::transaction::{Unit, check_job_size, is_requeue, may_store_jobs};
 use crate::{Access, Denied};
 
 struct Connection {
@@ -433,10 +433,10 @@ impl Connection {
             {
                 Ok(spec)
             }
-            _ => self
-                .executor()
-                .map(|_| spec)
-                .inspect_err(|_| self.access.record_refusal()),
+            _ => {
+                (self.executor()).inspect_err(|_| self.access.record_refusal())?;
+                check_job_size(spec.name, args).map(|()| spec)
+            }
         }
     }
 

@@ -14,7 +14,7 @@ use crate::memory::Charge;
 use crate::reply::{ErrorKind, Reply};
 use crate::sentinel::Sentinel;
 use crate::store::{Executor, HeldJob};
-use crate::transaction::{Unit, is_rq_queue, popped_celery_task};
+use crate::transaction::{Unit, is_rq_queue, popped_celery_tag};
 
 /// Celery does not tell why it closes a connection, and a silent node may fail several workers in turn.
 const CELERY_PUT_BACKS_MAX: u8 = 10;
@@ -79,12 +79,12 @@ impl Unstarted {
     ) {
         if self.is_first_pop(call) {
             self.has_popped = matches!(reply, Reply::Array(_));
-            // Other consumers record nothing, and must keep what they pop while all nodes serve.
-            if let Some(task) = popped_celery_task(call, reply)
-                && (task.is_workers || sentinel.has_lost_peer())
+            // A consumer that records nothing looks the same, and must keep its job while all nodes serve.
+            if sentinel.has_lost_peer()
+                && let Some(tag) = popped_celery_tag(reply)
                 && let Some(push) = call.put_back(reply)
             {
-                return self.hold(executor, &push, task.tag, Some(CELERY_PUT_BACKS_MAX));
+                return self.hold(executor, &push, tag, Some(CELERY_PUT_BACKS_MAX));
             }
         }
         self.on_pop(executor, || call.put_back(reply));

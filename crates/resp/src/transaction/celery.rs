@@ -59,12 +59,10 @@ fn retries_in_body(message: &[u8]) -> Option<u64> {
     fields.get("retries")?.as_u64()
 }
 
-/// Returns true if `pop` names a queue and one of its priorities, as those of Celery do by default.
-fn names_priorities(pop: &Call) -> bool {
-    let mut rows = pop.rows();
-    rows.next().is_some_and(|queue| {
-        rows.any(|row| row.starts_with(queue) && row.last().is_some_and(u8::is_ascii_digit))
-    })
+/// Returns true for a message that no worker has returned to its queue yet.
+pub(super) fn is_new_message(message: &[u8]) -> bool {
+    let has = |field: &[u8]| memmem::find(message, field).is_some();
+    has(br#""delivery_tag":"#) && !has(br#""redelivered": true"#)
 }
 
 /// The envelope of a message. It is JSON whatever the protocol and the encoding of the body are.
@@ -84,19 +82,12 @@ struct Headers {
 #[derive(Deserialize)]
 struct Properties<'a> {
     delivery_tag: &'a str,
-    /// Celery sets it for all tasks and for no result, but the requests of other programs have it too.
+    /// Celery sets it for the tasks of both protocols, and not for results.
     reply_to: Option<IgnoredAny>,
 }
 
-/// A popped message that may be a task.
-pub(crate) struct PoppedTask<'a> {
-    pub(crate) tag: &'a [u8],
-    /// True if both the pop and the message show that a worker has taken it.
-    pub(crate) is_workers: bool,
-}
-
-/// Returns the task that `pop` has taken. A result is none, because its receiver records nothing.
-pub(crate) fn popped_celery_task<'a>(pop: &Call, reply: &'a Reply) -> Option<PoppedTask<'a>> {
+/// Returns the delivery tag of a popped task. It returns none for a result, whose receiver records nothing.
+pub(crate) fn popped_celery_tag(reply: &Reply) -> Option<&[u8]> {
     if let Reply::Array(items) = reply
         && let [_, Reply::Bulk(message)] = &items[..]
     {
@@ -105,11 +96,8 @@ pub(crate) fn popped_celery_task<'a>(pop: &Call, reply: &'a Reply) -> Option<Pop
             properties,
         } = serde_json::from_slice(message).ok()?;
         let is_task =
-            headers.is_some_and(|all| all.task.is_some()) || retries_in_body(message).is_some();
-        return (is_task || properties.reply_to.is_some()).then(|| PoppedTask {
-            tag: properties.delivery_tag.as_bytes(),
-            is_workers: is_task && names_priorities(pop),
-        });
+            headers.is_some_and(|all| all.task.is_some()) || properties.reply_to.is_some();
+        return is_task.then_some(properties.delivery_tag.as_bytes());
     }
     None
 }
@@ -285,21 +273,16 @@ mod tests {
 
     #[test]
     fn a_popped_task_is_recognized_by_its_envelope() {
-        let Unit::Call(pop) = unit("BRPOP queue queue:3 1") else {
-            panic!("a command");
-        };
-        let plain = BASE64_STANDARD.encode(r#"{"task": "t", "retries": 0}"#);
-        for (body, headers, properties, is_workers) in [
-            ("gASV", r#"{"task":"t"}"#, r#""priority":0"#, Some(true)),
-            (&plain, "{}", r#""priority": 0"#, Some(true)),
-            ("gASV", "null", r#""reply_to": """#, Some(false)),
-            ("gASV", "{}", r#""correlation_id": "b""#, None),
+        for (headers, properties, is_task) in [
+            (r#"{"task":"t"}"#, r#""priority":0"#, true),
+            ("null", r#""reply_to": """#, true),
+            ("{}", r#""correlation_id": "b""#, false),
         ] {
             let properties = format!(r#""properties":{{"delivery_tag":"a",{properties}}}"#);
-            let message = format!(r#"{{"body": "{body}",{properties},"headers":{headers}}}"#);
+            let message = format!(r#"{{{properties},"headers":{headers},"body":"gASV"}}"#);
             let reply = Reply::Array(vec![Reply::text("queue"), Reply::Bulk(message.into())]);
-            let task = popped_celery_task(&pop, &reply).map(|task| (task.tag, task.is_workers));
-            assert_eq!(task, is_workers.map(|is| (&b"a"[..], is)), "{properties}");
+            let expected = is_task.then_some(&b"a"[..]);
+            assert_eq!(popped_celery_tag(&reply), expected, "{properties}");
         }
     }
 

@@ -29,10 +29,11 @@ use catena_proto::ids::Seq;
 use catena_proto::internal::turn::is_stamp;
 
 pub(crate) use self::buffer::{Buffer, Needs, Ttl};
-pub(crate) use self::celery::{id_in_protocol_1, popped_celery_task};
+pub(crate) use self::celery::{id_in_protocol_1, popped_celery_tag};
 pub(crate) use self::commit::Commit;
 pub(crate) use self::context::Context;
 pub(crate) use self::events::Class;
+pub(crate) use self::jobs::check_job_size;
 pub(crate) use self::rows::{Expiry, Pattern, ReadTime, Row, Rows};
 pub(crate) use self::rq::is_rq_queue;
 pub(crate) use self::script::{RowSource, ScriptClock, Scripting};
