@@ -147,8 +147,15 @@ fn a_new_job_is_refused_if_its_record_might_not_fit() {
     let (celery, sidekiq) = (r#""delivery_tag": "a""#, r#""jid":"a","created_at":1"#);
     let redelivered = format!(r#""redelivered": true, {celery}"#);
     let retried = format!(r#""retry_count":0,{sidekiq}"#);
+    let retry = format!(r#""body": "", "retries": 1, {celery}"#);
+    let pickled = |id: &str| format!(r#""body": "gASV", "correlation_id": "{id}", {celery}"#);
+    client.call(&["LPUSH", "celery", &format!("{{{}}}", pickled("running"))]);
+    let _worker = take(&cluster);
     for (command, fields, bytes_max, is_new) in [
         ("LPUSH celery", celery, 4_063_232, true),
+        ("LPUSH celery", &retry, 4_128_768, true),
+        ("LPUSH celery", &pickled("running"), 4_128_768, true),
+        ("LPUSH celery", &pickled("new"), 4_063_232, true),
         ("LPUSH celery", &redelivered, 4_063_232, false),
         ("LPUSH queue:a small", sidekiq, 4_063_232, true),
         ("LPUSH queue:a", &retried, 4_063_232, false),
@@ -164,5 +171,5 @@ fn a_new_job_is_refused_if_its_record_might_not_fit() {
         assert_eq!(are_refused, [false, is_new], "{command} {fields}");
     }
     let lengths = ["celery", "queue:a", "other"].map(|key| client.call(&["LLEN", key]).integer());
-    assert_eq!(lengths, [3, 4, 2]);
+    assert_eq!(lengths, [6, 4, 2]);
 }

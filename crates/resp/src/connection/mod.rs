@@ -434,8 +434,15 @@ impl Connection {
                 Ok(spec)
             }
             _ => {
-                (self.executor()).inspect_err(|_| self.access.record_refusal())?;
-                check_job_size(spec.name, args).map(|()| spec)
+                let executor = (self.executor()).inspect_err(|_| self.access.record_refusal())?;
+                let is_output = || {
+                    Call::new(spec, args.to_vec(), self.session.database).is_ok_and(|call| {
+                        let mut push = Unit::Call(call);
+                        executor.mark_retry(&mut push);
+                        push.is_job_output()
+                    })
+                };
+                check_job_size(spec.name, args, is_output).map(|()| spec)
             }
         }
     }
