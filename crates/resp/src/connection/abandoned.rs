@@ -42,6 +42,8 @@ pub(super) struct Abandoned {
     stored: Vec<HeldJob>,
     /// True if the rest of the input may have more records.
     reads_on: bool,
+    /// True if one of the writes undoes a pop.
+    has_put_back: bool,
     /// The entry of the last write that was replaced.
     resent: Option<HeldJob>,
     /// The end of the [`RESEND_WINDOW`].
@@ -74,7 +76,12 @@ impl Connection {
                 _ => return,
             }
         }
-        self.keep(Some((push, executor.hold(&row))), executor);
+        self.keep_put_back((push, executor.hold(&row)), executor);
+    }
+
+    /// Keeps the push that undoes a pop for after the end of the connection.
+    pub(super) fn keep_put_back(&mut self, held: (Unit, HeldJob), executor: Executor) {
+        self.keep(Some(held), executor).has_put_back = true;
     }
 
     /// Closes the connection without a reply, so that a client that is still there sends its command to
@@ -95,11 +102,7 @@ impl Connection {
     }
 
     /// Keeps only the `held` write.
-    pub(super) fn keep(
-        &mut self,
-        held: Option<(Unit, HeldJob)>,
-        executor: Executor,
-    ) -> &mut Abandoned {
+    fn keep(&mut self, held: Option<(Unit, HeldJob)>, executor: Executor) -> &mut Abandoned {
         let abandoned = self
             .abandoned
             .get_or_insert_with(|| Box::new(Abandoned::new(executor)));
@@ -117,6 +120,7 @@ impl Abandoned {
             writes: VecDeque::new(),
             stored: Vec::new(),
             reads_on: false,
+            has_put_back: false,
             resent: None,
             starts_at: Instant::now(),
             entry: None,
@@ -168,6 +172,10 @@ impl Abandoned {
 
     /// Adds the records that the client has sent or is still sending, and takes over their memory.
     pub(super) async fn collect(&mut self, wire: &mut Wire, rest: Rest) {
+        // A put-back may overdraw the budget. That is bounded, because abandoned writes make pops wait.
+        if self.has_put_back {
+            (wire.input_charge).set(OVERHEAD_BYTES + self.bytes() + wire.unparsed_bytes());
+        }
         let is_complete = !self.reads_on || self.read_records(wire, rest).await;
         if self.writes.is_empty() {
             return;

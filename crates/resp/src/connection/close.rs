@@ -32,10 +32,7 @@ impl Connection {
             if let Ok(executor) = self.executor.clone()
                 && let Some(held) = self.unstarted.take(&executor)
             {
-                // The budget has admitted the job, so it must not wait for memory again.
-                let bytes = held.0.bytes() + self.wire.unparsed_bytes();
-                self.wire.input_charge.set(bytes);
-                self.keep(Some(held), executor);
+                self.keep_put_back(held, executor);
             }
         }
         let (database, mut wire) = (self.session.database, self.wire);

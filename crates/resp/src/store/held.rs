@@ -115,7 +115,7 @@ impl Executor {
 
     /// Keeps the `push` that would undo the pop of the job with this `id` from `row`.
     pub(crate) fn hold_put_back(&self, row: &Bytes, push: Call, id: &[u8]) -> HeldJob {
-        // The budget has admitted the pop's read of the job, and admits no more while it is overdrawn.
+        // This may overdraw the budget, which has already admitted the pop's read of the job.
         let mut charge = self.charge();
         charge.set(push.args().iter().map(Bytes::len).sum());
         let job = self.hold_latest(row, self.store.0.queues.hasher.hash_one(id));
