@@ -18,6 +18,7 @@ mod failures;
 mod handshakes;
 mod interop;
 mod introspection;
+mod job_sizes;
 mod listener;
 mod maxmemory;
 mod pubsub;

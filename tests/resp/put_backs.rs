@@ -1,4 +1,4 @@
-//! The jobs that a worker has popped, but cannot record.
+//! The jobs that a worker of Celery has popped, but could not record.
 
 use std::time::Duration;
 
@@ -129,47 +129,18 @@ fn large_jobs_that_exceed_the_memory_budget_are_put_back_and_make_room() {
     assert_eq!(other.run("LLEN celery").integer(), count as i64);
 
     // These jobs exceed the budget for input, and none can be stored during the restore.
-    let workers = start_workers(budget / bytes * 3 / 4);
+    let mut workers = start_workers(budget / bytes * 3 / 4);
+    let small = 50;
+    for no in 0..small {
+        let message = message_of_size(&format!("small {no}"), 1);
+        other.call(&["RPUSH", "celery", &message]).integer();
+        workers.push(take(&cluster));
+    }
     begin_restore(&cluster);
     drop((workers, other));
     wait_until("their connections have ended", || {
         cluster.gauge(1, "catena_resp_connections") == 0.0
     });
     let stored = end_restore(&cluster).run("LLEN celery");
-    assert_eq!(stored.integer(), count as i64);
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_new_job_is_refused_if_its_record_might_not_fit() {
-    let cluster = Cluster::start_with_resp(1);
-    let mut client = Connection::open_when_serving(cluster.resp_addr(1));
-    let (celery, sidekiq) = (r#""delivery_tag": "a""#, r#""jid":"a","created_at":1"#);
-    let redelivered = format!(r#""redelivered": true, {celery}"#);
-    let retried = format!(r#""retry_count":0,{sidekiq}"#);
-    let retry = format!(r#""body": "", "retries": 1, {celery}"#);
-    let pickled = |id: &str| format!(r#""body": "gASV", "correlation_id": "{id}", {celery}"#);
-    client.call(&["LPUSH", "celery", &format!("{{{}}}", pickled("running"))]);
-    let _worker = take(&cluster);
-    for (command, fields, bytes_max, is_new) in [
-        ("LPUSH celery", celery, 4_063_232, true),
-        ("LPUSH celery", &retry, 4_128_768, true),
-        ("LPUSH celery", &pickled("running"), 4_128_768, true),
-        ("LPUSH celery", &pickled("new"), 4_063_232, true),
-        ("LPUSH celery", &redelivered, 4_063_232, false),
-        ("LPUSH queue:a small", sidekiq, 4_063_232, true),
-        ("LPUSH queue:a", &retried, 4_063_232, false),
-        ("ZADD app:schedule 1", sidekiq, 4_059_136, true),
-        ("ZADD dead 1", sidekiq, 4_063_232, false),
-        ("LPUSH other", "", 4_063_232, false),
-    ] {
-        let replies = [bytes_max, bytes_max + 1].map(|bytes| {
-            let job = format!("{{{fields}{}}}", " ".repeat(bytes - fields.len() - 2));
-            client.call(&Vec::from_iter(command.split(' ').chain([&job[..]])))
-        });
-        let are_refused = replies.map(|reply| reply.is_error("ERR the job exceeds"));
-        assert_eq!(are_refused, [false, is_new], "{command} {fields}");
-    }
-    let lengths = ["celery", "queue:a", "other"].map(|key| client.call(&["LLEN", key]).integer());
-    assert_eq!(lengths, [6, 4, 2]);
+    assert_eq!(stored.integer(), count as i64 + small);
 }

@@ -11,7 +11,7 @@ use crate::harness::wire::{Connection, Value};
 use crate::harness::{Cluster, signal};
 
 /// Takes a due job from a sorted set, in the way of Sidekiq's scheduler.
-const POLL: &str = "local jobs = redis.call('ZRANGEBYSCORE', KEYS[1], 0, ARGV[1])
+pub(super) const POLL: &str = "local jobs = redis.call('ZRANGEBYSCORE', KEYS[1], 0, ARGV[1])
     if jobs[1] then redis.call('ZREM', KEYS[1], jobs[1]) return jobs[1] end";
 
 fn sidekiq_job(id: &str) -> String {

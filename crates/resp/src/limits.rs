@@ -36,8 +36,8 @@ pub(crate) const COMMAND_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
 pub(crate) const JOB_BYTES_MAX: usize = VALUE_BYTES_MAX - (128 << 10);
 /// The same for a job in Sidekiq's schedule. The scheduler adds fields before it enqueues the job.
 pub(crate) const SCHEDULED_JOB_BYTES_MAX: usize = JOB_BYTES_MAX - (4 << 10);
-/// The same for a task that a running job of Celery pushes. A retry is larger than the task that it repeats.
-pub(crate) const JOB_OUTPUT_BYTES_MAX: usize = JOB_BYTES_MAX + (64 << 10);
+/// The same for a retry of Celery, which is a new message with more headers than the first.
+pub(crate) const RETRIED_TASK_BYTES_MAX: usize = JOB_BYTES_MAX + (64 << 10);
 /// Maximum size of one reply, and of the values that one transaction reads or copies.
 pub(crate) const REPLY_BYTES_MAX: usize = 64 << 20;
 /// Unsent replies at which a connection stops executing commands. Some clients send a whole

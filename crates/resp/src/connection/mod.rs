@@ -435,14 +435,11 @@ impl Connection {
             }
             _ => {
                 let executor = (self.executor()).inspect_err(|_| self.access.record_refusal())?;
-                let is_output = || {
-                    Call::new(spec, args.to_vec(), self.session.database).is_ok_and(|call| {
-                        let mut push = Unit::Call(call);
-                        executor.mark_retry(&mut push);
-                        push.is_job_output()
-                    })
+                let is_retry = || {
+                    let push = Call::new(spec, args.to_vec(), self.session.database);
+                    push.is_ok_and(|push| executor.is_retry(push))
                 };
-                check_job_size(spec.name, args, is_output).map(|()| spec)
+                check_job_size(spec.name, args, is_retry).map(|()| spec)
             }
         }
     }

@@ -40,6 +40,13 @@ impl Executor {
         is_new
     }
 
+    /// Returns true if [`Self::mark_retry`] would mark `push`.
+    pub(crate) fn is_retry(&self, push: Call) -> bool {
+        let mut unit = Unit::Call(push);
+        self.mark_retry(&mut unit);
+        matches!(unit, Unit::Call(push) if push.is_retry)
+    }
+
     pub(crate) fn mark_retry(&self, unit: &mut Unit) {
         unit.mark_retry(|row: &Bytes, id| {
             let queues = &self.store.0.queues;

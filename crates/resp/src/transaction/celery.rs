@@ -59,24 +59,31 @@ fn retries_in_body(message: &[u8]) -> Option<u64> {
     fields.get("retries")?.as_u64()
 }
 
-/// Returns true for a message that no worker has returned to its queue yet.
-pub(super) fn is_new_message(message: &[u8]) -> bool {
-    let has = |field: &[u8]| memmem::find(message, field).is_some();
-    has(br#""delivery_tag":"#) && !has(br#""redelivered": true"#)
-}
-
 /// The envelope of a message. It is JSON whatever the protocol and the encoding of the body are.
 #[derive(Deserialize)]
-struct Envelope<'a> {
+pub(super) struct Envelope<'a> {
     headers: Option<Headers>,
     #[serde(borrow)]
     properties: Properties<'a>,
+}
+
+impl Envelope<'_> {
+    /// Returns true if a worker has returned the message to its queue.
+    pub(super) fn is_redelivered(&self) -> bool {
+        (self.headers.as_ref()).is_some_and(|headers| headers.redelivered.is_some())
+    }
+
+    pub(super) fn has_retries(&self) -> bool {
+        (self.headers.as_ref()).is_some_and(|headers| headers.retries > Some(0))
+    }
 }
 
 #[derive(Deserialize)]
 struct Headers {
     /// Protocol 2 requires this name.
     task: Option<IgnoredAny>,
+    retries: Option<u64>,
+    redelivered: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]

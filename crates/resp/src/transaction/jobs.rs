@@ -3,36 +3,7 @@
 use bytes::Bytes;
 
 use super::Unit;
-use super::celery::is_new_message;
-use super::sidekiq::is_new_job;
 use crate::commands::{Call, find};
-use crate::limits::{JOB_BYTES_MAX, JOB_OUTPUT_BYTES_MAX, SCHEDULED_JOB_BYTES_MAX};
-use crate::reply::Reply;
-
-/// Refuses the command `name` if it enqueues a job whose record might exceed the largest element.
-/// `is_output` returns true if a running job has sent the command.
-pub(crate) fn check_job_size(
-    name: &str,
-    args: &[Bytes],
-    is_output: impl Fn() -> bool,
-) -> Result<(), Reply> {
-    let (bytes_max, jobs) = match (name, args) {
-        ("lpush", [_, _, jobs @ ..]) => (JOB_BYTES_MAX, jobs),
-        ("zadd", [_, key, jobs @ ..]) if key.ends_with(b"schedule") => {
-            (SCHEDULED_JOB_BYTES_MAX, jobs)
-        }
-        _ => return Ok(()),
-    };
-    let fits = |bytes| bytes <= bytes_max || bytes <= JOB_OUTPUT_BYTES_MAX && is_output();
-    let mut large = jobs.iter().filter(|job| !fits(job.len()));
-    if large.any(|job| is_new_message(job) || is_new_job(job)) {
-        return Err(Reply::error(format!(
-            "ERR the job exceeds {bytes_max} bytes, so its worker might fail to store it again: \
-             keep its data under a key, and enqueue only that key"
-        )));
-    }
-    Ok(())
-}
 
 impl Unit {
     /// Returns true for a *record*: a write that stores a job which its worker has popped.

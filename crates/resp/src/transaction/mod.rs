@@ -12,6 +12,7 @@ mod detached;
 #[cfg(test)]
 pub(crate) mod driver;
 pub(crate) mod events;
+mod job_size;
 mod jobs;
 mod rows;
 mod rq;
@@ -33,7 +34,7 @@ pub(crate) use self::celery::{id_in_protocol_1, popped_celery_tag};
 pub(crate) use self::commit::Commit;
 pub(crate) use self::context::Context;
 pub(crate) use self::events::Class;
-pub(crate) use self::jobs::check_job_size;
+pub(crate) use self::job_size::check_job_size;
 pub(crate) use self::rows::{Expiry, Pattern, ReadTime, Row, Rows};
 pub(crate) use self::rq::is_rq_queue;
 pub(crate) use self::script::{RowSource, ScriptClock, Scripting};

@@ -21,11 +21,6 @@ pub(crate) fn sidekiq_id(job: &[u8]) -> Option<&[u8]> {
     Some(&id[..memchr(b'"', id)?])
 }
 
-/// Returns true for a job that has not failed yet.
-pub(super) fn is_new_job(job: &[u8]) -> bool {
-    sidekiq_id(job).is_some() && memmem::find(job, br#""retry_count":"#).is_none()
-}
-
 /// Returns true if the reply of a blocking pop has a job.
 pub(crate) fn has_sidekiq_job(reply: &Reply) -> bool {
     matches!(reply, Reply::Array(items)
