@@ -1,6 +1,5 @@
 //! Tests of the limits on calls, and of the path from status responses to the document.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
@@ -302,10 +301,10 @@ impl tonic::server::UnaryService<wire::NodeStatusRequest> for FakeNode {
 
 impl Service<http::Request<tonic::body::Body>> for FakeNode {
     type Response = http::Response<tonic::body::Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<Self::Response, Infallible>;
+    type Error = !;
+    type Future = BoxFuture<Self::Response, !>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 
