@@ -30,7 +30,7 @@ COPY catena /usr/bin/catena
 # Fails if the binary needs a newer C library than the base image has.
 RUN ["catena", "version"]
 
-FROM docker.io/library/rust:1.95.0-bookworm AS build
+FROM docker.io/library/rust:1.100.1-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \

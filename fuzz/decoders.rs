@@ -344,7 +344,7 @@ pub fn log(data: &[u8]) {
     }
     let mut disk = log.into_disk();
     let files = disk.list().expect("files");
-    for edit in data.chunks_exact(5) {
+    for edit in data.as_chunks::<5>().0 {
         let (file, len) = &files[usize::from(edit[0]) % files.len()];
         let at = u64::from(u32::from_le_bytes([edit[1], edit[2], edit[3], 0])) % len;
         disk.write_at(file, at, &edit[4..]).expect("inside");

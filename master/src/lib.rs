@@ -12,6 +12,11 @@
 //!
 //! See `docs/internals/control-plane.md` for an overview.
 
+#![allow(
+    clippy::result_large_err,
+    reason = "openraft's errors are large, and no frequent call returns one"
+)]
+
 pub mod backup;
 mod compat;
 pub mod control;

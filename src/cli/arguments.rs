@@ -78,9 +78,9 @@ pub(crate) fn hex(text: &str) -> Result<Bytes, String> {
         return Err("expected pairs of hex digits, such as 00ff".into());
     }
     let digit = |d: u8| (d as char).to_digit(16).and_then(|d| u8::try_from(d).ok());
-    let pairs = digits.chunks_exact(2);
+    let pairs = digits.as_chunks().0.iter();
     let bytes: Option<Vec<u8>> = pairs
-        .map(|pair| Some(digit(pair[0])? << 4 | digit(pair[1])?))
+        .map(|&[high, low]| Some(digit(high)? << 4 | digit(low)?))
         .collect();
     bytes.map(Bytes::from).ok_or_else(|| "invalid hex".into())
 }

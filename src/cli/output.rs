@@ -113,7 +113,7 @@ impl Output {
 pub(crate) fn table(headers: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
     table
-        .load_preset(presets::NOTHING)
+        .load_style(presets::NOTHING)
         .set_header(headers.iter().map(|header| header.to_uppercase()));
     // Wrap cells only on a terminal; a file or a pipe gets one line per row.
     if io::stdout().is_terminal() {

@@ -4,7 +4,6 @@
 //! Such clients reconnect by themselves as soon as a new cluster has the old one's address. During a
 //! restore they would take missing keys for deleted ones, and their writes would replace the backup's.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use catena_client::internal::Follower;
@@ -55,7 +54,7 @@ pub(super) async fn follow(
 async fn follow_restores(
     cluster: &LocalCluster,
     restoring: &watch::Sender<bool>,
-) -> Result<Infallible, Error> {
+) -> Result<!, Error> {
     let connect = cluster.connector(Some(&Identity::Node(cluster.node)));
     let client = connect(Options::default()).await?;
     let mut follower = Follower::new(&client, &RESTORE_KEY.into());

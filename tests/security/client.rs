@@ -62,6 +62,7 @@ impl Credentials {
         };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(chain(self.ca_pem.as_ref()?));
+        #[expect(deprecated, reason = "`aws-lc` takes minutes to compile")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder =
             ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();

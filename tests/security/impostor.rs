@@ -24,6 +24,7 @@ struct Dialed {
 fn pose(addr: &str, issued: &Issued) -> Arc<Dialed> {
     let chain = CertificateDer::pem_slice_iter(issued.cert_pem.as_bytes());
     let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes()).expect("a key");
+    #[expect(deprecated, reason = "`aws-lc` takes minutes to compile")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

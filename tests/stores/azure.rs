@@ -83,6 +83,7 @@ impl Azurite {
         let signed = AzureAuthorizer::new(&key, ACCOUNT).try_authorize(&mut request);
         signed.expect("signed");
         // Another test of this process may have installed it.
+        #[expect(deprecated, reason = "`aws-lc` takes minutes to compile")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let options = ClientOptions::new().with_allow_http(true);
         let client = ReqwestConnector::default().connect(&options);

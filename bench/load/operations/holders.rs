@@ -1,6 +1,5 @@
 //! Clients that keep a native lock or an etcd lease by renewing it.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use catena_client::Client;
@@ -20,18 +19,18 @@ const TTL: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Runs a holder for the warm-up and the measurement. The result has the cause of a loss.
-pub(crate) async fn hold(args: &Args, holder: impl Future<Output = Result<Infallible>>) -> Value {
+pub(crate) async fn hold(args: &Args, holder: impl Future<Output = Result<!>>) -> Value {
     let length = Duration::from_millis(args.warm_up_ms + args.duration_ms.get());
     let ended = timeout(length, holder).await.ok();
     json!({ "lost": ended.map(|Err(why)| why.to_string()) })
 }
 
-pub(crate) async fn lock(client: &Client) -> Result<Infallible> {
+pub(crate) async fn lock(client: &Client) -> Result<!> {
     let lock = timeout(TTL, client.lock("held/bench/lock").ttl(TTL).acquire()).await??;
     Err(lock.lost().await.code().into())
 }
 
-pub(crate) async fn lease(mut etcd: Etcd) -> Result<Infallible> {
+pub(crate) async fn lease(mut etcd: Etcd) -> Result<!> {
     let mut renewed_at = Instant::now();
     let request = LeaseGrantRequest {
         ttl: TTL.as_secs().try_into()?,

@@ -31,8 +31,13 @@ pub(crate) struct Resp {
 impl Resp {
     pub(crate) async fn connect_to(args: &Args, endpoint: SocketAddr) -> Result<Self> {
         let client = redis::Client::open(format!("redis://{endpoint}/"))?;
+        // The crate's default timeouts would turn slow replies into failures.
+        let config = (redis::AsyncConnectionConfig::new())
+            .set_connection_timeout(None)
+            .set_response_timeout(None);
+        let connecting = client.get_multiplexed_async_connection_with_config(&config);
         Ok(Self {
-            connection: client.get_multiplexed_async_connection().await?,
+            connection: connecting.await?,
             replicas: args.wait_replicas,
             waits_for_sync: args.wait_aof,
             is_indexed: args.workload.is_ycsb(),

@@ -475,7 +475,7 @@ pub(super) fn decode_slot(session: SessionId, slot: SlotNo, mut from: &[u8]) -> 
         AS_LOGGED => {
             let mut logged = Bytes::copy_from_slice(std::mem::take(&mut from));
             let outcome = decode_outcome(&mut logged).ok()?;
-            Some(outcome).filter(|_| logged.is_empty())?
+            logged.is_empty().then_some(outcome)?
         }
         _ => return None,
     };

@@ -21,7 +21,7 @@ fn is_lost_sector_detected(log_dir: &Path, disk: DiskId) -> bool {
             continue;
         }
         let mut bytes = fs::read(entry.path()).expect("a segment");
-        let mut sectors = bytes.chunks_exact_mut(SECTOR_BYTES);
+        let mut sectors = bytes.as_chunks_mut().0.iter_mut();
         if let Some(sector) = sectors.find(|sector| **sector == [b'x'; SECTOR_BYTES]) {
             sector.fill(0);
         }

@@ -103,6 +103,7 @@ fn client_config(
     if roots.is_empty() {
         return Err(LoadError::NoSystemCas);
     }
+    #[expect(deprecated, reason = "`aws-lc` takes minutes to compile")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?

@@ -204,12 +204,11 @@ fn position(part: &str) -> Option<WatchPosition> {
         "" => None,
         number => Some(Epoch::new(number.parse().ok()?)),
     };
-    Some(WatchPosition {
+    numbers.next().is_none().then_some(WatchPosition {
         shard: ShardId::new(shard.parse().ok()?),
         seq: Seq::new(seq.parse().ok()?),
         recovered,
     })
-    .filter(|_| numbers.next().is_none())
 }
 
 #[cfg(test)]

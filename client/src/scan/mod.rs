@@ -247,7 +247,7 @@ impl Scan {
             end: self.request.end.clone(),
         });
         self.request.limit = start.limit;
-        self.unrouted_restart = Some(start.shard).filter(|_| start.is_mid_stream);
+        self.unrouted_restart = start.is_mid_stream.then_some(start.shard);
         // These failures would repeat, so the caller learns of them first.
         let cause = match (failure.security(), failure) {
             (Some((_, why)), _) => Cause::Refused(why.to_string()),

@@ -1,6 +1,5 @@
 //! The listener of one node: it loads the namespace, serves it, and loads it again when needed.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -64,7 +63,6 @@ impl Server {
 
     /// Returns the task that keeps the namespace loaded. It never ends.
     #[inline(never)]
-    #[must_use]
     pub fn run(&self, connect: Connect) -> BoxFuture<'static, ()> {
         let server = self.clone();
         Box::pin(async move {
@@ -93,7 +91,7 @@ impl Server {
         &self,
         request: Request<Body>,
         credentials: &dyn Credentials,
-    ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+    ) -> BoxFuture<'static, Result<Response<Body>, !>> {
         http::call(self, request, credentials)
     }
 
@@ -109,7 +107,6 @@ impl Server {
     }
 
     /// Closes the sessions of a listener that has stopped.
-    #[must_use]
     pub fn close(&self) -> BoxFuture<'static, ()> {
         let client = self.serving().map(|store| store.client.clone());
         let namespace = Arc::clone(&self.0.namespace);

@@ -42,7 +42,6 @@ pub fn server_of(internal: Store, node: Node) -> Server {
 
 /// Returns the task with which `server` watches the other nodes for Sentinel's clients. Without
 /// it, the server names only itself.
-#[must_use]
 pub fn watch_peers(server: &Server, peers: Box<dyn Peers>) -> BoxFuture<'static, ()> {
     let listener = Arc::clone(&server.listener);
     listener.sentinel.set_peers(peers);
@@ -76,7 +75,6 @@ pub fn on_probe(server: &Server, from: NodeId, master: Option<Address>) -> Optio
 }
 
 /// Sends the keyspace notifications for `rows`, which the server's node has evicted.
-#[must_use]
 pub fn on_evicted(server: &Server, rows: Vec<Bytes>) -> BoxFuture<'_, ()> {
     Box::pin(async move {
         if let Err(why) = server.resources.feed.on_evicted(rows).await {

@@ -68,6 +68,7 @@ impl Keyring {
         cluster: ClusterId,
         me: &Identity,
     ) -> Result<Self, SecurityError> {
+        #[expect(deprecated, reason = "`aws-lc` takes minutes to compile")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let algorithms = provider.signature_verification_algorithms;
         let trust = Arc::new(Trust::new(

@@ -157,6 +157,7 @@ impl Kind {
         let address = url.as_str();
         // Buckets need TLS, and a process has one crypto provider. An error means that one is
         // already installed, which is fine.
+        #[expect(deprecated, reason = "`aws-lc` takes minutes to compile")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let bucket = match url.scheme() {
             "file" => {

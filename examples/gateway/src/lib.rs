@@ -77,7 +77,7 @@ pub async fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     ExitCode::FAILURE
 }
 
-async fn run_planes(args: Args) -> Result<std::convert::Infallible, String> {
+async fn run_planes(args: Args) -> Result<!, String> {
     let control = ControlPlane::new(StateFile::open(&args.dir)?);
 
     // The data plane starts first, from the saved config, whether or not Catena is reachable.
@@ -104,7 +104,7 @@ async fn run_planes(args: Args) -> Result<std::convert::Infallible, String> {
         catena = catena.token_file(path);
     }
     // The control plane runs on the main thread, and the data plane on Tokio's workers.
-    Ok(control.run(catena).await)
+    control.run(catena).await
 }
 
 /// Serves `router` in the background, and returns the address that it is bound to.

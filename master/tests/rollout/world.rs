@@ -230,7 +230,7 @@ impl World {
         }
         let serves = config.chains.values().any(|c| c.position(id).is_some());
         let has_new = node.model.settings.version > config.settings.version;
-        for regression in [Some(regression).filter(|_| has_new), Some(regression_all)] {
+        for regression in [has_new.then_some(regression), Some(regression_all)] {
             if let Some(Regression::Crash(after)) = regression
                 && now >= node.took_at + after * 1_000
             {

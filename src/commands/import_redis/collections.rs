@@ -59,7 +59,7 @@ pub(super) async fn sizes(
             .arg("SAMPLES")
             .arg(PAGE_ELEMENTS_MAX);
     }
-    let number = |reply: &Value| redis::from_redis_value::<usize>(reply).ok();
+    let number = |reply: &Value| redis::from_redis_value_ref::<usize>(reply).ok();
     let replies = source.exchange(&commands).await?;
     let mut sizes = Vec::new();
     for (&(_, kind), [length, bytes]) in keys.iter().zip(replies.as_chunks().0) {

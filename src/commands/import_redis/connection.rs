@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use catena_resp::Socket;
 use redis::aio::MultiplexedConnection;
-use redis::{Pipeline, RedisConnectionInfo, RedisError, Value};
+use redis::{AsyncConnectionConfig, Pipeline, RedisConnectionInfo, RedisError, Value};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, ReadBuf};
@@ -41,7 +41,7 @@ pub(super) fn malformed() -> io::Error {
 
 fn io_error(error: RedisError) -> io::Error {
     match error.kind() {
-        redis::ErrorKind::ParseError => malformed(),
+        redis::ErrorKind::Parse => malformed(),
         _ => io::Error::other(error),
     }
 }
@@ -79,7 +79,10 @@ impl Connection {
         };
         // The caller logs in, because the crate accepts only passwords that are UTF-8.
         let anonymous = RedisConnectionInfo::default();
-        let opening = MultiplexedConnection::new(&anonymous, tokio::io::join(input, output));
+        // By default, the crate gives up after 500 ms, whatever `timeout` is.
+        let config = AsyncConnectionConfig::new().set_response_timeout(None);
+        let stream = tokio::io::join(input, output);
+        let opening = MultiplexedConnection::new_with_config(&anonymous, stream, config);
         let (redis, task) = opening.await.map_err(io_error)?;
         let mut driver = JoinSet::new();
         driver.spawn(task);
@@ -155,5 +158,17 @@ mod tests {
         assert!(error.contains("not in Redis's protocol"), "{error}");
         let error = error_after("$9000000000\r\n").await;
         assert!(error.contains("exceeds 64 MiB"), "{error}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_server_gets_the_whole_timeout() {
+        let (socket, mut server) = tokio::io::duplex(1 << 20);
+        // The replies to the crate's two `CLIENT SETINFO` commands.
+        server.write_all(b"+OK\r\n+OK\r\n").await.expect("sent");
+        let opened = Connection::over(Box::new(socket), Duration::from_secs(60)).await;
+        let mut connection = opened.expect("a connection");
+        let replies = connection.exchange(redis::pipe().cmd("PING")).await;
+        let error = replies.expect_err("no reply");
+        assert_eq!(error.to_string(), "no response in 60s");
     }
 }

@@ -38,6 +38,7 @@ impl TlsArgs {
             Some(path) => certificates(path)?,
             None => rustls_native_certs::load_native_certs().certs,
         });
+        #[expect(deprecated, reason = "`aws-lc` takes minutes to compile")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()

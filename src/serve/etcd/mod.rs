@@ -4,7 +4,6 @@
 mod access;
 mod accounts;
 
-use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -238,7 +237,7 @@ impl EtcdService for Service {
         &self,
         request: Request<Body>,
         credentials: &Credentials,
-    ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+    ) -> BoxFuture<'static, Result<Response<Body>, !>> {
         let access = Access {
             security: &self.security,
             rates: &self.rates,

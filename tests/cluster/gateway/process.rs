@@ -19,8 +19,8 @@ const ARGS: &str = "GATEWAY_TEST_ARGS";
 #[ignore = "not a test: the gateway process that the other tests start"]
 fn helper_runs_the_gateway() {
     if let Ok(args) = std::env::var(ARGS) {
-        catena_gateway::run(args.lines().map(OsString::from));
         // `run` returns only on an error.
+        let _failure = catena_gateway::run(args.lines().map(OsString::from));
         std::process::exit(1);
     }
 }

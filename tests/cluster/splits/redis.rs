@@ -11,7 +11,11 @@ const KEYS: [&str; 4] = ["a", "h", "p", "z"];
 pub(in crate::cluster) async fn connect(cluster: &Cluster, node: u64) -> MultiplexedConnection {
     let client = redis::Client::open(format!("redis://{}", cluster.resp_addr(node)));
     let client = client.unwrap();
-    client.get_multiplexed_async_connection().await.unwrap()
+    let config = (redis::AsyncConnectionConfig::new())
+        .set_connection_timeout(Some(catena_testkit::WAIT_TIMEOUT))
+        .set_response_timeout(Some(catena_testkit::WAIT_TIMEOUT));
+    let connecting = client.get_multiplexed_async_connection_with_config(&config);
+    connecting.await.unwrap()
 }
 
 /// Increments all counters in one pipeline, which shares commits, and reads them back.

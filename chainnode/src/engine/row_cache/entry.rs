@@ -15,7 +15,7 @@ use super::super::StoredRow;
 use super::ring::UNIT_BYTES;
 
 /// The size from which a value is kept outside its entry.
-pub(super) const LARGE_VALUE_BYTES_MIN: usize = u16::MAX as usize;
+const LARGE_VALUE_BYTES_MIN: usize = u16::MAX as usize;
 
 const LENGTHS_BYTES: usize = 2 + 2 + 2;
 const SHORT_VERSION_BYTES: usize = 6;

@@ -9,8 +9,6 @@ use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
-use super::entry::LARGE_VALUE_BYTES_MIN;
-
 #[derive(Clone)]
 struct Size;
 
@@ -27,8 +25,7 @@ pub(super) struct LargeValues {
 
 impl LargeValues {
     pub(super) fn new(bytes_max: usize) -> Self {
-        let count_max = (bytes_max / LARGE_VALUE_BYTES_MIN).max(1);
-        let values = Cache::with_weighter(count_max, bytes_max as u64, Size);
+        let values = Cache::with_weighter(bytes_max as u64, Size);
         Self {
             values: Mutex::new(values),
             bytes_max,

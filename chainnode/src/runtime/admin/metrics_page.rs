@@ -184,7 +184,6 @@ struct Scrapes {
 
 impl MetricsPage {
     /// Returns the response to a request with these headers. It renders on a thread of its own.
-    #[must_use]
     pub fn respond(&self, headers: HeaderMap) -> BoxFuture<'static, Response<tonic::body::Body>> {
         let scrapes = self.0.upgrade();
         Box::pin(async move {

@@ -1,6 +1,5 @@
 //! The exchange of the access table with the leader, which accompanies a subscription.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use catena_proto::errors::Refusal;
@@ -19,7 +18,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Keeps one exchange open on the subscription's connection, if that uses TLS. Never resolves, so
 /// that no failure here can end the subscription.
-pub(super) async fn run(store: &AccessStore, channel: Channel) -> Infallible {
+pub(super) async fn run(store: &AccessStore, channel: Channel) -> ! {
     let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     let mut logged = LoggedReasons::default();
     while store.security.dials_tls() {

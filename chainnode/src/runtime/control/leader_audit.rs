@@ -1,6 +1,5 @@
 //! Sends the node's range deletes and restores to the leader's event log, beside a subscription.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,7 +17,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 const BACKOFF: Duration = Duration::from_secs(5);
 
 /// Sends one operation at a time. Never resolves, so that no failure here can end the subscription.
-pub(super) async fn run(trail: &AuditTrail, cluster: ClusterId, channel: Channel) -> Infallible {
+pub(super) async fn run(trail: &AuditTrail, cluster: ClusterId, channel: Channel) -> ! {
     let mut leader = AuditLogClient::new(channel);
     loop {
         let Some(operation) = trail.next_unsent(clock::wall_ms()) else {
@@ -39,7 +38,7 @@ pub(super) async fn run(trail: &AuditTrail, cluster: ClusterId, channel: Channel
                 tokio::time::sleep(PAUSE).await;
             }
             // An upgrade of the master starts a new subscription.
-            Ok(Code::Unimplemented) => return std::future::pending().await,
+            Ok(Code::Unimplemented) => std::future::pending().await,
             Ok(Code::ResourceExhausted) => {
                 trail.mark_sent(&operation);
                 tokio::time::sleep(BACKOFF).await;

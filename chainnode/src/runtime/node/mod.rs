@@ -186,7 +186,7 @@ pub struct RunningNode {
     server: tokio::task::JoinHandle<()>,
     /// A channel that closes when the node's threads and tasks have ended and the data directory is
     /// unlocked.
-    gone: mpsc::Receiver<std::convert::Infallible>,
+    gone: mpsc::Receiver<!>,
 }
 
 impl Node {

@@ -165,7 +165,7 @@ impl Outgoing {
     }
 
     /// Sends heartbeats on an idle link, so that the peer can treat silence as a failure.
-    async fn heartbeat(&self) -> std::convert::Infallible {
+    async fn heartbeat(&self) -> ! {
         loop {
             let every = liveness::heartbeat_interval(&self.ctx.settings.get());
             tokio::time::sleep(clock::until_next(every)).await;

@@ -9,7 +9,6 @@
 //! `Chain.Link`. The connection may use TLS, which keeps what the socket cannot take at once, so
 //! every write is followed by a flush.
 
-use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::time::Duration;
@@ -97,7 +96,7 @@ pub(crate) async fn greet(socket: &mut (impl AsyncRead + AsyncWrite + Unpin)) ->
 pub(crate) async fn send(
     mut socket: impl AsyncWrite + Unpin,
     mut frames: impl Stream<Item = LinkFrame> + Unpin,
-) -> Result<Infallible, LinkError> {
+) -> Result<!, LinkError> {
     let (mut encoded, mut quiet) = (Frame::default(), pin!(sleep(PING_AFTER)));
     loop {
         tokio::select! {
@@ -136,9 +135,7 @@ async fn write_flushed(socket: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> 
 }
 
 /// Reads receipts until they time out, the connection closes or a refusal arrives.
-pub(crate) async fn read_receipts(
-    mut socket: impl AsyncRead + Unpin,
-) -> Result<Infallible, LinkError> {
+pub(crate) async fn read_receipts(mut socket: impl AsyncRead + Unpin) -> Result<!, LinkError> {
     let (mut received, mut waited) = (vec![RECEIPT], Duration::ZERO);
     while received == [RECEIPT] {
         // Wait in steps, so that a pause of this process, during which it sent nothing, counts as

@@ -3,7 +3,6 @@
 //!
 //! A call that another node has forwarded is not counted, because that node counts it.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -103,14 +102,14 @@ impl<S: NamedService> NamedService for Measured<S> {
 
 impl<S> Service<http::Request<Body>> for Measured<S>
 where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = !>,
     S::Future: Unpin,
 {
     type Response = http::Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = MeasuredResponse<S::Future>;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.0.poll_ready(context)
     }
 
@@ -136,7 +135,7 @@ pub(crate) struct MeasuredResponse<F> {
 
 impl<F> Future for MeasuredResponse<F>
 where
-    F: Future<Output = Result<http::Response<Body>, Infallible>> + Unpin,
+    F: Future<Output = Result<http::Response<Body>, !>> + Unpin,
 {
     type Output = F::Output;
 

@@ -1,6 +1,5 @@
 //! Counts the bytes of gRPC responses against their user's limit, and slows streams down to it.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -40,7 +39,7 @@ impl<F> PacedResponse<F> {
     }
 }
 
-impl<F: Future<Output = Result<Response<Body>, Infallible>> + Unpin> Future for PacedResponse<F> {
+impl<F: Future<Output = Result<Response<Body>, !>> + Unpin> Future for PacedResponse<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {

@@ -82,7 +82,7 @@ impl Topology {
     /// Makes the route of a refusal that of the shard `named`, if its chain has taken that over.
     pub(crate) fn rename_route(&self, refusal: &mut Refusal, named: ShardId) {
         // The end of a watch at a split needs the route of the new shard.
-        let named = Some(named).filter(|_| refusal.reason != Reason::OutOfRange);
+        let named = (refusal.reason != Reason::OutOfRange).then_some(named);
         let Some(chain) = refusal.chain.as_deref_mut() else {
             return;
         };

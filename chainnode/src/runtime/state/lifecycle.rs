@@ -1,6 +1,5 @@
 //! Shutdown and failure signals that every long-lived task and thread watches.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -44,7 +43,7 @@ pub(crate) struct Lifecycle {
 }
 
 /// A token whose receiver resolves once all clones are dropped, so that shutdown can wait for that.
-pub(crate) type AliveGuard = mpsc::Sender<Infallible>;
+pub(crate) type AliveGuard = mpsc::Sender<!>;
 
 impl Lifecycle {
     pub(crate) fn new(started: Mono, replies: Arc<ReplyRouter>, alive: AliveGuard) -> Self {

@@ -213,12 +213,13 @@ impl Shipper {
     /// Backs up continuously, and retries whatever fails. Drop the future to stop.
     pub fn run(&self) -> BoxFuture<'_, ()> {
         let logs = async {
-            for round in 0_u64.. {
+            let mut is_first = true;
+            loop {
                 let (began, config) = (Instant::now(), self.source.metadata().config.position);
                 let clocks = Now::read(&*self.source);
                 let is_behind = self.ship_logs().await;
                 self.round_ended.notify_one();
-                if round == 0 {
+                if std::mem::take(&mut is_first) {
                     self.check_wanted.notify_one();
                 }
                 if !is_behind {

@@ -41,7 +41,7 @@ impl State {
         // A child has a higher ID than its parent.
         for (child, split) in std::mem::take(&mut self.splits).into_iter().rev() {
             if wanted(ShardId::new(child)) || parents.contains(&child) {
-                parents.extend(Some(split.parent).filter(|_| !split.has_copy));
+                parents.extend((!split.has_copy).then_some(split.parent));
                 self.splits.insert(child, split);
             }
         }

@@ -267,7 +267,7 @@ impl World {
             .map(|key| self.change(&mut state, key, seq))
             .collect();
         let mut builder = GroupBuilder::new(ORIGIN_NONE, seq);
-        builder.set_wall_ms(Some(self.head_ms()).filter(|_| self.has_timestamps));
+        builder.set_wall_ms(self.has_timestamps.then_some(self.head_ms()));
         builder.push(&Record {
             at: state.log_time,
             request: None,

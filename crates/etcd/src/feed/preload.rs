@@ -4,7 +4,6 @@
 //! of that. So a listener loads the copy beforehand, and then reads each row again that changes.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -70,7 +69,7 @@ pub(crate) async fn preload(
 }
 
 /// Keeps the row that tells the import that this listener is not ready.
-async fn keep_notice(client: &Client, rows: &Rows, notice: &Bytes) -> Infallible {
+async fn keep_notice(client: &Client, rows: &Rows, notice: &Bytes) -> ! {
     let batch = Batch::new().expect(rows.state.clone(), Expect::Present);
     let batch = batch.put_with_ttl(notice.clone(), Bytes::new(), NOTICE_TTL);
     loop {

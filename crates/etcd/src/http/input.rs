@@ -199,7 +199,7 @@ mod tests {
 
     impl http_body::Body for Parts {
         type Data = Bytes;
-        type Error = std::convert::Infallible;
+        type Error = !;
 
         fn poll_frame(
             mut self: Pin<&mut Self>,

@@ -12,7 +12,6 @@ mod printer;
 mod probes;
 mod rates;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -46,7 +45,7 @@ pub(crate) fn call(
     server: &Server,
     request: Request<Body>,
     credentials: &dyn Credentials,
-) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+) -> BoxFuture<'static, Result<Response<Body>, !>> {
     let (server, (parts, body)) = (server.clone(), request.into_parts());
     let path = parts.uri.path();
     if let Some(route) = grpc_route(path) {

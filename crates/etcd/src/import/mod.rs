@@ -162,7 +162,7 @@ impl Import<'_> {
         }
     }
 
-    async fn follow_one_watch(&mut self) -> Result<std::convert::Infallible> {
+    async fn follow_one_watch(&mut self) -> Result<!> {
         let (source, target, began) = (self.source, self.target, Instant::now());
         // K26, K29: both watches begin before the pages, so that no change falls between them.
         let mut changes = Changes::after(source, source.revision().await?, false);

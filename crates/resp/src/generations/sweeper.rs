@@ -57,7 +57,6 @@ pub trait HeadedShards: Send + Sync {
 }
 
 /// Returns the task that sweeps `shards`. `store` must have rights on all rows under `resp/`.
-#[must_use]
 pub fn sweep(store: Store, shards: Box<dyn HeadedShards>) -> BoxFuture<'static, ()> {
     let task = async move {
         let (suspects, mut queue) = mpsc::channel(REMOVALS_MAX);

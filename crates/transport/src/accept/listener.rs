@@ -77,7 +77,6 @@ impl Listener {
 
     /// Returns the connections that have sent their first byte, or completed a TLS handshake. The
     /// stream never ends.
-    #[must_use]
     pub fn incoming(self) -> BoxStream<'static, Connection> {
         let handshakes = Arc::new(Handshakes::new(self.security.clone(), self.port));
         let sockets =

@@ -4,7 +4,6 @@
 //! for their response, and the number of subscriptions. Peers' streams have their own limits.
 //! Bytes and connections are shared fairly, so the party that holds most is refused first.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -93,17 +92,17 @@ impl<S: NamedService> NamedService for Guarded<S> {
 
 impl<S> Service<http::Request<Body>> for Guarded<S>
 where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = !>,
     S::Future: Send + 'static,
 {
     type Response = http::Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = Either<
-        future::Ready<Result<http::Response<Body>, Infallible>>,
-        BoxFuture<'static, Result<http::Response<Body>, Infallible>>,
+        future::Ready<Result<http::Response<Body>, !>>,
+        BoxFuture<'static, Result<http::Response<Body>, !>>,
     >;
 
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.service.poll_ready(context)
     }
 

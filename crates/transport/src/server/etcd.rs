@@ -1,7 +1,6 @@
 //! A node's port for etcd clients: connection limits, TLS and credentials. gRPC and HTTP/1.1 share
 //! it. This module reads no request's body.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -79,7 +78,7 @@ pub trait EtcdService: Send + Sync {
         &self,
         request: Request<Body>,
         credentials: &Credentials,
-    ) -> BoxFuture<'static, Result<Response<Body>, Infallible>>;
+    ) -> BoxFuture<'static, Result<Response<Body>, !>>;
 
     /// Returns the page of metrics, for a caller who may read it.
     fn metrics(&self, request: HeaderMap) -> BoxFuture<'static, Response<Body>>;

@@ -1,7 +1,6 @@
 //! The gRPC server. Every request passes the access check of its route before it reaches a service,
 //! and every response stream ends when its caller is revoked.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -97,10 +96,7 @@ pub fn call_timeout(headers: &http::HeaderMap) -> Option<Duration> {
 }
 
 /// Ends a call with `DEADLINE_EXCEEDED` once `timeout` has passed.
-async fn within(
-    timeout: Duration,
-    response: Responding,
-) -> Result<http::Response<Body>, Infallible> {
+async fn within(timeout: Duration, response: Responding) -> Result<http::Response<Body>, !> {
     let began = Instant::now();
     if let Ok(Ok(response)) = tokio::time::timeout(timeout, response).await {
         // A handler, or a node that it has forwarded to, may notice the same deadline first.

@@ -3,7 +3,6 @@
 //! With a task per call, each response wakes the connection and costs a system call. Here the calls
 //! that are ready run first, and their responses leave in one write.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
@@ -34,7 +33,7 @@ const CANCELLED_UNREAD_MAX: usize = 4 * catena_proto::limits::CALLS_PER_CONNECTI
 const ROUNDS_MAX: usize = 3;
 
 /// The future of a call's response.
-pub(crate) type Responding = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
+pub(crate) type Responding = BoxFuture<'static, Result<http::Response<Body>, !>>;
 
 /// The HTTP/2 settings of a server.
 #[derive(Clone, Copy, Debug, Default)]

@@ -1,7 +1,5 @@
 //! The gRPC services of a server, by name.
 
-use std::convert::Infallible;
-
 use futures::FutureExt;
 use tonic::Status;
 use tonic::body::Body;
@@ -21,7 +19,7 @@ impl Routes {
     #[must_use]
     pub fn add_service<S>(mut self, service: S) -> Self
     where
-        S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+        S: Service<http::Request<Body>, Response = http::Response<Body>, Error = !>,
         S: NamedService + Clone + Send + Sync + 'static,
         S::Future: Send + 'static,
     {

@@ -5,7 +5,6 @@
 mod rows;
 mod state_file;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -67,7 +66,7 @@ impl ControlPlane {
     }
 
     /// Follows Catena forever, and reconnects after every failure.
-    pub(crate) async fn run(mut self, catena: ClientBuilder) -> Infallible {
+    pub(crate) async fn run(mut self, catena: ClientBuilder) -> ! {
         let catena = catena.options(Options {
             timeout: CATENA_TIMEOUT,
             connect_timeout: CATENA_TIMEOUT,
@@ -99,7 +98,7 @@ impl ControlPlane {
     }
 
     /// Connects, and applies changes until an error occurs.
-    async fn follow(&mut self, catena: ClientBuilder) -> Result<Infallible, Error> {
+    async fn follow(&mut self, catena: ClientBuilder) -> Result<!, Error> {
         // A client belongs to one cluster, so only a new one can find a replacement.
         let client = catena.connect().await?;
         let range = WatchRange::prefix(PREFIX);

@@ -50,6 +50,7 @@ pub(crate) fn parse_upstream(text: &str) -> Result<Url, &'static str> {
 impl Proxy {
     pub(super) fn new(upstream: Url) -> Result<Self, String> {
         // reqwest needs a provider even for plain HTTP. An error means that one is installed.
+        #[expect(deprecated, reason = "`aws-lc` takes minutes to compile")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let client = reqwest::Client::builder()
             .no_proxy()

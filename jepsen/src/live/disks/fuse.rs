@@ -11,10 +11,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use fuser::{
-    AccessFlags, BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
-    Generation, INodeNo, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate,
+    AccessFlags, Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
+    Generation, INodeNo, LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate,
     ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyOpen, ReplyStatfs,
-    ReplyStatx, ReplyWrite, ReplyXattr, Request, StatxMask, TimeOrNow, WriteFlags,
+    ReplyStatx, ReplyWrite, ReplyXattr, Request, SecurityContext, SetAttr, StatxMask, Whence,
+    WriteFlags,
 };
 
 use super::contents::{BLOCK_BYTES, Contents};
@@ -23,8 +24,6 @@ use super::tree::{FsError, Ino, Kind, Node, ROOT, Tree};
 
 /// Number of blocks reported by a disk without a capacity limit: 1 TiB.
 const UNLIMITED_BLOCKS: u64 = 1 << 28;
-/// `FALLOC_FL_KEEP_SIZE`, the only supported mode of `fallocate` other than 0.
-const KEEP_SIZE: i32 = 1;
 
 /// The FUSE file system of one faulty disk.
 pub(super) struct FuseAdapter(pub(super) Arc<Injector>);
@@ -151,12 +150,12 @@ fn make(
     dir: Ino,
     name: &OsStr,
     kind: Kind,
-    mode: u32,
+    mode: Mode,
 ) -> Result<FileAttr, CallError> {
     check_writable(disk)?;
     let node = Node {
         kind,
-        mode: (mode & 0o7777) as u16,
+        mode: mode.bits(),
         changed: now(),
     };
     let ino = disk.tree.make(dir, name, node)?;
@@ -213,18 +212,8 @@ impl Filesystem for FuseAdapter {
         &self,
         _: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        _uid: Option<u32>,
-        _gid: Option<u32>,
-        size: Option<u64>,
-        _atime: Option<TimeOrNow>,
-        _mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        SetAttr { mode, size, .. }: SetAttr,
         _: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
@@ -235,7 +224,7 @@ impl Filesystem for FuseAdapter {
                 let node = disk.tree.node_mut(ino.0)?;
                 node.changed = now();
                 if let Some(mode) = mode {
-                    node.mode = (mode & 0o7777) as u16;
+                    node.mode = mode.bits();
                 }
                 if let Some(size) = size {
                     disk.tree.file(ino.0)?.set_len(size);
@@ -265,9 +254,10 @@ impl Filesystem for FuseAdapter {
         _: &Request,
         dir: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let ttl = self.0.cache_ttl();
@@ -285,12 +275,13 @@ impl Filesystem for FuseAdapter {
         name: &OsStr,
         target: &Path,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let ttl = self.0.cache_ttl();
         let (name, kind) = (name.to_owned(), Kind::Link(target.to_owned()));
         self.0.call(Call::Write, move |disk| {
-            let make = |disk| make(disk, dir.0, &name, kind, 0o777);
+            let make = |disk| make(disk, dir.0, &name, kind, Mode::from_bits_truncate(0o777));
             reply_entry(reply, ttl, disk.and_then(make));
         });
     }
@@ -356,11 +347,12 @@ impl Filesystem for FuseAdapter {
         _: &Request,
         dir: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        _: i32,
+        mode: Mode,
+        umask: Mode,
+        _: OpenFlags,
         _: bool,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let ttl = self.0.cache_ttl();
@@ -430,17 +422,18 @@ impl Filesystem for FuseAdapter {
         handle: FileHandle,
         at: u64,
         len: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        if mode & !KEEP_SIZE != 0 {
+        let keeps_size = mode == FallocateFlags::FALLOC_FL_KEEP_SIZE;
+        if !(keeps_size || mode.is_empty()) {
             return reply.error(Errno::EOPNOTSUPP);
         }
         self.0.call(Call::Write, move |disk| {
             let done = with_handle(disk, handle).and_then(|disk| {
                 check_writable(disk)?;
                 disk.tree.check_space(ino.0, at, len)?;
-                disk.tree.file(ino.0)?.allocate(at, len, mode == KEEP_SIZE);
+                disk.tree.file(ino.0)?.allocate(at, len, keeps_size);
                 Ok(())
             });
             reply_empty(reply, done);
@@ -546,7 +539,6 @@ impl Filesystem for FuseAdapter {
         _: &Request,
         _: INodeNo,
         _: Option<FileHandle>,
-        _: u32,
         _: StatxMask,
         reply: ReplyStatx,
     ) {
@@ -561,7 +553,7 @@ impl Filesystem for FuseAdapter {
         reply.error(Errno::ENOSYS);
     }
 
-    fn lseek(&self, _: &Request, _: INodeNo, _: FileHandle, _: i64, _: i32, reply: ReplyLseek) {
+    fn lseek(&self, _: &Request, _: INodeNo, _: FileHandle, _: u64, _: Whence, reply: ReplyLseek) {
         reply.error(Errno::ENOSYS);
     }
 }

@@ -12,11 +12,6 @@
 //! All unpurged entries are cached, and replication reads them from the cache. Raft snapshots bound
 //! their number (see `timing`), and few exceed a kilobyte.
 
-#![allow(
-    clippy::result_large_err,
-    reason = "openraft's traits fix the error type, and it occurs only once, before shutdown"
-)]
-
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::ops::RangeBounds;

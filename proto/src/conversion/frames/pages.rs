@@ -94,7 +94,7 @@ fn parse_row(page: &Bytes, mut fields: Fields<'_>) -> Option<ScanRow> {
     let value = value.filter(|value| value.len() <= VALUE_BYTES_MAX)?;
     let version = Seq::new(fields.number(VERSION)?);
     let has_ttl = fields.0.first() == Some(&TTL_MS);
-    let ttl = left(Some(fields.number(TTL_MS)?).filter(|_| has_ttl));
+    let ttl = left(has_ttl.then_some(fields.number(TTL_MS)?));
     fields.end()?;
     let (key, value) = (page.slice_ref(key), page.slice_ref(value));
     let row = Row {

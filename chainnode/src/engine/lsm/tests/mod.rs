@@ -320,7 +320,7 @@ fn a_requested_compaction_needs_little_extra_space_and_can_stop_at_any_step() {
 /// Writes two tables with the same keys and layout, closes the store, and returns their files.
 fn two_tables(level: Level) -> (TempDir, [PathBuf; 2]) {
     let (dir, store) = new_store_at(level, QUIET);
-    let tables = [b'o', b'n'].map(|byte| {
+    let tables = b"on".map(|byte| {
         let before = files(dir.path());
         write_noise(&store, 0..100, byte, 5_000);
         store.flush().expect("a flush");

@@ -113,7 +113,7 @@ impl Head {
                 version: seq,
                 expires,
             };
-            let row = Some(row).filter(|_| !effect.value.is_gone());
+            let row = (!effect.value.is_gone()).then_some(row);
             if let Some(expires) = row.as_ref().and(expires) {
                 self.schedule.note(seq, self.now, expires);
             }

@@ -1,7 +1,5 @@
 //! A get of a pipe, which is either ready to be read or waiting.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 use catena_proto::call::StaleBound;
 use catena_proto::ids::{Seq, ShardId};
@@ -30,7 +28,7 @@ pub(super) type WaitingGet = Get<Waiting<Bytes>>;
 
 impl Get {
     pub(super) fn wait(self) -> WaitingGet {
-        let Ok(get) = self.try_map_key(|key| Ok::<_, Infallible>(key.wait()));
+        let Ok(get) = self.try_map_key(|key| Ok::<_, !>(key.wait()));
         get
     }
 }

@@ -1,7 +1,6 @@
 //! The `KvStream` service, as tonic would generate it but with frames of plain bytes, and the
 //! same pipe on a socket of its own and within the process.
 
-use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -93,10 +92,10 @@ impl NamedService for PipeService {
 
 impl Service<http::Request<Body>> for PipeService {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<Self::Response, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

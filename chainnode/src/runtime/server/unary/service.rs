@@ -1,7 +1,6 @@
 //! The `Kv` service as the router sees it: the generated service, whose response bodies count
 //! against the node's budget until they are sent.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -42,10 +41,10 @@ impl NamedService for ChargedKv {
 
 impl Service<Request<Body>> for ChargedKv {
     type Response = Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = PacedResponse<MapOk<<Generated as Service<Request<Body>>>::Future, Finish>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

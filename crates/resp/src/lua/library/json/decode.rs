@@ -183,13 +183,13 @@ impl Decoder<'_> {
 
 /// Returns the character of a `\uXXXX` or of a surrogate pair, and the length of its escape.
 fn unicode_escape(text: &[u8]) -> Option<(char, usize)> {
-    let unit = |escape: &[u8]| {
+    let unit = |escape: &[u8; 6]| {
         let mut digits = escape.strip_prefix(b"\\u")?.iter();
         digits.try_fold(0, |sum, digit| {
             Some(sum * 16 + char::from(*digit).to_digit(16)? as u16)
         })
     };
-    let units = text.chunks_exact(6).map_while(unit);
+    let units = text.as_chunks().0.iter().map_while(unit);
     let character = char::decode_utf16(units).next()?.ok()?;
     Some((character, 6 * character.len_utf16()))
 }
