@@ -4,7 +4,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{FairMutex, FairMutexGuard};
 
 /// Marks a call that may wait for the disk, or for a thread that does.
 ///
@@ -38,11 +38,14 @@ fn is_async_task() -> bool {
 }
 
 /// The lock of the engine's writer, which holds it across disk I/O.
+///
+/// It is fair, because a busy apply thread takes it again at once, and would otherwise starve expiry,
+/// repairs and state transfers.
 #[derive(Default)]
-pub(super) struct WriterLock(Mutex<()>);
+pub(super) struct WriterLock(FairMutex<()>);
 
 impl WriterLock {
-    pub(super) fn lock(&self) -> MutexGuard<'_, ()> {
+    pub(super) fn lock(&self) -> FairMutexGuard<'_, ()> {
         may_block();
         self.0.lock()
     }
@@ -72,6 +75,8 @@ pub(super) mod hold {
     reason = "the test is about tasks and threads"
 )]
 mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -85,5 +90,37 @@ mod tests {
                 .join()
                 .expect("the thread ends")
         );
+    }
+
+    #[test]
+    fn a_thread_that_waits_for_the_writer_lock_precedes_the_next_batch() {
+        let lock = WriterLock::default();
+        for _ in 0..100 {
+            let (has_run, (sender, receiver)) =
+                (AtomicBool::new(false), std::sync::mpsc::channel());
+            let batch = lock.lock();
+            std::thread::scope(|scope| {
+                scope.spawn(|| {
+                    let directory = std::fs::canonicalize("/proc/thread-self");
+                    sender
+                        .send(directory.expect("procfs"))
+                        .expect("the test waits");
+                    let _held = lock.lock();
+                    has_run.store(true, Ordering::Relaxed);
+                });
+                let stat = receiver.recv().expect("the thread starts").join("stat");
+                let is_asleep = || {
+                    std::fs::read_to_string(&stat)
+                        .expect("procfs")
+                        .contains(") S ")
+                };
+                while !is_asleep() {
+                    std::thread::yield_now();
+                }
+                drop(batch);
+                let _next_batch = lock.lock();
+                assert!(has_run.load(Ordering::Relaxed));
+            });
+        }
     }
 }
