@@ -9,7 +9,7 @@ const SCHEDULED: usize = 4_059_136;
 const RETRY: usize = 4_128_768;
 
 fn task(headers: &str, id: &str) -> String {
-    let properties = format!(r#""correlation_id": "{id}", "delivery_tag": "a""#);
+    let properties = format!(r#""correlation_id": "{id}", "reply_to": "", "delivery_tag": "a""#);
     format!(r#""body": "gASV", "headers": {{{headers}}}, "properties": {{{properties}}}"#)
 }
 
@@ -36,6 +36,9 @@ fn a_new_job_is_refused_if_its_record_might_not_fit() {
     let first = r#""id": "a", "retries": 0, "own": {"a": 1, "redelivered": true}"#;
     let child = r#""id": "a", "retries": 0, "parent_id": "b""#;
     let retried = format!(r#"{args},"retry_count":0"#);
+    // Without `ack_emulation`, a worker marks a returned task outside its headers.
+    let returned = format!(r#"{}, "redelivered": true"#, task("", "a"));
+    let result = r#""body": "", "headers": {}, "properties": {"delivery_tag": "a"}"#;
     let mut wrong = Vec::new();
     for (command, fields, bytes, is_limit) in [
         ("LPUSH celery", task(first, "a"), NEW, true),
@@ -59,7 +62,10 @@ fn a_new_job_is_refused_if_its_record_might_not_fit() {
         ("LPUSH queue:a", job("due", args), RETRY, false),
         ("ZADD app:schedule 1", job("a", args), SCHEDULED, true),
         ("ZADD dead 1", job("a", args), RETRY, false),
+        ("LPUSH celery", returned, RETRY, false),
         ("LPUSH other", args.into(), RETRY, false),
+        ("LPUSH other", result.into(), RETRY, false),
+        ("LPUSH other", r#""jid":"user@host""#.into(), RETRY, false),
     ] {
         let replies = [bytes, bytes + 1].map(|bytes| {
             let job = format!("{{{fields}{}}}", " ".repeat(bytes - fields.len() - 2));
@@ -70,6 +76,8 @@ fn a_new_job_is_refused_if_its_record_might_not_fit() {
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+    let array = format!("[1, 2, null{}]", " ".repeat(NEW));
+    assert_eq!(client.call(&["LPUSH", "arrays", &array]).integer(), 1);
     let lengths = ["celery", "queue:a", "other"].map(|key| client.call(&["LLEN", key]).integer());
-    assert_eq!(lengths, [7, 6, 2]);
+    assert_eq!(lengths, [9, 6, 6]);
 }

@@ -65,12 +65,25 @@ pub(super) struct Envelope<'a> {
     headers: Option<Headers>,
     #[serde(borrow)]
     properties: Properties<'a>,
+    /// A worker without `ack_emulation` sets this instead of the header.
+    redelivered: Option<IgnoredAny>,
 }
 
-impl Envelope<'_> {
+impl<'a> Envelope<'a> {
+    /// Parses the message of a task. Returns none for a result, whose receiver records nothing.
+    pub(super) fn of_task(message: &'a [u8]) -> Option<Self> {
+        let envelope: Self = serde_json::from_slice(message).ok()?;
+        let has_name = envelope
+            .headers
+            .as_ref()
+            .is_some_and(|all| all.task.is_some());
+        (has_name || envelope.properties.reply_to.is_some()).then_some(envelope)
+    }
+
     /// Returns true if a worker has returned the message to its queue.
     pub(super) fn is_redelivered(&self) -> bool {
-        (self.headers.as_ref()).is_some_and(|headers| headers.redelivered.is_some())
+        let headers = self.headers.as_ref();
+        self.redelivered.is_some() || headers.is_some_and(|all| all.redelivered.is_some())
     }
 
     pub(super) fn has_retries(&self) -> bool {
@@ -93,18 +106,17 @@ struct Properties<'a> {
     reply_to: Option<IgnoredAny>,
 }
 
-/// Returns the delivery tag of a popped task. It returns none for a result, whose receiver records nothing.
+/// Returns the delivery tag of a popped task.
 pub(crate) fn popped_celery_tag(reply: &Reply) -> Option<&[u8]> {
     if let Reply::Array(items) = reply
         && let [_, Reply::Bulk(message)] = &items[..]
     {
-        let Envelope {
-            headers,
-            properties,
-        } = serde_json::from_slice(message).ok()?;
-        let is_task =
-            headers.is_some_and(|all| all.task.is_some()) || properties.reply_to.is_some();
-        return is_task.then_some(properties.delivery_tag.as_bytes());
+        return Some(
+            Envelope::of_task(message)?
+                .properties
+                .delivery_tag
+                .as_bytes(),
+        );
     }
     None
 }

@@ -13,8 +13,15 @@ use crate::reply::Reply;
 #[derive(Deserialize)]
 struct SidekiqJob {
     jid: Option<IgnoredAny>,
+    created_at: Option<IgnoredAny>,
     /// Sidekiq adds it at the first failure.
     retry_count: Option<IgnoredAny>,
+}
+
+impl SidekiqJob {
+    const fn is_new(self) -> bool {
+        self.jid.is_some() && self.created_at.is_some() && self.retry_count.is_none()
+    }
 }
 
 /// Refuses the command `name` if it enqueues a job whose record might exceed the largest element.
@@ -42,10 +49,11 @@ pub(crate) fn check_job_size(
 
 /// Returns true for a job that was accepted before it grew, and for an element that is no job.
 fn may_exceed_limit(element: &[u8], is_retry: impl Fn() -> bool) -> bool {
-    if let Ok(task) = serde_json::from_slice::<Envelope<'_>>(element) {
+    if let Some(task) = Envelope::of_task(element) {
         return task.is_redelivered()
             || element.len() <= RETRIED_TASK_BYTES_MAX && (task.has_retries() || is_retry());
     }
-    let is_new = |job: SidekiqJob| job.jid.is_some() && job.retry_count.is_none();
-    !serde_json::from_slice(element).is_ok_and(is_new) || is_retry()
+    // Serde would also read the fields from an array.
+    let is_object = element.trim_ascii_start().starts_with(b"{");
+    !(is_object && serde_json::from_slice(element).is_ok_and(SidekiqJob::is_new)) || is_retry()
 }
