@@ -172,6 +172,9 @@ fn no_restore_or_import_gives_a_lock_back_to_its_former_holder() {
         let args = [&["--to", &at], flags].concat();
         backup(Some(&cluster), &store, "restore", &args)
     };
+    let preview = restore(&["--all", "--dry-run"]).ended(0).json();
+    assert_eq!(preview["skipped"], json!({"lock": 1, "redis_lock": 1}));
+    assert_eq!(preview["keys"], 4);
     let ways: [&dyn Fn() -> Finished; 4] = [
         &|| restore(&["--all"]),
         &|| restore(&["--all", "--overwrite"]),

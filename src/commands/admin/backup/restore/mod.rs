@@ -12,7 +12,6 @@ mod report;
 mod rows;
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use catena_backup::read::{Backup, Plan};
 use catena_backup::{BackupError, BackupStore};
@@ -36,7 +35,7 @@ use crate::cli::{Global, arguments};
 use crate::commands::admin::timestamp;
 use crate::commands::admin::version_floor::VersionFloor;
 use crate::commands::data::Encoding;
-use crate::commands::data::claims::{Claim, Skipped};
+use crate::commands::data::claims::Skipped;
 use crate::commands::data::collections::{self, Copied};
 use crate::commands::data::dump::Destination;
 
@@ -176,7 +175,7 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
                 floor.check(what, args.above)?;
             }
             let deleted = Box::pin(source.deleted_values(args.to, &range)).await?;
-            let (count, skipped, incomplete) = source.count(deleted, args.new_versions).await?;
+            let (count, skipped, incomplete) = source.count(deleted, &args).await?;
             report.require_complete(what, &incomplete, &args)?;
             report.count(count);
             report.skip(skipped);
@@ -248,15 +247,9 @@ impl Job<'_> {
     ) -> Result<(Copied, Skipped), Failure> {
         let deleted = self.source.deleted_values(self.args.to, &self.range);
         let (mut deleted, mut skipped) = (deleted.await?, Skipped::default());
-        let ends = self
-            .source
-            .plan
-            .shards
-            .iter()
-            .map(|shard| shard.complete_ms);
-        let at_ms = self.args.to.or(ends.max()).filter(|at_ms| *at_ms > 0);
+        let claim_of = self.source.claims(self.args);
         let mut is_wanted = |row: &RestoredRow| {
-            let claim = skips_claims.then(|| self.claim(row, at_ms)).flatten();
+            let claim = skips_claims.then(|| claim_of(row)).flatten();
             deleted.admits(&row.key, &row.value)
                 && claim
                     .inspect(|claim| skipped.add(*claim, &row.key))
@@ -273,16 +266,6 @@ impl Job<'_> {
         let copy = Box::pin(self.source.copy(Some(target), &mut is_wanted, send));
         let (copied, ()) = tokio::try_join!(copy, Box::pin(write(batches.boxed())))?;
         Ok((copied, skipped))
-    }
-
-    /// Returns the kind of a lock or lease in the state of the time `at_ms`.
-    fn claim(&self, row: &RestoredRow, at_ms: Option<u64>) -> Option<Claim> {
-        let age_ms = || at_ms.map_or(0, |at_ms| wall_ms().saturating_sub(at_ms));
-        let ttl = row
-            .ttl
-            .map(|ttl| ttl.saturating_sub(Duration::from_millis(age_ms())));
-        let claim = Claim::of(&row.key, &row.value, ttl);
-        claim.filter(|claim| !(self.args.new_versions && claim.may_be_data(&row.key)))
     }
 
     async fn run(&self, report: &mut Report) -> Result<(), Failure> {

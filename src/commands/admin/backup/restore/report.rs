@@ -36,7 +36,7 @@ pub(super) struct Report {
     /// With `--prefix`, the keys that have the backup's value already.
     #[serde(skip_serializing_if = "Option::is_none")]
     unchanged: Option<u64>,
-    /// The locks and leases that a cluster in use did not get, by kind.
+    /// The locks and leases that a cluster in use did not get, or would not get, by kind.
     #[serde(skip_serializing_if = "Skipped::is_empty")]
     skipped: Skipped,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::ready;
+use std::time::Duration;
 
 use catena_backup::BackupError;
 use catena_backup::internal::{SHARDS_AT_ONCE, first_key, may_divide_batches};
@@ -9,11 +10,13 @@ use catena_backup::read::{Backup, Plan, Rows, ShardPlan};
 use catena_client::KeyRange;
 use catena_client::admin::restore::RestoredRow;
 use catena_composite::internal::{DATABASE_ROWS, Seal, divided_key};
+use catena_daemon::clock::wall_ms;
 use catena_etcd::internal::DeletedValues;
 use catena_proto::ids::ClusterId;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 
+use super::Args;
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, format_bytes, format_keys, note};
 use crate::commands::admin::backup::store::StoreArgs;
@@ -155,19 +158,37 @@ impl<'a> RowSource<'a> {
         Ok(copied)
     }
 
+    /// Returns the function that recognizes the locks and leases of the restored state.
+    pub(super) fn claims(self, args: &Args) -> impl Fn(&RestoredRow) -> Option<Claim> {
+        let ends = self.plan.shards.iter().map(|shard| shard.complete_ms);
+        let at_ms = args.to.or(ends.max()).filter(|at_ms| *at_ms > 0);
+        move |row| {
+            let age_ms = || at_ms.map_or(0, |at_ms| wall_ms().saturating_sub(at_ms));
+            let left = |ttl: Duration| ttl.saturating_sub(Duration::from_millis(age_ms()));
+            let claim = Claim::of(&row.key, &row.value, row.ttl.map(left));
+            claim.filter(|claim| !(args.new_versions && claim.may_be_data(&row.key)))
+        }
+    }
+
+    /// Counts the keys for a dry run, and the locks and leases that the restore would skip.
     pub(super) async fn count(
         self,
         mut deleted: DeletedValues,
-        skips_claims: bool,
+        args: &Args,
     ) -> Result<(Count, Skipped, Incomplete), Failure> {
         let (mut count, mut skipped) = (Count::default(), Skipped::default());
+        let skips_claims = args.new_versions || args.puts_back() && args.to_file.is_none();
+        let claim_of = self.claims(args);
         let mut is_wanted = |row: &RestoredRow| {
-            let claim = Claim::of(&row.key, &row.value, row.ttl);
-            let claim = claim.filter(|claim| skips_claims && !claim.may_be_data(&row.key));
-            deleted.admits(&row.key, &row.value)
-                && claim
-                    .inspect(|claim| skipped.add(*claim, &row.key))
-                    .is_none()
+            if !deleted.admits(&row.key, &row.value) {
+                return false;
+            }
+            let Some(claim) = claim_of(row).filter(|_| skips_claims) else {
+                return true;
+            };
+            skipped.add(claim, &row.key);
+            // Operators compare the count of a prefix with that of a delete, which includes locks.
+            args.puts_back()
         };
         let add = async |batch: Vec<RestoredRow>| count.add(Count::of(&batch));
         let copied = self.copy(None, &mut is_wanted, add).await?;
