@@ -86,11 +86,31 @@ impl Throttle {
         cost: usize,
         wait_max: Duration,
     ) -> Option<Slot> {
+        self.enter_window(&self.small, party, cost, wait_max).await
+    }
+
+    /// Does the same, but uses the window of large work even for a small `cost`.
+    pub async fn enter_as_large(
+        &self,
+        party: Party,
+        cost: usize,
+        wait_max: Duration,
+    ) -> Option<Slot> {
+        self.enter_window(&self.large, party, cost, wait_max).await
+    }
+
+    async fn enter_window(
+        &self,
+        for_small_cost: &Window,
+        party: Party,
+        cost: usize,
+        wait_max: Duration,
+    ) -> Option<Slot> {
         if !self.traffic.record(party, cost) {
             return Some(Slot::default());
         }
         let (window, cost) = match cost {
-            ..SMALL_COST_MAX => (&self.small, cost),
+            ..SMALL_COST_MAX => (for_small_cost, cost),
             SMALL_COST_MAX..LARGE_COST_MAX => (&self.large, cost),
             // However long it is, it keeps only one processor busy.
             _ => (&self.long, LARGE_COST_MAX),

@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use catena_shares::internal::{REQUEST_COST, Slot};
+use catena_shares::internal::{Party, REQUEST_COST, Slot, Throttle};
 use futures::future::poll_immediate;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -25,6 +25,9 @@ const FIRST_PASS_COST: usize = 512 * REQUEST_COST;
 /// The cost and the time up to which a connection's commands are counted together.
 const DEFERRED_COST_MAX: usize = 16 * REQUEST_COST;
 const DEFERRED_TIME_MAX: Duration = Duration::from_millis(50);
+/// The cost from which a script is large work. The window of small commands holds only a few such
+/// scripts, so each commit of a job queue would have just those, at twice the work for each.
+const LARGE_SCRIPT_COST_MIN: usize = 16 * REQUEST_COST;
 
 /// The commands whose costs predict each other.
 #[derive(Clone, Copy, Debug)]
@@ -36,6 +39,25 @@ pub(crate) enum Kind {
     Scan,
     /// A pass over a database, such as `KEYS`.
     Pass,
+}
+
+/// Commands of one connection that run together.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Work {
+    pub(super) kind: Kind,
+    pub(super) units: usize,
+    pub(super) cost: usize,
+}
+
+impl Work {
+    /// Waits for a slot if `party` is heavy. `counted` adds the deferred cost of earlier commands.
+    async fn enter(self, throttle: &Throttle, party: Party, counted: usize) -> Option<Slot> {
+        if matches!(self.kind, Kind::Script) && self.cost >= self.units * LARGE_SCRIPT_COST_MIN {
+            throttle.enter_as_large(party, counted, RETRY_TIMEOUT).await
+        } else {
+            throttle.enter_within(party, counted, RETRY_TIMEOUT).await
+        }
+    }
 }
 
 /// The work that has been done for one connection, or for one group of a lane.
@@ -81,19 +103,20 @@ impl Default for Costs {
 }
 
 impl Costs {
-    /// Waits until commands may run whose arguments have this `cost`. Returns `None` at the time
+    /// Waits until `work` may run, which has the cost of its arguments. Returns `None` at the time
     /// limit.
     pub(super) async fn begin(
         &mut self,
         executor: &Executor,
-        (kind, cost): (Kind, usize),
+        work: Work,
         arrived: Option<Instant>,
     ) -> Option<Slot> {
-        let Some(cost) = self.defer(cost + self.last[kind as usize], arrived) else {
+        let cost = work.cost + self.last[work.kind as usize];
+        let Some(counted) = self.defer(cost, arrived) else {
             return Some(Slot::default());
         };
-        let throttle = &executor.resources.throttle;
-        let mut entering = pin!(throttle.enter_within(executor.party, cost, RETRY_TIMEOUT));
+        let (work, throttle) = (Work { cost, ..work }, &executor.resources.throttle);
+        let mut entering = pin!(work.enter(throttle, executor.party, counted));
         let Some(slot) = poll_immediate(entering.as_mut()).await else {
             return entering.await;
         };
@@ -122,7 +145,7 @@ impl Costs {
 
 /// Returns the kind of `units` and the cost of their arguments. If they only read, `reads_max` of
 /// them start at once.
-pub(super) fn classify(units: &[Unit], reads_max: Option<usize>) -> (Kind, usize) {
+pub(super) fn classify(units: &[Unit], reads_max: Option<usize>) -> Work {
     let cost = match reads_max {
         Some(reads_max) => units.len().min(reads_max) * REQUEST_COST,
         None => cost_of(units),
@@ -132,7 +155,11 @@ pub(super) fn classify(units: &[Unit], reads_max: Option<usize>) -> (Kind, usize
         Some(_) => Kind::Read,
         None => Kind::Write,
     };
-    (kind, cost)
+    Work {
+        kind,
+        units: units.len(),
+        cost,
+    }
 }
 
 /// Returns the cost of the arguments of `units`.
@@ -143,6 +170,39 @@ pub(super) fn cost_of(units: &[Unit]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limits::HEAVY_COMMANDS_MAX;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_scripts_of_a_busy_queue_are_in_flight_together_and_small_ones_gain_no_room() {
+        let (light, heavy) = (Party::anonymous(1), Party::anonymous(2));
+        let counted = 64 * REQUEST_COST;
+        for (kind, units, cost, expected) in [
+            (Kind::Script, 1, counted, 16),
+            (Kind::Script, 32, counted, 4),
+            (Kind::Script, 1, REQUEST_COST, 4),
+            (Kind::Write, 1, counted, 4),
+        ] {
+            let throttle = Throttle::new(HEAVY_COMMANDS_MAX);
+            for _ in 0..100 {
+                throttle.record(light, REQUEST_COST);
+                throttle.record(heavy, counted);
+                tokio::time::advance(Duration::from_millis(20)).await;
+            }
+            let (work, mut slots) = (Work { kind, units, cost }, Vec::new());
+            let soon = || {
+                tokio::time::timeout(
+                    Duration::from_millis(1),
+                    work.enter(&throttle, heavy, counted),
+                )
+            };
+            while slots.len() <= expected
+                && let Ok(slot) = soon().await
+            {
+                slots.push(slot);
+            }
+            assert_eq!(slots.len(), expected, "{work:?}");
+        }
+    }
 
     #[test]
     fn a_deferred_cost_is_counted_soon_and_in_full() {

@@ -50,7 +50,7 @@ use self::cursors::LocalCursors;
 use self::deadlines::Deadlines;
 pub(crate) use self::elements::scan_page;
 use self::failure::Failure;
-use self::fairness::Costs;
+use self::fairness::{Costs, Work};
 pub(crate) use self::fairness::{Kind, Meter};
 pub(crate) use self::held::{HeldJob, Progress};
 use self::lanes::Lanes;
@@ -292,7 +292,12 @@ impl Pipeline {
         {
             return Err(Failure::EarlierTimeout.reply(&executor.resources.counters));
         }
-        let slot = self.costs.begin(executor, (kind, REQUEST_COST), None).await;
+        let work = Work {
+            kind,
+            units: 1,
+            cost: REQUEST_COST,
+        };
+        let slot = self.costs.begin(executor, work, None).await;
         let _slot = slot.ok_or_else(|| Failure::OverShare.reply(&executor.resources.counters))?;
         let began = Instant::now();
         let outcome = scan.await;
@@ -366,23 +371,23 @@ impl Executor {
         } = pipeline;
         let run = &mut units.make_contiguous()[..count];
         let is_read = run.iter().all(Unit::is_read);
-        let (kind, cost) = fairness::classify(run, is_read.then_some(window.len()));
+        let work = fairness::classify(run, is_read.then_some(window.len()));
         // Both waits count against the time limit of a write, which its client must not send again.
         let write_since = (!is_read).then(start);
-        let Some(_slot) = costs.begin(self, (kind, cost), *arrived).await else {
+        let Some(_slot) = costs.begin(self, work, *arrived).await else {
             let refuse = |unit| self.fail(&unit, &Failure::OverShare);
             return units.drain(..count).map(refuse).collect();
         };
         let Some(since) = write_since else {
             let replies = self.read(run, window).await;
-            costs.end(self, kind);
+            costs.end(self, work.kind);
             units.drain(..replies.len());
             return replies;
         };
         let done = self
             .run_in_lane(units.drain(..count).collect(), since)
             .await;
-        costs.end(self, kind);
+        costs.end(self, work.kind);
         done.rest
             .into_iter()
             .rev()
