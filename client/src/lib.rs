@@ -124,7 +124,7 @@ pub mod internal {
 
     pub use crate::admin::access::change_account;
     pub use crate::batch::{declare_markers, retry_for, settle_for, use_reserve};
-    pub use crate::call::get_each::{KeyRead, get_each};
+    pub use crate::call::get_each::{KeyRead, get_at_once, get_each};
     pub use crate::call::stamp::stamp;
     pub use crate::connector::{LocalPipe, quiet_channel};
     pub use crate::error::detail::CauseDetail;

@@ -163,6 +163,28 @@ fn reads_of_several_keys_are_atomic_and_pipelined_reads_are_in_order() {
 }
 
 #[test]
+fn a_script_sees_one_state_of_the_keys_that_it_has_not_declared() {
+    // The loop leaves time for a commit between the reads.
+    const READ: &str = "local first = redis.call('get', 'first') for i = 1, 200000 do end \
+        return {first, redis.call('get', 'second')}";
+    let cluster = Cluster::start_with_resp(3);
+    let mut reader = Connection::open(cluster.resp_addr(2));
+    reader.run("MSET old 1 older 1");
+    let count = AtomicI64::new(0);
+    let write = |writer: &mut Connection| {
+        let value = count.fetch_add(1, Ordering::Relaxed);
+        writer.run(&format!("MSET first {value} second {value}"));
+        writer.run("DEL first second");
+    };
+    beside(&cluster, write, || {
+        for keys in [&["0"][..], &["2", "old", "older"]].repeat(20) {
+            let both = reader.call(&[&["EVAL", READ], keys].concat());
+            assert_eq!(both.items()[0], both.items()[1]);
+        }
+    });
+}
+
+#[test]
 fn exec_fails_if_its_connection_saw_a_watched_key_come_and_go() {
     let cluster = Cluster::start_with_resp(1);
     let [mut own, mut other] = [(); 2].map(|()| Connection::open(cluster.resp_addr(1)));

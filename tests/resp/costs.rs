@@ -67,3 +67,28 @@ fn pipelined_reads_of_missing_keys_are_repeated_only_after_a_commit() {
     cluster.json(&["del", "resp/0/a"]);
     assert!(count_reads() > KEYS);
 }
+
+#[test]
+fn a_script_reads_many_undeclared_keys_without_a_commit_once_it_has_seen_them() {
+    const READ: &str = "for i = 1, 300 do redis.call('get', i) end return 1";
+    let cluster = Cluster::start_with_resp(1);
+    let mut connection = Connection::open(cluster.resp_addr(1));
+    connection.run("MSET a 1 b 1");
+    // The listener must learn the versions of these rows by reading them.
+    let rows = String::from_iter((1..=300).map(|key| format!("resp/0/{key},v\n")));
+    let file = tempfile::Builder::new()
+        .suffix(".csv")
+        .tempfile()
+        .expect("a file");
+    std::fs::write(&file, format!("key,value\n{rows}")).expect("written");
+    cluster.json(&["import", &file.path().display().to_string()]);
+    let batches = || cluster.gauge(1, r#"catena_request_duration_seconds_count{op="batch"}"#);
+    wait_until("a call needs no batch", || {
+        let before = batches();
+        assert_eq!(
+            connection.call(&["EVAL", READ, "2", "a", "b"]),
+            Value::Integer(1)
+        );
+        batches() == before
+    });
+}

@@ -6,6 +6,7 @@ use catena_proto::call::CallResponse;
 use catena_proto::conversion::frames::{CallBodyRef, Route};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use tokio::time::Instant;
 
 use crate::call::execute::{Retry, pipe_request};
 use crate::call::request::Consistency::Linearizable;
@@ -49,8 +50,7 @@ pub async fn get_each<E: From<Error>>(
     });
     let (mut failed, mut sent) = (Vec::new(), 0);
     if let Some((chain, node)) = target {
-        let belongs = |key: &&&Bytes| check_key(key).is_ok() && chain.range.contains(key);
-        sent = keys.iter().take_while(belongs).count();
+        sent = keys.iter().take_while(|key| belongs_to(chain, key)).count();
         let (pipe, mut is_served, mut result) = (node.pipe(&env.io), vec![false; sent], Ok(()));
         let mut accept = |index, response: Result<_, _>| {
             let unchanged_since = match &response {
@@ -131,6 +131,35 @@ pub async fn get_each<E: From<Error>>(
         on_read(index, read)?;
     }
     Ok(())
+}
+
+/// Reads keys linearizably from the memory of the node in this process, and waits for nothing.
+/// Returns `None` unless that serves all of them; [`get_each`] then has the values or the error.
+#[must_use]
+pub fn get_at_once(client: &Client, keys: &[&Bytes]) -> Option<Vec<Option<Value>>> {
+    let shared = client.shared();
+    let (env, chain) = (
+        shared.topology.env(),
+        shared.topology.chain_for(keys.first()?)?,
+    );
+    let now_ms = shared.millis(Instant::now());
+    let node = chain.reader_of(env.options.read_from, 0, now_ms, |_| true)?;
+    if !keys.iter().all(|key| belongs_to(&chain, key)) {
+        return None;
+    }
+    let (shard, epoch, mut values) = (chain.shard, chain.epoch, vec![None; keys.len()]);
+    let mut on_response = |index: usize, response| {
+        values[index] = shared
+            .value_of(response, (&chain, node), shard, Linearizable)
+            .ok();
+    };
+    let pipe = node.pipe(&env.io);
+    pipe.get_directly(Route { shard, epoch }, keys, &mut on_response);
+    values.into_iter().collect()
+}
+
+fn belongs_to(chain: &ChainHandle, key: &Bytes) -> bool {
+    check_key(key).is_ok() && chain.range.contains(key)
 }
 
 impl ClientContext {

@@ -225,7 +225,7 @@ impl Loader<'_> {
         let needs_check = match &findings {
             Ok(_) => {
                 !rows.is_all_older.load(Ordering::Relaxed)
-                    || range_changes(self.client) != self.range_changes
+                    || range_changes(self.client) != self.first_read.range_changes
             }
             // The rows of several revisions may be larger than those of any one.
             Err(failure) => matches!(failure, Failure::TooLarge),

@@ -37,11 +37,26 @@ pub(super) struct Loader<'a> {
     charge: Charge,
     /// The element rows that were read since this was last reset.
     pub(super) element_rows_read: usize,
-    /// For the shards of the first rows, a version that each had committed before the first read.
-    start: BTreeMap<ShardId, Seq>,
-    /// The client's count of range changes at that time. A merge brings rows that are newer than
-    /// the start, although their versions are lower.
+    pub(super) first_read: FirstRead,
+}
+
+/// The state just before the first read of an attempt, which is the time [`ReadTime::Start`].
+#[derive(Clone, Debug)]
+pub(super) struct FirstRead {
+    /// For the shards of the first rows, a version that each had committed.
+    committed: BTreeMap<ShardId, Seq>,
+    /// The client's count of range changes. A merge brings rows that are newer than the start,
+    /// although their versions are lower.
     pub(super) range_changes: u64,
+}
+
+impl FirstRead {
+    /// Returns true if the result of a get was already current at that time. A missing row has no
+    /// version that could show since when it has been missing.
+    pub(super) fn has_seen(&self, client: &Client, value: Option<&Value>) -> bool {
+        let is_old = |value: &Value| Some(&value.version) <= self.committed.get(&value.shard);
+        value.is_some_and(is_old) && range_changes(client) == self.range_changes
+    }
 }
 
 impl Drop for Loader<'_> {
@@ -59,8 +74,10 @@ impl<'a> Loader<'a> {
             charge: executor.charge(),
             executor,
             element_rows_read: 0,
-            start: BTreeMap::new(),
-            range_changes: range_changes(client),
+            first_read: FirstRead {
+                committed: BTreeMap::new(),
+                range_changes: range_changes(client),
+            },
         }
     }
 
@@ -73,7 +90,7 @@ impl<'a> Loader<'a> {
         {
             runtime.spawn_blocking(move || drop(rows));
         }
-        self.start.clear();
+        self.first_read.committed.clear();
         self.charge.set(0);
     }
 
@@ -115,11 +132,13 @@ impl<'a> Loader<'a> {
         // These versions must be taken before the first read. A later one could cover a row that
         // was written after another had been read.
         if self.rows.is_empty() {
-            self.range_changes = changes;
             let committed = shards
                 .values()
                 .map(|at| (at.shard, self.store.committed(*at)));
-            self.start = committed.collect();
+            self.first_read = FirstRead {
+                committed: committed.collect(),
+                range_changes: changes,
+            };
         }
         let get = |key: Bytes| async move { (client.get(key.clone()).await, key) };
         let reads = futures::stream::iter(keys).map(get);
@@ -129,15 +148,11 @@ impl<'a> Loader<'a> {
             && let Some((value, key)) = reads.next().await
         {
             let value = value?;
-            // A missing row has no version that could show since when it has been missing.
-            let mut was_current = false;
             if let Some(Value { shard, version, .. }) = &value {
                 let newest = newest.entry(*shard).or_default();
                 *newest = (*version).max(*newest);
-                was_current = self.start.get(shard).is_some_and(|start| version <= start)
-                    && range_changes(client) == self.range_changes;
             }
-            let read_time = if was_current {
+            let read_time = if self.first_read.has_seen(client, value.as_ref()) {
                 ReadTime::Start
             } else {
                 self.rows.next_read_time()
@@ -280,7 +295,7 @@ impl<'a> Loader<'a> {
         read.try_for_each(|(key, value)| self.insert(key.clone(), value, read_time, Some(sent_ms)))
     }
 
-    fn insert(
+    pub(super) fn insert(
         &mut self,
         key: Bytes,
         value: Option<Value>,

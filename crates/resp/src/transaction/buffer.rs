@@ -82,6 +82,14 @@ impl Needs {
             && self.elements.is_empty()
     }
 
+    /// Returns true if gets of `rows` meet all needs.
+    pub(crate) fn has_only_rows(&self) -> bool {
+        self.ttls.is_empty()
+            && self.listing.is_none()
+            && self.ahead.is_empty()
+            && self.elements.is_empty()
+    }
+
     /// Returns the number of rows and elements that were guessed.
     pub(crate) fn guesses(&self) -> usize {
         self.rows.len() + self.queries

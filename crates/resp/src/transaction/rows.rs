@@ -1,6 +1,7 @@
 //! The rows that a transaction has read from the cluster.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 use catena_proto::ids::Seq;
@@ -112,6 +113,13 @@ impl Rows {
     pub(crate) const fn next_read_time(&mut self) -> ReadTime {
         self.reads += 1;
         ReadTime::Read(self.reads)
+    }
+
+    /// Returns `count` serial numbers for [`ReadTime::Read`], which no other read gets.
+    pub(crate) const fn reserve_serials(&mut self, count: u32) -> Range<u32> {
+        let first = self.reads + 1;
+        self.reads += count;
+        first..first + count
     }
 
     pub(crate) fn insert(&mut self, key: Bytes, row: Option<Row>, read_time: ReadTime) {

@@ -2,6 +2,7 @@
 
 mod commit;
 mod contention;
+mod direct;
 mod pin;
 mod pops;
 mod records;

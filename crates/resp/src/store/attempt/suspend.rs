@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use futures::future::{Either, select};
 use tokio::sync::mpsc;
 
+use super::direct::{DirectReader, ReadAtOnce, Unreported};
 use super::{RunResult, Transaction};
 use crate::limits::{GROUP_OPS_MAX, RETRY_TIMEOUT};
 use crate::store::failure::Failure;
@@ -54,14 +55,22 @@ impl Discovery {
 
 /// The script thread's end of the exchange.
 #[derive(Debug)]
-struct Suspender {
+struct Suspender<D> {
+    direct: D,
     requests: mpsc::Sender<(Needs, SyncSender<Rows>)>,
     suspensions_left: usize,
     waited: Duration,
 }
 
-impl RowSource for Suspender {
+impl<D: ReadAtOnce> RowSource for Suspender<D> {
     fn fetch(&mut self, needs: Needs) -> Option<Rows> {
+        // After a miss, the transaction may still read that row, and get another version than this
+        // thread would.
+        if self.suspensions_left > 0
+            && let Some(rows) = self.direct.read(&needs)
+        {
+            return Some(rows);
+        }
         // After one miss the run is void, and waiting again would gain nothing.
         let left = std::mem::take(&mut self.suspensions_left).checked_sub(1)?;
         let ((sender, rows), began) = (sync_channel(1), Instant::now());
@@ -138,9 +147,12 @@ impl Transaction<'_> {
         length: Length,
         deadline: tokio::time::Instant,
     ) -> Result<(RunResult, Timing), Failure> {
+        let unreported = Unreported::default();
+        let direct = DirectReader::new(&mut self.loader, unreported.clone());
         let (units, rows) = (self.units[..self.count].to_vec(), self.loader.rows.clone());
         let (requests, mut requested) = mpsc::channel(1);
         let mut source = Suspender {
+            direct,
             requests,
             suspensions_left: self.discovery.suspensions_max(self.count),
             waited: Duration::ZERO,
@@ -160,13 +172,17 @@ impl Transaction<'_> {
             },
         );
         let mut run = pin!(run);
-        loop {
+        let ran = loop {
             let (needs, sender) = match select(&mut run, pin!(requested.recv())).await {
-                Either::Left((result, _)) => return result,
-                Either::Right((None, _)) => return run.await,
+                Either::Left((result, _)) => break result,
+                Either::Right((None, _)) => break run.await,
                 Either::Right((Some(request), _)) => request,
             };
-            if let Err(failure) = Box::pin(self.load_needs(&needs)).await {
+            let load = async {
+                unreported.move_to(&mut self.loader)?;
+                self.load_needs(&needs).await
+            };
+            if let Err(failure) = Box::pin(load).await {
                 // This wakes the script. Its run is still awaited, because that is what notices a
                 // stuck thread.
                 drop(sender);
@@ -174,6 +190,41 @@ impl Transaction<'_> {
             }
             // The thread may have stopped waiting.
             let _ = sender.try_send(self.loader.rows.select(&needs));
+        };
+        let ran = ran?;
+        unreported.move_to(&mut self.loader).map(|()| ran)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug)]
+    struct Memory {
+        has_rows: bool,
+    }
+
+    impl ReadAtOnce for Memory {
+        fn read(&mut self, _: &Needs) -> Option<Rows> {
+            self.has_rows.then(Rows::default)
         }
+    }
+
+    #[test]
+    fn a_thread_reads_rows_itself_until_a_suspension_has_timed_out() {
+        let (requests, requested) = mpsc::channel(1);
+        let mut source = Suspender {
+            direct: Memory { has_rows: true },
+            requests,
+            suspensions_left: 2,
+            waited: Duration::ZERO,
+        };
+        let is_served = [true, true, true, false, true].map(|has_rows| {
+            source.direct.has_rows = has_rows;
+            source.fetch(Needs::default()).is_some()
+        });
+        assert_eq!(is_served, [true, true, true, false, false]);
+        assert_eq!(requested.len(), 1);
     }
 }
