@@ -6,7 +6,6 @@ use catena_proto::call::CallResponse;
 use catena_proto::conversion::frames::{CallBodyRef, Route};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use tokio::time::Instant;
 
 use crate::call::execute::{Retry, pipe_request};
 use crate::call::request::Consistency::Linearizable;
@@ -142,7 +141,7 @@ pub fn get_at_once(client: &Client, keys: &[&Bytes]) -> Option<Vec<Option<Value>
         shared.topology.env(),
         shared.topology.chain_for(keys.first()?)?,
     );
-    let now_ms = shared.millis(Instant::now());
+    let now_ms = shared.millis(shared.begin(Kind::Repeatable).now());
     let node = chain.reader_of(env.options.read_from, 0, now_ms, |_| true)?;
     if !keys.iter().all(|key| belongs_to(&chain, key)) {
         return None;

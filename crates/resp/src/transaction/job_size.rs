@@ -19,7 +19,7 @@ struct SidekiqJob {
 }
 
 impl SidekiqJob {
-    const fn is_new(self) -> bool {
+    const fn is_new(&self) -> bool {
         self.jid.is_some() && self.created_at.is_some() && self.retry_count.is_none()
     }
 }
@@ -55,5 +55,6 @@ fn may_exceed_limit(element: &[u8], is_retry: impl Fn() -> bool) -> bool {
     }
     // Serde would also read the fields from an array.
     let is_object = element.trim_ascii_start().starts_with(b"{");
-    !(is_object && serde_json::from_slice(element).is_ok_and(SidekiqJob::is_new)) || is_retry()
+    !(is_object && serde_json::from_slice(element).is_ok_and(|job: SidekiqJob| job.is_new()))
+        || is_retry()
 }

@@ -18,9 +18,12 @@ use crate::store::failure::Failure;
 use crate::store::load::{FirstRead, Loader};
 use crate::transaction::{Needs, ReadTime, Rows};
 
+/// A key, and the result and the time of its read.
+type Read = (Bytes, Option<Value>, ReadTime);
+
 /// The rows that the thread has read, and that the transaction does not have yet.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Unreported(Arc<Mutex<Vec<(Bytes, Option<Value>, ReadTime)>>>);
+pub(super) struct Unreported(Arc<Mutex<Vec<Read>>>);
 
 impl Unreported {
     /// Adds the rows to those of the transaction, and charges them to the memory budget.
