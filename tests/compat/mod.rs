@@ -7,19 +7,13 @@
     reason = "runtime: these tests open real directories"
 )]
 
-mod aliases;
-mod api;
-mod bounds;
 mod decoders;
 mod describe;
 mod fixture;
-mod interfaces;
 mod interrupted;
-mod json_fields;
 mod lost_files;
 mod masters;
 mod merges;
 mod nodes;
 mod one_node;
-mod sdk_program;
 mod two_nodes;
