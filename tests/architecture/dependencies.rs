@@ -10,7 +10,7 @@ use crate::{assert_none, repository, sdk};
 pub(crate) const TESTKIT: &str = "catena-testkit";
 
 /// Each package, its directory, and the workspace packages that it may depend on.
-pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
+const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     ("catena-input", "crates/input", &[]),
     ("catena-proto", "proto", &[]),
     ("catena-platform", "crates/platform", &[]),

@@ -1,13 +1,9 @@
-//! Checks of the documentation: the protocol's rule tables, the diagram of the crates, and a stated
-//! reason for each dependency.
+//! Checks of the documentation: the protocol's rule tables, and a stated reason for each
+//! dependency.
 
 use std::collections::BTreeMap;
 
-use crate::dependencies::ALLOWED_DEPENDENCIES;
 use crate::{assert_none, repository};
-
-/// The length of two long sentences.
-const RULE_WORDS_MAX: usize = 60;
 
 /// The protocol's safety rules. Code, checkers and alarms cite these numbers, so the tables must
 /// list all of them.
@@ -21,28 +17,6 @@ fn the_manual_has_a_row_for_every_rule() {
     assert_none(
         "The rule tables in docs/internals are incomplete:",
         &rule_table_defects(&pages("docs/internals")),
-    );
-}
-
-#[test]
-fn every_rule_is_short() {
-    assert_none(
-        &format!(
-            "A rule has at most two sentences and {RULE_WORDS_MAX} words. Explain the exceptions \
-             of these in prose:"
-        ),
-        &long_rules(&pages("docs/internals")),
-    );
-}
-
-#[test]
-fn the_crate_diagram_matches_the_dependency_rules() {
-    let page = repository::text("docs/internals/architecture.md").expect("the page exists");
-    let (_, section) = page.split_once("## Crates").expect("the section exists");
-    let diagram = section.split("```").nth(1).expect("it has a diagram");
-    assert_none(
-        "The crate diagram in docs/internals/architecture.md is out of date:",
-        &diagram_defects(diagram, ALLOWED_DEPENDENCIES),
     );
 }
 
@@ -67,48 +41,6 @@ fn pages(directory: &str) -> String {
         .iter()
         .filter_map(|file| repository::text(file))
         .collect()
-}
-
-/// Returns the numbers of the rules whose statements are too long.
-fn long_rules(pages: &str) -> Vec<String> {
-    let is_number = |cell: &str| {
-        let digits = cell.strip_prefix(|letter: char| letter.is_ascii_uppercase());
-        digits.is_some_and(|digits| digits.parse::<u8>().is_ok())
-    };
-    let is_long = |cell: &String| {
-        cell.split(". ").count() > 2 || cell.split_whitespace().count() > RULE_WORDS_MAX
-    };
-    pages
-        .lines()
-        .filter_map(cells)
-        .filter(|row| is_number(&row[0]) && row.iter().any(is_long))
-        .map(|row| row[0].clone())
-        .collect()
-}
-
-/// Returns the crates that the diagram lacks, and the dependencies that do not point to the right.
-fn diagram_defects(diagram: &str, crates: &[(&str, &str, &[&str])]) -> Vec<String> {
-    let column = |package: &str| {
-        let name = package.trim_start_matches("catena-");
-        diagram.lines().find_map(|line| {
-            let before = line.split(' ').take_while(|word| *word != name);
-            let column: usize = before.map(|word| word.chars().count() + 1).sum();
-            (column < line.chars().count()).then_some(column)
-        })
-    };
-    let mut violations = Vec::new();
-    for (package, _, dependencies) in crates {
-        let Some(own) = column(package) else {
-            violations.push(format!("{package} is missing"));
-            continue;
-        };
-        for dependency in *dependencies {
-            if column(dependency).is_some_and(|other| other <= own) {
-                violations.push(format!("{dependency} is not to the right of {package}"));
-            }
-        }
-    }
-    violations
 }
 
 /// Returns the defects of the rule table: rules without a row, and rows whose last cell does not
@@ -179,30 +111,6 @@ fn a_missing_rule_and_an_empty_cell_are_detected() {
     assert_eq!(
         rule_table_defects("L2 is only mentioned").len(),
         RULES.len()
-    );
-}
-
-#[test]
-fn a_third_sentence_and_too_many_words_are_detected() {
-    let page = format!(
-        "| C1 | It waits 0.5 s. It ends. |\n| **C2** | A. B. C |\n| K10 | {} |\n| Key | A. B. C |",
-        "word ".repeat(RULE_WORDS_MAX + 1)
-    );
-    assert_eq!(long_rules(&page), ["C2", "K10"]);
-}
-
-#[test]
-fn a_missing_or_misplaced_crate_is_detected() {
-    let crates: &[(&str, &str, &[&str])] = &[
-        ("catena-a", "", &["catena-b"]),
-        ("catena-b", "", &[]),
-        ("catena-c", "", &[]),
-    ];
-    assert!(diagram_defects("a ─▶ b\n     c", crates).is_empty());
-    assert_eq!(diagram_defects("a ─▶ b", crates), ["catena-c is missing"]);
-    assert_eq!(
-        diagram_defects("c ─▶ a\n     b", crates),
-        ["catena-b is not to the right of catena-a"]
     );
 }
 

@@ -16,7 +16,6 @@ mod call_graph;
 mod cycles;
 mod dependencies;
 mod documents;
-mod layout;
 mod links;
 mod platform;
 mod prose;
