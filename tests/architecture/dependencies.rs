@@ -159,6 +159,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
         ],
     ),
     ("catena-gateway", "examples/gateway", &["catena-client"]),
+    ("catena-guides", "tests/guides", &["catena-client"]),
     (
         "catena",
         ".",
