@@ -140,8 +140,10 @@ def test_only_the_budget_of_several_pods_holds_up_a_drain(tmp_path: Path) -> Non
     assert "emptyDir" in strict and "readOnlyRootFilesystem: false" not in strict
 
 
-def test_the_values_of_a_released_chart_suffice(tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", ["0.5", "0.6"])
+def test_the_values_of_a_released_chart_suffice(version: str, tmp_path: Path) -> None:
     """With `--reuse-values`, they even replace the new defaults."""
     chart = shutil.copytree(CHART, tmp_path / "chart")
-    shutil.copy(REPOSITORY / "tests/compat/fixtures/0.5/chart-values.yaml", chart / "values.yaml")
+    released = REPOSITORY / "tests/compat/fixtures" / version / "chart-values.yaml"
+    shutil.copy(released, chart / "values.yaml")
     assert objects_of(output_of(render(chart, {"alwaysResize": True}, tmp_path)))

@@ -3,21 +3,25 @@
 
 use std::path::{Path, PathBuf};
 
+use catena_proto::level::Level;
 use catena_testkit::require::skip;
+
+/// The level of the release that [`binary`] returns.
+pub(crate) const LEVEL: Level = Level::RELEASE_0_6;
 
 /// The environment variable that names an existing binary of the previous release.
 const VARIABLE: &str = "CATENA_RELEASE_BEFORE";
 
-/// Returns the binary of catena 0.5, or `None` after [`skip`].
+/// Returns the binary of catena 0.6, or `None` after [`skip`].
 #[track_caller]
 pub(crate) fn binary() -> Option<PathBuf> {
     if let Some(named) = std::env::var_os(VARIABLE).map(PathBuf::from) {
         assert!(named.is_file(), "{VARIABLE}: there is no {named:?}");
         return Some(named);
     }
-    let found = built("0.5");
+    let found = built("0.6");
     if found.is_none() {
-        skip("release-before", "run .ci/build-release 0.5");
+        skip("release-before", "run .ci/build-release 0.6");
     }
     found
 }

@@ -8,9 +8,10 @@ use catena_proto::level::Level;
 use catena_testkit::{http, wait_until};
 use serde_json::{Value, json};
 
+use crate::harness::collections::Clients;
 use crate::harness::contents::Contents;
 use crate::harness::load::Load;
-use crate::harness::{Cluster, catena, finish, previous_release};
+use crate::harness::{Cluster, Ready, catena, finish, previous_release};
 
 /// Acknowledged writes to wait for, per writer, before and after each step.
 const PROGRESS_WRITES: u64 = 30;
@@ -171,12 +172,25 @@ fn assert_commands_work(cluster: &Cluster, older: &Path) {
     }
 }
 
+/// Starts a cluster of the release `older`, and waits until it has reached that release's level.
+fn start_release(older: &Path, engine: &str, level: Level) -> Cluster {
+    let cluster = Cluster::start_with_program(Command::new(older), &["--engine", engine]);
+    // Two releases may have the same level, so only the executable shows which one runs.
+    let executable = older.canonicalize().expect("the binary exists");
+    let Ready { masters, nodes, .. } = cluster.ready();
+    for process in masters.iter().chain(nodes) {
+        let running = std::fs::read_link(format!("/proc/{}/exe", process.pid));
+        assert_eq!(running.expect("the process runs"), executable);
+    }
+    cluster.wait_healthy();
+    wait_level(&cluster, level);
+    cluster
+}
+
 /// Starts a cluster of an older release, and upgrades every process while its level is held.
 /// Returns the keys that the older release wrote.
 fn upgrade_with_level_held(older: &Path, engine: &str, held: Level) -> (Cluster, Contents) {
-    let mut cluster = Cluster::start_with_program(Command::new(older), &["--engine", engine]);
-    cluster.wait_healthy();
-    wait_level(&cluster, held);
+    let mut cluster = start_release(older, engine, held);
     cluster.run(&["controller", "pause", "rollout"]).ended(0);
     let before = Contents::write(&cluster, "before/", 50);
     for id in 1..=3 {
@@ -188,6 +202,18 @@ fn upgrade_with_level_held(older: &Path, engine: &str, held: Level) -> (Cluster,
         cluster.wait_healthy();
     }
     (cluster, before)
+}
+
+/// Restarts the nodes and then the masters with the release `older`, one at a time.
+fn roll_back(cluster: &mut Cluster, older: &Path) {
+    for id in 1..=3 {
+        cluster.stop_node(id);
+        cluster.restart_as(older, id);
+        cluster.wait_healthy();
+        let log = cluster.log(id);
+        assert!(!log.contains("quarantined"), "{log}");
+    }
+    roll_back_masters(cluster, older);
 }
 
 fn roll_back_masters(cluster: &mut Cluster, older: &Path) {
@@ -205,12 +231,11 @@ fn split_and_merge(cluster: &Cluster) {
     cluster.run(&["chain", "merge", "1", "--yes"]).ended(0);
 }
 
-/// Splits and upgrades clusters of the release `older`, whose level is `from`.
+/// Splits and upgrades clusters of the release `older`, whose level is `from`. Rolls them back
+/// if the level has not risen.
 fn assert_upgraded_under_load(older: &Path, from: Level) {
     for engine in ["fjall", "sled"] {
-        let mut cluster = Cluster::start_with_program(Command::new(older), &["--engine", engine]);
-        cluster.wait_healthy();
-        wait_level(&cluster, from);
+        let mut cluster = start_release(older, engine, from);
         let split = ["chain", "split", "1", "--at", "before/000025"];
         cluster.run(&split).ended(0);
         if from >= Level::RELEASE_0_5 {
@@ -218,11 +243,17 @@ fn assert_upgraded_under_load(older: &Path, from: Level) {
         }
         upgrade(&mut cluster, from);
         assert_commands_work(&cluster, older);
-        // Until this build has a level of its own, the previous release may rejoin.
         if from < Level::NEWEST {
             let old_node = cluster.command_of(older, 3);
             let refusal = format!("supports up to level {from}");
             assert_refused(&mut cluster, old_node, &refusal);
+        } else {
+            // Until this build has a level of its own, the previous release can always return.
+            let after = Contents::write(&cluster, "after/", 50);
+            Clients::of(&cluster).push("list", "after");
+            roll_back(&mut cluster, older);
+            after.check(&cluster);
+            Clients::of(&cluster).assert_list("list", "after");
         }
     }
 }
@@ -272,20 +303,22 @@ fn assert_restorable(older: &Path, held: Level) {
         if held >= Level::RELEASE_0_5 {
             split_and_merge(&cluster);
         }
-        for id in 1..=3 {
-            cluster.stop_node(id);
-            cluster.restart_as(older, id);
-            cluster.wait_healthy();
-            let log = cluster.log(id);
-            assert!(!log.contains("quarantined"), "{log}");
+        if held >= Level::RELEASE_0_6 {
+            cluster.set_quota("during/ --bytes 1GiB");
+            Clients::of(&cluster).push("list", "during");
         }
-        roll_back_masters(&mut cluster, older);
+        roll_back(&mut cluster, older);
         assert_eq!(level(&cluster), held);
         before.check(&cluster);
         during.check(&cluster);
         if held >= Level::RELEASE_0_4 {
             assert_eq!(increment_across_shards(&cluster), ["1", "1"]);
             assert_eq!(put_etcd_key(&cluster), "1");
+        }
+        if held >= Level::RELEASE_0_6 {
+            let quotas = cluster.run(&["quota", "list"]).ended(0).text();
+            assert!(quotas.contains("during/"), "{quotas}");
+            Clients::of(&cluster).assert_list("list", "during");
         }
     }
 }
@@ -294,7 +327,7 @@ fn assert_restorable(older: &Path, held: Level) {
 #[ignore = "slow"]
 fn the_previous_release_is_upgraded_under_load() {
     if let Some(older) = previous_release::binary() {
-        assert_upgraded_under_load(&older, Level::RELEASE_0_5);
+        assert_upgraded_under_load(&older, previous_release::LEVEL);
     }
 }
 
@@ -305,8 +338,20 @@ fn the_previous_release_can_be_restored_until_the_level_rises() {
         return;
     }
     if let Some(older) = previous_release::binary() {
-        assert_restorable(&older, Level::RELEASE_0_5);
+        assert_restorable(&older, previous_release::LEVEL);
     }
+}
+
+#[test]
+#[ignore = "needs a build of catena 0.5: run `.ci/run upgrade`"]
+fn release_0_5_is_upgraded_under_load() {
+    assert_upgraded_under_load(&previous_release::binary_of("0.5"), Level::RELEASE_0_5);
+}
+
+#[test]
+#[ignore = "needs a build of catena 0.5: run `.ci/run upgrade`"]
+fn release_0_5_can_be_restored_until_the_level_rises() {
+    assert_restorable(&previous_release::binary_of("0.5"), Level::RELEASE_0_5);
 }
 
 #[test]

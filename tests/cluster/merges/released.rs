@@ -88,8 +88,14 @@ fn assert_follows_a_merge(binary: PathBuf, level: Level) {
 #[ignore = "slow"]
 fn the_previous_release_follows_a_merge_with_its_writes_and_watches() {
     if let Some(binary) = previous_release::binary() {
-        assert_follows_a_merge(binary, Level::RELEASE_0_5);
+        assert_follows_a_merge(binary, previous_release::LEVEL);
     }
+}
+
+#[test]
+#[ignore = "needs a build of catena 0.5: run `.ci/run upgrade`"]
+fn release_0_5_follows_a_merge_with_its_writes_and_watches() {
+    assert_follows_a_merge(previous_release::binary_of("0.5"), Level::RELEASE_0_5);
 }
 
 #[test]

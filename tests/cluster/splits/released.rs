@@ -111,6 +111,12 @@ fn the_previous_release_follows_a_split_with_its_writes_and_watches() {
 }
 
 #[test]
+#[ignore = "needs a build of catena 0.5: run `.ci/run upgrade`"]
+fn release_0_5_follows_a_split_with_its_writes_and_watches() {
+    assert_follows_a_split(previous_release::binary_of("0.5"));
+}
+
+#[test]
 #[ignore = "needs a build of catena 0.4: run `.ci/run upgrade`"]
 fn release_0_4_follows_a_split_with_its_writes_and_watches() {
     assert_follows_a_split(previous_release::binary_of("0.4"));
