@@ -75,13 +75,14 @@ def json_lines(lines: Iterable[object]) -> bytes:
 
 
 class Cluster:
-    """One master and its nodes on a loopback address. Processes are named like `node-1`."""
+    """Masters and their nodes on a loopback address. Processes are named like `node-1`."""
 
     def __init__(self, release: Release, cluster_id: int, host: str) -> None:
         self.release = release
         self.id = f"{cluster_id:032x}"
         self.host = host
         self.master = f"{host}:{MASTER_PORT}"
+        self.masters = [self.master]
         self.scratch = tempfile.TemporaryDirectory()
         self.dir = Path(self.scratch.name)
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
@@ -113,9 +114,9 @@ class Cluster:
 
     def serve(self, name: str, flags: str) -> None:
         kind, number = name.split("-")
-        listen = self.master if kind == "master" else self.node(int(number))
+        listen = self.masters[int(number) - 1] if kind == "master" else self.node(int(number))
         flags = f"""serve {kind} --{kind}-id {number} --cluster-id {self.id} --dir {name}
-            --listen {listen} --masters {self.master} {flags}"""
+            --listen {listen} --masters {",".join(self.masters)} {flags}"""
         with open(self.dir / f"{name}.log", "a") as log:
             command = [str(self.release.binary), *flags.split()]
             self.processes[name] = subprocess.Popen(command, cwd=self.dir, env={}, stderr=log)
@@ -127,6 +128,18 @@ class Cluster:
         else:
             process.kill()
         process.wait()
+
+    def issue_certificates(self, holders: Iterable[str]) -> None:
+        """Creates a CA and the certificates of these processes. Commands then run as an admin."""
+        self.run("cert", "ca", "--cluster-id", self.id)
+        for holder in holders:
+            self.run("cert", *holder.split("-"), "--host", self.host)
+        self.run("cert", "admin", "root")
+        self.env |= {
+            "CATENA_CA_FILE": "certs/ca.pem",
+            "CATENA_CERT_FILE": "certs/admin-root.pem",
+            "CATENA_KEY_FILE": "certs/admin-root.key",
+        }
 
     def tables(self, node: str) -> list[Path]:
         """Returns the files of a node's tables, which were directories before level 5."""

@@ -19,15 +19,7 @@ class OneNode(RollbackCluster):
         super().__init__(release, release.level << 16 | 0xCA7E, "127.0.0.33")
         self.engine = engine
         self.model: dict[bytes, bytes] = {}
-        self.run("cert", "ca", "--cluster-id", self.id)
-        for holder in ("master 1", "node 1", "node 2", "node 3"):
-            self.run("cert", *holder.split(), "--host", self.host)
-        self.run("cert", "admin", "root")
-        self.env |= {
-            "CATENA_CA_FILE": "certs/ca.pem",
-            "CATENA_CERT_FILE": "certs/admin-root.pem",
-            "CATENA_KEY_FILE": "certs/admin-root.key",
-        }
+        self.issue_certificates(("master-1", "node-1", "node-2", "node-3"))
 
     def start(self, name: str) -> None:
         flags = f"""--http {self.host}:0 --snapshot-store {self.dir}/snapshots --tls require

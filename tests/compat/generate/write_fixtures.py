@@ -10,6 +10,7 @@ from pathlib import Path
 
 import merges
 import one_node
+import three_masters
 import two_nodes
 from cluster import Release
 
@@ -28,6 +29,9 @@ def main() -> None:
         if release.level >= 5:
             with closing(merges.Merges(release, engine)) as merging:
                 merges.write(merging)
+    if release.level >= 6:
+        with closing(three_masters.ThreeMasters(release)) as complete:
+            three_masters.write(complete)
 
 
 if __name__ == "__main__":
