@@ -12,6 +12,8 @@ use catena_master::state::{
 use catena_proto::access::AccessChange;
 use catena_proto::config::ConfigPosition;
 use catena_proto::ids::{ClusterId, DiskId, MasterId, ShardId};
+use catena_proto::internal::accounts::{AccountChange, EtcdChange};
+use catena_proto::internal::quota::QuotaChange;
 use catena_proto::level::ProtocolRange;
 use catena_snapshots::SnapshotStore;
 use catena_testkit::WAIT_TIMEOUT;
@@ -21,41 +23,40 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::compat::fixture;
+use crate::compat::nodes::identity;
 use crate::harness::run;
 
 /// The prefix of each release's fixtures, and the ID of their cluster.
-const RELEASES: [(&str, ClusterId); 5] = [
+const RELEASES: [(&str, ClusterId); 7] = [
     ("", ClusterId::new(0xca7e)),
     ("0.3/", ClusterId::new(0x3_ca7e)),
     ("0.4/", ClusterId::new(0x4_ca7e)),
     ("0.5/", ClusterId::new(0x5_ca7e)),
     ("0.5/merges-", ClusterId::new(0x5_3ca7)),
+    ("0.6/", ClusterId::new(0x6_ca7e)),
+    ("0.6/merges-", ClusterId::new(0x6_3ca7)),
 ];
-/// The master directories, each with the index of its release.
-const DIRECTORIES: [(&str, usize); 10] = [
-    ("master", 0),
-    ("master-restored", 0),
-    ("0.3/master", 1),
-    ("0.3/master-rolled-back", 1),
-    ("0.4/master", 2),
-    ("0.4/master-rolled-back", 2),
-    ("0.5/master", 3),
-    ("0.5/master-rolled-back", 3),
-    ("0.5/merges-master", 4),
-    ("0.5/merges-master-rolled-back", 4),
+/// The directories of masters that were the only ones of their clusters.
+const DIRECTORIES: [&str; 15] = [
+    "master",
+    "master-restored",
+    "0.3/master",
+    "0.3/master-rolled-back",
+    "0.4/master",
+    "0.4/master-rolled-back",
+    "0.5/master",
+    "0.5/master-rolled-back",
+    "0.5/merges-master",
+    "0.5/merges-master-rolled-back",
+    "0.6/master",
+    "0.6/master-rolled-back",
+    "0.6/merges-master",
+    "0.6/merges-master-rolled-back",
+    "0.6/three-masters-restored",
 ];
-/// Variants that no fixture has, as `Enum::Variant`. A master of 0.5 cannot read a new one, so it is
+/// Variants that no fixture has, as `Enum::Variant`. A master of 0.6 cannot read a new one, so it is
 /// proposed only at a later level and has a line in `catena_proto::level::LEVELS`.
-const ADDED_LATER: &[&str] = &[
-    "Change::PermitStop",
-    "Change::EndStopPermit",
-    "Change::CreateWithFloor",
-    "Change::SetMinCopies",
-    "Change::AdoptFloors",
-    "Change::ChangeQuota",
-    "Change::AdoptQuotas",
-    "Change::ChangeAccount",
-];
+const ADDED_LATER: &[&str] = &[];
 
 /// Returns the state that the release had when it closed the directory.
 fn recorded_state(name: &str) -> Value {
@@ -95,11 +96,12 @@ fn assert_state(found: &MasterState, name: &str) {
 
 #[tokio::test]
 async fn replaying_a_raft_log_gives_the_state_that_the_release_had() {
-    for (name, release) in DIRECTORIES {
+    for name in DIRECTORIES {
         let dir = fixture::unpack(name);
+        let cluster = identity(dir.path())["cluster_id"].clone();
         // The only member of its group: nothing listens on this address or connects to it.
         let config = RaftConfig {
-            cluster: RELEASES[release].1,
+            cluster: serde_json::from_value(cluster).expect("an id"),
             me: MasterId::new(1),
             addr: "127.0.0.1:7501".to_owned(),
             http: String::new(),
@@ -120,9 +122,7 @@ async fn replaying_a_raft_log_gives_the_state_that_the_release_had() {
 
 /// Returns the entries of a master directory's Raft log.
 fn raft_entries(dir: &Path) -> Vec<Value> {
-    let identity = std::fs::read(dir.join("identity.json")).expect("an identity");
-    let identity: Value = serde_json::from_slice(&identity).expect("JSON");
-    let disk: DiskId = serde_json::from_value(identity["disk_id"].clone()).expect("an id");
+    let disk: DiskId = serde_json::from_value(identity(dir)["disk_id"].clone()).expect("an id");
     let files = RealDisk::open(&dir.join("log")).expect("a log directory");
     let (log, recovered) = Log::open(files, LogOptions::new(disk.get())).expect("a log");
     let raft = ShardId::new(1);
@@ -170,8 +170,9 @@ fn assert_every_variant<T: DeserializeOwned + std::fmt::Debug>(logged: &[&Value]
 
 #[test]
 fn the_raft_logs_hold_every_kind_of_command_and_each_is_written_as_before() {
-    let entries = DIRECTORIES.map(|(name, _)| raft_entries(fixture::unpack(name).path()));
-    let entries: Vec<&Value> = entries.iter().flatten().collect();
+    let alone = DIRECTORIES.map(|name| raft_entries(fixture::unpack(name).path()));
+    let group = raft_entries(&fixture::unpack("0.6/three-masters").path().join("master-1"));
+    let entries: Vec<&Value> = alone.iter().flatten().chain(&group).collect();
     for entry in &entries {
         let parsed: Entry = serde_json::from_value((*entry).clone()).expect("an entry");
         assert_covers(&parsed, entry);
@@ -186,6 +187,20 @@ fn the_raft_logs_hold_every_kind_of_command_and_each_is_written_as_before() {
     assert_every_variant::<Controller>(&select(&commands, &["by"]));
     assert_every_variant::<Change>(&changes);
     assert_every_variant::<AccessChange>(&select(&changes, &["ChangeAccess"]));
+    assert_every_variant::<QuotaChange>(&select(&changes, &["ChangeQuota"]));
+    // Only the restore of a backup store causes this change, so it is given as catena 0.6 writes it.
+    let restore =
+        json!({"Restore": {"passwords": {}, "etcd_users": {"web": "default"}, "etcd_roles": {}}});
+    let parsed: AccountChange = serde_json::from_value(restore.clone()).expect("a change");
+    assert_covers(&parsed, &restore);
+    let accounts = select(&changes, &["ChangeAccount"]);
+    assert_every_variant::<AccountChange>(&[accounts.clone(), vec![&restore]].concat());
+    let etcd = Vec::from_iter(
+        accounts
+            .iter()
+            .filter_map(|change| change.get("Etcd")?.get(1)),
+    );
+    assert_every_variant::<EtcdChange>(&etcd);
     assert_every_variant::<ChainStep>(&steps);
     assert_every_variant::<Evidence>(&select(&steps, &["Remove", "evidence"]));
     assert_every_variant::<DesiredNodeState>(&select(&changes, &["WishNode", "wish"]));

@@ -1,5 +1,6 @@
-//! Compressed tables and merged shards of catena 0.5, in node directories and in a backup store.
-//! `generate/merges.py` wrote them, and [`crate::compat::masters`] has the files of their masters.
+//! Compressed tables and merged shards of the releases since catena 0.5, in node directories and in
+//! a backup store. `generate/merges.py` wrote them, and [`crate::compat::masters`] has the files of
+//! their masters.
 //!
 //! Shard 1 took over shard 2, whose clock was behind its own, and then shard 3, whose clock was
 //! ahead. The engine has the first merge, and only the log has the second.
@@ -18,6 +19,8 @@ use crate::compat::nodes::{identity, node_config};
 use crate::compat::one_node::{ENGINES, assert_nothing_set_aside, comparable, printed};
 use crate::harness::{Cluster, run};
 
+/// The directory of each release's fixtures.
+const RELEASES: [&str; 2] = ["0.5", "0.6"];
 /// The master's address in the node's stored config.
 const MASTER: &str = "127.0.0.35:17533";
 /// The expected rows have the checksum of a longer value.
@@ -25,10 +28,16 @@ const SHOWN_BYTES_MAX: usize = 40;
 /// The tolerance for the distance between two deadlines. The shards' clocks were 15 s apart.
 const DRIFT_MS_MAX: u64 = 3_000;
 
+/// Returns the name of each node's fixture, with its engine.
+fn nodes() -> impl Iterator<Item = (String, EngineKind)> {
+    let of = |release| ENGINES.map(|kind| (format!("{release}/merges-{kind}"), kind));
+    RELEASES.into_iter().flat_map(of)
+}
+
 /// Returns the times and rows before the first merge, at the last flush, at the second merge, and
 /// after further writes.
-fn points(kind: EngineKind) -> [Value; 4] {
-    let points = fixture::lines(&format!("0.5/merges-{kind}.jsonl"));
+fn points(name: &str) -> [Value; 4] {
+    let points = fixture::lines(&format!("{name}.jsonl"));
     points.try_into().expect("four points")
 }
 
@@ -94,9 +103,9 @@ fn assert_state(kind: EngineKind, dir: &Path, point: &Value, owner: fn(&[u8]) ->
 
 #[test]
 fn the_engines_find_the_compressed_values_and_shifted_deadlines_that_were_flushed() {
-    for kind in ENGINES {
-        let dir = fixture::unpack(&format!("0.5/merges-{kind}"));
-        let [_, flushed, ..] = points(kind);
+    for (name, kind) in nodes() {
+        let dir = fixture::unpack(&name);
+        let [_, flushed, ..] = points(&name);
         let owner = |key: &[u8]| ShardId::new(if key < b"p".as_slice() { 1 } else { 3 });
         assert_state(kind, dir.path(), &flushed, owner);
     }
@@ -105,14 +114,14 @@ fn the_engines_find_the_compressed_values_and_shifted_deadlines_that_were_flushe
 /// Otherwise the merges would have shifted no deadline, and [`assert_rows`] would prove little.
 #[test]
 fn the_clocks_of_the_shards_were_further_apart_than_the_tolerance() {
-    for kind in ENGINES {
-        let dir = fixture::unpack(&format!("0.5/merges-{kind}"));
+    for (name, kind) in nodes() {
+        let dir = fixture::unpack(&name);
         let engine = open::open(kind, &dir.path().join("state"), EngineOptions::default());
         let engine = engine.expect("the engine opens");
         let view = engine.view().expect("a view");
         let progress = |shard| view.progress(ShardId::new(shard)).expect("the progress");
         let [left, right] = [1, 3].map(|shard| progress(shard).log_time.get());
-        assert!(right > left + 2 * DRIFT_MS_MAX, "{kind}: {left}, {right}");
+        assert!(right > left + 2 * DRIFT_MS_MAX, "{name}: {left}, {right}");
     }
 }
 
@@ -121,17 +130,17 @@ fn a_node_that_was_killed_after_a_merge_recovers_every_write_and_deadline() {
     // The node dials a master that never responds. Another run of this test may already be it.
     let _master = TcpListener::bind(MASTER);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    for kind in ENGINES {
-        let dir = fixture::unpack(&format!("0.5/merges-{kind}"));
+    for (name, kind) in nodes() {
+        let dir = fixture::unpack(&name);
         let disk = identity(dir.path())["disk_id"].clone();
-        let [_, _, replayed, _] = points(kind);
+        let [_, _, replayed, _] = points(&name);
         for start in ["first", "second"] {
             let node = runtime.block_on(Node::start(node_config(kind, dir.path())));
             let node = node.expect("the node starts");
             let addr = node.addr.to_string();
             let flags = ["--endpoints", &addr, "--timeout", "60s", "--output", "json"];
             let rows = printed(run(&[&["scan"][..], &flags].concat()));
-            assert_rows(rows, &replayed, &format!("{kind}, {start} start"));
+            assert_rows(rows, &replayed, &format!("{name}, {start} start"));
             let get = ["get", "a/0/ttl", "i/0/ttl", "x/0/ttl"];
             let rows = printed(run(&[&get[..], &flags].concat()));
             let shards: Vec<_> = rows.iter().map(|row| row["shard"].clone()).collect();
@@ -146,10 +155,16 @@ fn a_node_that_was_killed_after_a_merge_recovers_every_write_and_deadline() {
 
 #[test]
 fn a_backup_store_restores_the_rows_before_between_and_after_merges() {
-    let dir = fixture::unpack("0.5/merges-backup-store");
+    for release in RELEASES {
+        assert_restores(&format!("{release}/merges"));
+    }
+}
+
+fn assert_restores(name: &str) {
+    let dir = fixture::unpack(&format!("{name}-backup-store"));
     let store = dir.path().to_str().expect("UTF-8");
     run(&["backup", "verify", store]).ended(0);
-    for point in points(EngineKind::Fjall) {
+    for point in points(&format!("{name}-fjall")) {
         let to = point["to"].as_str().expect("a time");
         let restore = ["backup", "restore", store, "--to", to];
         // Unlike in a cluster, the TTLs in a file do not depend on how long the restore takes.

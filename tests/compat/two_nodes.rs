@@ -20,7 +20,7 @@ use crate::harness::daemon::Daemon;
 use crate::harness::{Cluster, Finished, catena, run};
 
 /// The directory of each release's fixtures.
-const RELEASES: [&str; 2] = ["0.4", "0.5"];
+const RELEASES: [&str; 3] = ["0.4", "0.5", "0.6"];
 /// The addresses in the nodes' stored config. Nodes that move at the same time do not find each
 /// other without masters.
 const MASTER: &str = "127.0.0.34:17533";
