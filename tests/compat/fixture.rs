@@ -23,10 +23,16 @@ pub(crate) fn lines(name: &str) -> Vec<serde_json::Value> {
 /// Unpacks `<name>.tar.gz` into a temporary directory.
 pub(crate) fn unpack(name: &str) -> TempDir {
     let dir = tempfile::tempdir().expect("a temporary directory");
+    unpack_into(name, dir.path());
+    dir
+}
+
+/// Unpacks `<name>.tar.gz` into `dir`, which need not exist.
+pub(crate) fn unpack_into(name: &str, dir: &Path) {
+    std::fs::create_dir_all(dir).expect("a directory");
     let mut tar = Command::new("tar");
     tar.args(["--extract", "--gzip", "--no-same-owner", "--file"]);
     tar.arg(path(&format!("{name}.tar.gz")));
-    let status = tar.arg("--directory").arg(dir.path()).status();
+    let status = tar.arg("--directory").arg(dir).status();
     assert!(status.expect("tar runs").success(), "{tar:?}");
-    dir
 }

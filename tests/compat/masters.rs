@@ -188,7 +188,7 @@ fn the_raft_logs_hold_every_kind_of_command_and_each_is_written_as_before() {
     assert_every_variant::<Change>(&changes);
     assert_every_variant::<AccessChange>(&select(&changes, &["ChangeAccess"]));
     assert_every_variant::<QuotaChange>(&select(&changes, &["ChangeQuota"]));
-    // Only the restore of a backup store causes this change, so it is given as catena 0.6 writes it.
+    // Only the restore of a backup store causes this change, so it is given in the form of 0.6.
     let restore =
         json!({"Restore": {"passwords": {}, "etcd_users": {"web": "default"}, "etcd_roles": {}}});
     let parsed: AccountChange = serde_json::from_value(restore.clone()).expect("a change");

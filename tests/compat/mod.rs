@@ -1,4 +1,4 @@
-//! Compatibility with catena 0.2 to 0.5: their files open with the same contents, and programs
+//! Compatibility with catena 0.2 to 0.6: their files open with the same contents, and programs
 //! written against them work. `fixtures/README.md` describes the files.
 //!
 //! `decoders` checks that corrupt files and messages never cause a panic.
@@ -16,4 +16,8 @@ mod masters;
 mod merges;
 mod nodes;
 mod one_node;
+mod redis_replies;
+mod stored_cluster;
+mod three_masters;
+mod together;
 mod two_nodes;

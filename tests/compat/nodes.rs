@@ -19,6 +19,15 @@ fn lines_of<'a>(state: &'a str, kinds: &[&str]) -> Vec<&'a str> {
     state.lines().filter(is_wanted).collect()
 }
 
+/// Returns the description of each row in a state, with whether it has a TTL.
+pub(crate) fn rows_of(state: &str) -> Vec<(String, bool)> {
+    let rows = lines_of(state, &["row "]).into_iter().map(|line| {
+        let (row, expires) = line.rsplit_once(" expires ").expect("a row's line");
+        (row.to_owned(), expires != "None")
+    });
+    rows.collect()
+}
+
 /// Opens the state twice: the first time may migrate it.
 fn assert_state(kind: EngineKind, state_dir: &Path, expected_file: &str) {
     let expected = fixture::text(expected_file);
@@ -143,11 +152,7 @@ async fn a_killed_node_recovers(kind: EngineKind) {
     let dir = fixture::unpack(&format!("node-{kind}"));
     let disk = identity(dir.path())["disk_id"].clone();
     let expected = fixture::text(&format!("node-{kind}.replayed.txt"));
-    let rows = lines_of(&expected, &["row "]).into_iter().map(|line| {
-        let (row, expires) = line.rsplit_once(" expires ").expect("a row's line");
-        (row.to_owned(), expires != "None")
-    });
-    let rows: Vec<_> = rows.collect();
+    let rows = rows_of(&expected);
     for start in ["first", "second"] {
         let served = serve_and_scan(kind, dir.path()).await;
         assert_eq!(served, rows, "{start} start");

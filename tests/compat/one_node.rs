@@ -16,17 +16,20 @@ use serde_json::{Value, json};
 
 use crate::compat::masters::assert_covers;
 use crate::compat::nodes::{entries, identity, node_config};
+use crate::compat::stored_cluster::HostLock;
 use crate::compat::{describe, fixture};
 use crate::harness::{Cluster, Finished, catena, run, write};
 
 /// The directory of each release's fixtures, and its level.
-const RELEASES: [(&str, Level); 3] = [
+pub(crate) const RELEASES: [(&str, Level); 4] = [
     ("0.3", Level::RELEASE_0_3),
     ("0.4", Level::RELEASE_0_4),
     ("0.5", Level::RELEASE_0_5),
+    ("0.6", Level::RELEASE_0_6),
 ];
 pub(crate) const ENGINES: [EngineKind; 2] = [EngineKind::Fjall, EngineKind::Sled];
-/// The master's address in the nodes' stored config.
+/// The host of all processes, and the master's address, in the nodes' stored config.
+pub(crate) const HOST: &str = "127.0.0.33";
 const MASTER: &str = "127.0.0.33:17533";
 const HOUR_MS: u64 = 3_600_000;
 
@@ -60,6 +63,13 @@ fn bytes(json: &Value) -> Vec<u8> {
     }
 }
 
+/// Returns the description of a row that a command has printed, with whether it has a TTL.
+pub(crate) fn described(row: &Value) -> (String, bool) {
+    let version = row["version"].as_u64().expect("a version");
+    let line = describe::row(&bytes(&row["key"]), &bytes(&row["value"]), version);
+    (line, row["ttl_ms"].is_u64())
+}
+
 #[test]
 fn the_engines_find_exactly_what_was_flushed() {
     for (name, kind) in nodes() {
@@ -77,11 +87,7 @@ fn the_engines_find_exactly_what_was_flushed() {
             (line, row.expires.is_some())
         });
         let expected = fixture::lines(&format!("{name}.flushed.jsonl"));
-        let expected = expected.iter().map(|row| {
-            let version = row["version"].as_u64().expect("a version");
-            let line = describe::row(&bytes(&row["key"]), &bytes(&row["value"]), version);
-            (line, row["ttl_ms"].is_u64())
-        });
+        let expected = expected.iter().map(described);
         assert_eq!(Vec::from_iter(found), Vec::from_iter(expected), "{name}");
     }
 }
@@ -95,8 +101,9 @@ pub(crate) fn assert_nothing_set_aside(dir: &Path) {
 
 #[test]
 fn a_node_that_was_killed_after_a_split_recovers_every_shard_and_write() {
-    // The nodes dial a master that never responds. Another run of this test may already be it.
-    let _master = TcpListener::bind(MASTER);
+    let _host = HostLock::take(HOST);
+    // The nodes dial a master that never responds.
+    let _master = TcpListener::bind(MASTER).expect("the master's port");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     for (name, kind) in nodes() {
         let dir = fixture::unpack(&name);
