@@ -15,16 +15,11 @@ const RESERVE_BYTES_MIN: u64 = 12 << 20;
 
 /// Starts two listeners, of which the first has the only replica, on a small disk.
 pub(crate) fn on_a_small_disk() -> Option<(Cluster, SmallDisk)> {
-    on_a_small_disk_with_masters("0")
-}
-
-/// Does the same with this number of masters.
-pub(crate) fn on_a_small_disk_with_masters(masters: &str) -> Option<(Cluster, SmallDisk)> {
     if let Err(error) = FaultyDisk::available() {
         require::skip("fuse", &error);
         return None;
     }
-    let mut cluster = Cluster::start(&["--nodes", "2", "--replicas", "1", "--masters", masters]);
+    let mut cluster = Cluster::start(&["--nodes", "2", "--replicas", "1", "--masters", "0"]);
     cluster.wait_healthy();
     assert_eq!(cluster.with_role(1, "solo"), 1);
     cluster.kill(1);

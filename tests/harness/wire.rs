@@ -1,10 +1,9 @@
 //! A blocking RESP client that shows exactly what a server sends. It shares no code with the server.
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 
 use catena_testkit::{WAIT_TIMEOUT, wait_until};
-use socket2::{Domain, Socket, Type};
 
 /// A reply in RESP2 or RESP3.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -153,16 +152,6 @@ impl Connection {
         Self::over(socket(addr))
     }
 
-    /// Connects as a client on another host, whose loopback address is `host`.
-    pub(crate) fn open_from(host: IpAddr, addr: SocketAddr) -> Self {
-        let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-        (socket.bind(&SocketAddr::new(host, 0).into()))
-            .and_then(|()| socket.connect(&addr.into()))
-            .and_then(|()| socket.set_read_timeout(Some(WAIT_TIMEOUT)))
-            .expect("connected");
-        Self::over(socket.into())
-    }
-
     /// Connects once the node serves reads, as after a restart. A killed process may keep its port
     /// for a moment, and then reset the connection.
     #[track_caller]
@@ -219,15 +208,6 @@ impl<S: Read + Write> Connection<S> {
     #[track_caller]
     pub(crate) fn read(&mut self) -> Value {
         self.try_read().expect("a reply")
-    }
-
-    /// Waits until the node's probes find `count` other listeners that serve.
-    #[track_caller]
-    pub(crate) fn wait_for_other_sentinels(&mut self, count: usize) {
-        wait_until("the node has probed the others", || {
-            let reply = self.run("SENTINEL SENTINELS catena");
-            matches!(reply, Value::Array(others) if others.len() == count)
-        });
     }
 
     /// Waits for the end of the connection. Returns false if data arrives first, or nothing in time.

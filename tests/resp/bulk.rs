@@ -90,17 +90,13 @@ fn a_script_with_too_many_deletes_can_leave_them_to_its_client() {
     assert_eq!(clients.run("DBSIZE").integer(), 18);
 }
 
-/// The rest is that of an invalidation whose client has crashed, or is still deleting.
 #[test]
-fn a_second_invalidation_of_a_tag_takes_over_the_deletes_that_are_left() {
+fn sunionstore_replaces_its_destination_also_in_a_script() {
     let cluster = Cluster::start_with_resp(1);
     let mut clients = Clients::of(&cluster);
     clients.run("SADD tag new");
-    for (rest, members) in [("{tag}tag", 2), ("{other}tag", 1)] {
-        clients.run(&format!("SADD {rest} left"));
-        let script = format!("return redis.call('SUNIONSTORE', '{rest}', KEYS[1])");
-        let reply = clients.redis.call(&["EVAL", &script, "1", "tag"]);
-        assert_eq!(reply, Value::Integer(members));
-    }
-    assert_eq!(clients.run("SUNIONSTORE {tag}tag tag").integer(), 1);
+    clients.run("SADD {tag}tag old");
+    let script = "return redis.call('SUNIONSTORE', '{tag}tag', KEYS[1])";
+    let reply = clients.redis.call(&["EVAL", script, "1", "tag"]);
+    assert_eq!(reply, Value::Integer(1));
 }

@@ -1,13 +1,14 @@
 //! Sentinel's lists and events, with the calls of clients that the tests cannot install.
 
 use std::collections::BTreeSet;
+use std::io::Write;
 use std::thread::sleep;
 use std::time::Duration;
 
+use catena_proto::internal::RESTORE_KEY;
 use catena_testkit::wait_until;
 use rustix::process::Signal;
 
-use super::handshakes::{HEARTBEAT, run_all};
 use crate::harness::wire::{Connection, Value};
 use crate::harness::{Cluster, signal};
 
@@ -166,12 +167,11 @@ fn sentinels_events_can_be_subscribed_to_but_not_published() {
 }
 
 #[test]
-fn a_lone_node_is_a_replica_only_for_ioredis() {
+fn a_lone_node_has_no_replica_whichever_library_asks() {
     let cluster = Cluster::start_with_resp(1);
     let mut client = open(&cluster, 1);
-    assert_eq!(listed(&cluster, &mut client, "slaves"), Some([].into()));
     client.run("CLIENT SETINFO LIB-NAME ioredis");
-    assert_eq!(listed(&cluster, &mut client, "slaves"), Some([1].into()));
+    assert_eq!(listed(&cluster, &mut client, "slaves"), Some([].into()));
 }
 
 #[test]
@@ -262,7 +262,7 @@ fn a_node_that_cannot_commit_does_not_call_clients_to_itself() {
     subscriber.run("SUBSCRIBE +switch-master");
     signal(cluster.pid(frozen), Signal::STOP);
     wait_until("the node finds that it is alone", || {
-        let reply = client.run("SENTINEL MASTERS");
+        let reply = client.run("SENTINEL MASTER catena");
         reply.is_error("UNAVAILABLE this node cannot read")
     });
     let pong = subscriber.run("PING");
@@ -270,43 +270,53 @@ fn a_node_that_cannot_commit_does_not_call_clients_to_itself() {
     assert_eq!(pong, Value::bulks(&["pong", ""]));
 }
 
-#[test]
-#[ignore = "slow"]
-fn a_node_that_is_cut_off_refuses_handshakes_as_soon_as_queries() {
-    let cluster = Cluster::start_with_resp(2);
-    let frozen = wait_for_agreement(&cluster, &[1, 2]);
-    let connect = || Connection::open(cluster.resp_addr(3 - frozen));
-    let mut client = connect();
-    let [mut hello, mut auth, mut list, mut ping] = [(); 4].map(|()| connect());
-    let connect_from = |host| Connection::open_from(host, cluster.resp_addr(3 - frozen));
-    let [new_host, workers_host] = [2, 3].map(|host| [127, 0, 0, host].into());
-    let mut worker = connect_from(workers_host);
-    run_all(&mut worker, HEARTBEAT);
-    master(&cluster, &mut worker);
-    signal(cluster.pid(frozen), Signal::STOP);
-    wait_until("the node finds that it is alone", || {
-        client.run("SENTINEL MASTERS").is_error("UNAVAILABLE")
+/// Returns the reply of a new connection, or `None` if node 1 only closes it.
+fn first_reply(cluster: &Cluster, line: &str) -> Option<Value> {
+    let mut client = Connection::open(cluster.resp_addr(1));
+    let sent = client.stream().write_all(format!("{line}\n").as_bytes());
+    sent.and_then(|()| client.try_read()).ok()
+}
+
+/// Makes node 1 turn its clients away, as it does when it is cut off.
+pub(super) fn begin_restore(cluster: &Cluster) {
+    cluster.run(&["put", RESTORE_KEY, "1"]).ended(0);
+    wait_until("the node is held", || {
+        first_reply(cluster, "PING").is_some_and(|reply| reply.is_error("UNAVAILABLE"))
     });
-    // A worker may have no other node for its jobs, and a health probe uses no sentinel.
-    let [mut worker, mut lettuce] = [workers_host; 2].map(connect_from);
-    run_all(&mut worker, "HELLO 2");
-    run_all(&mut lettuce, "HELLO 2");
-    lettuce.send(&["CLIENT", "SETINFO", "lib-name", "Lettuce"]);
-    assert_eq!(connect_from(new_host).run("PING"), Value::simple("PONG"));
-    hello.send(&["HELLO"]);
-    auth.send(&["AUTH", "default", "any"]);
-    list.send(&["SENTINEL", "SENTINELS", "catena"]);
-    run_all(&mut client, "CLIENT SETINFO lib-name redis-py");
-    assert_eq!(client.run("SENTINEL MASTERS"), Value::Array(Vec::new()));
-    ping.send(&["PING"]);
-    let are_closed = [hello, auth, list, lettuce].map(|mut client| client.is_closed());
-    let pong = ping.try_read();
-    signal(cluster.pid(frozen), Signal::CONT);
-    assert_eq!(are_closed, [true; 4]);
-    // A connection that the node has closed is refused too.
-    if let Ok(reply) = pong {
-        reply.expect_error("UNAVAILABLE");
+}
+
+pub(super) fn end_restore(cluster: &Cluster) {
+    cluster.run(&["del", RESTORE_KEY]).ended(0);
+}
+
+#[test]
+fn a_node_that_cannot_serve_turns_every_client_away_without_ending_its_retries() {
+    let cluster = Cluster::start_with_resp(1);
+    let mut earlier = open(&cluster, 1);
+    let record = "MULTI\nZADD unacked_index 1 a\nHSET unacked a job\nEXEC";
+    earlier.send_raw(format!("{record}\nDEL unacked\n").as_bytes());
+    assert_eq!([(); 5].map(|()| earlier.read())[4], Value::Integer(1));
+    begin_restore(&cluster);
+    assert!(earlier.is_closed());
+
+    for line in ["GET k", "SENTINEL", "SENTINEL MASTER catena", record] {
+        let reply = first_reply(&cluster, line).expect(line);
+        reply.expect_error("UNAVAILABLE this node is cut off");
     }
-    wait_for_agreement(&cluster, &[1, 2]);
-    assert_eq!(connect().run("PING"), Value::simple("PONG"));
+    let no_address = first_reply(&cluster, "SENTINEL GET-MASTER-ADDR-BY-NAME catena");
+    assert_eq!(no_address, Some(Value::NullArray));
+    let no_masters = first_reply(&cluster, "SENTINEL MASTERS");
+    assert_eq!(no_masters, Some(Value::Array(Vec::new())));
+    for line in [
+        "HELLO 3",
+        "AUTH default any",
+        "SELECT 1",
+        "CLIENT SETINFO LIB-NAME any",
+        "ROLE",
+        "SENTINEL SENTINELS catena",
+    ] {
+        assert_eq!(first_reply(&cluster, line), None, "{line}");
+    }
+    end_restore(&cluster);
+    assert_eq!(open(&cluster, 1).run("EXISTS unacked").integer(), 0);
 }

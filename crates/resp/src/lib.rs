@@ -28,7 +28,6 @@ mod limits;
 mod lua;
 mod memory;
 mod node;
-mod recent;
 mod reply;
 pub mod request;
 mod sentinel;
@@ -51,12 +50,10 @@ pub mod internal {
     pub use crate::feed::SUBSCRIBERS_PREFIX;
     pub use crate::generations::{Build, HeadedShards, seal_of, sweep};
     pub use crate::import::{Import, ImportError, Importer, Part, PartKind};
-    pub use crate::info::{KnownWorkers, WorkerAges};
     pub use crate::keyspace::database_prefix;
     pub use crate::node::Node;
     pub use crate::sentinel::{Address, Peers, Report};
     pub use crate::server::{
-        known_workers, on_evicted, on_probe, server_of, set_database_quotas, set_level_source,
-        watch_peers,
+        on_evicted, on_probe, server_of, set_database_quotas, set_level_source, watch_peers,
     };
 }

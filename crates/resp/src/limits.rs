@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use catena_proto::limits::{
-    BATCH_BYTES_MAX, BATCH_OPS_MAX, LARGE_BATCH_OPS_MAX, LOG_TIME_TICK_MS, VALUE_BYTES_MAX,
-};
+use catena_proto::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, LARGE_BATCH_OPS_MAX, LOG_TIME_TICK_MS};
 
 /// The number of databases, as in Redis's default configuration.
 pub(crate) const DATABASES: u8 = 16;
@@ -14,16 +12,11 @@ pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time limit of a command that a merge of shards has delayed. Nothing has failed then, so it
 /// uses nearly all of those 5 s.
 pub(crate) const MERGE_TIMEOUT: Duration = Duration::from_millis(4800);
-/// Time for which a blocking pop, or the record of its job, is retried. It outlasts a slow failover.
-pub(crate) const POP_TIMEOUT: Duration = Duration::from_secs(15);
-/// Further time for which the unknown outcome of such a command is being settled.
+/// Time for which a blocking pop, or a write that is safe to resend, is retried. It outlasts a slow
+/// failover.
+pub(crate) const LONG_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+/// Further time for which the unknown outcome of a blocking pop is being settled.
 pub(crate) const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Time for which a command waits for its user's rate limits. With [`RETRY_TIMEOUT`], it stays
-/// below those 5 s.
-pub(crate) const RATE_WAIT_MAX: Duration = Duration::from_millis(1500);
-/// Time after which a worker's small command runs above those limits. It is half the socket timeout
-/// that the manual recommends.
-pub(crate) const WORKER_RATE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Time for which commands that run together wait for their rows. One of the rows may be locked, so
 /// each command then continues alone.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
@@ -31,13 +24,6 @@ pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
 /// Maximum size of one command, or of the commands of one `MULTI` block. It leaves room for the
 /// largest batch.
 pub(crate) const COMMAND_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
-/// Maximum size of a new job of Celery or Sidekiq. Its worker stores it again as one element, together with
-/// its route or with an error of up to 10,000 escaped characters and a backtrace.
-pub(crate) const JOB_BYTES_MAX: usize = VALUE_BYTES_MAX - (128 << 10);
-/// The same for a job in Sidekiq's schedule. The scheduler adds fields before it enqueues the job.
-pub(crate) const SCHEDULED_JOB_BYTES_MAX: usize = JOB_BYTES_MAX - (4 << 10);
-/// The same for a retry of Celery, which is a new message with more headers than the first.
-pub(crate) const RETRIED_TASK_BYTES_MAX: usize = JOB_BYTES_MAX + (64 << 10);
 /// Maximum size of one reply, and of the values that one transaction reads or copies.
 pub(crate) const REPLY_BYTES_MAX: usize = 64 << 20;
 /// Unsent replies at which a connection stops executing commands. Some clients send a whole

@@ -184,15 +184,6 @@ impl Charge {
         }
         true
     }
-
-    /// Like [`Self::set_before`], for data that must not be dropped. A buffer that the budget has
-    /// admitted may overdraw it, because all such buffers could otherwise wait for each other.
-    pub(crate) async fn keep_before(&mut self, bytes: usize, deadline: Instant) -> bool {
-        if self.is_counted() {
-            self.set(bytes);
-        }
-        self.set_before(bytes, deadline).await
-    }
 }
 
 impl Drop for Charge {
@@ -247,16 +238,6 @@ mod tests {
         drop(large);
         assert!(other.try_set(MEMORY_EXEMPT_BYTES + 1));
         assert_eq!(budget.used(), 1);
-    }
-
-    #[tokio::test]
-    async fn only_an_admitted_buffer_is_kept_beyond_a_full_budget() {
-        let budget = Budget::new(std::convert::identity);
-        let (mut admitted, mut new) = (Charge::new(&budget, PARTY), Charge::new(&budget, PARTY));
-        assert!(admitted.try_set(MEMORY_BYTES_MAX));
-        let bytes = MEMORY_BYTES_MAX + (1 << 20);
-        assert!(admitted.keep_before(bytes, Instant::now()).await);
-        assert!(!new.keep_before(1 << 20, Instant::now()).await);
     }
 
     #[test]

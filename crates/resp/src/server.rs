@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use crate::connection::{self, Socket};
 use crate::database_quotas::DatabaseQuotas;
 use crate::feed::{Chore, LevelSource};
-use crate::info::{KnownWorkers, Listener};
+use crate::info::Listener;
 use crate::limits::PATIENCE;
 use crate::node::{Node, Phase};
 use crate::sentinel::{Address, Peers, Report};
@@ -60,12 +60,6 @@ pub fn set_level_source(server: &Server, level: Box<dyn Fn() -> Level + Send + S
         .feed
         .level
         .get_or_init(|| LevelSource(level));
-}
-
-/// Returns the workers that may connect to `server` while it is held, for its node to save and restore.
-#[must_use]
-pub fn known_workers(server: &Server) -> &KnownWorkers {
-    &server.listener.workers
 }
 
 /// Handles a probe in which the node `from` names `master`. Returns a report if `server` serves.
@@ -117,7 +111,7 @@ impl Server {
     }
 
     /// If `is_closing`, each connection ends after the commands that it has received. Until the next
-    /// call, a new one can only leave the jobs of a worker, which are stored afterwards.
+    /// call, a new one is refused at its first command.
     #[doc(hidden)]
     pub fn set_closing(&self, is_closing: bool) {
         self.change_phase(|phase| phase.is_held = is_closing);

@@ -6,10 +6,8 @@ mod metrics;
 mod peers;
 mod quotas;
 mod stores;
-mod workers;
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -19,9 +17,7 @@ use catena_chainnode::runtime::{ProbeHandler, RunningNode};
 use catena_daemon::essential;
 use catena_etcd::internal::LevelSource;
 use catena_platform::process::Process;
-use catena_resp::internal::{
-    Node, known_workers, server_of, set_database_quotas, set_level_source, watch_peers,
-};
+use catena_resp::internal::{Node, server_of, set_database_quotas, set_level_source, watch_peers};
 use catena_resp::{Access, OpenAccess, Server};
 use catena_security::{Security, TlsMode};
 use catena_transport::{Login, RespConnection, RespLimits, RespService, open_files_max};
@@ -58,7 +54,6 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) struct BoundListener {
     socket: TcpListener,
     limits: RespLimits,
-    dir: Arc<Path>,
     service: Arc<Service>,
 }
 
@@ -120,7 +115,6 @@ impl BoundListener {
         Ok(Some(Self {
             socket,
             limits,
-            dir: start.common.dir.as_path().into(),
             service,
         }))
     }
@@ -151,20 +145,14 @@ impl BoundListener {
         let watching = watch_peers(&service.server, Box::new(OtherListeners(node.prober())));
         let (security, served) = (&service.security, Arc::clone(&service));
         let accepting = catena_transport::serve_resp(self.socket, self.limits, security, served);
-        let holds = is_held.clone();
         let following = async move {
             while is_held.changed().await.is_ok() {
                 hold(*is_held.borrow());
             }
         };
         let reporting = report_evictions(service.server.clone(), node.evictions());
-        let server = service.server.clone();
-        let all = async move {
-            let known = known_workers(&server);
-            let changes = known.restore(workers::load(Arc::clone(&self.dir)).await);
-            let saving = workers::save_changes(self.dir, changes);
-            let aging = workers::count_hours(known, holds);
-            tokio::join!(accepting, following, watching, reporting, saving, aging);
+        let all = async {
+            tokio::join!(accepting, following, watching, reporting);
         };
         RunningListener {
             accepting: essential::spawn("resp listener", all),

@@ -7,7 +7,6 @@ mod import;
 mod import_collections;
 mod job_loss;
 mod sentinel;
-mod sidekiq;
 mod suites;
 
 use std::io::{Read, Seek, Write};

@@ -42,7 +42,9 @@ impl Clients {
     /// Waits until every client writes at a node after the first `failed`.
     fn wait_for_writes_after(&self, failed: usize) {
         let ports = &self.ports[failed..];
-        for client in CLIENTS {
+        // The last node has no replica, and ioredis does not fall back on the master.
+        let has_node = |client: &&str| ports.len() > 1 || *client != "ioredis/replica";
+        for client in CLIENTS.into_iter().filter(has_node) {
             wait_until(&format!("{client} writes at one of {ports:?}"), || {
                 let log: String = self.programs.iter().map(Daemon::log).collect();
                 let start = format!("{client} wrote at ");

@@ -170,7 +170,10 @@ impl<'b, 'a> Collection<'b, 'a> {
             }
         }
         self.is_written = true;
-        self.buffer.use_reserve();
+        // A member that only gets a new score leaves its place in the order too.
+        if self.draft.kind != Kind::SortedSet || section == Section(0) {
+            self.buffer.note_consumed();
+        }
     }
 
     /// Removes all elements in constant time, and keeps the TTL and the type's own bytes.
@@ -185,7 +188,7 @@ impl<'b, 'a> Collection<'b, 'a> {
         self.loose_ends.clear();
         if self.has_existed {
             self.is_written = true;
-            self.buffer.use_reserve();
+            self.buffer.note_consumed();
         }
     }
 
@@ -196,6 +199,8 @@ impl<'b, 'a> Collection<'b, 'a> {
         self.unpack(section);
         self.buffer
             .hold(name.len() + value.len() + ELEMENT_OVERHEAD_BYTES);
+        // The other sections of a stream have the state of its consumers.
+        let is_queue = self.draft.kind.is_queue() && section == Section(0);
         let part = self.draft.part(section);
         let summary = &mut part.current;
         summary.widen(&name);
@@ -204,11 +209,11 @@ impl<'b, 'a> Collection<'b, 'a> {
         let old_bytes = old.map_or(0, |old| name.len() + old.len());
         summary.bytes = summary.bytes.saturating_sub(old_bytes as u64);
         // An element takes space even if its name and value are empty.
-        self.buffer.note_growth(
-            &self.key,
-            name.len() + value.len() + usize::from(old.is_none()),
-            old_bytes,
-        );
+        let new_bytes = name.len() + value.len() + usize::from(old.is_none());
+        self.buffer.note_growth(&self.key, new_bytes, old_bytes);
+        if is_queue && new_bytes > old_bytes {
+            self.buffer.note_produced();
+        }
         let unedited = Edit {
             value: None,
             has_row: old.is_some(),

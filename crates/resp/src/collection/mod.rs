@@ -49,7 +49,12 @@ pub(crate) enum Kind {
 impl Kind {
     /// Returns true if the header's bounds follow removals. Lists and streams bound their own reads.
     const fn has_tight_bounds(self) -> bool {
-        !matches!(self, Self::List | Self::Stream)
+        !self.is_queue()
+    }
+
+    /// Returns true if elements are added at an end.
+    pub(crate) const fn is_queue(self) -> bool {
+        matches!(self, Self::List | Self::Stream)
     }
 
     /// Returns the name that `TYPE` reports.

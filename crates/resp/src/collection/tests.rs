@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use catena_client::internal::Reserve;
 use catena_composite::internal::{Generation, Seal};
 use proptest::prelude::*;
 
 use super::names::STEM_BYTES;
 use super::*;
 use crate::transaction::driver::{Driver, show, unit};
-use crate::transaction::{self, Buffer, Context, Rows, Void, Wrote};
+use crate::transaction::{self, Buffer, Context, Rows, Void};
 
 pub(super) const KEYS: [&str; 2] = ["resp/0/k", "resp/0/other"];
 
@@ -411,32 +410,6 @@ fn an_async_worker_gives_up_a_large_command() {
     let units = [unit(&numbered("RPUSH k", 10_000, |_| "v".into()))];
     let run = transaction::run(&units, &Rows::default(), context, None);
     assert_eq!(run.err(), Some(Void::Heavy));
-}
-
-#[test]
-fn only_the_steps_of_workers_may_use_the_reserve() {
-    for mut driver in Driver::layouts() {
-        driver.check("RPUSH k a b c", "3");
-        let lines = [
-            "LPOP k",
-            "RPOPLPUSH k active",
-            "RENAME k longer",
-            "LPUSH k a",
-            "LLEN k",
-        ];
-        let wrote = lines.map(|line| {
-            driver
-                .plan(Rows::default(), &[unit(line)])
-                .unwrap()
-                .wrote
-                .remove(0)
-        });
-        assert_eq!(wrote[..2], [const { Wrote::Step(Reserve::Freeing) }; 2]);
-        assert!(matches!(
-            wrote[2..],
-            [Wrote::Step(_), Wrote::Data(_), Wrote::Nothing]
-        ));
-    }
 }
 
 /// Returns a driver with a collection whose header counts ten million elements.

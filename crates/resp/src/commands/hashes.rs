@@ -19,7 +19,7 @@ use crate::transaction::{Buffer, Class};
 
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
-    spec("hdel", -3, Keys::First, Data(Update, |buffer, args| members::remove(buffer, args, Hash, "hdel"))),
+    spec("hdel", -3, Keys::First, Data(Update, |buffer, args| members::remove(buffer, args, Hash, "hdel"))).repeatable(),
     spec("hexists", 3, Keys::First, Data(Read, hexists)),
     spec("hget", 3, Keys::First, Data(Read, |buffer, args| members::get(buffer, args, Hash).map(value_reply))),
     spec("hgetall", 2, Keys::First, Data(Read, hgetall)),
@@ -28,10 +28,10 @@ pub(super) static COMMANDS: &[Spec] = &[
     spec("hkeys", 2, Keys::First, Data(Read, hkeys)),
     spec("hlen", 2, Keys::First, Data(Read, |buffer, args| members::count(buffer, args, Hash))),
     spec("hmget", -3, Keys::First, Data(Read, |buffer, args| members::get_many(buffer, args, Hash, value_reply))),
-    spec("hmset", -4, Keys::First, Data(Update, |buffer, args| hset(buffer, args).and(Ok(Reply::OK)))),
+    spec("hmset", -4, Keys::First, Data(Update, |buffer, args| hset(buffer, args).and(Ok(Reply::OK)))).repeatable(),
     spec("hrandfield", -2, Keys::First, Data(Read, hrandfield)),
     spec("hscan", -3, Keys::First, Data(Read, hscan)),
-    spec("hset", -4, Keys::First, Data(Update, hset)),
+    spec("hset", -4, Keys::First, Data(Update, hset)).repeatable(),
     spec("hsetnx", 4, Keys::First, Data(Update, hsetnx)),
     spec("hstrlen", 3, Keys::First, Data(Read, hstrlen)),
     spec("hvals", 2, Keys::First, Data(Read, hvals)),

@@ -51,6 +51,9 @@ pub(crate) struct Spec {
     pub(crate) arity: i8,
     pub(crate) keys: Keys,
     pub(crate) handler: Handler,
+    /// True for a write that leaves the same data if its client gives up and sends it again. It has
+    /// the long time limit.
+    is_repeatable: bool,
 }
 
 /// The arguments that are keys.
@@ -162,6 +165,11 @@ pub(crate) enum Control {
 }
 
 impl Spec {
+    const fn repeatable(mut self) -> Self {
+        self.is_repeatable = true;
+        self
+    }
+
     pub(crate) const fn accepts(&self, words: usize) -> bool {
         let arity = self.arity.unsigned_abs() as usize;
         words == arity || (self.arity < 0 && words > arity)
@@ -174,6 +182,17 @@ impl Spec {
             self.name.as_bytes(),
             [b'b', b'l' | b'r' | b'z', ..] | [b'x', b'r', b'e', b'a', b'd', ..]
         )
+    }
+
+    /// Returns true if the command can be part of setting up a connection. It needs no data.
+    pub(crate) fn is_handshake(&self, args: &[Bytes]) -> bool {
+        match self.handler {
+            Handler::Local(Local::Auth | Local::Hello | Local::Role | Local::Select) => true,
+            Handler::Local(Local::Client) => {
+                matches!(word(&args[1]).as_str(), "setinfo" | "setname")
+            }
+            _ => self.name == "ping" && args.len() == 1,
+        }
     }
 
     pub(crate) const fn changes_subscriptions(&self) -> bool {
@@ -229,10 +248,8 @@ pub(crate) struct Call {
     args: Vec<Bytes>,
     effect: Effect,
     cancellation: Option<Arc<Cancellation>>,
-    /// True if it pushes a job that a worker has popped, although the message does not say so.
-    pub(crate) is_retry: bool,
-    /// True if it pushes a job for which its worker has already stopped waiting.
-    pub(crate) is_overdue: bool,
+    /// True if it undoes a blocking pop.
+    pub(crate) is_put_back: bool,
 }
 
 impl Call {
@@ -276,12 +293,11 @@ impl Call {
             args,
             effect,
             cancellation: None,
-            is_retry: false,
-            is_overdue: false,
+            is_put_back: false,
         }
     }
 
-    /// Makes the command do nothing and reply with null once it is canceled.
+    /// Gives the command the long time limit, and the signals of its connection.
     pub(crate) fn set_cancellation(&mut self, cancellation: &Arc<Cancellation>) {
         self.cancellation = Some(Arc::clone(cancellation));
     }
@@ -314,8 +330,13 @@ impl Call {
 
     /// Like [`Spec::may_block`], but returns false for a read of streams without `BLOCK`.
     pub(crate) fn may_block(&self) -> bool {
-        let is_block = |arg: &Bytes| arg.eq_ignore_ascii_case(b"block");
-        self.spec.may_block() && (self.spec.name.starts_with('b') || self.args.iter().any(is_block))
+        self.spec.may_block() && (self.spec.name.starts_with('b') || streams::has_block(&self.args))
+    }
+
+    /// See [`Spec::is_repeatable`].
+    pub(crate) fn is_repeatable(&self) -> bool {
+        self.spec.is_repeatable
+            && !(self.spec.name == "zadd" && sorted_sets::increments(&self.args))
     }
 
     /// Returns the amount that the command adds, if it is `INCR`, `DECR`, `INCRBY` or `DECRBY`.

@@ -49,7 +49,10 @@ impl Call {
         args.extend(options.iter().copied().map(Bytes::from));
         // The first element is pushed last, and a score precedes its member.
         args.extend(elements.iter().rev().cloned());
-        Some(Self::of_args(find(name.as_bytes())?, args))
+        Some(Self {
+            is_put_back: true,
+            ..Self::of_args(find(name.as_bytes())?, args)
+        })
     }
 }
 

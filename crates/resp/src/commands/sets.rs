@@ -20,7 +20,7 @@ const EVERY: Keys = Keys::Between(1, -1);
 
 #[rustfmt::skip]
 pub(super) static COMMANDS: &[Spec] = &[
-    spec("sadd", -3, Keys::First, Data(Update, |buffer, args| add(buffer, &args[1], &args[2..]))),
+    spec("sadd", -3, Keys::First, Data(Update, |buffer, args| add(buffer, &args[1], &args[2..]))).repeatable(),
     spec("scard", 2, Keys::First, Data(Read, |buffer, args| members::count(buffer, args, Set))),
     spec("sdiff", -2, EVERY, Data(Read, |buffer, args| combine(buffer, args, Difference))),
     spec("sdiffstore", -3, EVERY, Data(Update, |buffer, args| store(buffer, args, Difference, "sdiffstore"))),
@@ -33,7 +33,7 @@ pub(super) static COMMANDS: &[Spec] = &[
     spec("smove", 4, Keys::FirstTwo, Data(Update, smove)),
     spec("spop", -2, Keys::First, Data(Update, spop)),
     spec("srandmember", -2, Keys::First, Data(Read, |buffer, args| random::pick(buffer, args, Set, None))),
-    spec("srem", -3, Keys::First, Data(Update, |buffer, args| members::remove(buffer, args, Set, "srem"))),
+    spec("srem", -3, Keys::First, Data(Update, |buffer, args| members::remove(buffer, args, Set, "srem"))).repeatable(),
     spec("sscan", -3, Keys::First, Data(Read, |buffer, args| scan(buffer, args, Set, members_of))),
     spec("sunion", -2, EVERY, Data(Read, |buffer, args| combine(buffer, args, Union))),
     spec("sunionstore", -3, EVERY, Data(Update, |buffer, args| store(buffer, args, Union, "sunionstore"))),

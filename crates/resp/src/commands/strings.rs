@@ -8,6 +8,9 @@ use super::{Outcome, syntax_error, word, wrong_arity};
 use crate::reply::Reply;
 use crate::transaction::{Buffer, Class, Ttl};
 
+/// The largest row and value with which a `SET NX` with a TTL counts as taking a lock.
+const LOCK_BYTES_MAX: usize = 256;
+
 /// The options of `SET` and `GETEX`.
 #[derive(Debug, Default)]
 struct Options<'a> {
@@ -123,7 +126,12 @@ pub(super) fn set(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     {
         return Ok(previous.unwrap_or(Reply::Null));
     }
-    store(buffer, key, &args[2], ttl);
+    let is_small = key.len() + args[2].len() <= LOCK_BYTES_MAX;
+    if is_small && options.must_exist == Some(false) && matches!(ttl, Ttl::At(_)) {
+        buffer.write_lock(|buffer| store(buffer, key, &args[2], ttl));
+    } else {
+        store(buffer, key, &args[2], ttl);
+    }
     Ok(previous.unwrap_or(Reply::OK))
 }
 

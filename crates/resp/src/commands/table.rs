@@ -20,6 +20,7 @@ pub(super) const fn spec(name: &'static str, arity: i8, keys: Keys, handler: Han
         arity,
         keys,
         handler,
+        is_repeatable: false,
     }
 }
 
@@ -62,7 +63,7 @@ static COMMANDS: &[Spec] = &[
     eval("evalsha_ro", ScriptBy::Hash, Read),
     control("exec", 1, Control::Exec),
     spec("exists", -2, Keys::All, Data(Read, keys::count)),
-    spec("expire", -3, Keys::First, Data(Update, expiry::expire::<1000, false>)),
+    spec("expire", -3, Keys::First, Data(Update, expiry::expire::<1000, false>)).repeatable(),
     spec("expireat", -3, Keys::First, Data(Update, expiry::expire::<1000, true>)),
     spec("expiretime", 2, Keys::First, Data(Read, expiry::ttl::<1000, true>)),
     range("flushall", -1, Range::FlushAll),
@@ -87,8 +88,8 @@ static COMMANDS: &[Spec] = &[
     spec("msetnx", -3, Keys::Pairs, Data(Update, strings::msetnx)),
     control("multi", 1, Control::Multi),
     spec("object", -2, Keys::Second, Data(Read, keys::object)),
-    spec("persist", 2, Keys::First, Data(Update, expiry::persist)),
-    spec("pexpire", -3, Keys::First, Data(Update, expiry::expire::<1, false>)),
+    spec("persist", 2, Keys::First, Data(Update, expiry::persist)).repeatable(),
+    spec("pexpire", -3, Keys::First, Data(Update, expiry::expire::<1, false>)).repeatable(),
     spec("pexpireat", -3, Keys::First, Data(Update, expiry::expire::<1, true>)),
     spec("pexpiretime", 2, Keys::First, Data(Read, expiry::ttl::<1, true>)),
     spec("ping", -1, Keys::None, Data(Read, introspection::ping)),

@@ -13,25 +13,24 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Connection;
-use super::wire::Grace;
+use super::close::dropped;
 use crate::Denied;
 use crate::collection::{Kind, wrong_type};
 use crate::commands::numbers::integer;
-use crate::commands::{Call, Outcome, word};
+use crate::commands::{Call, Cancellation, Outcome, word};
 use crate::feed::{Demand, Waiter};
 use crate::info::Wait;
-use crate::limits::{COMMAND_BYTES_MAX, MEMORY_EXEMPT_BYTES, POP_TIMEOUT, UNIT_OPS_MAX};
+use crate::limits::{COMMAND_BYTES_MAX, LONG_RETRY_TIMEOUT, MEMORY_EXEMPT_BYTES, UNIT_OPS_MAX};
 use crate::reply::{Blocked, ErrorKind, Reply};
-use crate::store::Executor;
-use crate::transaction::{Buffer, Context, Rows, Unit, has_sidekiq_job};
+use crate::transaction::{Buffer, Context, Rows, Unit};
 
 /// Delay after an attempt that found its shard unavailable, or the node busy.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Interval at which a pop checks for room, while its job could not be recorded.
-pub(super) const ROOM_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a pop checks for room, while the reserve of a full disk is spent.
+const ROOM_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which a command tries to read its keys once, whatever its timeout is. A null reply
-/// before that could be wrong, and an error makes workers exit.
-const FIRST_READ_TIMEOUT: Duration = POP_TIMEOUT;
+/// before that could be wrong, and an error makes many consumers exit.
+const FIRST_READ_TIMEOUT: Duration = LONG_RETRY_TIMEOUT;
 /// The memory that waiting for one key takes.
 const KEY_BYTES: usize = 1 << 10;
 
@@ -53,20 +52,6 @@ fn wait_without_keys(call: &Call) -> Option<Box<Blocked>> {
     match call.run(&mut Buffer::new(&Rows::default(), Context::default())) {
         Reply::Blocked(blocked) if blocked.rows.len() <= UNIT_OPS_MAX => Some(blocked),
         _ => None,
-    }
-}
-
-/// Returns true if a pop must take nothing now, because its job could not be recorded.
-async fn lacks_room(executor: &Result<Executor, Denied>, call: &Call, opened_at: Instant) -> bool {
-    // The entries of a stream stay stored until they are acknowledged.
-    let is_pop = call.spec().name.starts_with('b');
-    let row = call.rows().next().filter(|_| is_pop);
-    match (executor, row) {
-        (Ok(executor), Some(row)) => {
-            let opened_at = call.is_plain_pop().then_some(opened_at);
-            executor.lacks_room_for_job(row, opened_at).await
-        }
-        _ => false,
     }
 }
 
@@ -100,15 +85,14 @@ impl Waiting {
             Reply::Null => {}
             // As in Redis, a key that gets another type does not end the wait.
             _ if has_blocked && is_plain_pop && reply == wrong_type() => {}
-            // Workers exit on an error, so they wait for room instead. The rows of deleted
-            // collections free it only later.
-            Reply::Error(_, ErrorKind::OverQuota | ErrorKind::DiskFull) => {
+            // A compaction frees what earlier pops have removed.
+            Reply::Error(_, ErrorKind::DiskFull) => {
                 self.waiter.on_failed();
                 self.retry_at = Some(Instant::now() + ROOM_POLL_INTERVAL);
                 self.at_timeout = Some(Reply::NullArray);
                 return None;
             }
-            // Likewise, they wait for the end of an outage.
+            // An outage does not end the wait either.
             _ if reply.is_retryable() => {
                 self.waiter.on_failed();
                 self.retry_at = Some(Instant::now() + RETRY_DELAY);
@@ -127,51 +111,47 @@ impl Connection {
     /// Runs a command that may block, and sends its reply.
     pub(super) async fn run_blocking(&mut self, call: Call) -> io::Result<()> {
         self.execute_pending().await?;
-        self.unstarted.forget();
-        if self.unstarted.is_first_pop(&call) {
-            self.listener.sentinel.start_probes();
-        }
         let reply = self.block(call.clone()).await?;
-        if let Ok(executor) = &self.executor {
-            executor.note_popped(&call, &reply);
-        }
-        if has_sidekiq_job(&reply) {
-            self.note_worker();
-        }
-        let is_closed = self.wire.is_closed;
-        let reply = match is_closed.then(|| call.put_back(&reply)).flatten() {
-            Some(push) => {
-                Box::pin(self.put_back(push)).await;
-                Reply::Null
-            }
-            None => reply,
-        };
-        if let Ok(executor) = &self.executor {
-            let sentinel = &self.listener.sentinel;
-            (self.unstarted).on_blocking(executor, sentinel, &call, &reply);
-            self.wire.job_charge = self.unstarted.charge();
-        }
         self.session.description().wait = Wait::None;
-        let is_given_up = reply == Reply::Null && self.wire.has_ended();
-        if is_given_up && self.wire.unparsed_bytes() == 0 {
-            // No record follows, and a wait for one would delay a node that stops.
-            self.is_closing = true;
-        } else {
-            self.end_long_command((!is_given_up).then_some(reply));
+        self.on_read_ahead();
+        if self.wire.is_closed
+            && let Some(push) = call.put_back(&reply)
+        {
+            Box::pin(self.put_back(push)).await;
+            return Err(dropped());
         }
+        if reply == Reply::Null && self.wire.has_ended() {
+            return Err(dropped());
+        }
+        self.send(Ok(reply));
+        // The commands behind this one may be long outdated.
+        self.is_closing |= self.wire.is_closed;
         Ok(())
     }
 
-    /// Sends the reply of a command during which the connection has kept reading, or closes the
-    /// connection if there is none.
-    pub(super) fn end_long_command(&mut self, reply: Option<Reply>) {
-        // Later commands may have arrived during the wait.
-        self.recent_script = None;
-        self.authorize();
-        match reply.filter(|_| !self.wire.has_hung_up) {
-            // The client is gone, or the node is stopping and the client must go to another one.
-            None => self.drop_command(),
-            Some(reply) => self.send(Ok(reply)),
+    /// Executes the push that undoes a pop whose reply cannot be written.
+    async fn put_back(&mut self, push: Call) {
+        let (push, began) = (Unit::Call(push), Instant::now());
+        let mut reply = Reply::error("this node is cut off, or a restore runs");
+        while began.elapsed() < LONG_RETRY_TIMEOUT {
+            // A write during a restore could replace the list of the backup.
+            if !self.wire.is_node_held() {
+                let mut units = VecDeque::from([push.cancelable(&Arc::default())]);
+                reply = match &self.executor {
+                    Ok(executor) => executor.run(&mut units, &mut self.pipeline).await.remove(0),
+                    Err(why) => why.clone().into(),
+                };
+                if !(reply.is_retryable() || matches!(reply, Reply::Error(_, ErrorKind::OverQuota)))
+                {
+                    break;
+                }
+            }
+            sleep(RETRY_DELAY).await;
+            self.authorize();
+        }
+        if let Reply::Error(why, _) = reply {
+            let why = String::from_utf8_lossy(&why);
+            tracing::warn!(%why, "cannot put back what a closed Redis connection has popped");
         }
     }
 
@@ -179,17 +159,13 @@ impl Connection {
     async fn block(&mut self, call: Call) -> io::Result<Reply> {
         let (began, feed) = (Instant::now(), Arc::clone(&self.resources.feed));
         let is_behind_others = call.rows().any(|row| feed.has_waiters(row));
-        let must_wait = is_behind_others || lacks_room(&self.executor, &call, self.opened_at).await;
-        let queued = must_wait.then(|| wait_without_keys(&call)).flatten();
+        let queued = is_behind_others.then(|| wait_without_keys(&call)).flatten();
         let (blocked, first) = match queued.filter(|blocked| blocked.kind != Kind::Stream) {
             Some(blocked) => (blocked, None),
             None => loop {
-                let reply = self
-                    .attempt(&Unit::Call(call.clone()), None, None, None)
-                    .await;
+                let reply = self.attempt(&call, None, None).await;
                 let blocked = match &reply {
                     Reply::Blocked(blocked) => Some(blocked.clone()),
-                    Reply::Error(_, ErrorKind::OverQuota) => wait_without_keys(&call),
                     _ if reply.is_retryable() => wait_without_keys(&call),
                     _ => None,
                 };
@@ -243,26 +219,18 @@ impl Connection {
                 return Ok(reply);
             }
             if is_late || has_passed(waiting.retry_at) || waiting.waiter.is_due() {
-                self.authorize();
-                if lacks_room(&self.executor, &waiting.call, self.opened_at).await {
-                    waiting.waiter.on_failed();
-                    waiting.retry_at = Some(Instant::now() + ROOM_POLL_INTERVAL);
-                    waiting.at_timeout = Some(Reply::NullArray);
-                    continue;
-                }
                 // However short its timeout is, a command looks at its keys once.
                 let deadline = waiting.deadline().filter(|_| waiting.at_timeout.is_some());
-                let unit = Unit::Call(waiting.call.clone());
                 let reply = self
-                    .attempt(&unit, Some(&waiting.waiter), deadline, None)
+                    .attempt(&waiting.call, Some(&waiting.waiter), deadline)
                     .await;
                 if let Some(reply) = waiting.on_reply(reply) {
                     return Ok(reply);
                 }
             } else {
                 self.executor = Err(Denied(String::new()));
-                self.attend(waiting.deadline().into_iter().chain(waiting.retry_at).min())
-                    .await?;
+                let until = waiting.deadline().into_iter().chain(waiting.retry_at).min();
+                self.attend(until, usize::MAX).await?;
             }
         }
         Ok(Reply::Null)
@@ -285,7 +253,7 @@ impl Connection {
         }
         // Only reading all input reveals its end, so the commands behind this one pile up.
         let arguments: usize = waiting.call.args().iter().map(Bytes::len).sum();
-        let behind = self.wire.unparsed_bytes();
+        let behind = self.wire.input.len();
         let bytes = behind + self.multi.bytes() + arguments + rows.len() * KEY_BYTES;
         let fits = behind <= COMMAND_BYTES_MAX && self.wire.input_charge.try_set(bytes);
         (!fits).then(|| {
@@ -297,36 +265,33 @@ impl Connection {
     }
 
     /// Runs the command once. Returns null if it was canceled before it took anything, at the
-    /// `deadline` or at the end of the input. The input counts as ended only after the `grace`. A unit
-    /// that is cancelable already keeps its state.
-    pub(super) async fn attempt(
+    /// `deadline` or at the end of the input.
+    async fn attempt(
         &mut self,
-        unit: &Unit,
+        call: &Call,
         waiter: Option<&Waiter>,
         deadline: Option<Instant>,
-        grace: Option<Grace>,
     ) -> Reply {
         self.authorize();
         let executor = match self.executor() {
             Ok(executor) => executor.clone(),
             Err(refusal) => return refusal,
         };
-        executor.note_worker(unit);
-        let cancellation = unit.cancellation().cloned().unwrap_or_default();
-        let mut units = VecDeque::from([unit.cancelable(&cancellation)]);
+        let cancellation = Arc::<Cancellation>::default();
+        let mut units = VecDeque::from([Unit::Call(call.clone()).cancelable(&cancellation)]);
         let (wire, mailbox) = (&mut self.wire, &self.mailbox);
         // A deep pipeline of commands that do not block must not be read ahead without a bound.
         let input_max = waiter.map_or(0, |_| wire.input.len()) + MEMORY_EXEMPT_BYTES;
         let mut ended = pin!(async {
-            match grace {
-                Some(grace) => wire.read_ahead(mailbox, grace).await,
-                None => wire.wait_for_end(mailbox, input_max).await,
-            }
+            wire.wait_for_end(mailbox, input_max).await;
+            cancellation.cancel();
             // The outcome of a batch may stay unknown for as long as the node is cut off.
             let must_hang_up = wire.is_node_held();
-            cancellation.cancel(wire.is_closed || must_hang_up);
+            wire.is_closed |= must_hang_up;
+            if wire.is_closed {
+                cancellation.abandon();
+            }
             if must_hang_up {
-                wire.is_closed = true;
                 drop(wire.end_output().await);
             }
         });
@@ -342,7 +307,7 @@ impl Connection {
         }
         let timed_out = async {
             sleep_until_some(deadline).await;
-            cancellation.cancel(false);
+            cancellation.cancel();
         };
         tokio::select! {
             biased;

@@ -3,31 +3,25 @@
 //! Commands that have arrived together are collected and executed together. A command that changes
 //! or shows the connection's state first waits for those before it.
 
-mod abandoned;
 mod blocking;
 mod close;
 mod config;
-mod follow_ups;
 mod grants;
-mod hold;
 mod local;
 mod multi;
-mod parts;
+mod patient;
 mod pushes;
 mod rates;
-mod rest;
 mod scripts;
 mod sentinel;
 mod sentinel_events;
 mod session;
 mod subscriptions;
 mod tracking;
-mod unstarted;
 mod wire;
 
 use std::collections::VecDeque;
 use std::io;
-use std::mem::take;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -35,16 +29,12 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use self::abandoned::{Abandoned, warn_of_loss};
 use self::grants::Grants;
 use self::multi::Multi;
-use self::parts::Parts;
-use self::rates::Cost;
+use self::rates::Uncounted;
 use self::scripts::RecentScript;
-use self::sentinel::is_setup;
 use self::session::Session;
 use self::tracking::is_caching;
-use self::unstarted::Unstarted;
 pub use self::wire::Socket;
 use self::wire::{Received, Wire};
 use crate::commands::{self, Call, Control, Handler, Local, Outcome, Spec};
@@ -58,7 +48,7 @@ use crate::node::Phase;
 use crate::reply::Reply;
 use crate::request::{Limits, Parser, ProtocolError};
 use crate::store::{Executor, Meter, Pipeline, Resources};
-use crate::transaction::{Unit, check_job_size, is_requeue, may_store_jobs};
+use crate::transaction::Unit;
 use crate::{Access, Denied};
 
 struct Connection {
@@ -77,15 +67,7 @@ struct Connection {
     pending_bytes: usize,
     pipeline: Pipeline,
     meter: Arc<Meter>,
-    opened_at: Instant,
-    /// The time at which the last command arrived, or ended its wait for a rate limit.
-    active_at: Instant,
-    /// True if such a wait has timed out since the last read of the socket.
-    has_hit_rate: bool,
-    /// The cost of the last pending unit, if it is a follow-up that must still wait for a rate limit.
-    unpaid: Option<Cost>,
-    /// The cost of the commands that the open block has queued.
-    uncharged: Cost,
+    uncounted: Uncounted,
     recent_script: RecentScript,
     mailbox: Arc<Mailbox>,
     /// The number of confirmations in the mailbox.
@@ -94,15 +76,7 @@ struct Connection {
     grants: Grants,
     /// True if a pending unit may count the receivers of a message.
     may_publish: bool,
-    /// True until a command has been admitted.
-    is_new: bool,
     is_closing: bool,
-    parts: Option<Box<Parts>>,
-    /// The command at which the connection has ended, unless it has become a unit.
-    interrupted: Option<Vec<Bytes>>,
-    has_sent_record: bool,
-    unstarted: Unstarted,
-    abandoned: Option<Box<Abandoned>>,
 }
 
 pub(crate) async fn serve(
@@ -113,10 +87,10 @@ pub(crate) async fn serve(
     listener: Arc<Listener>,
     phase: watch::Receiver<Phase>,
 ) {
-    let open = Open::new(&resources);
+    let _open = Open::new(&resources);
     let mailbox = Mailbox::new(&resources.budget);
     let mut connection = Connection {
-        wire: Wire::new(socket, &resources.budget, phase.clone()),
+        wire: Wire::new(socket, &resources.budget, phase),
         parser: Parser::default(),
         session: Session::new(
             listener
@@ -133,30 +107,16 @@ pub(crate) async fn serve(
         pending_bytes: 0,
         pipeline: Pipeline::default(),
         meter: Arc::default(),
-        opened_at: Instant::now(),
-        active_at: Instant::now(),
-        has_hit_rate: false,
-        unpaid: None,
-        uncharged: Cost::default(),
+        uncounted: Uncounted::default(),
         recent_script: None,
         mailbox,
         unconfirmed: 0,
         grants: Grants::default(),
         may_publish: false,
-        is_new: true,
         is_closing: false,
-        parts: None,
-        interrupted: None,
-        has_sent_record: false,
-        unstarted: Unstarted::default(),
-        abandoned: None,
     };
     let ran = connection.run().await;
-    let last_writes = Box::pin(connection.close(ran, from)).await;
-    drop(open);
-    if let Some((writes, access)) = last_writes {
-        Box::pin(writes.complete(access, phase)).await;
-    }
+    Box::pin(connection.close(ran, from)).await;
 }
 
 /// Counts an open connection.
@@ -179,73 +139,30 @@ impl Connection {
     async fn run(&mut self) -> io::Result<()> {
         while !self.is_closing {
             let received = if self.expects_pushes() {
-                Box::pin(self.attend(None)).await
+                Box::pin(self.attend(None, usize::MAX)).await?
             } else {
-                self.wire.receive(&self.mailbox, usize::MAX).await
+                self.wire.receive(&self.mailbox, usize::MAX).await?
             };
-            // A worker may have more records on their way.
-            if self.has_sent_record && matches!(received, Ok(Received::End)) {
-                self.authorize();
-                self.drop_command();
-            }
-            match received? {
+            match received {
                 Received::Input => {}
                 Received::Nothing => continue,
                 Received::End => break,
             }
             self.authorize();
-            self.has_hit_rate = false;
-            let arrived = Instant::now();
-            self.pipeline.arrived = Some(arrived);
-            while !self.is_closing {
-                match self.next_command() {
-                    Ok(None) if self.has_follow_up() => Box::pin(self.run_follow_up()).await?,
-                    Ok(None) => break,
-                    Ok(Some(mut args)) => {
-                        let accepted = if self.wire.is_held() {
-                            Box::pin(self.accept_while_held(&mut args, arrived)).await
-                        } else if self.parser.is_within_command() || self.parts.is_some() {
-                            Box::pin(self.run_part(&mut args, arrived)).await
-                        } else {
-                            self.pipeline.has_more = !self.wire.input.is_empty();
-                            self.accept(&mut args, arrived).await
-                        };
-                        if accepted.is_err() {
-                            self.interrupted = (!args.is_empty()).then_some(args);
-                            return accepted;
-                        }
-                        if self.unpaid.is_some() || self.has_record() {
-                            Box::pin(self.run_follow_up()).await?;
-                        }
-                    }
-                    Err(why) => {
-                        self.is_closing = why.is_fatal();
-                        // A pipelined `EXEC` may follow, and must not commit without the check that
-                        // its client wanted.
-                        if self.parser.skipped_name().eq_ignore_ascii_case(b"watch") {
-                            self.multi.lose_watch();
-                        }
-                        self.parts = None;
-                        Box::pin(self.send_confirmations()).await?;
-                        self.reject(Reply::error(why.to_string()));
-                    }
-                }
-                // More would not fit into one commit, and would only hold memory.
-                let is_full =
-                    self.pending.len() >= GROUP_OPS_MAX || self.pending_bytes >= GROUP_BYTES_MAX;
-                if is_full && !(self.wire.input.is_empty() && self.has_follow_up()) {
-                    Box::pin(self.execute_pending()).await?;
+            loop {
+                self.accept_input().await?;
+                let parsed_to = self.wire.input.len();
+                self.run_pending().await?;
+                // A command that waits reads on, to notice the end of its connection.
+                if self.is_closing || self.wire.input.len() == parsed_to {
+                    break;
                 }
             }
-            self.run_pending().await?;
             // Later commands may have been sent after a `SCRIPT FLUSH` on another connection.
             self.recent_script = None;
             self.session.publish(self.multi.is_open());
-            let part_bytes = self.parts.as_ref().map_or(0, |parts| parts.bytes());
-            let held_bytes = self.parser.held_bytes() + self.multi.bytes() + part_bytes;
-            // Input that was read ahead keeps its charge until all of it is parsed.
-            let is_charged = self.is_closing || self.wire.is_ahead();
-            if !is_charged && !self.wire.input_charge.try_set(held_bytes) {
+            let held_bytes = self.parser.held_bytes() + self.multi.bytes();
+            if !self.is_closing && !self.wire.input_charge.try_set(held_bytes) {
                 Box::pin(self.wait_for_memory(held_bytes)).await;
             }
             // An idle connection must not keep its user's client open.
@@ -254,22 +171,48 @@ impl Connection {
         Box::pin(self.send_confirmations()).await
     }
 
-    /// Returns the next command of the input, or the next part of a worker's long push.
-    fn next_command(&mut self) -> Result<Option<Vec<Bytes>>, ProtocolError> {
-        // A client without credentials must not make the node buffer large commands.
-        let limits = if self.is_denied() {
-            &Limits::UNAUTHENTICATED
-        } else {
-            &Limits::AUTHENTICATED
-        };
-        let is_divisible = |args: &[Bytes]| {
-            is_requeue(args)
-                && !(self.multi.is_open() || self.multi.is_watching())
-                && self.session.tracker.is_none()
-                && self.session.subscriptions.is_empty()
-        };
-        self.parser
-            .next_part(&mut self.wire.input, limits, is_divisible)
+    /// Takes the complete commands of the input. The last of them may stay pending.
+    async fn accept_input(&mut self) -> io::Result<()> {
+        let arrived = Instant::now();
+        self.pipeline.arrived = Some(arrived);
+        while !self.is_closing {
+            // A client without credentials must not make the node buffer large commands.
+            let limits = if self.is_denied() {
+                &Limits::UNAUTHENTICATED
+            } else {
+                &Limits::AUTHENTICATED
+            };
+            match self.parser.next(&mut self.wire.input, limits) {
+                Ok(None) => break,
+                Ok(Some(args)) if self.wire.is_held() => self.turn_away(&args),
+                Ok(Some(args)) => {
+                    self.pipeline.has_more = !self.wire.input.is_empty();
+                    self.accept(args, arrived).await?;
+                }
+                Err(why) => {
+                    self.is_closing = why.is_fatal();
+                    // A pipelined `EXEC` may follow, and must not commit without the check that its
+                    // client wanted.
+                    if self.parser.skipped_name().eq_ignore_ascii_case(b"watch") {
+                        self.multi.lose_watch();
+                    }
+                    Box::pin(self.send_confirmations()).await?;
+                    self.reject(Reply::error(why.to_string()));
+                }
+            }
+            // More would not fit into one commit, and would only hold memory.
+            if self.pending.len() >= GROUP_OPS_MAX || self.pending_bytes >= GROUP_BYTES_MAX {
+                Box::pin(self.execute_pending()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Prepares for the commands that may have arrived while an earlier one waited.
+    fn on_read_ahead(&mut self) {
+        // They may have been sent after a `SCRIPT FLUSH` on another connection, or a revocation.
+        self.recent_script = None;
+        self.authorize();
     }
 
     /// Stops reading until the budget covers the incomplete command and the `MULTI` block, or else
@@ -283,11 +226,6 @@ impl Connection {
             INPUT_WAIT_TIMEOUT
         };
         if !charge.set_before(bytes, Instant::now() + patience).await {
-            // Sidekiq sends its jobs again after a failed connection, but not after an error.
-            if may_store_jobs(self.parser.args()) {
-                self.drop_command();
-                return warn_of_loss(b"this node has no memory for it");
-            }
             if self.parser.held_bytes() > MEMORY_EXEMPT_BYTES {
                 self.parser.skip(ProtocolError::NoMemory);
             }
@@ -336,16 +274,17 @@ impl Connection {
         self.executor.as_ref().map_err(|why| why.clone().into())
     }
 
-    /// Takes `args` if they become a unit, or join a block.
-    async fn accept(&mut self, args: &mut Vec<Bytes>, arrived: Instant) -> io::Result<()> {
+    async fn accept(&mut self, args: Vec<Bytes>, arrived: Instant) -> io::Result<()> {
         self.resources.counters.commands.increment();
-        let admitted = self.admit(args);
-        if let Ok(spec) = admitted
-            && self.is_over_rate(spec, args, arrived)
-            && !Box::pin(self.admit_over_rate(spec, args)).await?
-        {
-            return Ok(());
+        let resolved = commands::resolve(&args);
+        if self.must_count(resolved.as_ref().ok().copied(), &args) {
+            if self.access.rate_delay().is_some() {
+                Box::pin(self.execute_pending()).await?;
+                Box::pin(self.wait_for_rate()).await?;
+            }
+            self.count_commands();
         }
+        let admitted = resolved.and_then(|spec| self.admit(spec));
         if self.unconfirmed > 0 && !matches!(admitted, Ok(spec) if spec.changes_subscriptions()) {
             Box::pin(self.send_confirmations()).await?;
         }
@@ -357,12 +296,11 @@ impl Connection {
                 return Ok(());
             }
         };
-        self.charge_command(spec, args);
         self.tally.on_admitted(spec, arrived);
         if !self.session.record_command(spec.name, arrived) {
             self.publish_user();
         }
-        if let Some(reply) = self.reply_to_subscriber(spec, args) {
+        if let Some(reply) = self.reply_to_subscriber(spec, &args) {
             self.push(Unit::Ready(reply));
             return Ok(());
         }
@@ -372,37 +310,24 @@ impl Connection {
         {
             tracker.on_command();
         }
-        let is_handshake = take(&mut self.is_new) && matches!(spec.name, "auth" | "hello" | "ping");
         let unit = match spec.handler {
-            Handler::Control(control) => return Box::pin(self.control(control, args)).await,
-            _ if self.multi.is_open() => self.multi.queue(spec, take(args)).map(Unit::Ready),
-            Handler::Data(..) if is_handshake => {
-                let checked = Box::pin(self.check_handshake()).await;
-                checked.and(Call::new(spec, take(args), self.session.database).map(Unit::Call))
-            }
-            Handler::Data(..) => Call::new(spec, take(args), self.session.database).map(Unit::Call),
-            Handler::Eval { .. } => {
-                Box::pin(self.unit(spec, take(args), self.session.database)).await
-            }
+            Handler::Control(control) => return Box::pin(self.control(control, &args)).await,
+            _ if self.multi.is_open() => self.multi.queue(spec, args).map(Unit::Ready),
+            Handler::Data(..) => Call::new(spec, args, self.session.database).map(Unit::Call),
+            Handler::Eval { .. } => Box::pin(self.unit(spec, args, self.session.database)).await,
             Handler::Local(Local::Subscribe(topic) | Local::Unsubscribe(topic)) => {
                 Box::pin(self.execute_pending()).await?;
                 return Box::pin(self.change_subscriptions(spec, topic, &args[1..])).await;
             }
             // A caching client sends this before each read, which must not end its pipeline.
-            Handler::Local(Local::Client) if is_caching(args) => {
+            Handler::Local(Local::Client) if is_caching(&args) => {
                 self.set_caching(&args[2]).map(Unit::Ready)
             }
             // Such a command may change the user or the protocol, or scan keys, so the commands
             // before it must have taken effect.
             Handler::Range(_) | Handler::Local(_) => {
                 Box::pin(self.execute_pending()).await?;
-                let mut outcome = Box::pin(self.run_local(spec, args)).await;
-                if (is_handshake || self.session.is_lettuce() && is_setup(args))
-                    && outcome.is_ok()
-                    && let Err(refusal) = Box::pin(self.check_handshake()).await
-                {
-                    outcome = Err(refusal);
-                }
+                let outcome = Box::pin(self.run_local(spec, &args)).await;
                 // Only a node that cannot read closes the connection here, and it may send no reply.
                 if !(self.is_closing && outcome.is_err()) {
                     self.send(outcome);
@@ -421,9 +346,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns the command if it exists and the connection may use it.
-    fn admit(&self, args: &[Bytes]) -> Result<&'static Spec, Reply> {
-        let spec = commands::resolve(args)?;
+    /// Returns the command if the connection may use it.
+    fn admit(&self, spec: &'static Spec) -> Result<&'static Spec, Reply> {
         match spec.handler {
             Handler::Local(Local::Auth | Local::Hello)
             | Handler::Control(Control::Quit | Control::Reset) => Ok(spec),
@@ -434,12 +358,9 @@ impl Connection {
                 Ok(spec)
             }
             _ => {
-                let executor = (self.executor()).inspect_err(|_| self.access.record_refusal())?;
-                let is_retry = || {
-                    let push = Call::new(spec, args.to_vec(), self.session.database);
-                    push.is_ok_and(|push| executor.is_retry(push))
-                };
-                check_job_size(spec.name, args, is_retry).map(|()| spec)
+                self.executor()
+                    .inspect_err(|_| self.access.record_refusal())?;
+                Ok(spec)
             }
         }
     }
@@ -481,10 +402,7 @@ impl Connection {
         }
     }
 
-    fn push(&mut self, mut unit: Unit) {
-        if let Ok(executor) = &self.executor {
-            executor.mark_retry(&mut unit);
-        }
+    fn push(&mut self, unit: Unit) {
         self.tally.on_queued(&unit);
         self.plan_for(&unit);
         self.pending_bytes += unit.bytes();
@@ -522,17 +440,8 @@ impl Connection {
                 self.wire.make_room().await?;
             }
             // The commands were admitted before the size of their replies was known.
-            if self.charge_replies() > MEMORY_EXEMPT_BYTES
-                && !self.pending.is_empty()
-                && self.access.rate_delay().is_some()
-                && !Box::pin(self.delay_pending()).await?
-            {
-                let unexecuted = self
-                    .pending
-                    .iter_mut()
-                    .filter(|unit| !matches!(unit, Unit::Ready(_)));
-                unexecuted.for_each(|unit| *unit = Unit::Ready(self.resources.over_rate()));
-                continue;
+            if self.count_replies() > MEMORY_EXEMPT_BYTES && !self.pending.is_empty() {
+                Box::pin(self.wait_for_rate()).await?;
             }
             if self.pending.is_empty() {
                 self.pending_bytes = 0;
@@ -543,10 +452,18 @@ impl Connection {
             }
             // A pipeline may run for long after it has arrived.
             self.authorize();
+            // The long waits of a pipeline's commands would add up.
+            let is_alone = self.pending.len() == 1 && !has_waited && !self.pipeline.has_more;
+            if let Some(unit) = self
+                .pending
+                .pop_front_if(|unit| is_alone && unit.is_repeatable())
+            {
+                let reply = Box::pin(self.run_patiently(unit)).await;
+                self.send(Ok(reply));
+                continue;
+            }
             match &self.executor {
                 Ok(executor) => {
-                    // RQ sends only follow-ups before it starts a job.
-                    self.unstarted.forget();
                     let replies = executor.run(&mut self.pending, &mut self.pipeline).await;
                     let now = Instant::now();
                     for reply in replies {

@@ -9,14 +9,14 @@ use catena_client::Seq;
 use super::Connection;
 use super::tracking::is_caching;
 use crate::commands::numbers::integer;
-use crate::commands::{self, Call, Control, Handler, Local, Outcome, Spec};
+use crate::commands::{self, Control, Handler, Local, Outcome, Spec};
 use crate::keyspace::Database;
 use crate::limits::{COMMAND_BYTES_MAX, WATCHED_KEYS_MAX};
 use crate::reply::Reply;
 use crate::request::ARGUMENT_OVERHEAD_BYTES;
 use crate::transaction::{Exec, Unit};
 
-pub(super) type Command = (&'static Spec, Vec<Bytes>);
+type Command = (&'static Spec, Vec<Bytes>);
 
 /// A connection's open block and watched keys.
 #[derive(Debug, Default)]
@@ -47,41 +47,11 @@ impl Multi {
             && !matches!(spec.handler, Handler::Control(_))
     }
 
-    /// Returns the commands of the open block.
-    pub(super) fn commands(&self) -> &[Command] {
-        self.block.as_ref().map_or(&[], |block| &block.commands)
-    }
-
     pub(super) fn is_watching(&self) -> bool {
         !self.watched.is_empty()
     }
 
-    /// Returns true if `EXEC` depends on a `WATCH`.
-    pub(super) fn is_conditional(&self) -> bool {
-        self.is_watching() || self.is_watch_lost
-    }
-
-    /// Returns the unit of a data command, or of the block of such commands that it ends. It checks no
-    /// watched key.
-    pub(super) fn preview(
-        &self,
-        spec: &'static Spec,
-        args: &[Bytes],
-        of: Database,
-    ) -> Option<Unit> {
-        let call = |spec: &'static Spec, args: &[Bytes]| {
-            let args = matches!(spec.handler, Handler::Data(..)).then(|| args.to_vec())?;
-            Call::new(spec, args, of).ok().map(Unit::Call)
-        };
-        if matches!(spec.handler, Handler::Control(Control::Exec)) {
-            let commands = self.commands().iter();
-            let units: Option<_> = commands.map(|(spec, args)| call(spec, args)).collect();
-            return units.map(|units| Unit::Exec(Exec::new(units, Vec::new())));
-        }
-        call(spec, args).filter(|_| !self.is_open())
-    }
-
-    pub(super) fn open(&mut self) {
+    fn open(&mut self) {
         self.block = Some(Block::default());
     }
 
@@ -256,9 +226,6 @@ impl Connection {
         };
         let watched = multi.watched.into_iter().collect();
         let unit = Unit::Exec(Exec::new(units, watched));
-        if unit.is_record() || unit.is_sidekiq_heartbeat() {
-            self.note_worker();
-        }
         // Such a block changes nothing in the connection, so it can share a commit with its
         // neighbors.
         if locals.is_empty() {

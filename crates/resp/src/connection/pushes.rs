@@ -46,8 +46,13 @@ impl Connection {
             || !self.session.subscriptions.is_empty()
     }
 
-    /// Sends pushes, and waits for input, a wake-up or the time `until`.
-    pub(super) async fn attend(&mut self, until: Option<Instant>) -> io::Result<Received> {
+    /// Sends pushes, and waits for input, a wake-up or the time `until`. It reads only while less
+    /// than `input_max` bytes are unparsed.
+    pub(super) async fn attend(
+        &mut self,
+        until: Option<Instant>,
+        input_max: usize,
+    ) -> io::Result<Received> {
         let (feed, check_at) = (
             Arc::clone(&self.resources.feed),
             Instant::now() + CHECK_INTERVAL,
@@ -74,7 +79,7 @@ impl Connection {
             Some(watch) = subscriptions.watch_keys_once_needed(&feed, &self.mailbox) => {
                 self.session.subscriptions.keys = Some(watch);
             }
-            received = self.wire.receive(&self.mailbox, usize::MAX) => return received,
+            received = self.wire.receive(&self.mailbox, input_max) => return received,
             Some(()) = listed => {}
             () = sleep_until(until.map_or(check_at, |until| until.min(check_at))) => {}
         }
@@ -190,6 +195,6 @@ impl Connection {
             tracker.before_run(Grants::of(&*self.access)).await;
         }
         // The wait counts against the time limit of a write.
-        self.pipeline.rate_wait = self.pipeline.rate_wait.max(began.elapsed());
+        self.pipeline.waited = began.elapsed();
     }
 }

@@ -52,7 +52,6 @@ impl Connection {
             }
         };
         Ok(Unit::Eval(Arc::new(Eval {
-            cancellation: None,
             script,
             database,
             // Scripts also get other things than keys in `KEYS`, which may be too long for one.

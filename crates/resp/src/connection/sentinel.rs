@@ -6,12 +6,12 @@ use futures::future::select_ok;
 
 use super::Connection;
 use crate::INTERNAL_PREFIX;
-use crate::commands::{Outcome, bad_subcommand, quoted, word};
+use crate::commands::{self, Handler, Local, Outcome, bad_subcommand, quoted, word};
 use crate::info::DATABASE_ROWS;
 use crate::reply::{ErrorKind, Reply};
 use crate::sentinel::{Address, SERVICE_NAME, View};
 use crate::store::Executor;
-use crate::transaction::endangers_jobs;
+use crate::transaction::Unit;
 
 const SUBCOMMANDS: &[&str] = &[
     "get-master-addr-by-name",
@@ -108,38 +108,39 @@ pub(super) fn role() -> Reply {
     Reply::Array(vec![Reply::text("master"), Reply::Integer(0), replicas])
 }
 
-/// Returns true for a command with which a client library sets up a connection.
-pub(super) fn is_setup(args: &[Bytes]) -> bool {
-    match (word(&args[0]).as_str(), args.get(1)) {
-        ("client", Some(subcommand)) => matches!(word(subcommand).as_str(), "setinfo" | "setname"),
-        (name, _) => matches!(name, "auth" | "hello" | "select"),
+/// Returns the reply with which a node that cannot read refuses a command, or `None` if it must only
+/// close the connection. Clients try another node after a failed connection or an unknown master, but
+/// many give up after an error reply to the commands with which they find and greet a master.
+fn refusal_of(args: &[Bytes], error: Reply) -> Option<Reply> {
+    match commands::resolve(args) {
+        Ok(spec) if matches!(spec.handler, Handler::Local(Local::Sentinel)) => {
+            match Query::parse(args) {
+                Ok(Query::Address) => Some(Reply::NullArray),
+                Ok(Query::Masters) => Some(Reply::Array(Vec::new())),
+                Ok(Query::Sentinels) => None,
+                _ => Some(error),
+            }
+        }
+        // Operators and their probes send `PING` too, and need the cause.
+        Ok(spec) if spec.is_handshake(args) && spec.name != "ping" => None,
+        _ => Some(error),
     }
 }
 
 impl Connection {
-    /// Returns the reply with which a node that cannot read refuses a command, or `None` if it must only
-    /// close the connection. Clients try again after a failed connection or an unknown master, but many
-    /// give up after an error reply to the commands with which they find and greet a master.
-    pub(super) fn refusal_of(&self, args: &[Bytes], error: Reply) -> Option<Reply> {
-        match word(&args[0]).as_str() {
-            "role" => None,
-            _ if is_setup(args) || endangers_jobs(args) => None,
-            "sentinel" if args.len() > 1 => match Query::parse(args) {
-                Ok(Query::Address) => Some(Reply::NullArray),
-                // Operators and their scripts send this too, and need the error.
-                Ok(Query::Masters) if self.session.is_library() || self.may_be_worker() => {
-                    Some(Reply::Array(Vec::new()))
-                }
-                Ok(Query::Sentinels) => None,
-                _ => Some(error),
-            },
-            _ => Some(error),
+    /// Refuses the first command of a connection that was opened while this node is cut off, or
+    /// while a restore loads the cluster, and closes the connection.
+    pub(super) fn turn_away(&mut self, args: &[Bytes]) {
+        let why = "UNAVAILABLE this node is cut off from its cluster, or a restore has not \
+                   finished: use another node, or try again later";
+        if let Some(refusal) = refusal_of(args, Reply::Error(why.into(), ErrorKind::Unavailable)) {
+            self.push(Unit::Ready(refusal));
         }
+        self.is_closing = true;
     }
 
     pub(super) async fn sentinel(&mut self, args: &[Bytes]) -> Outcome {
         let query = Query::parse(args)?;
-        self.listener.sentinel.add_client(&self.origin());
         // Clients ask right after their node has failed, when the last probe may still show it as
         // up.
         self.listener.sentinel.refresh().await;
@@ -147,7 +148,7 @@ impl Connection {
         let nodes = match self.check_reading().await {
             Ok(nodes) => nodes,
             Err(error) => {
-                let refusal = self.refusal_of(args, error.clone());
+                let refusal = refusal_of(args, error.clone());
                 self.is_closing |= refusal.is_none();
                 return Err(refusal.unwrap_or(error));
             }
@@ -164,17 +165,8 @@ impl Connection {
             Query::Master => describe_master(&view, nodes),
             Query::Masters => Reply::Array(vec![describe_master(&view, nodes)]),
             Query::Replicas => {
-                let mut replicas = Vec::from_iter(view.replicas());
-                // Other libraries fall back on the master by themselves, or check its role.
-                if replicas.is_empty() && self.session.is_ioredis() {
-                    replicas.push(master);
-                }
-                let replicas = replicas.into_iter();
-                Reply::Array(
-                    replicas
-                        .map(|node| describe_replica(node, master))
-                        .collect(),
-                )
+                let replicas = view.replicas().map(|node| describe_replica(node, master));
+                Reply::Array(replicas.collect())
             }
             Query::Sentinels => {
                 let others = view.serving.iter();
@@ -184,23 +176,6 @@ impl Connection {
                 Reply::Array(others.collect())
             }
         })
-    }
-
-    /// Fails, and closes the connection, if this node is cut off. Lettuce sends its only query to
-    /// the first sentinel that accepts its handshake.
-    ///
-    /// A direct client has the same handshake, and must still connect while some shards are down.
-    /// So a failed read counts only on a node that lacks a majority.
-    pub(super) async fn check_handshake(&mut self) -> Result<(), Reply> {
-        if self.listener.sentinel.lacks_majority()
-            && self.listener.sentinel.has_client(&self.origin())
-            && !self.may_be_worker()
-            && let Err(refusal) = self.check_reading().await
-        {
-            self.is_closing = true;
-            return Err(refusal);
-        }
-        Ok(())
     }
 
     /// Returns the user's first row and an internal one, each with the executor that may read it.

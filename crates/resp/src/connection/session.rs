@@ -140,23 +140,6 @@ impl Session {
         description.redirect_id = self.redirect_id();
     }
 
-    /// Returns true if the client has named its library.
-    pub(super) fn is_library(&self) -> bool {
-        !self.registration.description().library_name.is_empty()
-    }
-
-    /// Returns true if the client is ioredis, or its fork for Valkey.
-    pub(super) fn is_ioredis(&self) -> bool {
-        let library = &self.registration.description().library_name;
-        library.starts_with("ioredis") || library.starts_with("iovalkey")
-    }
-
-    /// Returns true if the client is a release of Lettuce that names itself in its handshake.
-    pub(super) fn is_lettuce(&self) -> bool {
-        let library = &self.registration.description().library_name;
-        library.starts_with("Lettuce")
-    }
-
     const fn protocol_version(&self) -> i64 {
         match self.protocol {
             Protocol::Resp2 => 2,

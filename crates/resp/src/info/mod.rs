@@ -7,7 +7,6 @@ mod census;
 mod clients;
 mod replicas;
 mod tally;
-mod workers;
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -23,7 +22,6 @@ use self::census::{Census, Count};
 pub(crate) use self::clients::{Clients, Description, Registration, Wait};
 use self::replicas::Replicas;
 pub(crate) use self::tally::{Tally, Totals};
-pub use self::workers::{KnownWorkers, WorkerAges};
 use crate::Store;
 use crate::commands::config::Maxmemory;
 use crate::commands::introspection::REDIS_VERSION;
@@ -45,7 +43,6 @@ pub(crate) struct Listener {
     pub(crate) clients: Arc<Clients>,
     pub(crate) totals: Arc<Totals>,
     pub(crate) sentinel: Sentinel,
-    pub(crate) workers: KnownWorkers,
     pub(crate) database_quotas: OnceLock<Box<dyn DatabaseQuotas>>,
     census: Census,
     replicas: Replicas,
@@ -72,7 +69,6 @@ impl Listener {
         };
         Self {
             sentinel: Sentinel::new(address),
-            workers: KnownWorkers::default(),
             node,
             internal,
             clients: Arc::default(),

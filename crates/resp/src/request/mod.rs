@@ -9,7 +9,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use catena_proto::limits::VALUE_BYTES_MAX;
 
 use crate::commands::numbers::parse_integer;
-use crate::limits::{COMMAND_BYTES_MAX, GROUP_BYTES_MAX};
+use crate::limits::COMMAND_BYTES_MAX;
 
 /// Maximum length of an inline command or a header line, as in Redis.
 const LINE_BYTES_MAX: usize = 64 << 10;
@@ -118,18 +118,6 @@ impl Parser {
         input: &mut BytesMut,
         limits: &Limits,
     ) -> Result<Option<Vec<Bytes>>, ProtocolError> {
-        self.next_part(input, limits, |_| false)
-    }
-
-    /// Like [`Self::next`], but returns a long command in parts while `is_divisible` accepts its
-    /// arguments so far. Each part repeats the name and the key. The parts do not depend on how the
-    /// input arrives, so a command that is sent again has the same ones.
-    pub(crate) fn next_part(
-        &mut self,
-        input: &mut BytesMut,
-        limits: &Limits,
-        is_divisible: impl Fn(&[Bytes]) -> bool,
-    ) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         while self.args_left == 0 {
             let Some(&first) = input.first() else {
                 return Ok(None);
@@ -159,15 +147,6 @@ impl Parser {
             }
         }
         while self.args_left > 0 {
-            if self.held_bytes >= GROUP_BYTES_MAX
-                && self.partial.is_none()
-                && let [name, key, _, ..] = &self.args[..]
-                && is_divisible(&self.args)
-            {
-                let start = vec![name.clone(), key.clone()];
-                self.held_bytes = name.len() + key.len() + 2 * ARGUMENT_OVERHEAD_BYTES;
-                return Ok(Some(std::mem::replace(&mut self.args, start)));
-            }
             if !self.small_argument(input) && !self.argument(input, limits)? {
                 return Ok(None);
             }
@@ -184,16 +163,6 @@ impl Parser {
     #[must_use]
     pub const fn held_bytes(&self) -> usize {
         self.held_bytes
-    }
-
-    /// Returns true if more of a command must follow, as after any of its parts but the last.
-    pub(crate) const fn is_within_command(&self) -> bool {
-        self.args_left > 0
-    }
-
-    /// Returns the complete arguments of the incomplete command.
-    pub(crate) fn args(&self) -> &[Bytes] {
-        &self.args
     }
 
     /// Returns the name of the last command that was skipped, if it had arrived.

@@ -90,29 +90,6 @@ fn an_oversized_command_is_skipped_and_the_next_one_is_parsed() {
     assert!(parsed == expected);
 }
 
-#[test]
-fn a_divisible_command_has_the_same_parts_however_it_arrives() {
-    let values = (b'a'..=b'e').map(|byte| vec![byte; GROUP_BYTES_MAX / 2]);
-    let args = Vec::from_iter(
-        [b"RPUSH".to_vec(), b"key".to_vec()]
-            .into_iter()
-            .chain(values),
-    );
-    for piece in [7, 50_000, usize::MAX] {
-        let (mut parser, mut input, mut parts) = (Parser::default(), BytesMut::new(), Vec::new());
-        for piece in encode(&args).chunks(piece) {
-            input.extend_from_slice(piece);
-            while let Ok(Some(part)) =
-                parser.next_part(&mut input, &Limits::AUTHENTICATED, |_| true)
-            {
-                let initials = String::from_iter(part.iter().map(|arg| char::from(arg[0])));
-                parts.push(format!("{initials} {}", parser.is_within_command()));
-            }
-        }
-        assert_eq!(parts, ["Rkab true", "Rkcd true", "Rke false"]);
-    }
-}
-
 proptest! {
     #[test]
     fn commands_survive_any_split(

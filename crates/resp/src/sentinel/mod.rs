@@ -10,8 +10,6 @@ mod tests;
 mod view;
 
 use std::fmt::Debug;
-use std::hash::{BuildHasher, RandomState};
-use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -27,7 +25,6 @@ pub use self::monitor::Report;
 use self::monitor::{Monitor, Now, PROBE_TIMEOUT};
 pub use self::view::Address;
 pub(crate) use self::view::{SERVICE_NAME, View};
-use crate::recent::RecentDigests;
 use crate::store::now_us;
 
 /// Time between two checks for probes that are due.
@@ -55,9 +52,6 @@ pub(crate) struct Sentinel {
     view: watch::Sender<Arc<View>>,
     /// The latest result of [`Monitor::confirmed_at`].
     confirmed_at: watch::Sender<Option<Instant>>,
-    /// The hosts that have sent a query, each with its user.
-    clients: Mutex<RecentDigests>,
-    hasher: RandomState,
 }
 
 fn now() -> Now {
@@ -78,8 +72,6 @@ impl Sentinel {
             wake: Notify::new(),
             view: watch::Sender::new(Arc::new(View::alone(&address))),
             confirmed_at: watch::Sender::new(None),
-            clients: Mutex::default(),
-            hasher: RandomState::new(),
             address,
         }
     }
@@ -93,25 +85,6 @@ impl Sentinel {
         self.monitor.lock().set_serving(now(), is_serving);
     }
 
-    /// Returns [`Monitor::lacks_majority`], which is false until the probes have begun.
-    pub(crate) fn lacks_majority(&self) -> bool {
-        self.monitor.lock().lacks_majority()
-    }
-
-    /// Returns [`Monitor::has_lost_peer`], which counts only losses since the probes have begun.
-    pub(crate) fn has_lost_peer(&self) -> bool {
-        self.monitor.lock().has_lost_peer(Instant::now())
-    }
-
-    /// Begins the probes without a query.
-    pub(crate) fn start_probes(&self) {
-        let mut monitor = self.monitor.lock();
-        if !monitor.is_active() && self.peers.get().is_some() {
-            monitor.advance(now());
-            self.wake.notify_one();
-        }
-    }
-
     /// Handles the probe of another node.
     pub(crate) fn on_probe(&self, from: NodeId, master: Option<Address>) -> Option<Report> {
         let mut monitor = self.monitor.lock();
@@ -119,15 +92,6 @@ impl Sentinel {
             self.wake.notify_one();
         }
         monitor.on_probe(now(), from, master)
-    }
-
-    /// Remembers the host and the user of a query.
-    pub(crate) fn add_client(&self, client: &(IpAddr, String)) {
-        self.clients.lock().insert(self.hasher.hash_one(client));
-    }
-
-    pub(crate) fn has_client(&self, client: &(IpAddr, String)) -> bool {
-        self.clients.lock().contains(self.hasher.hash_one(client))
     }
 
     /// Waits until every node in the view has just responded, and knows the view's master.
@@ -153,7 +117,7 @@ impl Sentinel {
         self.view()
     }
 
-    /// Probes the peers. It sends nothing until some client of the cluster has used Sentinel or `BRPOP`.
+    /// Probes the peers. It sends nothing until some client of the cluster has used Sentinel.
     pub(crate) async fn run(&self) {
         let Some(peers) = self.peers.get() else {
             return;

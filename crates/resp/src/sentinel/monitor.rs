@@ -28,9 +28,6 @@ const PEERS_MAX: usize = 32;
 const CHOICE_TTL: Duration = Duration::from_secs(10);
 /// Maximum number of peers whose choices are remembered.
 const CHOICES_MAX: usize = 256;
-/// Time for which the loss of a peer is remembered. It outlasts the timeouts after which that peer's
-/// clients have closed their connections.
-pub(super) const LOSS_TTL: Duration = Duration::from_secs(600);
 
 /// The current time on both clocks.
 #[derive(Clone, Copy, Debug)]
@@ -83,8 +80,6 @@ pub(super) struct Monitor {
     /// The time after which the latest query needs a probe of each peer that is up.
     wanted_since: Option<Instant>,
     peers: BTreeMap<NodeId, Peer>,
-    /// The time at which a peer that was up has last failed a probe.
-    lost_peer_at: Option<Instant>,
     /// The master that each peer has named last, and when.
     choices: BTreeMap<NodeId, (Address, Instant)>,
     /// `None` until every peer has been probed once.
@@ -100,7 +95,6 @@ impl Monitor {
             resumed_at: None,
             wanted_since: None,
             peers: BTreeMap::new(),
-            lost_peer_at: None,
             choices: BTreeMap::new(),
             view: None,
         }
@@ -114,25 +108,13 @@ impl Monitor {
         self.view.as_ref()
     }
 
-    /// Returns true if at least half of the nodes are down, as they seem to one that is cut off.
-    pub(super) fn lacks_majority(&self) -> bool {
-        let is_down = |peer: &&Peer| matches!(peer.health, Health::Down(_));
-        // The peers do not include this node, so more than half of them is at least half of all.
-        2 * self.peers.values().filter(is_down).count() > self.peers.len()
-    }
-
-    /// Returns true if a peer has stopped serving within [`LOSS_TTL`].
-    pub(super) fn has_lost_peer(&self, now: Instant) -> bool {
-        (self.lost_peer_at).is_some_and(|at| now - at < LOSS_TTL)
-    }
-
     pub(super) fn set_serving(&mut self, now: Now, is_serving: bool) {
         self.serving_since_us = is_serving.then(|| self.serving_since_us.unwrap_or(now.unix_us));
     }
 
     /// Activates the monitor. Notices a pause of this process that was long enough for the peers to
     /// replace it.
-    pub(super) fn advance(&mut self, now: Now) {
+    fn advance(&mut self, now: Now) {
         let before = self.running_at.replace(now.instant);
         if before.is_some_and(|before| now.instant - before >= PROBE_TIMEOUT) {
             self.resumed_at = Some(now.instant);
@@ -186,12 +168,7 @@ impl Monitor {
             Some(report) => peer.health = Health::Up(probe, report),
             // The timeout may be due to this process's own pause.
             None if Some(probe.sent_at) < self.resumed_at => {}
-            None => {
-                if matches!(peer.health, Health::Up(..)) {
-                    self.lost_peer_at = Some(now.instant);
-                }
-                peer.health = Health::Down(probe);
-            }
+            None => peer.health = Health::Down(probe),
         }
     }
 

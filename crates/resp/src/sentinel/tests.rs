@@ -6,7 +6,7 @@ use std::time::Duration;
 use catena_proto::ids::NodeId;
 use tokio::time::Instant;
 
-use super::monitor::{LOSS_TTL, Monitor, Now, PROBE_TIMEOUT};
+use super::monitor::{Monitor, Now, PROBE_TIMEOUT};
 use super::{Address, TICK, View};
 
 fn address(node: u64) -> Address {
@@ -128,23 +128,6 @@ fn the_oldest_listener_is_the_master_and_one_that_returns_does_not_take_over() {
 }
 
 #[test]
-fn a_peer_counts_as_lost_for_a_while_after_it_has_stopped_serving() {
-    let mut network = Network::start(&[1, 2]);
-    let has_lost_peer = |network: &mut Network| {
-        network.settle();
-        let now = network.now.instant;
-        network.at(1).has_lost_peer(now)
-    };
-    // This node has no listener.
-    network.monitors.insert(3, Monitor::new(address(3)));
-    assert!(!has_lost_peer(&mut network));
-    network.frozen.insert(2);
-    assert!(has_lost_peer(&mut network));
-    network.now.instant += LOSS_TTL;
-    assert!(!has_lost_peer(&mut network));
-}
-
-#[test]
 fn a_node_that_was_paused_does_not_blame_its_peers() {
     let mut network = Network::start(&[1, 2]);
     network.partitions.insert((1, 2));
@@ -241,20 +224,4 @@ fn events_have_the_form_of_sentinel() {
     ];
     assert_eq!(lines(&failed, &after), loss_of_replica);
     assert!(lines(&after, &after).is_empty());
-}
-
-#[test]
-fn only_the_smaller_side_of_a_partition_lacks_a_majority() {
-    let nodes = [1, 2, 3, 4, 5];
-    let mut network = Network::start(&nodes);
-    for cut_off in [1, 2, 0] {
-        let (few, many) = nodes.split_at(cut_off);
-        let links = |from: u64| many.iter().map(move |to| (from, *to));
-        network.partitions = few.iter().copied().flat_map(links).collect();
-        network.settle();
-        for node in nodes {
-            assert_eq!(network.at(node).lacks_majority(), few.contains(&node));
-        }
-    }
-    assert!(!Network::start(&[1]).at(1).lacks_majority());
 }

@@ -30,16 +30,12 @@ pub(super) enum Failure {
     Contended,
     /// A row is locked, or its shard is down, and other units must not wait with this one.
     Blocked,
-    /// The shard in which a popped job would be recorded is down.
-    SilentRecords,
     /// An earlier unit of the pipeline has timed out on the same rows or shard.
     EarlierTimeout,
     /// A script did not get all the rows that it discovers in time.
     SlowReads,
     /// A heavy connection has waited too long behind other heavy ones.
     OverShare,
-    /// The user has been above its limit on requests or bytes for too long.
-    OverRate,
     /// No thread was free for a script.
     ScriptsBusy,
     /// A script of the group did not stop at its time limit.
@@ -143,7 +139,6 @@ impl Failure {
                 across shards"
                 .into(),
             Self::NoMemory(_) => unavailable("this node has no memory for more large values"),
-            Self::SilentRecords => unavailable("the shard for the job's record does not respond"),
             Self::EarlierTimeout => unavailable(
                 "an earlier command of this pipeline has timed out on the same shard or keys",
             ),
@@ -157,9 +152,6 @@ impl Failure {
             Self::ScriptsBusy | Self::ScriptStuck => unavailable("scripts keep this node busy"),
             Self::OverShare => unavailable(
                 "this connection uses more than its share of a busy node; send less at once",
-            ),
-            Self::OverRate => unavailable(
-                "this user exceeds its requests or bytes per second; see `catena quota list`",
             ),
             Self::ScriptQuota => format!(
                 "ERR this user's stored scripts would exceed {} MiB: delete them with SCRIPT FLUSH, \
@@ -187,16 +179,13 @@ impl Failure {
             Self::Sdk(error) if error.exceeded_quota().is_some() => ErrorKind::OverQuota,
             Self::Sdk(Error::Failed(Cause::ReadOnly(_))) => ErrorKind::DiskFull,
             Self::Sdk(error) if error.is_unavailable() => ErrorKind::Unavailable,
-            Self::Contended
-            | Self::Blocked
-            | Self::Torn(_)
-            | Self::EarlierTimeout
-            | Self::SilentRecords => ErrorKind::Unavailable,
+            Self::Contended | Self::Blocked | Self::Torn(_) | Self::EarlierTimeout => {
+                ErrorKind::Unavailable
+            }
             Self::NoMemory(_)
             | Self::SlowReads
             | Self::SlowCollection
             | Self::OverShare
-            | Self::OverRate
             | Self::ScriptsBusy
             | Self::ScriptStuck => ErrorKind::NodeBusy,
             Self::Listing(Reply::Error(_, kind)) => *kind,

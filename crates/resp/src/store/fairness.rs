@@ -13,7 +13,6 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Executor;
-use super::queues::Worker;
 use crate::feed::OwnCommits;
 use crate::limits::RETRY_TIMEOUT;
 use crate::transaction::Unit;
@@ -67,7 +66,6 @@ pub(crate) struct Meter {
     /// The hash of a script whose last run was slow.
     pub(super) slow_script: Mutex<Option<String>>,
     pub(crate) commits: OwnCommits,
-    pub(super) worker: Mutex<Worker>,
 }
 
 impl Meter {

@@ -7,19 +7,15 @@
 
 mod attempt;
 mod builds;
-mod credit;
 mod cursors;
 mod deadlines;
 mod elements;
 mod failure;
 mod fairness;
-mod held;
 mod lanes;
 mod load;
 mod ordered;
 mod outage;
-mod popped;
-mod queues;
 mod ranges;
 mod scripts;
 mod shards;
@@ -45,19 +41,17 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-use self::attempt::Start;
+use self::attempt::{LongCommits, Start};
 use self::cursors::LocalCursors;
 use self::deadlines::Deadlines;
 pub(crate) use self::elements::scan_page;
 use self::failure::Failure;
 use self::fairness::{Costs, Work};
 pub(crate) use self::fairness::{Kind, Meter};
-pub(crate) use self::held::{HeldJob, Progress};
 use self::lanes::Lanes;
 use self::ordered::Window;
 use self::outage::Outage;
 pub(crate) use self::outage::is_blocked;
-use self::queues::Queues;
 use self::scripts::Scripts;
 pub(crate) use self::scripts::StoreScriptError;
 use self::workers::{Allowance, Workers};
@@ -85,7 +79,7 @@ struct Inner {
     connect: Connect,
     client: OnceCell<Client>,
     lanes: Lanes,
-    queues: Queues,
+    long_commits: LongCommits,
     deadlines: Deadlines,
     cursors: LocalCursors,
     scripts: Scripts,
@@ -110,7 +104,7 @@ impl Store {
             connect,
             client: OnceCell::new(),
             lanes: Lanes::default(),
-            queues: Queues::default(),
+            long_commits: LongCommits::default(),
             deadlines: Deadlines::default(),
             cursors: LocalCursors::default(),
             scripts: Scripts::default(),
@@ -231,11 +225,6 @@ impl Resources {
     pub(crate) fn error_reply(&self, error: Error) -> Reply {
         Failure::from(error).reply(&self.counters)
     }
-
-    /// Returns the reply to a command that has waited in vain for its user's rate limits.
-    pub(crate) fn over_rate(&self) -> Reply {
-        Failure::OverRate.reply(&self.counters)
-    }
 }
 
 /// Runs commands as one user.
@@ -257,15 +246,15 @@ pub(crate) struct Pipeline {
     pub(crate) arrived: Option<Instant>,
     /// True if more input has arrived after the last parsed command.
     pub(crate) has_more: bool,
-    /// The time for which the next command has waited for its user's limits.
-    pub(crate) rate_wait: std::time::Duration,
+    /// The time for which the next command has waited for the feed.
+    pub(crate) waited: std::time::Duration,
 }
 
 impl Pipeline {
     /// Returns a function for the time at which the next command began to wait. Reads do not call
     /// it, and so save reading the clock.
     fn take_start(&mut self) -> impl FnOnce() -> Instant + use<> {
-        let waited = std::mem::take(&mut self.rate_wait);
+        let waited = std::mem::take(&mut self.waited);
         move || Instant::now() - waited
     }
 
@@ -509,21 +498,4 @@ pub(crate) fn random() -> u64 {
 pub(crate) fn now_us() -> i64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     since.map_or(0, |since| since.as_micros() as i64)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_wait_for_the_rate_counts_toward_the_time_limit_of_one_write() {
-        let rate_wait = crate::limits::RATE_WAIT_MAX;
-        let mut pipeline = Pipeline {
-            rate_wait,
-            ..Pipeline::default()
-        };
-        assert!(pipeline.take_start()().elapsed() >= rate_wait);
-        let before = Instant::now();
-        assert!(pipeline.take_start()() >= before);
-    }
 }

@@ -1,6 +1,6 @@
 //! The time limit of a command. A Redis client that gets no reply sends its command again, so every
 //! command must end before that, with a result or with an error that states its outcome.
-//! Only blocking pops and their follow-ups take longer, and they notice a client that gives up.
+//! Only blocking pops and repeatable writes take longer, and they notice a client that gives up.
 
 use std::time::Duration;
 

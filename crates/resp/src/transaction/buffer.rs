@@ -311,6 +311,7 @@ impl<'a> Buffer<'a> {
     pub(crate) fn put(&mut self, key: &Bytes, value: Bytes, ttl: Ttl) {
         self.work_bytes += value.len();
         self.note_growth(key, key.len() + value.len(), self.known_bytes(key));
+        self.note_produced();
         self.set(key, Some(value), ttl);
     }
 
@@ -335,6 +336,7 @@ impl<'a> Buffer<'a> {
         let length = value.len();
         self.work_bytes += length.saturating_sub(before);
         self.note_growth(key, key.len() + length, old_bytes);
+        self.note_produced();
         self.set(key, Some(value.freeze()), Ttl::Kept);
         length
     }

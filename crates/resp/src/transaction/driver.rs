@@ -132,7 +132,6 @@ impl Driver {
         let bytes = |text: &&str| Bytes::copy_from_slice(text.as_bytes());
         let database = Database::default();
         let eval = Eval {
-            cancellation: None,
             script: Script::new(bytes(&source)).into(),
             database,
             keys: keys.iter().map(bytes).collect(),

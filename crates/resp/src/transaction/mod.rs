@@ -3,21 +3,15 @@
 //! The units of a group run one after the other against one buffer. Their replies are valid if the
 //! commit's conditions hold; the group then takes effect in that order, at the commit's position.
 
-mod bookkeeping;
 mod buffer;
-mod celery;
 mod commit;
 mod context;
 mod detached;
 #[cfg(test)]
 pub(crate) mod driver;
 pub(crate) mod events;
-mod job_size;
-mod jobs;
 mod rows;
-mod rq;
 mod script;
-mod sidekiq;
 mod space;
 #[cfg(test)]
 mod tests;
@@ -30,18 +24,12 @@ use catena_proto::ids::Seq;
 use catena_proto::internal::turn::is_stamp;
 
 pub(crate) use self::buffer::{Buffer, Needs, Ttl};
-pub(crate) use self::celery::{id_in_protocol_1, popped_celery_tag};
 pub(crate) use self::commit::Commit;
 pub(crate) use self::context::Context;
 pub(crate) use self::events::Class;
-pub(crate) use self::job_size::check_job_size;
 pub(crate) use self::rows::{Expiry, Pattern, ReadTime, Row, Rows};
-pub(crate) use self::rq::is_rq_queue;
 pub(crate) use self::script::{RowSource, ScriptClock, Scripting};
-pub(crate) use self::sidekiq::{
-    endangers_jobs, has_sidekiq_job, is_requeue, may_store_jobs, sidekiq_id,
-};
-pub(crate) use self::space::{Space, Wrote};
+pub(crate) use self::space::Space;
 pub(crate) use self::unit::{Eval, Exec, Unit};
 use crate::collection::Refusal;
 use crate::commands::Call;
@@ -54,8 +42,6 @@ use crate::reply::Reply;
 pub(crate) struct Run {
     /// The replies of the first units, at least one. The other units have not run.
     pub(crate) replies: Vec<Reply>,
-    /// For each reply, what its unit wrote.
-    pub(crate) wrote: Vec<Wrote>,
     /// For each reply, the account of its unit.
     pub(crate) space: Vec<Space>,
     pub(crate) commit: Commit,
@@ -92,8 +78,7 @@ pub(crate) fn run<'a>(
     let (mut scripting, source) = scripts.unzip();
     let mut buffer = Buffer::new(rows, context);
     buffer.source = source;
-    let (mut replies, mut wrote, mut bytes) = (Vec::new(), Vec::new(), 0);
-    let mut space = Vec::new();
+    let (mut replies, mut space, mut bytes) = (Vec::new(), Vec::new(), 0);
     for (index, unit) in units.iter().enumerate() {
         let writes = buffer.writes;
         let reply = match run_unit(unit, &mut buffer, &mut scripting) {
@@ -112,9 +97,7 @@ pub(crate) fn run<'a>(
         }
         bytes += weight;
         replies.push(reply);
-        let (written, account) = buffer.take_wrote(buffer.writes > writes);
-        wrote.push(written);
-        space.push(account);
+        space.push(buffer.take_space(buffer.writes > writes));
         let is_slow = scripting
             .as_mut()
             .is_some_and(|scripting| scripting.clock.is_slice_over());
@@ -136,7 +119,6 @@ pub(crate) fn run<'a>(
     Ok(Run {
         bytes: bytes + commit.plan.staged_bytes + commit.bytes().saturating_sub(argument_bytes),
         replies,
-        wrote,
         space,
         commit,
     })
@@ -178,7 +160,6 @@ pub(crate) fn read(
 
 /// Runs a command, unless the run is too large for it.
 fn run_call(call: &Call, buffer: &mut Buffer<'_>) -> Option<Reply> {
-    buffer.space.shape.add(call);
     buffer
         .begin_command(call.args().len())
         .then(|| call.run(buffer))
@@ -205,7 +186,6 @@ fn run_unit(
     let reply = match unit {
         Unit::Ready(reply) => reply.clone(),
         Unit::Call(call) => run_call(call, buffer).ok_or(Stop::TooLarge)?,
-        _ if unit.cancellation().is_some_and(|state| state.is_canceled()) => Reply::Null,
         Unit::Eval(eval) => {
             let scripting = scripting.as_mut().ok_or(Stop::Script(Aborted::ByHost))?;
             scripting.run(eval, buffer).map_err(Stop::Script)?

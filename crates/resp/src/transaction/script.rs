@@ -70,20 +70,8 @@ struct ScriptHost<'a, 'rows> {
     has_left_out: bool,
 }
 
-/// Makes `SUNIONSTORE {K}K K` keep the members of its destination.
-///
-/// With that command, Symfony lists the deletes that were [left out](ErrorKind::LeftOut) for its
-/// client. Replacing the list of an unfinished invalidation would leave its items in the cache.
-fn keep_left_deletes(args: &mut Vec<Bytes>) {
-    if let [_, list, tag] = &args[..]
-        && **list == [b"{", &tag[..], b"}", tag].concat()
-    {
-        args.push(list.clone());
-    }
-}
-
 impl ScriptHost<'_, '_> {
-    fn try_call(&mut self, mut args: Vec<Bytes>) -> Result<Reply, Reply> {
+    fn try_call(&mut self, args: Vec<Bytes>) -> Result<Reply, Reply> {
         let spec = commands::find(&args[0]);
         let bad_subcommand = spec.and_then(|spec| BadSubcommand::find(spec, &args));
         let Some(spec) = spec.filter(|_| bad_subcommand != Some(BadSubcommand::Unknown)) else {
@@ -107,9 +95,6 @@ impl ScriptHost<'_, '_> {
             )),
             Handler::Data(..) => {
                 check_in_script(spec, &args)?;
-                if spec.name == "sunionstore" {
-                    keep_left_deletes(&mut args);
-                }
                 let call = Call::new(spec, args, self.database)?;
                 self.check_room(&call)?;
                 self.fetch_rows(&call);

@@ -31,7 +31,6 @@ pub(crate) struct Eval {
     pub(crate) is_read_only: bool,
     /// The rows that the user may list with `KEYS`, in any database.
     pub(crate) readable: Vec<KeyRange>,
-    pub(crate) cancellation: Option<Arc<Cancellation>>,
 }
 
 #[derive(Clone, Debug)]
@@ -54,15 +53,14 @@ impl Exec {
 }
 
 impl Unit {
-    /// Returns a copy that does nothing and replies with null once it is canceled. Its
-    /// commit may outlast the time limit.
+    /// Returns a copy of a command or a block with the long time limit, and the signals of its
+    /// connection.
     pub(crate) fn cancelable(&self, cancellation: &Arc<Cancellation>) -> Self {
         let mut unit = self.clone();
         match &mut unit {
             Self::Call(call) => call.set_cancellation(cancellation),
             Self::Exec(exec) => exec.cancellation = Some(Arc::clone(cancellation)),
-            Self::Eval(eval) => Arc::make_mut(eval).cancellation = Some(Arc::clone(cancellation)),
-            Self::Ready(_) => {}
+            Self::Eval(_) | Self::Ready(_) => {}
         }
         unit
     }
@@ -71,8 +69,18 @@ impl Unit {
         match self {
             Self::Call(call) => call.cancellation(),
             Self::Exec(exec) => exec.cancellation.as_ref(),
-            Self::Eval(eval) => eval.cancellation.as_ref(),
-            Self::Ready(_) => None,
+            Self::Eval(_) | Self::Ready(_) => None,
+        }
+    }
+
+    /// Returns true for a [repeatable](Call::is_repeatable) write, or a block of only those.
+    pub(crate) fn is_repeatable(&self) -> bool {
+        match self {
+            Self::Call(call) => call.is_repeatable(),
+            Self::Exec(exec) => {
+                !exec.units.is_empty() && exec.units.iter().all(Self::is_repeatable)
+            }
+            Self::Eval(_) | Self::Ready(_) => false,
         }
     }
 
@@ -127,23 +135,6 @@ impl Unit {
             }
             Self::Exec(exec) => exec.units.iter().map(Self::bytes).sum(),
             Self::Ready(reply) => reply.weight(),
-        }
-    }
-
-    /// Returns the command, or the first one of the block.
-    pub(super) fn first_call(&self) -> Option<&Call> {
-        match self {
-            Self::Call(call) => Some(call),
-            Self::Exec(exec) => exec.units.first()?.first_call(),
-            Self::Eval(_) | Self::Ready(_) => None,
-        }
-    }
-
-    pub(super) fn first_call_mut(&mut self) -> Option<&mut Call> {
-        match self {
-            Self::Call(call) => Some(call),
-            Self::Exec(exec) => exec.units.first_mut()?.first_call_mut(),
-            Self::Eval(_) | Self::Ready(_) => None,
         }
     }
 

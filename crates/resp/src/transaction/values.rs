@@ -58,6 +58,9 @@ impl<'a> Buffer<'a> {
             self.close(from, draft.clone(), false);
             self.delete(to);
             self.note_growth(to, to.len() + draft.size().1 as usize, 0);
+            if kind.is_queue() {
+                self.note_produced();
+            }
             self.close(to, draft, true);
             self.set_ttl(to, ttl);
         }

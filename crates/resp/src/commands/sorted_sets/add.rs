@@ -67,6 +67,12 @@ impl Options {
     }
 }
 
+/// Returns true if a `ZADD` has the option `INCR`.
+pub(in crate::commands) fn increments(args: &[Bytes]) -> bool {
+    let mut options = Options::default();
+    options.parse(&args[2..]).is_ok() && options.increments
+}
+
 pub(super) fn zadd(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
     add(buffer, args, Options::default())
 }

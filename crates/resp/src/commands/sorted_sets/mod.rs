@@ -11,6 +11,7 @@ mod tests;
 
 use bytes::Bytes;
 
+pub(super) use self::add::increments;
 use self::algebra::{Output, combine, store_keys};
 use self::entry::{Entry, INDEX};
 pub(super) use self::entry::{by_rank, decode_score, unindex};
@@ -39,7 +40,7 @@ pub(super) static COMMANDS: &[Spec] = &[
     spec("bzmpop", -5, Keys::Found(counted_keys::<2>), Data(Update, bzmpop)),
     spec("bzpopmax", -3, Keys::Between(1, -2), Data(Update, |buffer, args| blocking_pop(buffer, args, Backward))),
     spec("bzpopmin", -3, Keys::Between(1, -2), Data(Update, |buffer, args| blocking_pop(buffer, args, Forward))),
-    spec("zadd", -4, Keys::First, Data(Update, add::zadd)),
+    spec("zadd", -4, Keys::First, Data(Update, add::zadd)).repeatable(),
     spec("zcard", 2, Keys::First, Data(Read, |buffer, args| members::count(buffer, args, SortedSet))),
     spec("zcount", 4, Keys::First, Data(Read, |buffer, args| count(buffer, args, By::Score))),
     spec("zdiff", -3, COUNTED, Data(Read, |buffer, args| combine(buffer, args, Difference, Output::Members))),
@@ -59,7 +60,7 @@ pub(super) static COMMANDS: &[Spec] = &[
     spec("zrangebyscore", -4, Keys::First, Data(Read, |buffer, args| range_by(buffer, args, By::Score, Forward))),
     spec("zrangestore", -5, Keys::FirstTwo, Data(Update, zrangestore)),
     spec("zrank", 3, Keys::First, Data(Read, |buffer, args| rank(buffer, args, Forward))),
-    spec("zrem", -3, Keys::First, Data(Update, |buffer, args| members::remove(buffer, args, SortedSet, "zrem"))),
+    spec("zrem", -3, Keys::First, Data(Update, |buffer, args| members::remove(buffer, args, SortedSet, "zrem"))).repeatable(),
     spec("zremrangebylex", 4, Keys::First, Data(Update, |buffer, args| remove(buffer, args, By::Lex))),
     spec("zremrangebyrank", 4, Keys::First, Data(Update, |buffer, args| remove(buffer, args, By::Rank))),
     spec("zremrangebyscore", 4, Keys::First, Data(Update, |buffer, args| remove(buffer, args, By::Score))),

@@ -181,7 +181,6 @@ pub(super) fn xautoclaim(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
 
 fn finish(buffer: &mut Buffer<'_>, key: &Bytes, group: &Group, claimed: Vec<Reply>) -> Reply {
     if !claimed.is_empty() {
-        buffer.use_reserve();
         group.notify(buffer, key);
     }
     Reply::Array(claimed)

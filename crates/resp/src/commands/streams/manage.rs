@@ -91,8 +91,6 @@ pub(super) fn xgroup(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
             }
             group.touch(&mut stream, name);
             group.save(stream);
-            // Some workers register before they read.
-            buffer.use_reserve();
             ("xgroup-createconsumer", Reply::Integer(1))
         }
         ("delconsumer", Some(mut group), [name]) => {

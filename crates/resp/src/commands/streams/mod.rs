@@ -33,6 +33,7 @@ use bytes::Bytes;
 
 use self::group::Group;
 pub(crate) use self::reads::check_in_script;
+pub(super) use self::reads::has_block;
 use self::stream::Stream;
 use super::Effect::{Read, Update};
 use super::Handler::Data;

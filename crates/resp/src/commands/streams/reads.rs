@@ -73,6 +73,11 @@ struct Request<'a> {
     ids: &'a [Bytes],
 }
 
+/// Returns true if an `XREAD` or `XREADGROUP` has the option `BLOCK`.
+pub(in crate::commands) fn has_block(args: &[Bytes]) -> bool {
+    Request::parse(args, true).is_ok_and(|request| request.block_ms.is_some())
+}
+
 impl<'a> Request<'a> {
     fn parse(args: &'a [Bytes], allows_block: bool) -> Result<Self, Reply> {
         let mut request = Self {
@@ -260,7 +265,6 @@ pub(super) fn xreadgroup(buffer: &mut Buffer<'_>, args: &[Bytes]) -> Outcome {
             group.touch(&mut stream, consumer);
             group.save(stream);
             group.notify(buffer, row);
-            buffer.use_reserve();
             served.push((Reply::Bulk(key_of(row)), Entry::replies(entries)));
         } else if stream.collection.has_guessed() {
             // This reads the consumer together with the entries.

@@ -11,7 +11,7 @@ use catena_proto::internal::turn::is_stamp;
 use super::step::Rerun;
 use super::{Attempt, Transaction};
 use crate::generations::Build;
-use crate::limits::{GROUP_OPS_MAX, POP_TIMEOUT, SETTLE_TIMEOUT};
+use crate::limits::{GROUP_OPS_MAX, LONG_RETRY_TIMEOUT, SETTLE_TIMEOUT};
 use crate::reply::Reply;
 use crate::store::failure::Failure;
 use crate::store::shards::Shards;
@@ -53,17 +53,13 @@ impl Transaction<'_> {
         let mut batch = builds
             .iter()
             .fold(batch, |batch, build| build.finish(batch));
-        if self.takes_jobs() {
-            let keys = Box::pin(self.keys_beside_records()).await?;
-            batch = keys.into_iter().fold(batch, Batch::read);
-        }
-        if let Some(reserve) = self.reserve() {
+        if let Some(reserve) = self.reserve {
             batch = use_reserve(batch, reserve);
         }
         let batch = match self.cancellations().next() {
             // A large batch holds one of a few permits, which other shards need.
-            Some(_) if is_large => retry_for(batch, POP_TIMEOUT),
-            Some(_) => settle_for(retry_for(batch, POP_TIMEOUT), SETTLE_TIMEOUT),
+            Some(_) if is_large => retry_for(batch, LONG_RETRY_TIMEOUT),
+            Some(_) => settle_for(retry_for(batch, LONG_RETRY_TIMEOUT), SETTLE_TIMEOUT),
             None => retry_for(batch, self.limit.batch_timeout()),
         };
         // The batch would otherwise wait behind its own turn.

@@ -3,9 +3,8 @@
 mod commit;
 mod contention;
 mod direct;
+mod patient;
 mod pin;
-mod pops;
-mod records;
 mod room;
 mod run;
 mod stage;
@@ -14,7 +13,6 @@ mod step;
 mod suspend;
 mod turn;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,18 +23,19 @@ use catena_proto::internal::transaction::SHARDS_AT_LEVEL_4_MAX;
 use tokio::time::Instant;
 
 use self::contention::Contention;
+pub(super) use self::patient::LongCommits;
 use self::pin::Tears;
 use self::step::{Progress, Rerun, Room, Step};
 use self::suspend::Discovery;
 use super::failure::Failure;
 use super::load::{Loader, patiently};
 use super::time_limit::{GRACE, TimeLimit};
-use super::{Executor, Meter, random};
+use super::{Executor, random};
 use crate::collection::Refusal;
-use crate::commands::quoted;
+use crate::commands::{Cancellation, quoted};
 use crate::reply::Reply;
 use crate::transaction::events::is_notification_row;
-use crate::transaction::{self, Rows, Run, Space, Unit, Void, Wrote};
+use crate::transaction::{self, Rows, Run, Space, Unit, Void};
 
 /// Interval at which a user who may not delete an expired row checks whether the head has.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -56,9 +55,6 @@ pub(super) struct Start {
     pub(super) is_counting: bool,
     /// Rows that need no read.
     pub(super) assumed: Rows,
-    /// The connections of the units, in order, each with its number of units. Any further units are
-    /// the executor's.
-    pub(super) senders: Vec<(usize, Arc<Meter>)>,
 }
 
 /// The result of a transaction.
@@ -100,12 +96,8 @@ struct Transaction<'a> {
     has_retried_script: bool,
     /// True once a script was too large with all its deletes.
     leaves_deletes_out: bool,
-    /// The result of the last run: what each unit wrote.
-    wrote: Vec<Wrote>,
-    /// See [`Run::space`].
+    /// The account of each unit, once the last run is being committed.
     space: Vec<Space>,
-    /// See [`Start::senders`].
-    senders: Vec<(usize, Arc<Meter>)>,
     /// True if the last batch had notifications.
     has_notifications: bool,
     room: Room,
@@ -153,9 +145,7 @@ impl Executor {
             discovery: Discovery::Guessing,
             has_retried_script: false,
             leaves_deletes_out: false,
-            wrote: Vec::new(),
             space: Vec::new(),
-            senders: start.senders,
             has_notifications: false,
             room: Room::Ordinary,
             reserve: None,
@@ -227,7 +217,7 @@ impl<'a> Transaction<'a> {
                 self.count = 1;
                 break Failure::TooLarge;
             }
-            self.wrote.clear();
+            self.space.clear();
             let step = match self.attempt().await {
                 Ok(Attempt::Done(replies)) => return Ok(replies),
                 Ok(Attempt::Again(reason)) => {
@@ -323,10 +313,8 @@ impl<'a> Transaction<'a> {
 
     /// Returns the replies of the attempted units after `failure`.
     fn error_replies(&self, failure: &Failure) -> Vec<Reply> {
-        let fail = |(index, unit)| match self.wrote.get(index) {
-            Some(Wrote::Changes | Wrote::Step(_) | Wrote::Data(_)) => {
-                self.executor.fail(unit, failure)
-            }
+        let fail = |(index, unit): (usize, _)| match self.space.get(index) {
+            Some(space) if space.has_written => self.executor.fail(unit, failure),
             // A unit that wrote nothing may safely be sent again, whatever became of the group's
             // batch.
             _ => self.executor.fail(unit, &failure.of_read()),
@@ -352,7 +340,6 @@ impl<'a> Transaction<'a> {
         // A run stops early at the limits of a group, and its batch covers only the units that ran.
         self.count = run.replies.len();
         self.loader.charge(run.bytes)?;
-        self.note_recorders(&run.space);
         // All rows were current at one time during the command, so a commit would prove nothing
         // more.
         if run.commit.changes.is_empty() && run.commit.is_snapshot {
@@ -395,9 +382,11 @@ impl<'a> Transaction<'a> {
             }
         }
         self.executor.meter.add_rows(run.commit.ops(), run.bytes);
-        self.wrote = std::mem::take(&mut run.wrote);
         self.space = std::mem::take(&mut run.space);
-        self.reserve = self.choose_reserve();
+        self.reserve = match self.room {
+            Room::Ordinary => None,
+            Room::Reserve | Room::WithoutNotifications => self.common_reserve(),
+        };
         let builds = if run.commit.plan.generations.is_empty() {
             Vec::new()
         } else {
@@ -408,7 +397,8 @@ impl<'a> Transaction<'a> {
         let deletes_expired = run.commit.expired > 0;
         let is_impatient = self.gives_way();
         // The run may be long ago, after a wait for a generation or a permit.
-        if self.cancellations().any(|state| state.is_closed()) {
+        let is_unwanted = |state: &Cancellation| state.is_canceled() && state.is_abandoned();
+        if self.cancellations().any(|state| is_unwanted(state)) {
             return Ok(Attempt::Again(Rerun::Canceled));
         }
         let result = if self.cancellations().next().is_some() {
@@ -419,10 +409,7 @@ impl<'a> Transaction<'a> {
                 .await
         };
         match result {
-            Ok(Attempt::Done(_)) => {
-                self.executor.resources.counters.commits.increment();
-                self.settle();
-            }
+            Ok(Attempt::Done(_)) => self.executor.resources.counters.commits.increment(),
             // The delete was the listener's and not the user's, so a reader must not be refused for
             // it.
             Err(failure) if failure.is_denied() && deletes_expired => {

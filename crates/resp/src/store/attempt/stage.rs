@@ -62,7 +62,7 @@ impl Transaction<'_> {
     }
 
     async fn begin_builds(&self, generations: &[NewGeneration]) -> Result<Vec<Build>, Failure> {
-        let (mut builds, uses_reserve) = (Vec::new(), self.reserve().is_some());
+        let (mut builds, uses_reserve) = (Vec::new(), self.reserve.is_some());
         for together in generations.chunks(CONCURRENT_BUILDS_MAX) {
             let mut begun = Vec::new();
             for new in together {

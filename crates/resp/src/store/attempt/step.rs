@@ -23,7 +23,7 @@ pub(super) enum Rerun {
     WatchEnded,
     /// The user may not delete an expired row, and has waited for the head to do so.
     ExpiredRow,
-    /// The connection of a blocking pop or a follow-up has closed.
+    /// The connection of a blocking command has closed.
     Canceled,
 }
 
@@ -53,9 +53,8 @@ pub(super) struct Progress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Room {
     Ordinary,
-    /// The workers' reserve. Steps that add nothing get both margins at once.
-    FirstMargin,
-    SecondMargin,
+    /// The reserve that all its units may use.
+    Reserve,
     /// The same, without the rows of keyspace notifications.
     WithoutNotifications,
 }

@@ -11,7 +11,6 @@ use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use catena_client::{Cause, Error};
@@ -22,11 +21,12 @@ use tokio::time::Instant;
 use self::gather::Gathering;
 pub(super) use self::table::Lanes;
 use self::table::{Admission, Awaited, Company};
+use super::Executor;
 use super::attempt::Start;
 use super::failure::Failure;
 use super::time_limit::TimeLimit;
-use super::{Executor, Meter};
-use crate::limits::{GROUP_BYTES_MAX, GROUP_OPS_MAX, POP_TIMEOUT, RETRY_TIMEOUT};
+use crate::commands::Cancellation;
+use crate::limits::{GROUP_BYTES_MAX, GROUP_OPS_MAX, LONG_RETRY_TIMEOUT, RETRY_TIMEOUT};
 use crate::reply::Reply;
 use crate::transaction::Unit;
 
@@ -48,7 +48,6 @@ pub(super) struct Done {
 struct Job {
     /// The task of the connection.
     client: Option<task::Id>,
-    meter: Arc<Meter>,
     units: Vec<Unit>,
     ops: usize,
     bytes: usize,
@@ -137,17 +136,14 @@ impl Executor {
             Some(shard) => Company::Shard(shard),
             None => Company::Shards(store.shards_named_by(&units).into_keys().collect()),
         };
-        let is_limited = units[0].cancellation().is_none();
-        let (id, claims) = match store
-            .0
-            .lanes
-            .admit(&mut units, &company, since, &self.meter)
-        {
+        // A blocking command needs its outcome even if its client has gone.
+        let is_limited = !matches!(&units[0], Unit::Call(call) if call.may_block());
+        let signal = units[0].cancellation().cloned();
+        let (id, claims) = match store.0.lanes.admit(&mut units, &company, since) {
             Admission::First(id, claims) => (id, claims),
             Admission::Queued(done) => {
-                let done = if is_limited && store.0.queues.has_long_commits.load(Ordering::Relaxed)
-                {
-                    Box::pin(self.await_within_limit(done, since)).await
+                let done = if is_limited && store.0.long_commits.has_begun_any() {
+                    Box::pin(self.await_within_limit(done, since, signal)).await
                 } else {
                     done.await.map_err(|_| task_ended())
                 };
@@ -166,14 +162,20 @@ impl Executor {
         Box::pin(self.run_first((id, claims), is_isolated, units, since)).await
     }
 
-    /// Waits for a job. The long commit of a worker in its group, or before it, must not delay its
-    /// reply until its client sends it again.
+    /// Waits for a job. A long commit of its group, or before it, must not delay its reply
+    /// beyond its own time limit. A job with a `signal` has the long limit until it is abandoned.
     async fn await_within_limit(
         &self,
         mut done: oneshot::Receiver<Done>,
         since: Instant,
+        signal: Option<Arc<Cancellation>>,
     ) -> Result<Done, Cause> {
-        while !(self.store.0.queues.has_overdue_commit() && self.is_late(since, Instant::now())) {
+        let is_over = || {
+            self.store.0.long_commits.has_overdue()
+                && self.is_late(since, Instant::now())
+                && signal.as_ref().is_none_or(|signal| signal.is_abandoned())
+        };
+        while !is_over() {
             if let Ok(done) = tokio::time::timeout(OVERDUE_POLL_INTERVAL, &mut done).await {
                 return done.map_err(|_| task_ended());
             }
@@ -260,7 +262,7 @@ impl<'a> Runner<'a> {
     /// Waits for a group until its batch is no longer retried, and then passes the lane on. The
     /// outcome may take as long as an outage, and the waiting jobs would pile up meanwhile.
     async fn keep_lane_for<T>(&mut self, group: impl Future<Output = T>) -> Option<T> {
-        let done = tokio::time::timeout(POP_TIMEOUT, group).await.ok();
+        let done = tokio::time::timeout(LONG_RETRY_TIMEOUT, group).await.ok();
         if done.is_none() {
             let lane = Lane {
                 id: self.lane.id,
@@ -360,8 +362,6 @@ async fn drive(mut executor: Executor, lane: Lane) {
     let Some(since) = jobs.front().map(|job| job.since) else {
         return;
     };
-    let meters = jobs.iter().map(|job| Arc::clone(&job.meter));
-    runner.lane.next.senders = lengths.iter().copied().zip(meters).collect();
     let mut replies = runner.transact(&mut units, since).await.into_iter();
     let was_blocked = replies.len() == 0;
     let unit_cost = executor.meter.take() / replies.len().max(1);

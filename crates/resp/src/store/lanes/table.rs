@@ -8,7 +8,6 @@
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher, Hash, Hasher, RandomState};
-use std::sync::Arc;
 
 use catena_client::ShardId;
 use parking_lot::{Mutex, MutexGuard};
@@ -19,7 +18,7 @@ use tokio::time::Instant;
 use super::{Done, Job};
 use crate::commands::Effect;
 use crate::limits::GROUP_OPS_MAX;
-use crate::store::fairness::{Meter, cost_of};
+use crate::store::fairness::cost_of;
 use crate::transaction::Unit;
 
 /// Claims from which overwrites of different rows share commits. With fewer, waiting for a lane
@@ -174,7 +173,6 @@ impl Lanes {
         units: &mut Vec<Unit>,
         company: &Company,
         since: Instant,
-        meter: &Arc<Meter>,
     ) -> Admission {
         // Overwrites cannot conflict, so they claim only one row, to share commits on a hot key.
         let (mut claims, mut others) = (Vec::new(), Vec::new());
@@ -225,7 +223,6 @@ impl Lanes {
         let ((done, receiver), client) = (oneshot::channel(), task::try_id());
         state.waiting.entry(lane).or_default().push_back(Job {
             client,
-            meter: Arc::clone(meter),
             ops: units.iter().map(Unit::ops).sum(),
             bytes: units.iter().map(Unit::bytes).sum(),
             units: std::mem::take(units),
@@ -261,12 +258,7 @@ mod tests {
 
     /// Returns the claims of a job that starts a lane, or `None` if it waits in one.
     fn admit(lanes: &Lanes, line: &str, company: &Company) -> Option<Vec<u64>> {
-        match lanes.admit(
-            &mut vec![unit(line)],
-            company,
-            Instant::now(),
-            &Arc::default(),
-        ) {
+        match lanes.admit(&mut vec![unit(line)], company, Instant::now()) {
             Admission::First(_, claims) => Some(claims),
             Admission::Queued(_) => None,
         }
@@ -331,12 +323,7 @@ mod tests {
             .expect("a runtime");
         for (dispensable, keeps_waiting) in [(0, true), (1, false)] {
             let lanes = Lanes::default();
-            let first = lanes.admit(
-                &mut vec![unit("incr k")],
-                &FIRST_SHARD,
-                Instant::now(),
-                &Arc::default(),
-            );
+            let first = lanes.admit(&mut vec![unit("incr k")], &FIRST_SHARD, Instant::now());
             let Admission::First(lane, _) = first else {
                 panic!("no lane has the key");
             };

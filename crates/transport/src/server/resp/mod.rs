@@ -36,8 +36,6 @@ pub(crate) const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
 const FULL: &str = "-ERR max number of clients reached\r\n";
 const TLS_REQUIRED: &str = "-ERR this port requires TLS, but the connection is plaintext: connect \
     with TLS and the cluster's CA certificate\r\n";
-const CUT_OFF: &str = "-UNAVAILABLE this node is cut off from its cluster, or a restore has not \
-                       finished: use another node, or try again later\r\n";
 const TLS_OFF: &str = "-ERR TLS is off on this node: connect in plaintext\r\n";
 
 /// The connection limits of the port.
@@ -61,11 +59,6 @@ pub trait RespService: Send + Sync {
 
     /// Counts a connection beyond [`RespLimits::clients_max`].
     fn record_rejection(&self);
-
-    /// Returns true if the node can serve no command, so that new connections are refused.
-    fn is_cut_off(&self) -> bool {
-        false
-    }
 
     /// Returns true if clients may connect and send their passwords without TLS.
     #[doc(hidden)]
@@ -141,9 +134,6 @@ impl RespPort {
             && (security.admit(&info.presented, Rule::Data, &HeaderMap::new())).is_err()
         {
             return refuse(connection, TLS_REQUIRED).await;
-        }
-        if self.service.is_cut_off() {
-            return refuse(connection, CUT_OFF).await;
         }
         let login = Login::new(security, info);
         Some(self.service.serve(connection, from, login))
