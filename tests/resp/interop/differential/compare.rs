@@ -80,13 +80,14 @@ impl Rule {
     }
 }
 
-/// Describes the difference between two replies, if there is one. Times may differ by `tolerance`.
-pub(super) fn difference(
+/// Returns two replies without the parts that may differ, unless they then agree. Times may differ by
+/// `tolerance`.
+pub(super) fn disagreement(
     rule: Rule,
     redis: &Value,
     catena: &Value,
     tolerance: Duration,
-) -> Option<String> {
+) -> Option<[Value; 2]> {
     let bound = match rule {
         Rule::Seconds => u128::from(tolerance.as_secs()) + 1,
         Rule::Milliseconds => tolerance.as_millis(),
@@ -101,8 +102,18 @@ pub(super) fn difference(
         }
         _ => redis == catena,
     };
-    (!agrees).then(|| {
-        let [redis, catena] = [redis, catena].map(|reply| format!("{reply:?}"));
+    (!agrees).then_some([redis, catena])
+}
+
+/// Describes the [`disagreement`] of two replies, if there is one.
+pub(super) fn difference(
+    rule: Rule,
+    redis: &Value,
+    catena: &Value,
+    tolerance: Duration,
+) -> Option<String> {
+    disagreement(rule, redis, catena, tolerance).map(|replies| {
+        let [redis, catena] = replies.map(|reply| format!("{reply:?}"));
         let pairs = redis.chars().zip(catena.chars());
         let equal = pairs.take_while(|(left, right)| left == right).count();
         let start = equal.saturating_sub(CONTEXT_LETTERS);

@@ -16,6 +16,7 @@
 //! | `;` | The start of another command |
 //! | `!` | The arguments so far are never left out |
 //! | `=>rule` | The [`Rule`] of the command |
+//! | ``` `text <name>` ``` | One argument, which may have quotes, with an alternative for each name |
 //! | Others, and `"quoted text"` | Themselves, with `%XX` for a byte. Keywords get a random case |
 //!
 //! No reply may depend on when a command runs. So an expiry is in the past or far in the future,
@@ -71,6 +72,10 @@ impl Grammar {
             position: 0,
             chosen: BTreeMap::new(),
         }
+    }
+
+    pub(super) fn defines(&self, name: &str) -> bool {
+        self.alternatives.contains_key(name)
     }
 
     /// Returns the commands of one action, which must not be separated.
@@ -141,6 +146,14 @@ impl Grammar {
         if word.starts_with('"') {
             return unescape(word.trim_matches('"'));
         }
+        if let Some(template) = word.strip_prefix('`') {
+            let parts = template.trim_end_matches('`').split(['<', '>']).enumerate();
+            let part = |(index, text): (usize, &str)| match index % 2 {
+                0 => text.into(),
+                _ => self.argument(text),
+            };
+            return Vec::from_iter(parts.map(part)).concat();
+        }
         if let Some((first, rest)) = word.split_once('&') {
             return [self.argument(first), self.argument(rest)].concat();
         }
@@ -194,12 +207,16 @@ impl Grammar {
     }
 }
 
-/// Splits a line at the spaces outside quotes.
+/// Splits a line at the spaces outside quotes and backticks.
 fn words(line: &str) -> Vec<String> {
-    let mut is_quoted = false;
+    let mut quote = None;
     let words = line.split(|letter| {
-        is_quoted ^= letter == '"';
-        letter == ' ' && !is_quoted
+        match quote {
+            None if matches!(letter, '"' | '`') => quote = Some(letter),
+            Some(opening) if letter == opening => quote = None,
+            _ => {}
+        }
+        letter == ' ' && quote.is_none()
     });
     words.map(String::from).collect()
 }

@@ -2,17 +2,19 @@
 //!
 //! `CATENA_TEST_SEED` is the first seed and `CATENA_TEST_SEEDS` the number of seeds of each family.
 //! `CATENA_TEST_FAMILY` selects one family. Each run uses two connections. With an even seed they
-//! go to different nodes, and with an odd one the keyspace notifications are compared too.
+//! go to different nodes, and with an odd one the keyspace notifications are compared too. The family
+//! `jobs` instead has [`visits`], whose connections close, time out and stop in mid-command.
 
 mod command;
 mod compare;
 mod grammar;
 mod observer;
 mod steps;
+mod visits;
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
@@ -24,12 +26,14 @@ use self::command::{Command, abridged};
 use self::compare::{Rule, difference};
 use self::grammar::Grammar;
 use self::observer::Observer;
-use self::steps::Step;
+use self::steps::{Event, Step};
 use crate::harness::daemon::Daemon;
 use crate::harness::wire::{self, Connection, Value};
 use crate::harness::{Cluster, tools};
 
-const FAMILIES: [&str; 9] = [
+/// `jobs` comes first, so that the others notice a write of its visits that arrives seconds later.
+const FAMILIES: [&str; 10] = [
+    "jobs",
     "strings",
     "sets",
     "sorted-sets",
@@ -82,9 +86,10 @@ fn random_commands_get_the_same_replies_as_from_redis() {
         for seed in first..first + seeds {
             let outcome = (0..ATTEMPTS_MAX).find_map(|_| {
                 let mut current = setup.take().or_else(|| Setup::start(&socket))?;
-                let outcome = current.run(&socket, family, seed)?;
-                setup = Some(current);
-                Some(outcome)
+                let (commands, differences) = current.run(&socket, family, seed)?;
+                // A late write of a failed seed must not fail the next one.
+                setup = differences.is_empty().then_some(current);
+                Some((commands, differences))
             });
             let (commands, differences) =
                 outcome.unwrap_or_else(|| (0, vec!["every attempt has timed out".into()]));
@@ -104,13 +109,11 @@ fn random_commands_get_the_same_replies_as_from_redis() {
     assert_eq!(failed, 0, "the seeds above have differences");
 }
 
-fn connect_to_redis(path: &Path) -> [Connection<UnixStream>; 2] {
-    [(); 2].map(|()| {
-        let socket = UnixStream::connect(path).expect("Redis accepts");
-        let timeout = socket.set_read_timeout(Some(WAIT_TIMEOUT));
-        timeout.expect("the socket is open");
-        Connection::over(socket)
-    })
+fn connect_to_redis(path: &Path) -> Connection<UnixStream> {
+    let socket = UnixStream::connect(path).expect("Redis accepts");
+    let timeout = socket.set_read_timeout(Some(WAIT_TIMEOUT));
+    timeout.expect("the socket is open");
+    Connection::over(socket)
 }
 
 /// A cluster, and the observers of both servers.
@@ -126,29 +129,37 @@ impl Setup {
         let connections = [cluster.resp_addr(1); 2].map(Connection::open_when_serving);
         Some(Self {
             cluster,
-            redis: Observer::new(connect_to_redis(socket))?,
+            redis: Observer::new([socket; 2].map(connect_to_redis))?,
             catena: Observer::new(connections)?,
         })
     }
 
     /// Returns a seed's number of commands and its differences, or `None` if Catena has timed out.
     fn run(&mut self, socket: &Path, family: &str, seed: u64) -> Option<(usize, Vec<String>)> {
-        let notifies = seed % 2 == 1;
+        let now = SystemTime::UNIX_EPOCH
+            .elapsed()
+            .expect("a clock after 1970");
+        let grammar = Grammar::new(family, seed, now.as_secs());
+        // A pop that is put back causes notifications that Redis has no equivalent of.
+        let notifies = seed % 2 == 1 && !grammar.defines("visit");
         let is_observed = notifies || family == "messages";
         self.redis.restart(notifies)?;
         self.catena.restart(notifies)?;
         // Only the observer's own node knows of its subscription and settings at once.
         let nodes = [seed, seed + 1].map(|turn| if is_observed { 1 } else { 1 + turn % 3 });
+        let listeners = nodes.map(|node| self.cluster.resp_addr(node));
         let mut servers = Servers {
-            redis: connect_to_redis(socket),
-            catena: nodes.map(|node| Connection::open(self.cluster.resp_addr(node))),
+            socket,
+            listeners,
+            redis: [socket; 2].map(connect_to_redis),
+            catena: listeners.map(Connection::open),
             observers: is_observed.then_some(self),
             queued: Default::default(),
             slowest_step: Duration::ZERO,
             log: Vec::new(),
             differences: Vec::new(),
         };
-        if servers.run(family, seed).is_none() && servers.differences.is_empty() {
+        if servers.run(grammar).is_none() && servers.differences.is_empty() {
             return None;
         }
         Some((servers.log.len(), servers.differences))
@@ -157,25 +168,28 @@ impl Setup {
 
 /// Two connections to each server. The methods return `None` if Catena has timed out.
 struct Servers<'a> {
+    socket: &'a Path,
+    /// The address of each connection to Catena.
+    listeners: [SocketAddr; 2],
     redis: [Connection<UnixStream>; 2],
     catena: [Connection; 2],
     observers: Option<&'a mut Setup>,
-    /// The commands in each connection's open transaction.
-    queued: [Vec<Command>; 2],
+    /// The commands in each connection's open transaction. The last is that of a visit.
+    queued: [Vec<Command>; 3],
     slowest_step: Duration,
-    /// The commands so far, with Redis's replies.
+    /// The commands so far, with Redis's replies or the reason why there is none.
     log: Vec<(usize, Command, Value)>,
     differences: Vec<String>,
 }
 
 impl Servers<'_> {
-    fn run(&mut self, family: &str, seed: u64) -> Option<()> {
-        let now = SystemTime::UNIX_EPOCH
-            .elapsed()
-            .expect("a clock after 1970");
+    fn run(&mut self, grammar: Grammar) -> Option<()> {
         self.pipeline(vec![Command::new("FLUSHALL")])?;
-        for step in steps::generate(Grammar::new(family, seed, now.as_secs()), STEPS_PER_SEED) {
-            self.step(&step)?;
+        for event in steps::generate(grammar, STEPS_PER_SEED) {
+            match event {
+                Event::Step(step) => self.step(&step)?,
+                Event::Visit(visit) => visit.run(self)?,
+            }
             if self.differences.len() >= DIFFERENCES_MAX {
                 return Some(());
             }
@@ -211,11 +225,7 @@ impl Servers<'_> {
     }
 
     fn pipeline(&mut self, commands: Vec<Command>) -> Option<()> {
-        self.step(&Step {
-            connection: 0,
-            commands,
-            inline: false,
-        })
+        self.step(&Step::pipeline(0, commands))
     }
 
     fn step(&mut self, step: &Step) -> Option<()> {
@@ -223,12 +233,13 @@ impl Servers<'_> {
         let redis = exchange(&mut self.redis[step.connection], step);
         let catena = exchange(&mut self.catena[step.connection], step);
         self.slowest_step = self.slowest_step.max(started.elapsed());
+        self.check(step, redis, catena)
+    }
 
+    /// Compares the replies to a step, and the messages that it has caused.
+    fn check(&mut self, step: &Step, redis: Vec<Value>, catena: Vec<Value>) -> Option<()> {
         for ((command, redis), catena) in step.commands.iter().zip(redis).zip(catena) {
-            if ["UNAVAILABLE", "UNKNOWN", "(no reply"]
-                .iter()
-                .any(|start| catena.is_error(start))
-            {
+            if is_timeout(&catena) {
                 eprintln!("{}: {catena:?}", abridged(&command.inline()));
                 return None;
             }
@@ -263,10 +274,13 @@ impl Servers<'_> {
     }
 
     fn compare(&mut self, command: &Command, redis: &Value, catena: &Value) {
-        let tolerance = TTL_TOLERANCE + 2 * self.slowest_step;
-        if let Some(found) = difference(command.rule, redis, catena, tolerance) {
+        if let Some(found) = difference(command.rule, redis, catena, self.ttl_tolerance()) {
             self.report(&command.inline(), &found);
         }
+    }
+
+    fn ttl_tolerance(&self) -> Duration {
+        TTL_TOLERANCE + 2 * self.slowest_step
     }
 
     fn report(&mut self, subject: &str, difference: &str) {
@@ -288,9 +302,15 @@ impl Servers<'_> {
     }
 }
 
-/// Returns the command that reads all of a key, for the type that it has in `redis`.
-fn read_all(redis: &mut Connection<impl Read + Write>, key: &[u8]) -> Command {
-    let (name, options, rule) = match redis.call(&[b"TYPE", key]).text().as_str() {
+fn is_timeout(reply: &Value) -> bool {
+    ["UNAVAILABLE", "UNKNOWN", "(no reply"]
+        .iter()
+        .any(|start| reply.is_error(start))
+}
+
+/// Returns the command that reads all of a key, for the type that it has in `server`.
+fn read_all(server: &mut Connection<impl Read + Write>, key: &[u8]) -> Command {
+    let (name, options, rule) = match server.call(&[b"TYPE", key]).text().as_str() {
         "hash" => ("HGETALL", "", Rule::Pairs),
         "set" => ("SMEMBERS", "", Rule::Unordered),
         "list" => ("LRANGE", "0 -1", Rule::Exact),
@@ -324,10 +344,14 @@ fn exchange(connection: &mut Connection<impl Read + Write>, step: &Step) -> Vec<
         }
     };
     connection.send_raw(&Vec::from_iter(step.commands.iter().flat_map(encode)));
+    replies(connection, &step.commands)
+}
+
+fn replies(connection: &mut Connection<impl Read + Write>, commands: &[Command]) -> Vec<Value> {
     // A missing reply becomes an error, so that the failure names its seed.
     let missing = |error| Value::Error(format!("(no reply: {error})"));
     let read = |_| connection.try_read().unwrap_or_else(missing);
-    step.commands.iter().map(read).collect()
+    commands.iter().map(read).collect()
 }
 
 /// Returns the keys of a complete scan, or `None` if it fails or does not end.

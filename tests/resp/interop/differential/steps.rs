@@ -1,11 +1,15 @@
-//! Random sequences of commands for two connections: pipelines, transactions and scripts.
+//! Random sequences of commands for two connections: pipelines, transactions and scripts. Further
+//! connections may come and go between them.
 
 use super::command::Command;
 use super::compare::Rule;
 use super::grammar::Grammar;
+use super::visits::Visit;
 
 /// Size of the arguments up to which a command fits into an inline request, even if escaped.
 const INLINE_BYTES_MAX: usize = 12_000;
+/// The average number of visits between two scenarios, in a family that has visits.
+const VISITS_PER_SCENARIO: u64 = 4;
 
 /// Scripts that run the command in `ARGV` and return its reply.
 const CALLING_SCRIPTS: &[&str] = &[
@@ -46,23 +50,44 @@ pub(super) struct Step {
     pub(super) inline: bool,
 }
 
-/// Returns at least `count` steps. Afterwards no connection is in a transaction.
-pub(super) fn generate(source: Grammar, count: usize) -> Vec<Step> {
+impl Step {
+    pub(super) const fn pipeline(connection: usize, commands: Vec<Command>) -> Self {
+        Self {
+            connection,
+            commands,
+            inline: false,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) enum Event {
+    Step(Step),
+    Visit(Visit),
+}
+
+/// Returns at least `count` events. Afterwards no connection is in a transaction.
+pub(super) fn generate(source: Grammar, count: usize) -> Vec<Event> {
     let mut script = Generator {
         source,
-        steps: Vec::new(),
+        events: Vec::new(),
     };
     script.send(1, vec![Command::new("HELLO 3").compared(Rule::Hello)]);
     script.send_action(0, "fill ; other-type");
-    while script.steps.len() < count {
-        script.scenario();
+    while script.events.len() < count {
+        if script.source.defines("visit") && !script.source.rng.one_in(VISITS_PER_SCENARIO + 1) {
+            let visit = Visit::generate(&mut script.source);
+            script.events.push(Event::Visit(visit));
+        } else {
+            script.scenario();
+        }
     }
-    script.steps
+    script.events
 }
 
 struct Generator {
     source: Grammar,
-    steps: Vec<Step>,
+    events: Vec<Event>,
 }
 
 impl Generator {
@@ -183,11 +208,11 @@ impl Generator {
         };
         for commands in commands.chunks(depth) {
             let is_short = |command: &Command| command.args.concat().len() <= INLINE_BYTES_MAX;
-            self.steps.push(Step {
+            self.events.push(Event::Step(Step {
                 connection,
                 commands: commands.to_vec(),
                 inline: self.source.rng.one_in(6) && commands.iter().all(is_short),
-            });
+            }));
         }
     }
 }
