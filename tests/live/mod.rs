@@ -271,8 +271,18 @@ fn redis_clients_and_paused_lock_holders_stay_correct_through_failovers() {
     let text = std::fs::read_to_string(&history).expect("the history file exists");
     let mut in_flight = BTreeMap::new();
     let (mut commands, mut nodes) = (BTreeSet::new(), BTreeSet::new());
+    let (mut queues, mut push_items_max) = (BTreeSet::new(), 0);
     for line in text.lines() {
         let event: Value = serde_json::from_str(line).expect("a line is JSON");
+        let record = &event["record"];
+        if record["action"]["take"].is_string() {
+            queues.insert(record["queue"].to_string());
+        }
+        if let Some(items) = record["action"]["push"].as_array()
+            && !record["ended"].is_null()
+        {
+            push_items_max = push_items_max.max(items.len());
+        }
         let has_succeeded = event["type"] == "ok" && event["matched"] != false;
         let call = in_flight.insert(event["process"].as_u64(), event);
         if let Some(call) = call.filter(|_| has_succeeded) {
@@ -281,6 +291,7 @@ fn redis_clients_and_paused_lock_holders_stay_correct_through_failovers() {
         }
     }
     assert_eq!((commands.len(), nodes.len()), (14, 3), "{commands:?}");
+    assert_eq!((queues.len(), push_items_max), (4, 20), "{queues:?}");
     for model in ["lock", "pipeline"] {
         let (status, stdout, _) = catena(&["jepsen", "check", "--model", model, &history]);
         assert_eq!(status, 0, "{stdout}");

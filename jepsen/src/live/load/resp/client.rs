@@ -80,13 +80,21 @@ impl<'a> RespClient<'a> {
         if let Outcome::Ok(Response::Read { value, .. }) = self.invoke(read).await {
             return Some(value);
         }
-        self.unwatch();
+        self.disconnect();
         None
     }
 
-    /// Closes the connection, so that a leftover watch cannot abort a later transaction.
-    pub(super) fn unwatch(&mut self) {
+    /// Closes the connection. That also ends a watch, which could abort a later transaction.
+    pub(super) fn disconnect(&mut self) {
         self.connection = None;
+    }
+
+    /// Closes the connection just before the end of `command`, which must then have no effect.
+    pub(super) async fn break_off(&mut self, command: &Command) {
+        if let Some(connection) = self.take_connection().await {
+            // After an error, even less of the command has arrived.
+            drop(connection.break_off(command).await);
+        }
     }
 
     /// Sends all requests at once, and records their outcomes as the replies arrive. Returns no

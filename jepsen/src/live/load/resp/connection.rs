@@ -20,8 +20,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of one reply. It outlasts the listener's three seconds of retries, so that the client
 /// receives the listener's own verdict on the outcome.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest line, string or array in a reply. The workloads' replies are far shorter.
-const LENGTH_MAX: u16 = 4_096;
+/// Longest line, string or array in a reply. The workloads' replies are shorter.
+const LENGTH_MAX: u16 = 64_000;
 /// Deepest nesting of arrays: an `MGET` inside an `EXEC`.
 const DEPTH_MAX: usize = 2;
 
@@ -53,14 +53,13 @@ impl Connection {
 
     /// Sends commands in one write, without waiting for replies.
     pub(in crate::live) async fn send(&mut self, commands: &[&Command]) -> io::Result<()> {
-        let mut bytes = Vec::new();
-        for command in commands {
-            bytes.extend(format!("*{}\r\n", command.len()).bytes());
-            for word in *command {
-                bytes.extend(format!("${}\r\n", word.len()).bytes());
-                bytes.extend(word.iter().chain(b"\r\n"));
-            }
-        }
+        timeout(REPLY_TIMEOUT, self.0.write_all(&encode(commands))).await?
+    }
+
+    /// Sends a command without its last byte, and closes the connection.
+    pub(super) async fn break_off(mut self, command: &Command) -> io::Result<()> {
+        let mut bytes = encode(&[command]);
+        bytes.pop();
         timeout(REPLY_TIMEOUT, self.0.write_all(&bytes)).await?
     }
 
@@ -68,6 +67,19 @@ impl Connection {
     pub(in crate::live) async fn receive(&mut self) -> io::Result<Reply> {
         timeout(REPLY_TIMEOUT, read(&mut self.0, 0)).await?
     }
+}
+
+fn encode(commands: &[&Command]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for command in commands {
+        bytes.extend(format!("*{}\r\n", command.len()).bytes());
+        for word in *command {
+            bytes.extend(format!("${}\r\n", word.len()).bytes());
+            bytes.extend_from_slice(word);
+            bytes.extend_from_slice(b"\r\n");
+        }
+    }
+    bytes
 }
 
 async fn read(input: &mut (impl AsyncBufRead + Unpin + Send), depth: usize) -> io::Result<Reply> {
