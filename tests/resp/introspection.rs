@@ -100,7 +100,7 @@ fn a_node_that_cannot_read_names_no_master_and_still_reports_info() {
     wait_until("the key is counted", || is_counted(&mut client));
     signal(cluster.pid(2), Signal::STOP);
     wait_until("the lease ends", || {
-        let reply = client.run("SENTINEL MASTERS");
+        let reply = client.run("SENTINEL MASTER catena");
         reply.is_error("UNAVAILABLE this node cannot read")
     });
     assert!(is_counted(&mut client));

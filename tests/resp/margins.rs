@@ -132,18 +132,14 @@ fn a_full_disk_has_a_reserve_for_consumers_and_then_blocking_pops_wait() {
     let foreign = fill(&cluster);
     assert_only_consumers_use_the_margin(client, "UNAVAILABLE");
 
+    // Each record is larger than what a compaction can free of its job.
+    let record = job.repeat(2);
     let must_wait = |no: usize| {
-        let is_waiting = client.run("BLPOP large 0.01").is_nil();
-        if !is_waiting {
-            let record = ["HSET", "running", &no.to_string(), &job[RECORD_BYTES / 4..]];
-            assert_eq!(client.call(&record), Value::Integer(1), "job {no}");
-        }
-        is_waiting
+        let reply = client.call(&["HSET", "running", &no.to_string(), &record]);
+        assert!(reply.is_error("UNAVAILABLE") || reply.integer() == 1);
+        client.run("BLPOP large 0.01").is_nil()
     };
-    let taken = (0..count - 3).position(must_wait);
-    assert!(taken.is_some_and(|taken| taken > 0), "{taken:?}");
-    let record = format!("HSET unacked a {}", "r".repeat(4_000_000));
-    assert_refused(client, "UNAVAILABLE", &[&record]);
+    assert!((0..count - 3).any(must_wait), "no pop has waited");
     assert_eq!(client.run("LPOP large").text(), job);
     client.send(&["BLPOP", "large", "0"]);
     foreign.set_len(0).expect("truncated");

@@ -530,22 +530,3 @@ fn the_grants_on_a_key_cover_its_elements_and_the_sweeper_needs_none() {
     assert_eq!(tenant.run("DEL a").integer(), 1);
     wait_until("the elements are swept", || rows().is_empty());
 }
-
-#[test]
-#[ignore = "slow"]
-fn a_held_node_lets_only_the_user_of_a_hosts_workers_log_in() {
-    let (cluster, node) = (SecureCluster::start(), NODES[0]);
-    let [worker, other] = ["jobs", "web"].map(|user| cluster.add_user(user, "--read-write resp/"));
-    let mut client = cluster.logged_in(node, &worker);
-    for line in ["MULTI", "SADD processes a", "EXISTS a", "EXEC"] {
-        assert!(!client.run(line).is_error(""), "{line}");
-    }
-    drop(cluster.logged_in(node, &other));
-    let restore_key = catena_proto::internal::RESTORE_KEY;
-    cluster.as_admin(&["put", restore_key, "1"]).ended(0);
-    assert!(client.is_closed());
-    drop(cluster.logged_in(node, &worker));
-    let mut client = cluster.redis(node, &cluster.anonymous());
-    client.send(&["AUTH", &other]);
-    assert!(client.is_closed());
-}

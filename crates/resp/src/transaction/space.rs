@@ -113,10 +113,10 @@ mod tests {
         let cases = [
             ("LPOP list", freeing),
             ("RPOPLPUSH list active", freeing),
+            ("RENAME list next", freeing),
             ("ZREM scores a", freeing),
             ("XACK stream group 1-1", freeing),
             ("HDEL hash a;SET k v", freeing),
-            ("RENAME list longer", growing),
             ("LPOP list;SET k a-value-that-exceeds-the-element", growing),
             ("HSET hash b 1;SADD set a;ZADD scores 1 b", growing),
             ("HSET hash a 2", growing),

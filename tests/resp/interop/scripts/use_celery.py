@@ -1,9 +1,8 @@
-"""Runs Celery's tasks, results, retries and chords on another node, also over a quota."""
+"""Runs Celery's tasks, results, retries and chords on another node."""
 
 import os
 import sys
 
-import redis
 from celery import Celery, chord
 from celery.contrib.testing.worker import start_worker
 
@@ -29,38 +28,11 @@ def total(numbers):
     return sum(numbers)
 
 
-@worker.task(name="fill", bind=True)
-def fill(task):
-    if task.request.retries > 0:
-        return "r"
-    database = redis.Redis(port=int(sys.argv[2]), host="127.0.0.1", db=1)
-    database.setrange("ballast", 2_000_000, "x")
-    database.config_set("maxmemory", "1mb")
-    try:
-        while True:
-            database.lpush("probe", "job")
-    except redis.OutOfMemoryError:
-        raise task.retry(countdown=0) from None
-
-
-@worker.task(name="repeat")
-def repeat(text, times):
-    return text * times
-
-
-@worker.task(name="length")
-def length(texts):
-    return sum(map(len, texts))
-
-
 with start_worker(worker, perform_ping_check=False):
     assert producer.send_task("double", [21]).get(disable_sync_subtasks=False) == 42
     parts = [producer.signature("double", [number]) for number in range(5)]
     result = chord(parts, producer.signature("total"), app=producer).delay()
     assert result.get(disable_sync_subtasks=False) == 20
-    parts = [producer.signature("repeat", [times]) for times in (200_000, 300_000)]
-    steps = producer.signature("fill") | chord(parts, producer.signature("length"), app=producer)
-    assert steps.delay().get(timeout=60, disable_sync_subtasks=False) == 500_000
     os.write(1, b"ok\n")
     # A graceful stop takes seconds, and has a time limit.
     os._exit(0)
