@@ -4,6 +4,10 @@
 //! clippy's `disallowed-methods` cannot distinguish async code from a thread, so this check
 //! follows calls by name, within each crate.
 
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::LazyLock;
+
 use crate::call_graph::{Call, Function, functions};
 use crate::source::Source;
 use crate::{assert_none, repository};
@@ -21,6 +25,11 @@ const CHECKED: &[&str] = &[
     "crates/security/src",
     "crates/transport/src",
 ];
+
+/// Code outside [`CHECKED`] that must not print either.
+const ALSO_SILENT: &[&str] = &["chainnode/src/engine", "crates/wal/src", "src/serve"];
+/// The code that connects to other daemons by name.
+const RESOLVERS: &[&str] = &["chainnode/src", "master/src"];
 
 /// Path prefixes of blocking functions.
 const BLOCKING_PATHS: &[&str] = &[
@@ -91,6 +100,7 @@ const MAY_SPAWN: &[&str] = &[
 ];
 
 /// A function and its file. Imports are resolved in the paths of its calls.
+#[derive(Clone)]
 struct Located {
     file: String,
     function: Function,
@@ -114,11 +124,21 @@ fn locate(file: &str, text: &str) -> Vec<Located> {
     functions(text).into_iter().map(resolve).collect()
 }
 
-fn read_crate(directory: &str) -> Vec<Located> {
-    let files = repository::files(directory, "rs").into_iter();
-    let files = files.filter(|file| !file.ends_with("tests.rs"));
+/// The functions of all checked code. Parsing takes seconds, so the tests share the result.
+static FUNCTIONS: LazyLock<Vec<Located>> = LazyLock::new(|| {
+    let directories = CHECKED.iter().chain(ALSO_SILENT).chain(RESOLVERS);
+    let files = directories.flat_map(|directory| repository::files(directory, "rs"));
+    let files = BTreeSet::from_iter(files.filter(|file| !file.ends_with("tests.rs")));
     let read = |file: String| locate(&file, &repository::text(&file).unwrap_or_default());
-    files.flat_map(read).collect()
+    files.into_iter().flat_map(read).collect()
+});
+
+/// Returns the functions in a directory, which must have some.
+fn read_crate(directory: &str) -> Vec<Located> {
+    let is_inside = |found: &&Located| Path::new(&found.file).starts_with(directory);
+    let found = Vec::from_iter(FUNCTIONS.iter().filter(is_inside).cloned());
+    assert!(!found.is_empty(), "{directory} has no code");
+    found
 }
 
 fn has(words: &str, word: &str) -> bool {
@@ -218,7 +238,6 @@ fn async_code_does_not_block() {
     let mut violations = Vec::new();
     for directory in CHECKED {
         let all = read_crate(directory);
-        assert!(!all.is_empty(), "{directory} has no code");
         for (from, violation) in blocking_calls(&all) {
             if !MAY_BLOCK.contains(&(&from.file, &from.function.name)) {
                 violations.push(violation);
@@ -232,10 +251,7 @@ fn async_code_does_not_block() {
 fn daemons_do_not_print() {
     let printing = ["print!", "println!", "eprint!", "eprintln!", "dbg!"];
     let printing = [&printing[..], &["std::io::stdout", "std::io::stderr"]].concat();
-    let directories =
-        CHECKED
-            .iter()
-            .chain(&["chainnode/src/engine", "crates/wal/src", "src/serve"]);
+    let directories = CHECKED.iter().chain(ALSO_SILENT);
     let all: Vec<_> = directories.flat_map(|dir| read_crate(dir)).collect();
     let violations = calls_of(&all, &printing, &["crates/daemon/src/stderr.rs"]);
     assert_none("This can block or panic; use `tracing`:", &violations);
@@ -253,9 +269,7 @@ fn long_lived_tasks_are_supervised() {
 
 #[test]
 fn daemons_resolve_names_outside_the_blocking_pool() {
-    let all = ["chainnode/src", "master/src"]
-        .into_iter()
-        .flat_map(read_crate);
+    let all = RESOLVERS.iter().flat_map(|dir| read_crate(dir));
     let paths = [
         "connect_lazy",
         "tokio::net::TcpStream::connect",
