@@ -38,7 +38,7 @@ fn stage(clients: &Clients, build: &Build) -> bool {
 /// Begins a generation with one row, whose fence outlasts the test.
 fn begin(clients: &Clients, row: &[u8]) -> Build {
     let (native, ttl) = (&clients.native, Duration::from_secs(3600));
-    let build = Build::begin(native, native, row, Generation(7), ttl, false);
+    let build = Build::begin(native, native, row, Generation(7), ttl, None);
     let build = clients.runtime.block_on(build).expect("a build");
     assert!(stage(clients, &build));
     build

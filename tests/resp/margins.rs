@@ -88,6 +88,12 @@ fn a_full_database_has_one_margin_for_consumers_and_then_only_shrinks() {
     let cluster = Cluster::start(&["--nodes", "1", "--masters", "1"]);
     let client = &mut Connection::open_when_serving(cluster.resp_addr(1));
     prepare(client);
+    let members = String::from_iter((0..40_000).map(|no| format!(" {no} {no}")));
+    assert_eq!(
+        client.run(&format!("ZADD scores{members}")).integer(),
+        40_000
+    );
+    assert_accepted(client, &["RPUSH other a"]);
     client.run("SETRANGE ballast 2000000 x").integer();
     wait_until("producers are refused", || {
         client.run("CONFIG SET maxmemory 1mb");
@@ -104,10 +110,18 @@ fn a_full_database_has_one_margin_for_consumers_and_then_only_shrinks() {
         &format!("LPOP jobs;HSET rq:worker:a result {record}"),
     ];
     assert_refused(client, "OOM", &growth);
+    // A key's name is data too.
+    let is_refused = |no: usize| {
+        let name = format!("{no}{}", "k".repeat(4000));
+        let unit = format!("ZPOPMIN scores;SADD {name} a");
+        run_unit(client, &unit).is_error("OOM")
+    };
+    assert!((0..200).any(is_refused), "long keys exceed the margin");
     let shrinking = [
         "BLPOP jobs 0",
         "BLMOVE jobs other LEFT LEFT 0",
         "XACK events group 1-1",
+        "ZREMRANGEBYRANK scores 0 19999",
         "HDEL unacked 0 1 2 3",
     ];
     assert_accepted(client, &shrinking);

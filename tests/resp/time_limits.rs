@@ -23,7 +23,9 @@ fn pops_and_repeatable_writes_outlast_the_limit_of_other_commands() {
     let [mut mixed, mut counter, mut pusher] = [(); 3].map(|()| open(&cluster, head));
     other.run("RPUSH jobs a b");
     signal(cluster.pid(tail), Signal::STOP);
+    // The end of this connection is behind more input than one read returns.
     closed.send_raw(b"BLPOP jobs 0\nSET behind 1\n");
+    closed.send(&["ECHO", &"e".repeat(100_000)]);
     recorder.send_raw(b"MULTI\nZADD index 1 a\nHSET running a job\nEXEC\n");
     single.send_raw(b"ZADD scores 1 incr\n");
     mixed.send_raw(b"MULTI\nHSET unacked a job\nINCR count\nEXEC\n");

@@ -79,7 +79,7 @@ fn above_a_limit_every_command_after_the_handshake_waits_while_its_client_does()
     ];
     let waiting = inputs.map(|(input, commands, replies)| {
         let mut client = open();
-        for line in ["CLIENT SETNAME app", "SELECT 0", "PING"] {
+        for line in ["SENTINEL MASTERS", "CLIENT SETNAME app", "SELECT 0", "PING"] {
             assert!(!client.run(line).is_error(""), "{line}");
         }
         send(&cluster, &mut client, input, commands);

@@ -18,6 +18,8 @@ pub(crate) struct Collection<'b, 'a> {
     pub(super) draft: Draft,
     has_existed: bool,
     is_written: bool,
+    /// The size of the elements that the command has added, less those that it has removed.
+    growth: i64,
     /// The sections whose first element in a direction may have been removed.
     loose_ends: Vec<(Section, Direction)>,
 }
@@ -41,6 +43,7 @@ impl<'b, 'a> Collection<'b, 'a> {
             draft,
             has_existed,
             is_written: false,
+            growth: 0,
             loose_ends: Vec::new(),
         }
     }
@@ -154,7 +157,7 @@ impl<'b, 'a> Collection<'b, 'a> {
         let bytes = old.map(|value| (name.len() + value.len()) as u64);
         summary.is_estimate |= bytes.is_none();
         let bytes = bytes.unwrap_or(summary.average_bytes());
-        self.buffer.note_growth(&self.key, 0, bytes as usize + 1);
+        self.growth -= bytes.cast_signed() + 1;
         summary.bytes = summary.bytes.saturating_sub(bytes);
         summary.len = summary.len.saturating_sub(1);
         if summary.len == 0 {
@@ -179,8 +182,7 @@ impl<'b, 'a> Collection<'b, 'a> {
     /// Removes all elements in constant time, and keeps the TTL and the type's own bytes.
     pub(crate) fn clear(&mut self) {
         let (len, bytes) = self.draft.size();
-        self.buffer
-            .note_growth(&self.key, 0, (len + bytes) as usize);
+        self.growth -= (len + bytes).cast_signed();
         self.draft = Draft {
             meta: self.meta(),
             ..Draft::new(self.draft.kind)
@@ -210,7 +212,7 @@ impl<'b, 'a> Collection<'b, 'a> {
         summary.bytes = summary.bytes.saturating_sub(old_bytes as u64);
         // An element takes space even if its name and value are empty.
         let new_bytes = name.len() + value.len() + usize::from(old.is_none());
-        self.buffer.note_growth(&self.key, new_bytes, old_bytes);
+        self.growth += new_bytes as i64 - old_bytes as i64;
         if is_queue && new_bytes > old_bytes {
             self.buffer.note_produced();
         }
@@ -292,6 +294,7 @@ impl<'b, 'a> Collection<'b, 'a> {
 
 impl Drop for Collection<'_, '_> {
     fn drop(&mut self) {
+        self.buffer.note_growth(&self.key, self.growth);
         if self.exists() {
             self.tighten();
             let empty = Draft::new(self.draft.kind);

@@ -184,10 +184,12 @@ impl Spec {
         )
     }
 
-    /// Returns true if the command can be part of setting up a connection. It needs no data.
+    /// Returns true if the command can be part of finding a node, or of setting up a connection.
     pub(crate) fn is_handshake(&self, args: &[Bytes]) -> bool {
         match self.handler {
-            Handler::Local(Local::Auth | Local::Hello | Local::Role | Local::Select) => true,
+            Handler::Local(
+                Local::Auth | Local::Hello | Local::Role | Local::Select | Local::Sentinel,
+            ) => true,
             Handler::Local(Local::Client) => {
                 matches!(word(&args[1]).as_str(), "setinfo" | "setname")
             }

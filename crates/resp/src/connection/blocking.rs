@@ -20,7 +20,7 @@ use crate::commands::numbers::integer;
 use crate::commands::{Call, Cancellation, Outcome, word};
 use crate::feed::{Demand, Waiter};
 use crate::info::Wait;
-use crate::limits::{COMMAND_BYTES_MAX, LONG_RETRY_TIMEOUT, MEMORY_EXEMPT_BYTES, UNIT_OPS_MAX};
+use crate::limits::{COMMAND_BYTES_MAX, LONG_RETRY_TIMEOUT, UNIT_OPS_MAX};
 use crate::reply::{Blocked, ErrorKind, Reply};
 use crate::transaction::{Buffer, Context, Rows, Unit};
 
@@ -163,7 +163,7 @@ impl Connection {
         let (blocked, first) = match queued.filter(|blocked| blocked.kind != Kind::Stream) {
             Some(blocked) => (blocked, None),
             None => loop {
-                let reply = self.attempt(&call, None, None).await;
+                let reply = self.attempt(&call, began, None, None).await;
                 let blocked = match &reply {
                     Reply::Blocked(blocked) => Some(blocked.clone()),
                     _ if reply.is_retryable() => wait_without_keys(&call),
@@ -222,7 +222,12 @@ impl Connection {
                 // However short its timeout is, a command looks at its keys once.
                 let deadline = waiting.deadline().filter(|_| waiting.at_timeout.is_some());
                 let reply = self
-                    .attempt(&waiting.call, Some(&waiting.waiter), deadline)
+                    .attempt(
+                        &waiting.call,
+                        waiting.began,
+                        Some(&waiting.waiter),
+                        deadline,
+                    )
                     .await;
                 if let Some(reply) = waiting.on_reply(reply) {
                     return Ok(reply);
@@ -264,11 +269,12 @@ impl Connection {
         })
     }
 
-    /// Runs the command once. Returns null if it was canceled before it took anything, at the
-    /// `deadline` or at the end of the input.
+    /// Runs once a command that `began` then. Returns null if it was canceled before it took
+    /// anything, at the `deadline` or at the end of the input.
     async fn attempt(
         &mut self,
         call: &Call,
+        began: Instant,
         waiter: Option<&Waiter>,
         deadline: Option<Instant>,
     ) -> Reply {
@@ -280,10 +286,9 @@ impl Connection {
         let cancellation = Arc::<Cancellation>::default();
         let mut units = VecDeque::from([Unit::Call(call.clone()).cancelable(&cancellation)]);
         let (wire, mailbox) = (&mut self.wire, &self.mailbox);
-        // A deep pipeline of commands that do not block must not be read ahead without a bound.
-        let input_max = waiter.map_or(0, |_| wire.input.len()) + MEMORY_EXEMPT_BYTES;
+        let held_bytes = units[0].bytes() + self.multi.bytes();
         let mut ended = pin!(async {
-            wire.wait_for_end(mailbox, input_max).await;
+            wire.wait_for_end(mailbox, began, held_bytes).await;
             cancellation.cancel();
             // The outcome of a batch may stay unknown for as long as the node is cut off.
             let must_hang_up = wire.is_node_held();

@@ -1,7 +1,8 @@
 //! Repeatable writes, which are retried for as long as a blocking pop.
 //!
 //! A client may give up meanwhile and send its command again, which is why other writes have a
-//! shorter limit. Once the connection has closed, no further attempt begins.
+//! shorter limit. No further attempt begins once the connection has closed, or another command waits
+//! behind the write.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -38,18 +39,11 @@ impl Connection {
                 }
             }
         };
-        let ended = async {
-            loop {
-                let input_max = self.wire.read_ahead_max(self.pending_bytes);
-                if let Ok(Received::End) | Err(_) =
-                    self.wire.receive(&self.mailbox, input_max).await
-                {
-                    return;
-                }
-            }
+        let input_or_end = async {
+            while let Ok(Received::Nothing) = self.wire.receive(&self.mailbox, usize::MAX).await {}
         };
         let giving_up = async {
-            let _ = timeout(LONG_RETRY_TIMEOUT, ended).await;
+            let _ = timeout(LONG_RETRY_TIMEOUT, input_or_end).await;
             cancellation.abandon();
             std::future::pending().await
         };

@@ -194,7 +194,6 @@ impl Connection {
         if let Some(tracker) = &mut self.session.tracker {
             tracker.before_run(Grants::of(&*self.access)).await;
         }
-        // The wait counts against the time limit of a write.
-        self.pipeline.waited = began.elapsed();
+        self.pipeline.count_wait(began);
     }
 }

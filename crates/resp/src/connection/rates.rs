@@ -65,7 +65,7 @@ impl Connection {
     /// Counts the replies since the last call, and returns their size.
     pub(super) fn count_replies(&mut self) -> usize {
         let bytes = std::mem::take(&mut self.wire.uncounted_bytes);
-        if bytes > 0 {
+        if bytes > 0 && self.uncounted.handshake_left == 0 {
             self.access.charge_rates(0, bytes as u64);
         }
         bytes
@@ -74,12 +74,13 @@ impl Connection {
     /// Waits until the user is within its limits. Fails if the input ends first, because the client
     /// may have sent the waiting commands again, and newer ones after them.
     pub(super) async fn wait_for_rate(&mut self) -> io::Result<()> {
+        let began = Instant::now();
         let held_bytes = self.uncounted.bytes + self.pending_bytes + self.parser.held_bytes();
         // The command of a revoked user goes on to get its error.
         while let Some(delay) = self.access.rate_delay().filter(|_| !self.is_denied()) {
             let until = Instant::now() + delay;
             while Instant::now() < until {
-                let input_max = self.wire.read_ahead_max(held_bytes);
+                let input_max = self.wire.read_ahead_max(began, held_bytes);
                 // Pushes must not overtake the replies of pending units.
                 if self.pending.is_empty() {
                     self.attend(Some(until), input_max).await?;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use catena_proto::range::KeyRange;
+use tokio::time::Instant;
 
 use super::Connection;
 use crate::commands::introspection::script_keys;
@@ -40,10 +41,12 @@ impl Connection {
             (ScriptBy::Source, _) => {
                 let script = Arc::new(Script::new(args[1].clone()));
                 let (executor, owner) = (self.executor()?, self.access.script_owner());
-                match executor
+                let began = Instant::now();
+                let stored = executor
                     .store_script(&script, owner.as_deref(), false)
-                    .await
-                {
+                    .await;
+                self.pipeline.count_wait(began);
+                match stored {
                     // The script runs even if it cannot be stored. `EVALSHA` then gets `NOSCRIPT`.
                     Ok(()) | Err(StoreScriptError::Failed(_)) => {}
                     Err(StoreScriptError::Invalid(reply)) => return Err(reply),

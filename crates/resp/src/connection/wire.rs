@@ -21,8 +21,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::feed::Mailbox;
 use crate::limits::{
-    COMMAND_BYTES_MAX, MEMORY_EXEMPT_BYTES, OUTPUT_BYTES_MAX, OUTPUT_PROGRESS_TIMEOUT,
-    PROGRESS_TIMEOUT,
+    COMMAND_BYTES_MAX, INPUT_WAIT_TIMEOUT, MEMORY_EXEMPT_BYTES, OUTPUT_BYTES_MAX,
+    OUTPUT_PROGRESS_TIMEOUT, PROGRESS_TIMEOUT,
 };
 use crate::memory::{Budget, Charge};
 use crate::node::Phase;
@@ -43,6 +43,9 @@ const PROGRESS_BYTES_MIN: usize = 64 << 10;
 /// Time for which input is discarded before a close. Unread input would reset the connection, and
 /// the client could lose the last reply.
 const LINGER: Duration = Duration::from_millis(500);
+/// Time after which a waiting command reads far ahead. Most waits end sooner, and the rest of a deep
+/// pipeline takes less memory in the socket.
+const READ_AHEAD_DELAY: Duration = Duration::from_millis(250);
 
 /// A plaintext or TLS connection.
 pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -253,19 +256,39 @@ impl Wire {
         received
     }
 
-    /// Receives until the input has ended. That stays hidden once `input_max` bytes are unparsed.
-    pub(super) async fn wait_for_end(&mut self, mailbox: &Mailbox, input_max: usize) {
-        while let Ok(Received::Input | Received::Nothing) = self.receive(mailbox, input_max).await {
+    /// Receives until the input has ended. [`Self::read_ahead_max`] explains the arguments.
+    pub(super) async fn wait_for_end(
+        &mut self,
+        mailbox: &Mailbox,
+        since: Instant,
+        held_bytes: usize,
+    ) {
+        while !self.has_ended {
+            match self.read_ahead_max(since, held_bytes) {
+                0 => drop(timeout(READ_AHEAD_DELAY, self.receive(mailbox, 0)).await),
+                input_max => drop(self.receive(mailbox, input_max).await),
+            }
         }
     }
 
-    /// Returns the `input_max` with which a waiting command can find the end of the input, as far as
-    /// the memory allows. `held_bytes` is the size of the parsed commands.
-    pub(super) fn read_ahead_max(&mut self, held_bytes: usize) -> usize {
+    /// Returns the `input_max` with which a command that has waited `since` then looks for the end of
+    /// the input. `held_bytes` is the size of the parsed commands.
+    ///
+    /// If the end stays out of reach, the connection counts as closed. Its commands could otherwise
+    /// run at any time after their client has gone.
+    pub(super) fn read_ahead_max(&mut self, since: Instant, held_bytes: usize) -> usize {
         let bytes = self.input.len();
-        let has_room = bytes < MEMORY_EXEMPT_BYTES
-            || (bytes <= COMMAND_BYTES_MAX && self.input_charge.try_grow(held_bytes + bytes));
-        if has_room { usize::MAX } else { 0 }
+        if bytes < MEMORY_EXEMPT_BYTES
+            || (since.elapsed() >= READ_AHEAD_DELAY
+                && bytes <= COMMAND_BYTES_MAX
+                && self.input_charge.try_grow(held_bytes + bytes))
+        {
+            return usize::MAX;
+        }
+        if since.elapsed() >= INPUT_WAIT_TIMEOUT {
+            (self.has_ended, self.is_closed) = (true, true);
+        }
+        0
     }
 
     /// Sends the remaining replies, and then the end of the output.
@@ -353,5 +376,28 @@ impl Wire {
             self.is_flushed = true;
         }
         Poll::Ready(Ok(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_wait_finds_the_end_behind_much_input_or_gives_the_connection_up() {
+        for (behind, expected) in [
+            (1, Duration::ZERO),
+            (COMMAND_BYTES_MAX / 2, READ_AHEAD_DELAY),
+            (4 * COMMAND_BYTES_MAX, INPUT_WAIT_TIMEOUT),
+        ] {
+            let (socket, mut client) = tokio::io::duplex(INPUT_BYTES_MAX);
+            tokio::spawn(async move { client.write_all(&vec![0; behind]).await });
+            let (budget, phase) = (Budget::new(|bytes| bytes), watch::Sender::default());
+            let mut wire = Wire::new(Box::new(socket), &budget, phase.subscribe());
+            let began = Instant::now();
+            wire.wait_for_end(&Mailbox::new(&budget), began, 0).await;
+            assert_eq!((began.elapsed(), wire.is_closed), (expected, true));
+            assert!(wire.input.len() <= COMMAND_BYTES_MAX + INPUT_BYTES_MAX);
+        }
     }
 }

@@ -26,7 +26,7 @@ pub struct Build {
     fence: Bytes,
     /// The time without a batch after which the build counts as crashed.
     ttl: Duration,
-    uses_reserve: bool,
+    reserve: Option<Reserve>,
 }
 
 impl Build {
@@ -41,20 +41,18 @@ impl Build {
         key: &[u8],
         generation: Generation,
         ttl: Duration,
-        uses_reserve: bool,
+        reserve: Option<Reserve>,
     ) -> Result<Self, Error> {
         let build = Self {
             generation,
             fence: seal_of(client).element_prefix(key, generation),
             ttl,
-            uses_reserve,
+            reserve,
         };
         // In this order, a registered generation without a fence can never get one.
-        build
-            .commit(client, build.put_fence(), Reserve::Freeing)
-            .await?;
+        build.commit(client, build.put_fence()).await?;
         let entry = Batch::new().put(registry_entry(&build.fence), "");
-        build.commit(registrar, entry, Reserve::Freeing).await?;
+        build.commit(registrar, entry).await?;
         Ok(build)
     }
 
@@ -86,7 +84,7 @@ impl Build {
                     break;
                 }
             }
-            commits.push(self.commit(client, batch, Reserve::Growing));
+            commits.push(self.commit(client, batch));
         }
         let commits = stream::iter(commits).buffer_unordered(BATCHES_IN_FLIGHT_MAX);
         commits.try_all(std::future::ready).await
@@ -95,14 +93,13 @@ impl Build {
     /// Deletes an element row again. Returns false if the fence has expired.
     pub(crate) async fn unstage(&self, client: &Client, row: Bytes) -> Result<bool, Error> {
         let batch = Batch::new().expect(self.fence.clone(), Expect::Present);
-        self.commit(client, batch.delete(row), Reserve::Freeing)
-            .await
+        self.commit(client, batch.delete(row)).await
     }
 
     /// Renews the fence. Returns false if it has expired.
     pub(crate) async fn renew(&self, client: &Client) -> Result<bool, Error> {
         let batch = self.put_fence().expect(self.fence.clone(), Expect::Present);
-        self.commit(client, batch, Reserve::Growing).await
+        self.commit(client, batch).await
     }
 
     /// Makes the batch that writes the header require and delete the fence.
@@ -124,15 +121,10 @@ impl Build {
         Batch::new().put_with_ttl(self.fence.clone(), "", self.ttl)
     }
 
-    /// Returns true if the batch's conditions have held. A fence is small and expires, so it may use
-    /// any margin that the command's own batch may.
-    async fn commit(
-        &self,
-        client: &Client,
-        mut batch: Batch,
-        reserve: Reserve,
-    ) -> Result<bool, Error> {
-        if self.uses_reserve {
+    /// Returns true if the batch's conditions have held. It may use the same reserve as the command's
+    /// own batch.
+    async fn commit(&self, client: &Client, mut batch: Batch) -> Result<bool, Error> {
+        if let Some(reserve) = self.reserve {
             batch = use_reserve(batch, reserve);
         }
         match Box::pin(client.batch(batch)).await {

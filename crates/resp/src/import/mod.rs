@@ -265,7 +265,7 @@ impl Import<'_> {
         let client = self.client;
         self.value = Some(header);
         if let Some(new) = planner.plan.generations.first() {
-            let build = Build::begin(client, client, &self.row, new.generation, FENCE_TTL, false);
+            let build = Build::begin(client, client, &self.row, new.generation, FENCE_TTL, None);
             self.build = Some(build.await?);
         }
         let Some(build) = &self.build else {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use catena_client::Error;
+use catena_client::internal::Reserve;
 use catena_composite::internal::Generation;
 
 use super::Executor;
@@ -18,10 +19,10 @@ impl Executor {
         &self,
         key: &Bytes,
         generation: Generation,
-        uses_reserve: bool,
+        reserve: Option<Reserve>,
     ) -> Result<Build, Error> {
         let client = self.store.client().await?;
         let registrar = self.resources.internal.client().await?;
-        Build::begin(client, registrar, key, generation, FENCE_TTL, uses_reserve).await
+        Build::begin(client, registrar, key, generation, FENCE_TTL, reserve).await
     }
 }

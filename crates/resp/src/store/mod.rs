@@ -246,11 +246,16 @@ pub(crate) struct Pipeline {
     pub(crate) arrived: Option<Instant>,
     /// True if more input has arrived after the last parsed command.
     pub(crate) has_more: bool,
-    /// The time for which the next command has waited for the feed.
-    pub(crate) waited: std::time::Duration,
+    /// The time for which the next command has waited for the feed, or for its script to be stored.
+    waited: std::time::Duration,
 }
 
 impl Pipeline {
+    /// Counts the time since `began` against the time limit of the next write.
+    pub(crate) fn count_wait(&mut self, began: Instant) {
+        self.waited = self.waited.max(began.elapsed());
+    }
+
     /// Returns a function for the time at which the next command began to wait. Reads do not call
     /// it, and so save reading the clock.
     fn take_start(&mut self) -> impl FnOnce() -> Instant + use<> {

@@ -310,7 +310,10 @@ impl<'a> Buffer<'a> {
 
     pub(crate) fn put(&mut self, key: &Bytes, value: Bytes, ttl: Ttl) {
         self.work_bytes += value.len();
-        self.note_growth(key, key.len() + value.len(), self.known_bytes(key));
+        self.note_growth(
+            key,
+            (key.len() + value.len()) as i64 - self.known_bytes(key) as i64,
+        );
         self.note_produced();
         self.set(key, Some(value), ttl);
     }
@@ -335,7 +338,7 @@ impl<'a> Buffer<'a> {
         edit(&mut value);
         let length = value.len();
         self.work_bytes += length.saturating_sub(before);
-        self.note_growth(key, key.len() + length, old_bytes);
+        self.note_growth(key, (key.len() + length) as i64 - old_bytes as i64);
         self.note_produced();
         self.set(key, Some(value.freeze()), Ttl::Kept);
         length
@@ -351,7 +354,7 @@ impl<'a> Buffer<'a> {
     }
 
     pub(crate) fn delete(&mut self, key: &Bytes) {
-        self.note_growth(key, 0, self.known_bytes(key));
+        self.note_growth(key, -(self.known_bytes(key) as i64));
         self.write(key, Write::Delete);
     }
 

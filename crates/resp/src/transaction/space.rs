@@ -15,7 +15,7 @@ pub(crate) struct Space {
     pub(crate) has_written: bool,
     /// The bytes that it has written, less those that it is known to have replaced or removed.
     growth: i64,
-    /// The last row that has grown. Once the unit has ended, it is set only if the unit adds data.
+    /// The row of the last key that a command has made larger.
     grown: Option<Bytes>,
     /// The old and the new row of each key that it has renamed or moved.
     moves: Vec<(Bytes, Bytes)>,
@@ -28,7 +28,9 @@ pub(crate) struct Space {
 impl Space {
     /// Returns the reserve that the unit may use where new data is refused.
     pub(crate) const fn reserve(&self) -> Option<Reserve> {
-        if self.consumes && !self.adds_data() {
+        // The sum of several keys is no proof, because it lacks their headers and the keys of element
+        // rows. A head knows the true sum, and accepts a batch that adds nothing without any reserve.
+        if self.consumes && self.grown.is_none() {
             Some(Reserve::Freeing)
         } else if self.consumes || !self.produces {
             Some(Reserve::Growing)
@@ -38,13 +40,15 @@ impl Space {
     }
 
     pub(crate) const fn adds_data(&self) -> bool {
-        self.grown.is_some()
+        self.growth > 0
     }
 
     pub(crate) fn adds_data_to(&self, prefix: &[u8]) -> bool {
-        self.grown
-            .as_ref()
-            .is_some_and(|row| row.starts_with(prefix))
+        self.adds_data()
+            && self
+                .grown
+                .as_ref()
+                .is_some_and(|row| row.starts_with(prefix))
     }
 
     pub(crate) fn freed_bytes(&self) -> u64 {
@@ -82,9 +86,8 @@ impl Buffer<'_> {
         self.space.moves.push((from.clone(), to.clone()));
     }
 
-    /// Records that data of the row `key`, or of its elements, has a new size.
-    pub(crate) fn note_growth(&mut self, key: &Bytes, new_bytes: usize, old_bytes: usize) {
-        let growth = new_bytes as i64 - old_bytes as i64;
+    /// Records that a command has changed the size of the row `key`, or of its elements.
+    pub(crate) fn note_growth(&mut self, key: &Bytes, growth: i64) {
         self.space.growth = self.space.growth.saturating_add(growth);
         if growth > 0 {
             self.space.grown = Some(key.clone());
@@ -93,10 +96,10 @@ impl Buffer<'_> {
 
     /// Ends the account of a unit. After a refusal, it saves the search for the units that caused it.
     pub(super) fn take_space(&mut self, has_written: bool) -> Space {
-        let mut space = std::mem::take(&mut self.space);
-        space.has_written = has_written;
-        space.grown.take_if(|_| space.growth <= 0 || !has_written);
-        space
+        Space {
+            has_written,
+            ..std::mem::take(&mut self.space)
+        }
     }
 }
 
@@ -112,11 +115,12 @@ mod tests {
         let large_lock = format!("SET lock {} NX EX 60", "v".repeat(600));
         let cases = [
             ("LPOP list", freeing),
-            ("RPOPLPUSH list active", freeing),
-            ("RENAME list next", freeing),
+            ("LTRIM list 0 0", freeing),
             ("ZREM scores a", freeing),
             ("XACK stream group 1-1", freeing),
-            ("HDEL hash a;SET k v", freeing),
+            ("RPOPLPUSH list active", growing),
+            ("RENAME list next", growing),
+            ("HDEL hash a;SET k v", growing),
             ("LPOP list;SET k a-value-that-exceeds-the-element", growing),
             ("HSET hash b 1;SADD set a;ZADD scores 1 b", growing),
             ("HSET hash a 2", growing),

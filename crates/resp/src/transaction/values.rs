@@ -57,7 +57,7 @@ impl<'a> Buffer<'a> {
             self.hold(draft.edit_count() * ELEMENT_OVERHEAD_BYTES);
             self.close(from, draft.clone(), false);
             self.delete(to);
-            self.note_growth(to, to.len() + draft.size().1 as usize, 0);
+            self.note_growth(to, to.len() as i64 + draft.size().1.cast_signed());
             if kind.is_queue() {
                 self.note_produced();
             }

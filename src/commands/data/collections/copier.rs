@@ -249,7 +249,7 @@ impl Pending {
         }
         let failed = |why| Error::Failed(Cause::Internal(format!("no random number: {why}")));
         let generation = Generation(getrandom::u64().map_err(failed)?.max(1));
-        let build = Build::begin(client, client, key, generation, FENCE_TTL, false);
+        let build = Build::begin(client, client, key, generation, FENCE_TTL, None);
         build.await.map(State::Building)
     }
 

@@ -40,7 +40,7 @@ use crate::transaction::{self, Rows, Run, Space, Unit, Void};
 /// Interval at which a user who may not delete an expired row checks whether the head has.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The size of a group from which a quota that is not yet full may refuse it.
+/// The size of a group from which a quota or a reserve that is not yet full may refuse it.
 const OVERSHOOT_BYTES_MIN: usize = 64 << 10;
 
 /// The state that a transaction inherits from the previous one in its lane.
@@ -240,9 +240,11 @@ impl<'a> Transaction<'a> {
                     self.contention.release_turn();
                     self.unpin();
                     let bytes: usize = self.units[..self.count].iter().map(Unit::bytes).sum();
-                    let is_quota = failure.is_specific() && failure.full_prefix().is_some();
+                    // Only the reserve of a full disk has room for anything.
+                    let has_some_room = failure.full_prefix().is_some()
+                        && (failure.is_specific() || self.reserve.is_some());
                     let progress = Progress {
-                        may_fit_in_parts: is_quota && bytes > OVERSHOOT_BYTES_MIN,
+                        may_fit_in_parts: has_some_room && bytes > OVERSHOOT_BYTES_MIN,
                         has_assumed_rows: self.loader.rows.has_assumed(),
                         next_room: self.next_room(),
                         adds_refused_data: !self.refused_units(&failure).is_empty(),

@@ -62,13 +62,13 @@ impl Transaction<'_> {
     }
 
     async fn begin_builds(&self, generations: &[NewGeneration]) -> Result<Vec<Build>, Failure> {
-        let (mut builds, uses_reserve) = (Vec::new(), self.reserve.is_some());
+        let mut builds = Vec::new();
         for together in generations.chunks(CONCURRENT_BUILDS_MAX) {
             let mut begun = Vec::new();
             for new in together {
                 begun.push(
                     self.executor
-                        .begin_build(&new.key, new.generation, uses_reserve),
+                        .begin_build(&new.key, new.generation, self.reserve),
                 );
             }
             let all = async { Ok(try_join_all(begun).await?) };

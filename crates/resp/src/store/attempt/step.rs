@@ -41,7 +41,7 @@ pub(super) struct Progress {
     pub(super) has_uncommitted_rows: bool,
     /// True if a unit of the last run adds data where a full disk or quota has refused it.
     pub(super) adds_refused_data: bool,
-    /// True if a quota may have refused the batch only for its size, and would accept a part.
+    /// True if a quota or a reserve may have refused the batch only for its size.
     pub(super) may_fit_in_parts: bool,
     /// True if rows of an earlier commit were used, which may be outdated.
     pub(super) has_assumed_rows: bool,
