@@ -1,5 +1,5 @@
-//! Compatibility with catena 0.2 to 0.6: their files open with the same contents, and programs
-//! written against them work. `fixtures/README.md` describes the files.
+//! Compatibility with catena 0.2 to 0.6: their files open with the same contents.
+//! `fixtures/README.md` describes the files.
 //!
 //! `decoders` checks that corrupt files and messages never cause a panic.
 #![allow(

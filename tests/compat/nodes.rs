@@ -20,7 +20,7 @@ fn lines_of<'a>(state: &'a str, kinds: &[&str]) -> Vec<&'a str> {
 }
 
 /// Returns the description of each row in a state, with whether it has a TTL.
-pub(crate) fn rows_of(state: &str) -> Vec<(String, bool)> {
+fn rows_of(state: &str) -> Vec<(String, bool)> {
     let rows = lines_of(state, &["row "]).into_iter().map(|line| {
         let (row, expires) = line.rsplit_once(" expires ").expect("a row's line");
         (row.to_owned(), expires != "None")

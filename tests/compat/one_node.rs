@@ -64,7 +64,7 @@ fn bytes(json: &Value) -> Vec<u8> {
 }
 
 /// Returns the description of a row that a command has printed, with whether it has a TTL.
-pub(crate) fn described(row: &Value) -> (String, bool) {
+fn described(row: &Value) -> (String, bool) {
     let version = row["version"].as_u64().expect("a version");
     let line = describe::row(&bytes(&row["key"]), &bytes(&row["value"]), version);
     (line, row["ttl_ms"].is_u64())

@@ -43,9 +43,7 @@ impl HostLock {
     }
 }
 
-/// A cluster with TLS, whose directories are named like `master-1` and `node-1`.
-///
-/// Its certificates are from a new CA, because stored ones would expire.
+/// A cluster whose directories are named like `master-1` and `node-1`.
 #[derive(Debug)]
 pub(crate) struct StoredCluster {
     /// The running processes, by name. They stop before `root` is removed.
@@ -57,23 +55,36 @@ pub(crate) struct StoredCluster {
     nodes: Vec<String>,
     /// The ID of each node's disk, as the release left it.
     disks: Vec<Value>,
+    has_tls: bool,
 }
 
 impl StoredCluster {
-    /// Issues certificates for that many masters and nodes, and starts nothing.
-    pub(crate) fn new(root: TempDir, host: &'static str, masters: usize, nodes: usize) -> Self {
+    /// Describes a cluster of that many masters and nodes, and starts nothing.
+    pub(crate) fn without_tls(
+        root: TempDir,
+        host: &'static str,
+        masters: usize,
+        nodes: usize,
+    ) -> Self {
         let addrs = |first, count| (first..first + count).map(|port| format!("{host}:{port}"));
         let identity_of = |id: usize| identity(&root.path().join(format!("node-{id}")));
         let id = identity_of(1)["cluster_id"].as_str().map(str::to_owned);
-        let cluster = Self {
+        Self {
             daemons: BTreeMap::new(),
             host,
             id: id.expect("a cluster ID"),
             masters: addrs(FIRST_MASTER_PORT, masters).collect(),
             nodes: addrs(FIRST_NODE_PORT, nodes).collect(),
             disks: Vec::from_iter((1..=nodes).map(|id| identity_of(id)["disk_id"].clone())),
+            has_tls: false,
             root,
-        };
+        }
+    }
+
+    /// Like [`Self::without_tls`], with TLS. The CA is new, because a stored one would expire.
+    pub(crate) fn new(root: TempDir, host: &'static str, masters: usize, nodes: usize) -> Self {
+        let mut cluster = Self::without_tls(root, host, masters, nodes);
+        cluster.has_tls = true;
         let ids = |count| Vec::from_iter((1..=count).map(|id: usize| id.to_string())).join(" ");
         for line in [
             format!("cert ca --cluster-id {}", cluster.id),
@@ -107,8 +118,7 @@ impl StoredCluster {
         let name = format!("{kind}-{id}");
         let line = format!(
             "serve {kind} --{kind}-id {id} --cluster-id {} --dir {name} --listen {listen} \
-             --http {}:0 --masters {} --tls require --auth enforce --tls-dir certs \
-             --parent-pid {}",
+             --http {}:0 --masters {} --parent-pid {}",
             self.id,
             self.host,
             self.masters.join(","),
@@ -117,6 +127,9 @@ impl StoredCluster {
         let mut serve = catena();
         serve.current_dir(self.root.path());
         serve.args(line.split(' ')).args(flags);
+        if self.has_tls {
+            serve.args("--tls require --auth enforce --tls-dir certs".split(' '));
+        }
         let daemon = Daemon::start(&mut serve, self.path(format!("{name}.log")));
         self.daemons.insert(name, daemon);
     }
@@ -127,12 +140,18 @@ impl StoredCluster {
         let endpoints = [&self.nodes[..], &self.masters].concat().join(",");
         let mut command = catena();
         command.current_dir(self.root.path()).args(line.split(' '));
-        command.args(["--endpoints", &endpoints, "--ca-file", "certs/ca.pem"]);
+        command.args(["--endpoints", &endpoints]);
+        if self.has_tls {
+            command.args(["--ca-file", "certs/ca.pem"]);
+        }
         finish(command.args(["--output", "json"]), b"")
     }
 
     /// Like [`Self::run_as_user`], as an admin.
     fn run(&self, line: &str) -> Finished {
+        if !self.has_tls {
+            return self.run_as_user(line);
+        }
         let files = "--cert-file certs/admin-root.pem --key-file certs/admin-root.key";
         self.run_as_user(&format!("{line} {files}"))
     }

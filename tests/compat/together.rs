@@ -1,4 +1,4 @@
-//! The stored master and node of each release, started together as after an upgrade with downtime.
+//! Each release's stored masters and nodes, started together as after an upgrade with downtime.
 //! [`crate::compat::three_masters`] does the same for a cluster of six processes.
 
 use std::path::Path;
@@ -7,8 +7,8 @@ use catena_testkit::wait_until;
 use serde_json::Value;
 
 use crate::compat::fixture;
-use crate::compat::nodes::rows_of;
-use crate::compat::one_node::{self, comparable, described};
+use crate::compat::masters::assert_covers;
+use crate::compat::one_node::{self, comparable};
 use crate::compat::stored_cluster::{HostLock, StoredCluster};
 use crate::harness::write;
 
@@ -46,21 +46,29 @@ pub(crate) fn assert_writable(cluster: &StoredCluster, keys: &[&str]) {
     }
 }
 
-/// The stored masters of 0.2 are from another cluster, so this node gets a new one.
 #[test]
-fn a_node_of_0_2_serves_its_data_and_takes_writes_under_a_master() {
+fn the_masters_and_nodes_of_0_2_serve_their_data_and_take_writes() {
     let host = "127.0.0.32";
     let _host = HostLock::take(host);
-    let root = tempfile::tempdir().expect("a temporary directory");
-    fixture::unpack_into("node-fjall", &root.path().join("node-1"));
-    let mut cluster = StoredCluster::new(root, host, 1, 1);
-    cluster.start_master(1, &["--bootstrap", "--replicas", "1"]);
-    cluster.start_node(1, &[]);
+    let mut cluster = StoredCluster::without_tls(fixture::unpack("cluster"), host, 3, 2);
+    for id in 1..=3 {
+        cluster.start_master(id, &[]);
+    }
+    cluster.start_node(1, &["--engine", "fjall"]);
+    cluster.start_node(2, &["--engine", "sled"]);
     cluster.wait_healthy();
 
-    let found = Vec::from_iter(cluster.lines("scan").iter().map(described));
-    assert_eq!(found, rows_of(&fixture::text("node-fjall.replayed.txt")));
-    assert_writable(&cluster, &["a/new", "z/new"]);
+    let recorded = fixture::lines("cluster.json").remove(0);
+    let rows = recorded["rows"].as_array().expect("rows").clone();
+    assert_eq!(comparable(cluster.lines("scan")), comparable(rows));
+    assert_writable(&cluster, &["a/new", "x/new"]);
+
+    // Masters without their state would adopt the chains, but not this history.
+    let history = cluster.lines("settings history");
+    assert_covers(&history, &recorded["settings_history"]);
+    // The masters and the nodes can change a chain together, in a way that 0.2 could not.
+    cluster.lines("chain split 1 --at b");
+    assert_writable(&cluster, &["b/new"]);
     cluster.assert_directories_kept();
 }
 

@@ -159,7 +159,8 @@ class Cluster:
             return status.get("level") == self.release.level and states == {"healthy"}
 
         wait(is_healthy)
-        wait(lambda: self.call("chain", "keep-together", "list").returncode == 0)
+        if self.release.level >= 3:
+            wait(lambda: self.call("chain", "keep-together", "list").returncode == 0)
 
     def wait_event(self, action: str, controller: str) -> None:
         def is_logged() -> bool:
