@@ -138,19 +138,21 @@ fn a_full_disk_has_a_reserve_for_consumers_and_then_blocking_pops_wait() {
     };
     let client = &mut Connection::open_when_serving(cluster.resp_addr(1));
     prepare(client);
-    // Together, the jobs exceed the reserve.
     let (job, count) = ("j".repeat(RECORD_BYTES), 100);
     for _ in 0..count {
         client.call(&["RPUSH", "large", &job]).integer();
     }
+    // If the disk filled before the reserve had grown for these jobs, their flush would need all of it.
+    cluster.run(&["node", "compact", "1"]).ended(0);
     let foreign = fill(&cluster);
     assert_only_consumers_use_the_margin(client, "UNAVAILABLE");
 
-    // Each record is larger than what a compaction can free of its job.
-    let record = job.repeat(2);
+    // The small records use up the room that is left for a job, but not for its record.
     let must_wait = |no: usize| {
-        let reply = client.call(&["HSET", "running", &no.to_string(), &record]);
-        assert!(reply.is_error("UNAVAILABLE") || reply.integer() == 1);
+        for (key, record) in [("running", &job[..]), ("small", &job[..RECORD_BYTES / 4])] {
+            let reply = client.call(&["HSET", key, &no.to_string(), record]);
+            assert!(reply.is_error("UNAVAILABLE") || reply.integer() == 1);
+        }
         client.run("BLPOP large 0.01").is_nil()
     };
     assert!((0..count - 3).any(must_wait), "no pop has waited");
