@@ -54,6 +54,24 @@ fn the_debian_package_has_valid_units_and_runs_outside_the_checkout() {
     let page = succeed(Command::new("zcat").arg(page.trim())).text();
     assert!(page.contains("CATENA_NODE_ID") && page.contains("Exit status:"));
 
+    // needrestart evaluates the file as Perl, which the package's build needs too.
+    let exempt = r#"do shift or die; my $rules = $nrconf{override_rc};
+        for my $unit (@ARGV) { print "$unit\n" if grep { $unit =~ $_ && !$rules->{$_} } keys %$rules }"#;
+    let mut perl = Command::new("perl");
+    perl.args(["-e", exempt]);
+    perl.arg(root.join("etc/needrestart/conf.d/catena.conf"));
+    let units = [
+        "catena-master.service",
+        "catena-node.service",
+        "ssh.service",
+    ];
+    assert!(
+        succeed(perl.args(units))
+            .text()
+            .lines()
+            .eq(units[..2].iter().copied())
+    );
+
     for role in ["master", "node"] {
         check_unit(&root, role);
         check_example(&root, role);
