@@ -48,4 +48,5 @@ pub mod internal {
     pub use crate::runtime::control::leader_quotas::QuotaChanger;
     pub use crate::runtime::control::leader_relay::{Relay, RelayError};
     pub use crate::runtime::node::redis_shards::RedisShards;
+    pub use crate::runtime::state::lifecycle::EtcdHandle;
 }

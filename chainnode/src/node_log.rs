@@ -526,6 +526,7 @@ mod tests {
                 range: KeyRange::all(),
                 phase: ChainPhase::Serving,
                 recovered: Epoch::ZERO,
+                version_target: Seq::ZERO,
                 members: Vec::new(),
             },
             synced_for: None,

@@ -396,6 +396,7 @@ impl Client {
             Some(Location {
                 shard: chain.shard,
                 recovered: chain.recovered,
+                has_version_target: !chain.version_target.is_zero(),
             })
         })
     }

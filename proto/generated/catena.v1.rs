@@ -43,6 +43,9 @@ pub struct ChainConfig {
     /// The epoch of the latest `catena chain recover`; 0 if there was none.
     #[prost(uint64, tag = "7")]
     pub recovered_epoch: u64,
+    /// The version that all writes after that recovery exceed; 0 if it had none. From level 7.
+    #[prost(uint64, tag = "8")]
+    pub version_target: u64,
 }
 impl ::prost::Name for ChainConfig {
     const NAME: &'static str = "ChainConfig";
@@ -436,6 +439,16 @@ pub struct Floors {
     /// enough members in sync.
     #[prost(message, repeated, tag = "4")]
     pub short_splits: ::prost::alloc::vec::Vec<ShardParent>,
+    /// The desired number of members of each chain. Absent below level 7, and while restored masters
+    /// do not know it.
+    #[prost(uint32, optional, tag = "5")]
+    pub replicas: ::core::option::Option<u32>,
+    /// True if `replicas` rises to 3 once three nodes are healthy.
+    #[prost(bool, tag = "6")]
+    pub is_growing: bool,
+    /// True if an operator has chosen `min_copies`. Otherwise it follows `replicas`.
+    #[prost(bool, tag = "7")]
+    pub is_chosen: bool,
 }
 impl ::prost::Name for Floors {
     const NAME: &'static str = "Floors";
@@ -11633,6 +11646,10 @@ pub struct Recover {
     /// Must be true.
     #[prost(bool, tag = "2")]
     pub accept_data_loss: bool,
+    /// The version that all later writes exceed, at most 2^52. With 0, and below level 7, the versions
+    /// of lost writes are assigned again.
+    #[prost(uint64, tag = "3")]
+    pub version_target: u64,
 }
 impl ::prost::Name for Recover {
     const NAME: &'static str = "Recover";
@@ -12454,6 +12471,53 @@ impl ::prost::Name for MasterStop {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.MasterStop".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetReplicasRequest {
+    /// The expected cluster, 16 bytes. Optional.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    /// From 1 to 7.
+    #[prost(uint32, tag = "2")]
+    pub replicas: u32,
+    /// Validates the change and returns its effects without applying it.
+    #[prost(bool, tag = "3")]
+    pub dry_run: bool,
+}
+impl ::prost::Name for SetReplicasRequest {
+    const NAME: &'static str = "SetReplicasRequest";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SetReplicasRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SetReplicasRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetReplicasResponse {
+    /// The number before the change.
+    #[prost(uint32, tag = "1")]
+    pub before: u32,
+    /// The effects of the change, one sentence each.
+    #[prost(string, repeated, tag = "2")]
+    pub effects: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The risks to data after the change. Use `dry_run` to review them first.
+    #[prost(string, repeated, tag = "3")]
+    pub risks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The version of the cluster configuration that has the new number.
+    #[prost(message, optional, tag = "4")]
+    pub position: ::core::option::Option<ConfigPosition>,
+}
+impl ::prost::Name for SetReplicasResponse {
+    const NAME: &'static str = "SetReplicasResponse";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.SetReplicasResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.SetReplicasResponse".into()
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -15468,6 +15532,31 @@ pub mod copies_client {
                 .insert(GrpcMethod::new("catena.v1.Copies", "SetMinCopies"));
             self.inner.unary(req, path, codec).await
         }
+        /// Sets the desired number of members of every chain. The masters then add or remove members.
+        pub async fn set_replicas(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetReplicasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetReplicasResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::BoundedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/catena.v1.Copies/SetReplicas",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("catena.v1.Copies", "SetReplicas"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -15491,6 +15580,14 @@ pub mod copies_server {
             request: tonic::Request<super::SetMinCopiesRequest>,
         ) -> std::result::Result<
             tonic::Response<super::SetMinCopiesResponse>,
+            tonic::Status,
+        >;
+        /// Sets the desired number of members of every chain. The masters then add or remove members.
+        async fn set_replicas(
+            &self,
+            request: tonic::Request<super::SetReplicasRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetReplicasResponse>,
             tonic::Status,
         >;
     }
@@ -15602,6 +15699,51 @@ pub mod copies_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetMinCopiesSvc(inner);
+                        let codec = crate::codec::BoundedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/catena.v1.Copies/SetReplicas" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetReplicasSvc<T: Copies>(pub Arc<T>);
+                    impl<
+                        T: Copies,
+                    > tonic::server::UnaryService<super::SetReplicasRequest>
+                    for SetReplicasSvc<T> {
+                        type Response = super::SetReplicasResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetReplicasRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Copies>::set_replicas(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetReplicasSvc(inner);
                         let codec = crate::codec::BoundedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -16038,6 +16180,9 @@ pub struct Report {
     /// Absent if the cluster has no quotas. Since catena 0.6.
     #[prost(message, optional, tag = "17")]
     pub quota_use: ::core::option::Option<QuotaUse>,
+    /// Absent unless the node has a listener for etcd clients that serves or loads. Since catena 0.7.
+    #[prost(message, optional, tag = "18")]
+    pub etcd_listener: ::core::option::Option<EtcdListener>,
 }
 impl ::prost::Name for Report {
     const NAME: &'static str = "Report";
@@ -16047,6 +16192,25 @@ impl ::prost::Name for Report {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/catena.v1.Report".into()
+    }
+}
+/// A node's listener for etcd clients.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EtcdListener {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// True while it loads its index, and serves nothing.
+    #[prost(bool, tag = "2")]
+    pub is_loading: bool,
+}
+impl ::prost::Name for EtcdListener {
+    const NAME: &'static str = "EtcdListener";
+    const PACKAGE: &'static str = "catena.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "catena.v1.EtcdListener".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/catena.v1.EtcdListener".into()
     }
 }
 /// The links that a peer of the reporting node has lost.

@@ -125,6 +125,12 @@ impl From<u64> for MasterId {
 }
 
 impl Seq {
+    /// Returns true for the position before the first record.
+    #[must_use]
+    pub const fn is_zero(&self) -> bool {
+        self.0 == 0
+    }
+
     /// Returns the position `count` records after this one.
     #[must_use]
     pub const fn plus(self, count: u64) -> Self {

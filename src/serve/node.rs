@@ -49,8 +49,7 @@ pub(crate) async fn run(start: NodeStartup, security: Security) -> Result<(), Fa
     etcd.iter().for_each(|etcd| etcd.register(&mut metrics));
     options.metrics = metrics.into();
     options.probe_handler = resp.as_ref().map(resp::BoundListener::probe_handler);
-    let namespace = start.etcd.as_ref().filter(|_| etcd.is_some());
-    options.etcd_namespace = namespace.map(|etcd| etcd.namespace.clone());
+    options.etcd = etcd.as_ref().map(etcd::BoundListener::handle);
     options.backup = start.backup.map(BackupConfig::open).transpose()?;
     let config = NodeConfig {
         cluster: start.common.cluster,

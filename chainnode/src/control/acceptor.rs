@@ -322,6 +322,7 @@ mod tests {
             },
             phase: ChainPhase::Serving,
             recovered: Epoch::ZERO,
+            version_target: Default::default(),
             members: Vec::new(),
         };
         let mut config = ClusterConfig::empty(ClusterId::new(7));

@@ -130,6 +130,7 @@ mod tests {
             range: KeyRange::all(),
             phase: ChainPhase::Serving,
             recovered: Epoch::ZERO,
+            version_target: Default::default(),
             members: vec![Member {
                 node: NodeId::new(node),
                 disk: DiskId::new(1),

@@ -224,13 +224,15 @@ impl Replica {
     }
 
     /// Returns the position after the committed split records, seals and merge records that follow
-    /// `after` directly. They hold no write, so they need not keep the shard's reads waiting.
+    /// `after` directly, and the skip of a recovery (V3). They hold no write, so they need not keep the shard's reads waiting.
     fn past_range_changes(&self, mut after: Seq) -> Seq {
         let next = |seq| self.log.read(seq, self.commit(), 1)?.pop();
         let is_empty_merge = |group: &Group| self.merges.brings_no_withheld_write(group);
         while let Some(group) = next(after) {
             let is_empty = if group.is_skip() {
-                next(group.last).as_ref().is_some_and(is_empty_merge)
+                self.chain()
+                    .is_some_and(|chain| chain.version_target == group.last)
+                    || next(group.last).as_ref().is_some_and(is_empty_merge)
             } else {
                 group.changes_range() && (group.merge().is_none() || is_empty_merge(&group))
             };

@@ -85,6 +85,8 @@ catena_proto::named! {
         RaiseTrustsUncommitted = "raise-trusts-uncommitted",
         /// V2: a restored row replaces an existing one.
         RestoreOverwrites = "restore-overwrites",
+        /// V3: the head of a recovered chain does not skip to its version target.
+        VersionTargetIgnored = "version-target-ignored",
         /// P2: the parent of a split accepts writes for the keys of the child.
         WriteForWrongHalf = "write-for-wrong-half",
         /// P2, R3: the epoch of a split does not wait for leases on the whole range.

@@ -70,6 +70,7 @@ impl Replica {
         out: &mut Outputs,
         work: impl FnOnce(&mut Writer<'_>, &mut Outputs),
     ) {
+        self.skip_to_version_target(now, out);
         let floor_refusal = self.floor_refusal();
         let may_read = floor_refusal.is_some() && self.read_view().admit(now).is_ok();
         let shortage = self.shortage();

@@ -51,7 +51,7 @@ mod quota;
 mod read;
 mod repair;
 mod server;
-mod state;
+pub(crate) mod state;
 mod storage;
 
 pub use self::base::memory::{MEMORY_BUDGET_BYTES_MIN, default_memory_budget};

@@ -242,6 +242,7 @@ impl Nodes {
                 _ => ChainPhase::Serving,
             },
             recovered: Epoch::ZERO,
+            version_target: Default::default(),
             members: members.iter().map(member).collect(),
         }
     }

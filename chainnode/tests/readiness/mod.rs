@@ -72,6 +72,7 @@ impl Node {
                 range: KeyRange::all(),
                 phase: ChainPhase::Serving,
                 recovered: Epoch::ZERO,
+                version_target: Default::default(),
                 members: vec![Member {
                     node,
                     disk: DISK,

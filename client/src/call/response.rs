@@ -105,4 +105,7 @@ pub struct Location {
     /// The epoch of the shard's last `catena chain recover`. A recovery can lose writes, so
     /// versions from before and after it are not comparable.
     pub recovered: Epoch,
+    /// True if the versions after that recovery exceed those of the writes that it has lost.
+    #[doc(hidden)]
+    pub has_version_target: bool,
 }

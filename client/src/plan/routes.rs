@@ -249,6 +249,7 @@ mod tests {
             },
             phase: ChainPhase::Serving,
             recovered: Epoch::ZERO,
+            version_target: Default::default(),
             members: vec![Member {
                 node: NodeId::new(shard * 10 + epoch),
                 disk: DiskId::new(1),

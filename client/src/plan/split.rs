@@ -196,6 +196,7 @@ mod tests {
                 range: keys(start, end),
                 phase: ChainPhase::Serving,
                 recovered: Epoch::ZERO,
+                version_target: Default::default(),
                 members: Vec::new(),
             }]);
         }

@@ -21,7 +21,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-/// The pause after a call. Requests of the same kind get its response meanwhile.
+/// The pause after a call. Checks get the response of the last check meanwhile.
 const PAUSE: Duration = Duration::from_millis(500);
 /// The requests that may wait for a call. Each also holds a permit that the probes share.
 const WAITING_MAX: usize = 16;
@@ -55,7 +55,9 @@ struct Forwarder {
 struct Calls {
     /// The start of the last call, or its end once it has one.
     last_at: Option<Instant>,
-    last: Option<(Method, Reply)>,
+    /// The response to the last call, if that was a check. Any other may be about a permit that has
+    /// ended or begun since.
+    checked: Option<Reply>,
     /// The master that has last responded as the leader.
     leader: Option<String>,
 }
@@ -97,14 +99,14 @@ impl Forwarder {
         };
         let mut calls = self.calls.lock().await;
         if let Some(next_at) = calls.last_at.map(|at| at + PAUSE) {
-            match &calls.last {
-                Some((last, reply)) if *last == method && Instant::now() < next_at => {
+            match &calls.checked {
+                Some(reply) if method == Method::Check && Instant::now() < next_at => {
                     return reply.clone();
                 }
                 _ => tokio::time::sleep_until(next_at).await,
             }
         }
-        (calls.last_at, calls.last) = (Some(Instant::now()), None);
+        (calls.last_at, calls.checked) = (Some(Instant::now()), None);
         let masters = (self.masters)();
         let reply = if masters.is_empty() {
             (
@@ -115,7 +117,8 @@ impl Forwarder {
             let called = self.call_leader(method, masters, &mut calls.leader).await;
             format_reply(method, called)
         };
-        (calls.last_at, calls.last) = (Some(Instant::now()), Some((method, reply.clone())));
+        calls.last_at = Some(Instant::now());
+        calls.checked = (method == Method::Check).then(|| reply.clone());
         reply
     }
 
@@ -218,9 +221,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn equal_requests_share_one_call() {
+    async fn only_checks_share_a_call() {
         let (statuses, calls) = send(vec![Method::Check; 20]).await;
         assert_eq!((statuses, calls.len()), (vec![StatusCode::OK; 20], 1));
+        assert_eq!(send(vec![Method::Take; 3]).await.1.len(), 3);
     }
 
     #[tokio::test(start_paused = true)]

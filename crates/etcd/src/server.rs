@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catena_client::{Client, Options};
+use catena_proto::report::EtcdState;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -21,7 +22,8 @@ use crate::{http, upkeep};
 
 /// The pause before another attempt to load. After a long attempt it is as long as that.
 const RETRY_MIN: Duration = Duration::from_millis(250);
-/// Time without success after which failures are logged. A cluster that starts needs less.
+/// Time without success after which failures are logged, and no restart waits for the listener. A
+/// cluster that starts needs less.
 const FAILURE_GRACE: Duration = Duration::from_secs(10);
 /// Interval at which a lasting failure is logged again.
 const FAILURE_REPEAT: Duration = Duration::from_secs(60);
@@ -39,6 +41,7 @@ struct Shared {
     namespace: Arc<Namespace>,
     phase: watch::Sender<Phase>,
     is_loading: watch::Sender<bool>,
+    state: watch::Sender<EtcdState>,
     is_closing: watch::Sender<bool>,
 }
 
@@ -57,6 +60,7 @@ impl Server {
             namespace: Arc::new(Namespace::new(config)),
             phase: watch::Sender::new(Phase::Loading),
             is_loading: watch::Sender::new(true),
+            state: watch::Sender::new(EtcdState::Starting),
             is_closing: watch::Sender::new(false),
         }))
     }
@@ -99,6 +103,12 @@ impl Server {
     #[must_use]
     pub fn is_loading(&self) -> watch::Receiver<bool> {
         self.0.is_loading.subscribe()
+    }
+
+    /// Returns the state on which the node's readiness and the verdicts on stops depend.
+    #[must_use]
+    pub fn state(&self) -> watch::Receiver<EtcdState> {
+        self.0.state.subscribe()
     }
 
     /// While `is_closing`, streams end, so that their clients move to another listener.
@@ -150,6 +160,11 @@ impl Server {
 
     fn enter(&self, phase: Phase) {
         let is_loading = matches!(phase, Phase::Loading);
+        self.0.state.send_replace(match phase {
+            Phase::Loading => EtcdState::Reloading,
+            Phase::Refused(_) => EtcdState::Unavailable,
+            Phase::Serving(_) => EtcdState::Serving,
+        });
         self.0.phase.send_replace(phase);
         self.0
             .is_loading
@@ -159,14 +174,14 @@ impl Server {
     async fn keep_loaded(&self, client: &Client) {
         let namespace = &self.0.namespace;
         let name = &namespace.config.namespace;
-        let (mut changed_at, mut preloaded) = (0, None);
+        let (mut changed_at, mut preloaded, mut failing_since) = (0, None, None);
         let mut log_at = Instant::now() + FAILURE_GRACE;
         loop {
             let began = Instant::now();
             let mut pause = RETRY_MIN;
             let end = match Box::pin(load(namespace, client, changed_at, preloaded.take())).await {
                 Ok((store, mut feed)) => {
-                    changed_at = 0;
+                    (changed_at, failing_since) = (0, None);
                     let store = Arc::new(store);
                     self.begin_serving(&store, began.elapsed());
                     let end = tokio::select! {
@@ -184,6 +199,9 @@ impl Server {
                     end
                 }
                 Err(end) => {
+                    if failing_since.get_or_insert_with(Instant::now).elapsed() >= FAILURE_GRACE {
+                        self.0.state.send_replace(EtcdState::Unavailable);
+                    }
                     // A restore makes one load after another fail, and each scans the whole
                     // namespace.
                     pause = began.elapsed().clamp(RETRY_MIN, FAILURE_GRACE);

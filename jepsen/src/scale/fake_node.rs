@@ -200,6 +200,7 @@ mod tests {
             range: KeyRange::all(),
             phase: ChainPhase::Serving,
             recovered: Epoch::ZERO,
+            version_target: Seq::ZERO,
             members: nodes.iter().map(member).collect(),
         }
     }

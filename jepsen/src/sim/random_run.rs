@@ -18,6 +18,7 @@ use super::faults::intruder::Intruder;
 use super::faults::kinds::{Fault, Faults};
 use super::faults::masters as master_faults;
 use super::faults::merger::Merger;
+use super::faults::replicas::ReplicasSetter;
 use super::faults::slowdowns::Slowdown;
 use super::faults::splitter::Splitter;
 use super::faults::{self, Rates};
@@ -53,6 +54,7 @@ struct Sim {
     transactor: Option<Transactor>,
     slowdowns: Vec<Slowdown>,
     floor_setter: Option<FloorSetter>,
+    replicas_setter: Option<ReplicasSetter>,
     disaster: Option<Disaster>,
     rates: Rates,
     /// The fault kinds drawn for this run.
@@ -200,6 +202,7 @@ impl Sim {
             transactor: Transactor::draw(seed, &faults),
             slowdowns: Slowdown::draw(seed, &faults),
             floor_setter: FloorSetter::draw(seed, &faults),
+            replicas_setter: ReplicasSetter::draw(seed, &faults),
             disaster: Disaster::draw(seed, &faults)
                 .filter(|_| config_source == ConfigSource::Alone),
             rates,
@@ -254,6 +257,10 @@ impl Sim {
             let setter = self.floor_setter.as_mut();
             if let Some(command) = setter.and_then(|s| s.command(&mut self.world, &self.faults)) {
                 self.play(command)?;
+            }
+            let setter = self.replicas_setter.as_mut();
+            if let Some(command) = setter.and_then(|setter| setter.command(&self.world)) {
+                self.inject_fault(Fault::Replicas, vec![command])?;
             }
         }
         self.play("end".to_owned())?;

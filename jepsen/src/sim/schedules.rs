@@ -135,6 +135,7 @@ pub const SCHEDULES: &[Schedule] = &[
         "acknowledged means durable"
     ),
     schedule!(RestoreOverwrites, "restore-overwrites", "V2"),
+    schedule!(VersionTargetIgnored, "version-target-ignored", "V3"),
     schedule!(WriteForWrongHalf, "write-for-wrong-half", "P2"),
     schedule!(LeaseOutlivesSplit, "lease-outlives-split", "no stale read"),
     schedule!(ForkBeforeCommit, "fork-before-commit", "P4"),
@@ -440,6 +441,11 @@ pub const SCHEDULES: &[Schedule] = &[
         Master(MasterMutant::FloorIgnored),
         "floor-ignored",
         "floor: no voluntary step"
+    ),
+    schedule!(
+        Master(MasterMutant::ReplicasNotAdopted),
+        "replicas-not-adopted",
+        "F1: only an operator lowers"
     ),
     schedule!(
         Control(ControlMutant::OlderIncarnationCounts),

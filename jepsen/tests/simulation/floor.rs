@@ -53,7 +53,7 @@ fn the_floor_of_a_shard_that_is_being_merged_holds_for_the_merged_one() {
 fn shards_with_different_floors_do_not_merge() {
     let merge = script(
         "nodes 1,2,3; masters 3 3; run 3500; op rest; op split m; run 2000; \
-         s2 op min-copies 2 here; run 100; s2 op merge; run 3000",
+         s2 op min-copies 3 here; run 100; s2 op merge; run 3000",
     );
     let transcript = merge.transcript(None);
     assert!(transcript.contains("another min_copies"), "{transcript}");

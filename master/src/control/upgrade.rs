@@ -5,7 +5,7 @@ use catena_proto::level::Level;
 use catena_proto::time::Mono;
 
 use super::observe::Observed;
-use crate::state::{Change, Command, Controller, MasterState, WallMs};
+use crate::state::{Change, Command, Controller, MasterState, ReplicasState, WallMs};
 
 /// The name of the controller whose pause also keeps the protocol level from rising. New formats
 /// are treated like new settings.
@@ -30,7 +30,11 @@ pub fn raise_level(
         at,
         by: Controller::System,
         cause: format!("every master and every node supports level {level}"),
-        change: Change::RaiseLevel { level },
+        change: Change::RaiseLevel {
+            level,
+            is_replicas_unknown: level >= Level::RELEASE_0_7
+                && desired.replicas_state() == ReplicasState::Unknown,
+        },
     })
 }
 
@@ -51,7 +55,10 @@ pub fn raise_level_without_nodes(
         at,
         by: Controller::System,
         cause: format!("every master supports level {level}, and there is no node yet"),
-        change: Change::RaiseLevel { level },
+        change: Change::RaiseLevel {
+            level,
+            is_replicas_unknown: false,
+        },
     })
 }
 

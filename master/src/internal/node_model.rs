@@ -172,6 +172,7 @@ impl NodeModel {
             links: Vec::new(),
             forwarded: Vec::new(),
             history_sources: Vec::new(),
+            etcd_listener: None,
             quota_use: QuotaUse::default(),
             read_only: false,
             uptime,

@@ -142,6 +142,7 @@ pub(super) fn is_routine(seen: &ObservedNode, report: &Report, now: Mono) -> boo
     node(last) == node(report)
         && last.settings == report.settings
         && last.forwarded == report.forwarded
+        && last.etcd_listener == report.etcd_listener
         && alarms.eq(report.alarms.iter().map(|(name, _)| name))
         && last
             .links

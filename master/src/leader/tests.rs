@@ -192,6 +192,7 @@ impl Cluster {
             leaving: false,
             forwarded: Vec::new(),
             history_sources: Vec::new(),
+            etcd_listener: None,
             quota_use: QuotaUse::default(),
             health: Some(NodeHealth::default()),
             load: Default::default(),

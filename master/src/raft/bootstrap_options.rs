@@ -1,7 +1,6 @@
 //! The bootstrap options that the masters of a new cluster compare before they create it.
 //!
-//! Only the options of one master take effect, so a difference would otherwise go unnoticed, and
-//! neither the replica count nor a shard boundary can be changed afterward.
+//! Only the options of one master take effect, so a difference would otherwise go unnoticed.
 
 use std::collections::BTreeMap;
 
@@ -52,6 +51,15 @@ impl BootstrapOptions {
             let mark = if is_marked { " (a fixed limit)" } else { "" };
             options.with(&name, format!("{value}{mark}"))
         })
+    }
+
+    /// Marks a number of replicas that is low only for lack of nodes.
+    pub(crate) fn with_growth(self, is_growing: bool) -> Self {
+        if is_growing {
+            self.with("`replicas`", "the default")
+        } else {
+            self
+        }
     }
 
     /// Adds the switch of automatic splitting.

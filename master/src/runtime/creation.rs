@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use catena_proto::ids::ClusterId;
+use catena_proto::internal::floor::default_min_copies;
 use catena_proto::level::Level;
 
 use super::Bootstrap;
 use super::context::MasterContext;
 use crate::control::limits::NEW_LEADER_GRACE;
-use crate::state::{Change, default_min_copies};
+use crate::state::Change;
 
 /// Returns the change that creates the cluster, unless a leader of this `age` should still wait to
 /// learn the release of another master. One that stays silent is assumed to run this release.
@@ -31,13 +32,17 @@ fn creation(cluster: ClusterId, plan: &Bootstrap, level: Level) -> Change {
     if plan.scaling {
         creation = Change::CreateWithScaling(Box::new(creation));
     }
-    // An older master could not read the command with a floor.
-    match default_min_copies(plan.replicas).filter(|_| level >= Level::RELEASE_0_6) {
-        Some(min_copies) => Change::CreateWithFloor {
+    let min_copies = default_min_copies(plan.replicas);
+    // An older master could read neither of these commands.
+    if plan.is_growing && level >= Level::RELEASE_0_7 {
+        Change::CreateGrowing(Box::new(creation))
+    } else if min_copies > 1 && level >= Level::RELEASE_0_6 {
+        Change::CreateWithFloor {
             creation: Box::new(creation),
             min_copies,
-        },
-        None => creation,
+        }
+    } else {
+        creation
     }
 }
 
@@ -55,6 +60,7 @@ mod tests {
         let plan = Bootstrap {
             split_keys: Vec::new(),
             replicas: 3,
+            is_growing: false,
             nodes: 3,
             settings: Settings::default(),
             scaling,

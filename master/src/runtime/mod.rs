@@ -149,6 +149,8 @@ pub struct Bootstrap {
     pub split_keys: Vec<Bytes>,
     /// The desired number of members per chain.
     pub replicas: usize,
+    /// True if `replicas` is low only for lack of nodes, and rises once there are enough.
+    pub is_growing: bool,
     /// The number of nodes to wait for. Chains are created once this many, and at least `replicas`,
     /// have registered.
     pub nodes: usize,
@@ -357,6 +359,7 @@ fn bootstrap_options(config: &MasterConfig) -> BootstrapOptions {
             new.nodes,
             &new.settings,
         )
+        .with_growth(new.is_growing)
         .with_scaling(new.scaling),
     }
 }

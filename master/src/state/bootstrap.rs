@@ -15,7 +15,7 @@ use catena_proto::config::{
     ChainConfig, ChainPhase, ClusterConfig, ConfigError, ConfigPosition, KeyRange, Member,
     NodeInfo, Settings,
 };
-use catena_proto::ids::{ClusterId, ConfigVersion, Epoch, Generation, ShardId};
+use catena_proto::ids::{ClusterId, ConfigVersion, Epoch, Generation, Seq, ShardId};
 use catena_proto::limits;
 
 /// The maximum number of shards for [`even_split_keys`], whose boundaries have four hex digits.
@@ -136,6 +136,7 @@ pub fn initial_config(plan: Plan) -> Result<ClusterConfig, BootstrapError> {
             range,
             phase: ChainPhase::Creating,
             recovered: Epoch::ZERO,
+            version_target: Seq::ZERO,
             members,
         };
         config.chains.insert(shard, chain);

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use catena_proto::access::{AccessChange, AccessTable};
 use catena_proto::config::{ChainConfig, ConfigPosition, Delta, MasterInfo, NodeInfo, Settings};
-use catena_proto::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, SettingsVersion, ShardId};
+use catena_proto::ids::{
+    ClusterId, DiskId, Epoch, Incarnation, NodeId, Seq, SettingsVersion, ShardId,
+};
 use catena_proto::internal::accounts::AccountChange;
 use catena_proto::internal::floor::Floors;
 use catena_proto::internal::merge::RetiredShard;
@@ -318,6 +320,10 @@ pub enum Change {
     RaiseLevel {
         /// The new level.
         level: Level,
+        /// For level 7: true if the leader does not know the number of replicas. Release 0.6 drops
+        /// that mark from its state, so after a rollback the masters may differ in it.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_replicas_unknown: bool,
     },
     /// Unfreezes a restored state, with a generation, epochs and a settings version above all that
     /// nodes have seen.
@@ -445,6 +451,15 @@ pub enum Change {
     /// Changes passwords, or the users of an etcd namespace. Refused below level 6.
     #[doc(hidden)]
     ChangeAccount(AccountChange),
+    /// Sets the desired number of members of every chain. Refused below level 7.
+    SetReplicas {
+        /// From 1 to the number of nodes.
+        replicas: usize,
+    },
+    /// Applies a [`Change::CreateCluster`] or a [`Change::CreateWithScaling`] with too few replicas,
+    /// whose number rises once there are enough nodes. It is proposed only if no master is known to
+    /// lack level 7.
+    CreateGrowing(Box<Change>),
 }
 
 /// One reconfiguration of a chain (M1).
@@ -473,6 +488,9 @@ pub enum ChainStep {
     Recover {
         /// The node whose data becomes authoritative.
         node: NodeId,
+        /// The version that all later writes exceed (V3). It is ignored below level 7.
+        #[serde(default, skip_serializing_if = "Seq::is_zero")]
+        version_target: Seq,
     },
 }
 

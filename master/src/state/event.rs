@@ -31,7 +31,7 @@ pub struct Event {
     /// The action, one of:
     ///
     /// - cluster: `create-cluster`, `create-chains`, `set-masters`, `raise-level`, `pause`,
-    ///   `resume`;
+    ///   `resume`, `set-replicas`, `set-min-copies`;
     /// - nodes: `register`, `readdress`, `new-disk`, `drain`, `decommission`, `undrain`, `settle`,
     ///   `forget`, `penalize`;
     /// - chains: `serve`, `confirm-in-sync`, `lose-sync`, `remove-member`, `append-member`,

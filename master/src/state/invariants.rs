@@ -287,6 +287,8 @@ fn touched(change: &Change) -> Touched<'_> {
         | Change::AdoptForcedThaw(_)
         | Change::AdoptMerges(_)
         | Change::CreateWithFloor { .. }
+        | Change::CreateGrowing(_)
+        | Change::SetReplicas { .. }
         | Change::SetMinCopies { .. }
         | Change::AdoptFloors(_)
         | Change::Scale(_)

@@ -13,7 +13,7 @@
 //!   - [`placement`]: drains, moves and chain orders;
 //!   - `voluntary`: the rule that those keep a chain's floor;
 //!   - `split`, [`keep_together`]: shard splits, and the key prefixes that they do not divide;
-//!   - `floor`: the number of copies that a write needs;
+//!   - `floor`, `replicas`: the number of copies that a write needs, and that a chain should have;
 //!   - `merge`, `retired`: shard merges, and the shards that they have ended;
 //!   - `scaling`, `boundary`: the policy of automatic splits and merges, and what they remember;
 //! - `settings`, [`rollout`]: settings versions and their rollout;
@@ -57,11 +57,11 @@ pub(crate) mod stop_permits;
 
 pub use self::shards::boundary::ScalingStep;
 pub(crate) use self::shards::boundary::{Boundary, Origin, ScalingMemory};
-pub(crate) use self::shards::floor::default_min_copies;
 pub use self::shards::keep_together::KeepTogether;
 pub(crate) use self::shards::merge::MergeRequest;
 pub use self::shards::placement::{DesiredNodeState, next_to_rejoin};
 pub use self::shards::reconfigure::{StepContext, next_chain_config};
+pub use self::shards::replicas::ReplicasState;
 pub(crate) use self::shards::retired::first_key;
 pub use self::shards::scaling::{SCALING, ScalingChange, ScalingPolicy};
 pub use self::shards::shard::ShardRecord;
@@ -93,7 +93,7 @@ pub struct MasterState {
     /// The cluster config that nodes and clients see; `None` before the first command.
     #[serde(with = "shared")]
     config: Option<Arc<ClusterConfig>>,
-    /// The shard layout and replica count, from the `CreateCluster` command.
+    /// The first shard layout, and the number of replicas.
     plan: CreationPlan,
     /// One record for each chain of the config.
     shards: SharedMap<ShardId, ShardRecord>,
@@ -134,7 +134,8 @@ pub struct MasterState {
     mutant: Option<Mutant>,
 }
 
-/// The parameters for creating the chains once enough nodes have registered.
+/// The parameters for creating the chains once enough nodes have registered. The number of replicas
+/// stays in use afterward.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct CreationPlan {
     split_keys: Vec<bytes::Bytes>,
@@ -145,6 +146,9 @@ struct CreationPlan {
     /// has created gets none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     min_copies: Option<usize>,
+    /// The change of `replicas` that is still to come, or under way.
+    #[serde(default, skip_serializing_if = "ReplicasState::is_settled")]
+    replicas_state: ReplicasState,
 }
 
 impl MasterState {
@@ -195,6 +199,7 @@ impl MasterState {
         self.open_ledger();
         let applied = outcome.unwrap_or_else(Applied::Refused);
         let applied = self.settle_floors(command, applied);
+        self.end_lowering();
         match &applied {
             Applied::Changed(delta) => {
                 assert_eq!(
@@ -235,7 +240,7 @@ impl MasterState {
                     split_keys: split_keys.clone(),
                     replicas: *replicas,
                     nodes: *nodes,
-                    min_copies: None,
+                    ..CreationPlan::default()
                 };
                 self.create_cluster(command, *cluster, plan, settings)
             }
@@ -244,6 +249,7 @@ impl MasterState {
                 creation,
                 min_copies,
             } => self.create_with_floor(command, creation, *min_copies),
+            Change::CreateGrowing(creation) => self.create_growing(command, creation),
             _ if self.config.is_none() => Err(Refused::Invalid(
                 "there is no cluster yet: start a master with `--bootstrap`".into(),
             )),
@@ -311,6 +317,7 @@ impl MasterState {
             Change::SetMinCopies { shard, min_copies } => {
                 self.set_min_copies(command, *shard, *min_copies)
             }
+            Change::SetReplicas { replicas } => self.set_replicas(command, *replicas),
             Change::AdoptFloors(floors) => self.adopt_floors(command, floors),
             Change::ChangeAccount(change) => self.change_account(command, change),
             Change::ChangeQuota(change) => self.change_quota(command, change),
@@ -335,7 +342,13 @@ impl MasterState {
             Change::SetSettings { values } => self.set_settings(command, values),
             Change::SetMasters { masters } => self.set_masters(command, masters),
             Change::Rollout(step) => self.step_rollout(command, step),
-            Change::RaiseLevel { level } => Ok(self.raise_level(command, *level)),
+            &Change::RaiseLevel {
+                level,
+                is_replicas_unknown,
+            } => {
+                self.agree_on_replicas(level, is_replicas_unknown);
+                Ok(self.raise_level(command, level))
+            }
             Change::SwitchController { name, paused } => {
                 self.switch_controller(command, name, *paused)
             }

@@ -66,5 +66,7 @@ catena_proto::named! {
         ReturnerWaits = "returner-waits",
         /// A voluntary step, such as a reordering, may take a chain below its floor.
         FloorIgnored = "floor-ignored",
+        /// Restored masters keep the backup's number of replicas, although the nodes know a newer one.
+        ReplicasNotAdopted = "replicas-not-adopted",
     }
 }

@@ -66,7 +66,11 @@ impl MasterState {
         quotas
             .check()
             .map_err(|error| Refused::Invalid(error.to_string()))?;
-        Ok(self.adopt_at_level_6(command, DeltaItem::Quotas(quotas.clone())))
+        Ok(self.adopt_at(
+            command,
+            Level::RELEASE_0_6,
+            DeltaItem::Quotas(quotas.clone()),
+        ))
     }
 }
 

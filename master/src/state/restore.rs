@@ -21,7 +21,8 @@ use serde::{Deserialize, Serialize};
 use super::command::{Applied, Command, Controller, Refused, WallMs};
 use super::history::History;
 use super::{
-    ChainStep, Change, CreationPlan, MasterState, Mutant, PendingSplit, ShardRecord, first_key,
+    ChainStep, Change, CreationPlan, MasterState, Mutant, PendingSplit, ReplicasState, ShardRecord,
+    first_key,
 };
 
 /// The number of epochs that each chain skips at a thaw. It exceeds what the old masters could have
@@ -119,15 +120,14 @@ impl MasterState {
     /// exists.
     #[must_use]
     pub fn from_config(config: ClusterConfig) -> Self {
-        // The config does not have the desired length, and some of its chains may be short.
-        let replicas = config.chains.values().map(|c| c.members.len()).max();
+        // Below level 7, the config does not have the desired length, and all chains may be short.
+        let longest = config.chains.values().map(|c| c.members.len()).max();
         let shards = config.chains.keys();
         let mut state = Self {
             plan: CreationPlan {
-                nodes: 0,
-                split_keys: Vec::new(),
-                replicas: replicas.unwrap_or_default(),
-                min_copies: None,
+                replicas: longest.unwrap_or_default(),
+                replicas_state: ReplicasState::Unknown,
+                ..CreationPlan::default()
             },
             shards: shards
                 .map(|shard| (*shard, ShardRecord::default()))
@@ -148,18 +148,18 @@ impl MasterState {
         }
         let parents = config.parents.clone();
         state.config = Some(Arc::new(config));
-        state.want_enough_replicas();
+        state.adopt_replicas();
         for (&child, &parent) in &parents {
             state.presume_pending(PendingSplit { parent, child });
         }
         state
     }
 
-    /// Publishes an item that a node holds and that exists only from level 6. A lower level of the
+    /// Publishes an item that a node holds and that exists only from `level`. A lower level of the
     /// backup is therefore outdated.
-    pub(super) fn adopt_at_level_6(&mut self, command: &Command, item: DeltaItem) -> Applied {
+    pub(super) fn adopt_at(&mut self, command: &Command, level: Level, item: DeltaItem) -> Applied {
         let held = self.created_config().level;
-        let level = held.max(Level::RELEASE_0_6);
+        let level = held.max(level);
         let mut items = vec![item];
         items.extend((level > held).then_some(DeltaItem::Level(level)));
         items.extend(self.split_policy_item(level));
@@ -313,9 +313,10 @@ impl MasterState {
         let node = chain.head().map(|head| head.node);
         let pending = self.pending_merge(chain.shard);
         let voids = pending.is_some_and(|(_, plan)| chain.epoch >= plan.epoch_after());
-        let step = node
-            .filter(|_| voids)
-            .map(|node| ChainStep::Recover { node });
+        let step = node.filter(|_| voids).map(|node| ChainStep::Recover {
+            node,
+            version_target: chain.version_target,
+        });
         self.check_merge_allows(chain.shard, step.as_ref())
     }
 
@@ -475,6 +476,7 @@ mod tests {
             range: KeyRange::all(),
             phase: ChainPhase::Serving,
             recovered: Epoch::ZERO,
+            version_target: Default::default(),
             members: vec![member],
         };
         config.chains.insert(chain.shard, chain);

@@ -4,7 +4,7 @@
 //! that each decision has seen all earlier permits.
 
 use catena_proto::config::ChainConfig;
-use catena_proto::ids::Incarnation;
+use catena_proto::ids::{Incarnation, NodeId};
 use catena_proto::internal::stop::Process;
 use catena_proto::level::Level;
 use serde::{Deserialize, Serialize};
@@ -44,10 +44,15 @@ impl MasterState {
         &self.stop_permits
     }
 
-    /// Returns true if a member of `chain` may stop, counting on the others.
-    pub(crate) fn has_stop_permit(&self, chain: &ChainConfig) -> bool {
+    /// Returns true if `node` may stop at any time.
+    pub(crate) fn has_stop_permit(&self, node: NodeId) -> bool {
+        self.stop_permits.of(Process::Node(node)).is_some()
+    }
+
+    /// Returns true if another member of `chain` has a permit, which may have counted on `node`.
+    pub(crate) fn is_counted_on(&self, chain: &ChainConfig, node: NodeId) -> bool {
         let mut members = chain.members.iter();
-        members.any(|member| self.stop_permits.of(Process::Node(member.node)).is_some())
+        members.any(|member| member.node != node && self.has_stop_permit(member.node))
     }
 
     /// Stores a permit, in place of the process's earlier one.

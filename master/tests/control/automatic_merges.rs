@@ -88,7 +88,10 @@ fn only_a_cluster_that_this_release_creates_with_scaling_gets_merges_unasked() {
         state.apply(&command);
         assert!(!state.scaling().merges, "masters of 0.4 must read it");
         let level = Level::RELEASE_0_5;
-        command.change = Change::RaiseLevel { level };
+        command.change = Change::RaiseLevel {
+            level,
+            is_replicas_unknown: false,
+        };
         state.apply(&command);
         let published = state
             .config()
@@ -108,7 +111,10 @@ fn an_upgrade_recovers_the_origin_of_boundaries_from_the_event_log() {
     assert!(world.transcript.contains("automatic merges need level 5"));
     world.traffic.bytes = 1;
     let level = Level::RELEASE_0_5;
-    world.propose(Change::RaiseLevel { level });
+    world.propose(Change::RaiseLevel {
+        level,
+        is_replicas_unknown: false,
+    });
     world.run(20_000);
     assert_eq!(shards(&world), [1, 2, 3], "{}", world.transcript);
     world.propose(merges(true));

@@ -13,6 +13,7 @@ mod node;
 mod outbox;
 mod properties;
 mod refill;
+mod replicas;
 mod restore;
 mod restore_merges;
 mod restore_splits;

@@ -47,6 +47,7 @@ pub(super) struct Node {
     pub(super) copying: bool,
     pub(super) is_stuck: bool,
     pub(super) history_sources: Vec<NodeId>,
+    pub(super) etcd_listener: Option<catena_proto::report::EtcdListener>,
     /// True while its engine moves expiry entries between shards.
     pub(super) is_handing_over: bool,
     pub(super) copied_bytes: u64,

@@ -424,6 +424,7 @@ fn observe(world: &World, all: &[Observation], now: u64) -> Observed {
                 health: None,
                 forwarded: Vec::new(),
                 history_sources: Vec::new(),
+                etcd_listener: None,
                 quota_use: QuotaUse::default(),
                 load: Default::default(),
             },

@@ -203,6 +203,7 @@ fn a_second_restore_exceeds_an_unreported_first_generation() {
     let mut world = World::new(&[1, 2, 3], 3, 1);
     world.propose(Change::RaiseLevel {
         level: Level::RELEASE_0_2,
+        is_replicas_unknown: false,
     });
     let mut generations = Vec::new();
     for at in [BEYOND + 100, BEYOND + 200] {

@@ -95,8 +95,11 @@ fn a_stale_node_does_not_bring_back_a_shard_whose_keys_were_split_off_again() {
 fn a_backup_from_before_a_retired_shard_learns_its_ancestry_and_the_level() {
     let mut world = World::new(&[1, 2, 3], 3, 1);
     let mut restored = Restored::of(&world);
-    let level = Level::NEWEST;
-    world.propose(Change::RaiseLevel { level });
+    let level = Level::RELEASE_0_6;
+    world.propose(Change::RaiseLevel {
+        level,
+        is_replicas_unknown: false,
+    });
     world.run(200);
     split(&mut world, 1, "m");
     split(&mut world, 2, "t");

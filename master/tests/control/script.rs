@@ -153,6 +153,9 @@ fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
                 .transpose()?,
             min_copies: number(copies)? as usize,
         }),
+        ["replicas", replicas] => world.propose(Change::SetReplicas {
+            replicas: number(replicas)? as usize,
+        }),
         ["probes", "fail"] => world.are_probes_blocked = true,
         ["ignore", n] => world.behavior(node(n)?, PushBehavior::Ignores),
         ["refuse", n] => world.behavior(node(n)?, PushBehavior::Refuses("test refusal".into())),
@@ -219,6 +222,7 @@ fn perform(world: &mut World, words: &[&str]) -> Result<(), String> {
         ["recover", s, n] => world.recover(ShardId::new(number(s)?), node(n)?),
         ["level", "newest"] => world.propose(Change::RaiseLevel {
             level: Level::NEWEST,
+            is_replicas_unknown: false,
         }),
         ["stalls", n, ms, every] => world.stall_disk(node(n)?, number(ms)?, number(every)? * 1_000),
         ["touch"] => world.touch(),

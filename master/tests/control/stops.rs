@@ -257,6 +257,76 @@ fn one_replica_never_allows_a_yes_but_a_spare_may_stop() {
 }
 
 #[test]
+fn a_small_cluster_takes_permits_and_waits_for_every_copy_that_it_can_have() {
+    for nodes in [2, 3] {
+        let mut world = world(nodes, nodes as usize);
+        let (shard, min_copies) = (None, nodes as usize);
+        world.propose(Change::SetMinCopies { shard, min_copies });
+        world.run(1_000);
+        assert_eq!(world.take_stop_permit(node(2)), Yes);
+        assert!(matches!(world.check_stop(node(1)), No(_)));
+        world.kill(id(2));
+        world.run(5_000);
+        assert!(matches!(world.check_stop(node(1)), No(_)));
+        world.start(id(2), true);
+        world.run(15_000);
+        assert_eq!(world.check_stop(node(1)), Yes);
+    }
+}
+
+#[test]
+fn a_move_waits_while_its_target_or_a_member_that_stays_has_a_permit() {
+    for holder in [4, 1] {
+        let mut world = world(4, 3);
+        assert_eq!(world.take_stop_permit(node(holder)), Yes);
+        world.propose(Change::MoveMember {
+            shard: SHARD,
+            from: id(3),
+            to: Some(id(4)),
+        });
+        world.run(30_000);
+        let joined = Vec::from_iter((holder != 4).then_some(id(4)));
+        assert_eq!(
+            members(&world),
+            [vec![id(1), id(2), id(3)], joined].concat()
+        );
+        world.release_stop_permit(node(holder));
+        world.run(5_000);
+        assert_eq!(members(&world), [1, 2, 4].map(id));
+    }
+}
+
+#[test]
+fn the_last_etcd_listener_that_serves_waits_for_one_that_loads() {
+    let mut world = world(3, 3);
+    let mut verdict_after = |no, namespace, is_loading| {
+        world.set_etcd_listener(id(no), namespace, is_loading);
+        world.run(2_000);
+        world.check_stop(node(3))
+    };
+    assert_eq!(verdict_after(3, "a", false), Yes);
+    assert_eq!(verdict_after(1, "b", true), Yes);
+    let waits = No(StopObstacle::HasLastListener(id(1)));
+    assert_eq!(verdict_after(1, "a", true), waits);
+    assert_eq!(verdict_after(2, "b", false), waits);
+    assert_eq!(verdict_after(2, "a", false), Yes);
+}
+
+#[test]
+fn the_last_etcd_listener_that_serves_waits_for_one_that_restarts() {
+    let mut world = world(5, 5);
+    for no in [1, 2] {
+        world.set_etcd_listener(id(no), "a", false);
+    }
+    world.run(2_000);
+    assert_eq!(world.take_stop_permit(node(1)), Yes);
+    world.kill(id(1));
+    world.run(5_000);
+    let waits = No(StopObstacle::HasLastListener(id(1)));
+    assert_eq!([2, 3].map(|no| world.check_stop(node(no))), [waits, Yes]);
+}
+
+#[test]
 fn a_master_may_stop_only_if_a_majority_remains() {
     let mut world = world(3, 3);
     let no = |master, why| {

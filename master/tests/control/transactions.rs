@@ -14,7 +14,10 @@ const REASON: &str = "it serves batches of clients that cannot span shards";
 /// Returns a cluster at `level` with one shard, which has just served such a batch.
 fn with_batch(nodes: &[u64], level: Level) -> World {
     let mut world = World::new(nodes, 3, 1);
-    world.propose(Change::RaiseLevel { level });
+    world.propose(Change::RaiseLevel {
+        level,
+        is_replicas_unknown: false,
+    });
     world.propose(Change::SetScaling(ScalingChange {
         enabled: Some(true),
         ..ScalingChange::default()

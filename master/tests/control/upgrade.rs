@@ -36,9 +36,15 @@ fn the_level_rises_once_every_process_supports_it() {
     world.propose(switch(true));
     assert_eq!(world.raised(NEW), None, "an operator may want to roll back");
     world.propose(switch(false));
-    world.propose(Change::RaiseLevel { level: NEW });
+    world.propose(Change::RaiseLevel {
+        level: NEW,
+        is_replicas_unknown: false,
+    });
     assert_eq!(world.raised(NEW), None, "the level is already raised");
-    world.propose(Change::RaiseLevel { level: OLD });
+    world.propose(Change::RaiseLevel {
+        level: OLD,
+        is_replicas_unknown: false,
+    });
     let config = world.state.config().expect("created");
     assert_eq!(config.level, NEW, "it never falls");
 }
@@ -51,7 +57,10 @@ fn a_node_of_an_older_release_holds_the_level() {
         world.restart_with_level(last, older);
         world.run(8_000);
         assert_eq!(world.raised(Level::NEWEST), Some(older));
-        world.propose(Change::RaiseLevel { level: older });
+        world.propose(Change::RaiseLevel {
+            level: older,
+            is_replicas_unknown: false,
+        });
         assert_eq!(world.raised(Level::NEWEST), None);
         world.restart_with_level(last, Level::NEWEST);
         world.run(8_000);

@@ -153,7 +153,15 @@ impl World {
             is_brief: false,
             traffic: Traffic::default(),
         };
-        world.propose(Change::RaiseLevel { level });
+        world.propose(Change::RaiseLevel {
+            level,
+            is_replicas_unknown: false,
+        });
+        // A test that needs a floor sets it, so that the others reach chains of one member.
+        if level >= Level::RELEASE_0_7 && replicas >= 3 {
+            let (shard, min_copies) = (None, 1);
+            world.propose(Change::SetMinCopies { shard, min_copies });
+        }
         for (node, zone) in nodes {
             world.add(*node, zone);
         }
@@ -197,6 +205,7 @@ impl World {
             is_handing_over: false,
             is_stuck: false,
             history_sources: Vec::new(),
+            etcd_listener: None,
             copied_bytes: 0,
             synced: BTreeSet::new(),
             placeholders: BTreeSet::new(),
@@ -287,7 +296,7 @@ impl World {
             self.wall(),
         )?;
         match command.change {
-            Change::RaiseLevel { level } => Some(level),
+            Change::RaiseLevel { level, .. } => Some(level),
             other => panic!("no level: {other:?}"),
         }
     }
@@ -476,6 +485,7 @@ impl World {
             links,
             forwarded,
             history_sources: node.history_sources.clone(),
+            etcd_listener: node.etcd_listener.clone(),
             quota_use: QuotaUse::default(),
             read_only: node.space == Space::Full,
             alarms: match node.space {

@@ -57,7 +57,10 @@ pub(crate) fn create() -> Command {
 
 /// Returns the command that raises the protocol level.
 pub(crate) fn raise(level: Level) -> Command {
-    command(Change::RaiseLevel { level })
+    command(Change::RaiseLevel {
+        level,
+        is_replicas_unknown: false,
+    })
 }
 
 /// Returns the subjects of all notes, oldest first.

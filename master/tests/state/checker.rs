@@ -201,7 +201,7 @@ fn assert_chain_rules(
             );
         }
         Change::ReconfigureChain { step, .. } => match step {
-            ChainStep::Recover { node } => {
+            ChainStep::Recover { node, .. } => {
                 assert_eq!(command.by, Controller::Operator, "M3");
                 assert_eq!(*is, BTreeSet::from([*node]), "M3");
             }

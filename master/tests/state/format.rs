@@ -66,7 +66,9 @@ pub(crate) fn format_item(item: &DeltaItem) -> String {
             let splits = floors.short_splits.iter();
             let splits = splits.map(|(child, parent)| format!(", short split {parent}+{child}"));
             let others: String = shards.chain(splits).collect();
-            format!("min_copies {}{others}", floors.min_copies)
+            let replicas = floors.replicas.map(|it| format!(" of {it}"));
+            let replicas = replicas.unwrap_or_default();
+            format!("min_copies {}{replicas}{others}", floors.min_copies)
         }
         DeltaItem::Quotas(quotas) => format!(
             "quotas of {} prefixes and {} users",

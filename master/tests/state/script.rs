@@ -232,6 +232,10 @@ impl Script {
             }
             "level" => Change::RaiseLevel {
                 level: Level::new(number(first)? as u32),
+                is_replicas_unknown: false,
+            },
+            "replicas" => Change::SetReplicas {
+                replicas: number(first)? as usize,
             },
             "min-copies" => Change::SetMinCopies {
                 shard: option(words, "shard")?.map(ShardId::new),
@@ -335,6 +339,7 @@ impl Script {
             "reissue" => ChainStep::Reissue,
             "recover" => ChainStep::Recover {
                 node: NodeId::new(number(words.first().ok_or("recover NODE")?)?),
+                version_target: catena_proto::ids::Seq::new(option(&words, "above")?.unwrap_or(0)),
             },
             _ => return Err(format!("no such step: {verb}")),
         })

@@ -12,7 +12,7 @@ use catena_master::raft::MasterNode;
 use catena_master::state::rollout::{RolloutEnd, RolloutStep, WaveSize};
 use catena_master::state::{
     ChainStep, Change, Command, Controller, DesiredNodeState, Evidence, Frozen, MasterState,
-    ShardRecord,
+    ReplicasState, ShardRecord,
 };
 use catena_proto::access::AccessChange;
 use catena_proto::config::{ChainPhase, DeltaItem};
@@ -90,5 +90,6 @@ fn snapshots_and_backups_keep_their_json_names() {
     assert_every_variant_round_trips::<ChainPhase>("ChainPhase");
     assert_every_variant_round_trips::<DeltaItem>("DeltaItem");
     assert_every_variant_round_trips::<Frozen>("Frozen");
+    assert_every_variant_round_trips::<ReplicasState>("ReplicasState");
     assert_every_variant_round_trips::<RolloutEnd>("RolloutEnd");
 }

@@ -134,6 +134,7 @@ routes! {
     "/catena.v1.Admin/Backup" Admin stream;
     "/catena.v1.Admin/ChangeRollout" Admin;
     "/catena.v1.Copies/SetMinCopies" Admin;
+    "/catena.v1.Copies/SetReplicas" Admin;
     "/catena.v1.Quotas/ChangeQuota" AdminOrProcess;
     "/catena.v1.Quotas/ListQuotas" Status;
     "/catena.v1.Stops/CheckStop" Status;

@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 pub use crate::candidate::Candidate;
-use crate::ids::{ClusterId, ConfigVersion, DiskId, Epoch, Generation, NodeId, ShardId};
+use crate::ids::{ClusterId, ConfigVersion, DiskId, Epoch, Generation, NodeId, Seq, ShardId};
 use crate::internal::floor::Floors;
 use crate::internal::merge::{MergePlan, RETIRED_MAX, RetiredShard};
 use crate::internal::quota::Quotas;
@@ -61,6 +61,10 @@ pub struct ChainConfig {
     /// data of that epoch's only member is authoritative, and all other earlier data is invalid.
     #[serde(default)]
     pub recovered: Epoch,
+    /// V3: the position to which the head skips before it logs a request, so that the versions of
+    /// writes that the recovery has lost are not assigned again. Zero if there is none.
+    #[serde(default, skip_serializing_if = "Seq::is_zero")]
+    pub version_target: Seq,
     /// The members, head first and tail last; never empty.
     pub members: Vec<Member>,
 }
@@ -201,6 +205,10 @@ impl ChainConfig {
         }
         if self.recovered == self.epoch && self.members.len() != 1 {
             return bad("a recovered chain must have exactly one member (M3)".into());
+        }
+        if self.version_target.get() > limits::VERSION_FLOOR_MAX {
+            let max = limits::VERSION_FLOOR_MAX;
+            return bad(format!("its version target exceeds {max}"));
         }
         if self.range.is_empty() {
             return bad("its key range is empty".into());

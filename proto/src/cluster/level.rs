@@ -35,12 +35,14 @@ impl Level {
     pub const RELEASE_0_5: Self = Self(5);
     /// The level of catena 0.6.
     pub const RELEASE_0_6: Self = Self(6);
+    /// The level of catena 0.7.
+    pub const RELEASE_0_7: Self = Self(7);
 
     /// The oldest level that this build supports. An upgrade from the previous release is always
     /// possible.
     pub const OLDEST: Self = Self::RELEASE_0_1;
     /// The newest level that this build supports.
-    pub const NEWEST: Self = Self::RELEASE_0_6;
+    pub const NEWEST: Self = Self::RELEASE_0_7;
 
     /// Wraps a raw number. Zero, the value of an absent wire field, means the first level.
     #[must_use]
@@ -153,6 +155,16 @@ pub const LEVELS: &[(Level, &[&str])] = &[
             "`Shares.ReportLightClient` between nodes",
             "quotas: in the cluster config, the masters' log and the messages between nodes",
             "passwords and the users of etcd namespaces: in the access table and the masters' log",
+        ],
+    ),
+    (
+        Level::RELEASE_0_7,
+        &[
+            "the number of replicas beside the floors, a floor that follows it, and `SetReplicas` \
+             and `CreateGrowing` in the masters' log",
+            "the version target of a recovery: in a chain's config, a replica's metadata, split \
+             records and seals",
+            "the refusal of a placement removal beside a permit to stop",
         ],
     ),
 ];

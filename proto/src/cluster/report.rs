@@ -315,6 +315,30 @@ pub struct Report {
     /// The use of quotas, for display and alarms only.
     #[doc(hidden)]
     pub quota_use: QuotaUse,
+    /// The listener for etcd clients, while it serves or loads.
+    pub etcd_listener: Option<EtcdListener>,
+}
+
+/// A node's listener for etcd clients.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EtcdListener {
+    /// The namespace that it serves.
+    pub namespace: String,
+    /// True while it loads its index, and serves nothing.
+    pub is_loading: bool,
+}
+
+/// The state of a listener for etcd clients, as its node sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EtcdState {
+    /// It loads its index for the first time since the node's start.
+    Starting,
+    /// It loads its index again.
+    Reloading,
+    /// It serves.
+    Serving,
+    /// It refuses calls, or its loads keep failing.
+    Unavailable,
 }
 
 /// A delta item that a node rejected.

@@ -7,7 +7,8 @@ use crate::config::{
     Learner, MasterInfo, Member, NodeInfo, Settings,
 };
 use crate::ids::{
-    ClusterId, ConfigVersion, DiskId, Epoch, Generation, MasterId, NodeId, SettingsVersion, ShardId,
+    ClusterId, ConfigVersion, DiskId, Epoch, Generation, MasterId, NodeId, Seq, SettingsVersion,
+    ShardId,
 };
 use crate::internal::floor::Floors;
 use crate::internal::merge::RETIRED_MAX;
@@ -54,6 +55,7 @@ impl From<&ChainConfig> for wire::ChainConfig {
             .into(),
             members: chain.members.iter().map(wire::Member::from).collect(),
             recovered_epoch: chain.recovered.get(),
+            version_target: chain.version_target.get(),
         }
     }
 }
@@ -80,6 +82,7 @@ impl TryFrom<wire::ChainConfig> for ChainConfig {
                 }
             },
             recovered: Epoch::new(from.recovered_epoch),
+            version_target: Seq::new(from.version_target),
             members: each(counted("members", from.members, limits::CHAIN_MEMBERS_MAX)?)?,
         };
         chain.check()?;

@@ -8,12 +8,14 @@ use crate::config::{ChainConfig, ClusterConfig, ConfigPosition, Delta, KeyRange,
 use crate::ids::{
     ClusterId, DiskId, Epoch, Generation, Incarnation, NodeId, Seq, SettingsVersion, ShardId,
 };
+use crate::internal::ETCD_NAMESPACE_BYTES_MAX;
 use crate::internal::quota::QuotaUse;
 use crate::internal::reachability::LOST_PEERS_MAX;
 use crate::level::ProtocolRange;
 use crate::report::{
-    Deletion, ForwardedLinks, ItemRefused, LinkReport, MasterFrame, NodeFrame, NodeHealth,
-    NodeOpen, PeerLatency, PushOutcome, ReplicaReport, ReplicaRole, Report, SettingsReport,
+    Deletion, EtcdListener, ForwardedLinks, ItemRefused, LinkReport, MasterFrame, NodeFrame,
+    NodeHealth, NodeOpen, PeerLatency, PushOutcome, ReplicaReport, ReplicaRole, Report,
+    SettingsReport,
 };
 use crate::stats::{LATENCY_BUCKETS, Latencies, RequestStats};
 use crate::{limits, wire};
@@ -310,6 +312,10 @@ impl From<Report> for wire::Report {
                 .into_iter()
                 .map(NodeId::get)
                 .collect(),
+            etcd_listener: report.etcd_listener.map(|it| wire::EtcdListener {
+                namespace: it.namespace,
+                is_loading: it.is_loading,
+            }),
             forwarded: report.forwarded.into_iter().map(Into::into).collect(),
         }
     }
@@ -351,7 +357,19 @@ impl TryFrom<wire::Report> for Report {
             .into_iter()
             .map(NodeId::new)
             .collect(),
+            etcd_listener: from.etcd_listener.map(TryInto::try_into).transpose()?,
             forwarded: each(counted("forwarded", from.forwarded, limits::NODES_MAX)?)?,
+        })
+    }
+}
+
+impl TryFrom<wire::EtcdListener> for EtcdListener {
+    type Error = ParseError;
+
+    fn try_from(from: wire::EtcdListener) -> Result<Self, ParseError> {
+        Ok(Self {
+            namespace: bounded("namespace", from.namespace, ETCD_NAMESPACE_BYTES_MAX)?,
+            is_loading: from.is_loading,
         })
     }
 }

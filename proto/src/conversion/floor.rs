@@ -17,6 +17,9 @@ impl From<&Floors> for wire::Floors {
             min_copies: floors.min_copies as u32,
             shards: floors.shards.iter().map(shard_floor).collect(),
             short_splits: floors.short_splits.iter().map(shard_parent).collect(),
+            replicas: floors.replicas.map(|replicas| replicas as u32),
+            is_growing: floors.is_growing,
+            is_chosen: floors.is_chosen,
         }
     }
 }
@@ -38,6 +41,9 @@ impl TryFrom<wire::Floors> for Floors {
                 .map(|pair| (pair.child_shard_id, pair.parent_shard_id))
                 .map(|(child, parent)| (ShardId::new(child), ShardId::new(parent)))
                 .collect(),
+            replicas: from.replicas.map(|replicas| replicas as usize),
+            is_growing: from.is_growing,
+            is_chosen: from.is_chosen,
         };
         floors.check()?;
         Ok(floors)

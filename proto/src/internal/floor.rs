@@ -1,9 +1,9 @@
 //! The floor of each chain: the number of members that must have a write on disk before anybody
 //! learns of it (rules F). See `docs/internals/floor.md`.
 //!
-//! Programs build [`ChainConfig`] with struct literals, so it cannot gain a field. The floors
-//! therefore stand beside the chains in the cluster config, and each replica stores its own with its
-//! chain config.
+//! The floors stand beside the chains in the cluster config, because they change without a new
+//! epoch. Each replica stores its own with its chain config. The number of replicas travels with
+//! them, so that restored masters learn both from the nodes.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +12,16 @@ use serde::{Deserialize, Serialize};
 use crate::config::{ChainConfig, ConfigError, ConfigPosition};
 use crate::ids::ShardId;
 use crate::limits::{CHAIN_MEMBERS_MAX, SHARDS_MAX};
+
+/// The default number of replicas: the fewest with which a write has two copies during a failure.
+pub const REPLICAS_USUAL: usize = 3;
+
+/// Returns the floor that follows from a number of replicas. With two, a floor of two would stop
+/// writes at every restart.
+#[must_use]
+pub const fn default_min_copies(replicas: usize) -> usize {
+    if replicas >= REPLICAS_USUAL { 2 } else { 1 }
+}
 
 /// The floors of all chains of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +35,16 @@ pub struct Floors {
     pub shards: BTreeMap<ShardId, usize>,
     /// F4: the splits whose parent fell below its floor, as the parent of each child.
     pub short_splits: BTreeMap<ShardId, ShardId>,
+    /// The desired number of members of each chain. `None` below level 7, and while restored masters
+    /// do not know it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<usize>,
+    /// True if `replicas` rises to [`REPLICAS_USUAL`] once that many nodes are healthy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_growing: bool,
+    /// True if an operator has chosen `min_copies`. Otherwise it follows `replicas`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_chosen: bool,
 }
 
 /// The floor of one chain.
@@ -47,6 +67,9 @@ impl Default for Floors {
             min_copies: 1,
             shards: BTreeMap::new(),
             short_splits: BTreeMap::new(),
+            replicas: None,
+            is_growing: false,
+            is_chosen: false,
         }
     }
 }
@@ -103,10 +126,11 @@ impl Floors {
             let why = format!("the floors list more than {SHARDS_MAX} shards");
             return Err(ConfigError::Inconsistent(why));
         }
-        let mut values = self.shards.values().chain([&self.min_copies]);
+        let counts = [&self.min_copies].into_iter().chain(&self.replicas);
+        let mut values = self.shards.values().chain(counts);
         match values.find(|copies| !(1..=CHAIN_MEMBERS_MAX).contains(copies)) {
             Some(copies) => Err(ConfigError::Inconsistent(format!(
-                "min_copies is {copies}; 1 to {CHAIN_MEMBERS_MAX} are allowed"
+                "min_copies or replicas is {copies}; 1 to {CHAIN_MEMBERS_MAX} are allowed"
             ))),
             None => Ok(()),
         }

@@ -40,6 +40,7 @@ impl MergePlan {
                     start: left.range.start.clone(),
                     end: right.range.end.clone(),
                 },
+                version_target: left.version_target.max(right.version_target),
                 ..left.clone()
             },
         }

@@ -102,6 +102,7 @@ fn an_oversized_route_is_omitted_from_the_status() {
         },
         phase: ChainPhase::Serving,
         recovered: Epoch::ZERO,
+        version_target: Default::default(),
         members: vec![member],
     };
     let refusal = Refusal::new(Reason::WrongChain, "retry at node 1").route(chain, Vec::new());

@@ -69,6 +69,7 @@ fn chain() -> impl Strategy<Value = ChainConfig> {
             },
             phase,
             recovered: Epoch::ZERO,
+            version_target: Default::default(),
             members: members
                 .into_iter()
                 .map(|(node, (disk, joined))| Member {
@@ -167,6 +168,7 @@ fn pending_merge(no: u64) -> (ShardId, MergePlan) {
         range: KeyRange::all(),
         phase: ChainPhase::Serving,
         recovered: Epoch::ZERO,
+        version_target: Default::default(),
         members: vec![Member {
             node: NodeId::new(no),
             disk: DiskId::new(7),
@@ -246,6 +248,9 @@ fn floors(seed: u64) -> Floors {
         short_splits: (0..seed % 2)
             .map(|_| (ShardId::new(seed), ShardId::new(1)))
             .collect(),
+        replicas: (seed > 2).then_some(3),
+        is_growing: seed == 3,
+        is_chosen: seed == 4,
     }
 }
 
@@ -306,6 +311,10 @@ pub(crate) fn report() -> impl Strategy<Value = Report> {
             replicas: Vec::new(),
             links: Vec::new(),
             history_sources: vec![NodeId::new(version)],
+            etcd_listener: (crashes > 9).then(|| catena_proto::report::EtcdListener {
+                namespace: "default".into(),
+                is_loading: version.is_multiple_of(2),
+            }),
             quota_use: quota_use(version),
             forwarded: Vec::from_iter(version.is_multiple_of(4).then(|| {
                 let lost = vec![NodeId::new(1), NodeId::new(version.max(2))];

@@ -26,9 +26,9 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 A node may stop if the masters can hand off its chains, and each keeps its floor and two running
-copies in sync (one, with two replicas). A master may stop if a majority remains. A yes takes a
-permit: the process counts as stopped until it has restarted, or for 5 minutes. Repeating the
-command is safe. It stops nothing, and no signal waits for it.
+copies in sync, or as many as a small cluster can have. A master may stop if a majority remains. A
+yes takes a permit: the process counts as stopped until it has restarted, or for 5 minutes.
+Repeating the command is safe. It stops nothing, and no signal waits for it.
 
 Exit statuses:
   0  yes; or never, because the cluster is too small for a yes and waiting is useless

@@ -108,7 +108,9 @@ fn check_enough(kept: usize, view: &ClusterView) -> Result<(), Failure> {
     let wanted = chains.map(|chain| chain.replicas_wanted).max().unwrap_or(0);
     if u32::try_from(kept).is_ok_and(|kept| kept < wanted) {
         let why = format!("{kept} nodes would be left for chains of {wanted} members");
-        let help = format!("keep at least {wanted} nodes; nothing was changed");
+        let help = format!(
+            "keep at least {wanted} nodes, or first run `catena chain replicas {kept}`; nothing was changed"
+        );
         return Err(Failure::new(
             Exit::Failed,
             "cannot_finish",

@@ -180,11 +180,14 @@ fn master_config(plan: &Plan, machine: &Machine, id: u64) -> String {
         "\n# The layout of the new cluster, which must be the same on all masters. These keys have\n\
          # no effect once the cluster exists.\n\
          bootstrap = true\n\
-         replicas = {}\n\
          nodes = {}\n",
-        plan.replicas,
         plan.nodes(NODE_PORT).len()
     );
+    text += &if plan.is_growing {
+        "# Without `replicas`, each key gets three once three nodes are healthy.\n".to_owned()
+    } else {
+        format!("replicas = {}\n", plan.replicas)
+    };
     text += &match &plan.split_keys {
         Some(keys) => line("split_keys", Some(keys.clone())),
         None => format!("shards = {}\n", plan.shards),

@@ -53,7 +53,7 @@ pub(crate) struct Args {
     /// Comma-separated failure domains, one for each HOST in order, such as racks [default: none]
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     zones: Vec<String>,
-    /// Replicas per shard, 1 to 7 [default: 3, or the number of hosts if that is less]
+    /// Replicas per shard, 1 to 7 [default: 3; with fewer hosts, that many until three nodes are healthy]
     #[arg(long, value_name = "N", value_parser = count::<7>)]
     replicas: Option<u32>,
     /// Initial number of shards, 1 to 4096, split at evenly spaced hex prefixes [default: 1]

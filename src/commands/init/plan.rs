@@ -54,6 +54,8 @@ pub(super) struct Plan {
     /// The hosts of the nodes in order of ID, then those that run only a master.
     pub(super) machines: Vec<Machine>,
     pub(super) replicas: u32,
+    /// True if `replicas` is below the default only for lack of hosts.
+    pub(super) is_growing: bool,
     pub(super) shards: usize,
     /// The shard boundaries, unless they are evenly spaced.
     pub(super) split_keys: Option<Vec<String>>,
@@ -91,6 +93,7 @@ impl Plan {
             dir: dir.map_err(|why| Failure::local("--dir", why, "give an absolute path"))?,
             machines,
             replicas,
+            is_growing: args.replicas.is_none() && replicas < REPLICAS_DEFAULT,
             shards: serve::split_keys(args.shards, args.split_keys.as_deref())?.len() + 1,
             split_keys: args.split_keys.clone(),
             scaling: !args.no_scaling,

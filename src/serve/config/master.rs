@@ -64,7 +64,8 @@ pub(crate) struct MasterFlags {
     /// empty
     #[arg(long, value_name = "FILE")]
     restore: Option<PathBuf>,
-    /// With --bootstrap: replicas per shard, 1 to 7 [default: 3]
+    /// With --bootstrap: replicas per shard, 1 to 7 [default: 3; with fewer --nodes, that many until
+    /// three nodes are healthy]
     #[arg(long, value_name = "N", value_parser = count::<7>)]
     replicas: Option<u32>,
     /// With --bootstrap: wait for this many nodes, 1 to 10000, and spread the chains over them
@@ -219,10 +220,14 @@ fn beginning(
         (false, false, None) => Ok(None),
         (true, false, None) => {
             let settings = flags.settings.map(SettingsKey::File);
-            let replicas = flags.replicas.unwrap_or(REPLICAS_DEFAULT);
+            let possible = flags
+                .nodes
+                .map_or(REPLICAS_DEFAULT, |n| n.min(REPLICAS_DEFAULT));
+            let replicas = flags.replicas.unwrap_or(possible);
             Ok(Some(StartMode::New(Bootstrap {
                 split_keys: split_keys(flags.shards, flags.split_keys.as_deref())?,
                 replicas: usize::try_from(replicas).unwrap_or(usize::MAX),
+                is_growing: flags.replicas.is_none() && possible < REPLICAS_DEFAULT,
                 nodes: usize::try_from(flags.nodes.unwrap_or(0)).unwrap_or(usize::MAX),
                 settings: initial_settings(settings.or(file.settings.take()), warnings)?,
                 scaling: flags.scaling,

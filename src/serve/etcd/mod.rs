@@ -7,7 +7,7 @@ mod accounts;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use catena_chainnode::internal::{MetricsPage, scale_to_memory};
+use catena_chainnode::internal::{EtcdHandle, MetricsPage, scale_to_memory};
 use catena_chainnode::runtime::{LocalPipes, RunningNode, TESTING, default_memory_budget};
 use catena_daemon::essential;
 use catena_etcd::internal::{
@@ -150,6 +150,14 @@ impl BoundListener {
                 rejected: Counter::default(),
             }),
         }))
+    }
+
+    /// Returns the listener as its node sees it.
+    pub(super) fn handle(&self) -> EtcdHandle {
+        EtcdHandle {
+            namespace: self.service.namespace.to_string(),
+            state: self.service.server.state(),
+        }
     }
 
     /// Adds the metrics, which are sampled at each scrape.

@@ -541,7 +541,8 @@ fn an_operator_recovers_a_chain_from_the_one_member_that_is_left() {
         .run(&["put", "after", "2", "--timeout", "1s"])
         .ended(5);
     cluster.run(&["chain", "min-copies", "1", "--yes"]).ended(0);
-    cluster.run(&["put", "after", "2"]).ended(0);
+    let version = cluster.json(&["put", "after", "2"])["version"].as_u64();
+    assert!(version > Some(10_000_000_000_000), "V3: {version:?}");
     assert_eq!(cluster.json(&["get", "before"])["value"], "1");
     assert!(has_event(&events(&cluster), "recover", chosen));
     for id in &gone {

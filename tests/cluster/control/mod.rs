@@ -10,6 +10,7 @@ mod placement;
 mod quotas;
 mod recovery;
 mod relay;
+mod replicas;
 mod resize;
 mod restore;
 mod rollouts;

@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
+use catena_proto::level::Level;
 use catena_testkit::{http, wait_until};
 use serde_json::{Value, json};
 
@@ -26,7 +27,7 @@ fn wait_settled(cluster: &Cluster) -> Value {
                 .iter()
                 .any(|v| it["may_stop"]["verdict"] == *v)
         };
-        status["level"] == 6 && processes.all(is_open)
+        status["level"] == Level::NEWEST.get() && processes.all(is_open)
     });
     status
 }
@@ -150,6 +151,11 @@ fn a_cluster_that_is_too_small_for_a_yes_blocks_nothing() {
     let cluster = Cluster::start(&["--masters", "1", "--nodes", "1"]);
     never(&cluster, "node/1", "one replica");
     never(&cluster, "master/1", "fewer than three masters");
+    let response = cluster.http_get(1, "/may-stop");
+    assert!(
+        response.status == 200 && response.body.starts_with("never: "),
+        "{response:?}"
+    );
     may_stop(&cluster, "node/2 --wait").ended(3);
     may_stop(&cluster, "1").ended(2);
 
@@ -158,13 +164,6 @@ fn a_cluster_that_is_too_small_for_a_yes_blocks_nothing() {
 
     let mut cluster = Cluster::start(&["--masters", "2"]);
     wait_settled(&cluster);
-    cluster.run(&["chain", "min-copies", "3", "--yes"]).ended(0);
-    never(&cluster, "node/1", "needs 3 copies");
-    let response = cluster.http_get(1, "/may-stop");
-    assert!(
-        response.status == 200 && response.body.starts_with("never: "),
-        "{response:?}"
-    );
     let leader = cluster.leader();
     cluster.kill_master(leader);
     never(

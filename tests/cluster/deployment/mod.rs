@@ -2,6 +2,7 @@
 
 mod added_files;
 mod files;
+mod growth;
 mod hosts;
 mod network;
 mod package;

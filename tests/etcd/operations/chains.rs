@@ -3,20 +3,21 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use catena_testkit::wait_until;
 use tonic::Code;
 
 use super::{Seen, assert_lease_lives, assert_writable};
 use crate::etcd::port::{Port, revision, revision_of};
 use crate::etcd::requests::{get, grant, put, put_leased, watch};
-use crate::harness::Cluster;
+use crate::harness::{Cluster, catena};
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_recovered_shard_is_refused_until_its_versions_are_raised() {
+async fn a_recovered_shard_serves_again_with_higher_revisions() {
     let mut cluster = Cluster::start(&["--masters", "1", "--nodes", "2"]);
     cluster.wait_healthy();
     // As after a restore, so that the next raise is small.
-    cluster.json(&["chain", "raise-versions", "1"]);
+    let floor = cluster.json(&["chain", "raise-versions", "1"])["floor"].as_i64();
     let port = Port::of(&cluster, 1).await;
     let seen = Seen::write(&port).await;
     let mut open = port.watch(watch("*", 0)).await;
@@ -26,22 +27,58 @@ async fn a_recovered_shard_is_refused_until_its_versions_are_raised() {
     cluster.json(&["chain", "recover", "1", "1", "--yes"]);
     cluster.json(&["controller", "resume", "membership"]);
     open.assert_interrupted().await;
-    let advice = "run `catena chain raise-versions 1`";
-    port.once_refused(get("*"), advice).await;
-    port.refuses(put("new", "1"), Code::FailedPrecondition, advice)
-        .await;
-
-    let floor = cluster.json(&["chain", "raise-versions", "1"])["floor"].as_i64();
     cluster.restart(2);
     for node in cluster.node_ids() {
         let port = Port::of(&cluster, node).await;
         let all = port.once_served(get("*")).await;
         assert_eq!(all.kvs, seen.kvs);
-        assert!(floor > Some(seen.last) && Some(revision(all.header)) > floor);
+        // The clock has moved the target by at least a millisecond's worth.
+        assert!(Some(seen.last) > floor && revision(all.header) > seen.last + 100);
         port.assert_compacted(seen.last).await;
         assert_lease_lives(&port).await;
     }
     assert_writable(&port).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_shard_that_was_recovered_below_level_7_is_refused_until_its_versions_are_raised() {
+    let mut program = catena();
+    program.env("CATENA_TESTING_LEVEL", "6");
+    let cluster = Cluster::start_with_program(program, &["--masters", "1", "--nodes", "1"]);
+    cluster.wait_healthy();
+    cluster.json(&["chain", "raise-versions", "1"]);
+    let port = Port::of(&cluster, 1).await;
+    let seen = Seen::write(&port).await;
+    cluster.json(&["chain", "recover", "1", "1", "--yes"]);
+    let advice = "run `catena chain raise-versions 1`";
+    port.once_refused(get("*"), advice).await;
+    port.refuses(put("new", "1"), Code::FailedPrecondition, advice)
+        .await;
+    let floor = cluster.json(&["chain", "raise-versions", "1"])["floor"].as_i64();
+    let all = port.once_served(get("*")).await;
+    assert!(floor > Some(seen.last) && Some(revision(all.header)) > floor);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_node_is_unready_while_its_listener_first_loads_unless_that_keeps_failing() {
+    let flags = "--masters 0 --nodes 2 --replicas 1 --split-keys f";
+    let mut cluster = Cluster::start(&Vec::from_iter(flags.split(' ')));
+    cluster.wait_healthy();
+    let (holder, other) = (cluster.with_role(1, "solo"), cluster.with_role(2, "solo"));
+    let is_ready = |cluster: &Cluster| cluster.http_get(other, "/readyz").status == 200;
+    wait_until("the listener has loaded", || is_ready(&cluster));
+    cluster.kill(holder);
+    assert!(is_ready(&cluster));
+    cluster.kill(other);
+    cluster.restart(other);
+    cluster.wait_listening(other);
+    wait_until("the node waits for its listener", || {
+        let reason = cluster.http_get(other, "/readyz").body;
+        reason.contains("loading its index")
+    });
+    wait_until("the node serves without it", || is_ready(&cluster));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -68,6 +68,8 @@ const FORMAT_MERGED: u8 = 5;
 const FORMAT_FLOOR: u8 = 6;
 /// The position of detached rows, followed by any other format. Written only at level 6.
 const FORMAT_DETACHED: u8 = 7;
+/// The chain's version target, followed by any other format. A chain has one only at level 7.
+const FORMAT_TARGET: u8 = 8;
 const EVIDENCE_BYTES_MAX: usize = 4096;
 
 impl Meta {
@@ -105,6 +107,10 @@ impl Meta {
         let has_runs = self.merged.is_some() || self.forks.iter().any(|fork| fork.run.is_some());
         // The oldest format that can hold the metadata is used, so that an earlier release can read
         // it until the cluster uses a newer feature.
+        if !chain.version_target.is_zero() {
+            out.put_u8(FORMAT_TARGET);
+            out.put_u64_le(chain.version_target.get());
+        }
         if let Some((epoch, seq)) = self.detached_at {
             out.put_u8(FORMAT_DETACHED);
             out.put_u64_le(epoch.get());
@@ -184,6 +190,11 @@ impl Meta {
     pub fn decode(mut from: Bytes) -> Result<Self, MetaError> {
         let from = &mut from;
         let mut format = from.try_get_u8().map_err(|_| TRUNCATED)?;
+        let mut version_target = Seq::ZERO;
+        if format == FORMAT_TARGET {
+            version_target = Seq::new(get_u64(from)?);
+            format = from.try_get_u8().map_err(|_| TRUNCATED)?;
+        }
         let mut detached_at = None;
         if format == FORMAT_DETACHED {
             detached_at = Some((Epoch::new(get_u64(from)?), Seq::new(get_u64(from)?)));
@@ -271,6 +282,7 @@ impl Meta {
             range: KeyRange { start, end },
             phase,
             recovered,
+            version_target,
             members,
         };
         chain.check().map_err(|_| MetaError("invalid chain"))?;
@@ -377,6 +389,7 @@ mod tests {
                 },
                 phase: ChainPhase::Serving,
                 recovered: Epoch::new(3),
+                version_target: Seq::ZERO,
                 members: vec![member],
             },
             synced_for: Some((DiskId::new(7), Epoch::new(2))),

@@ -529,6 +529,7 @@ mod tests {
             range: KeyRange::all(),
             phase: ChainPhase::Serving,
             recovered: Epoch::ZERO,
+            version_target: Seq::ZERO,
             members: Vec::new(),
         };
         let split = GroupBuilder::new(origin(1, 1), Seq::new(6)).split(&child, LogTime::new(1));

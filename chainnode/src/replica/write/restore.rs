@@ -1,4 +1,5 @@
-//! The head's part in restoring a backup: skips (rule V1), and rows that keep their version (V2).
+//! The head's part in a restore or a recovery: skips (rules V1, V3), and rows that keep their
+//! version (V2).
 
 use catena_proto::ids::Seq;
 use catena_proto::level::Level;
@@ -6,9 +7,28 @@ use catena_proto::limits;
 use catena_proto::op::{Outcome, RequestId};
 use catena_proto::record::{Effect, Effects, NewValue, Record, SessionChange};
 use catena_proto::restore::RestoredRow;
+use catena_proto::time::Mono;
 
 use crate::replica::writer::Writer;
-use crate::replica::{Mutant, PrereadRows, Refusal};
+use crate::replica::{Mutant, Outputs, PrereadRows, Refusal, Replica};
+
+impl Replica {
+    /// V3: skips to the version target of the chain's last recovery, unless the log has reached it.
+    #[inline]
+    pub(in crate::replica) fn skip_to_version_target(&mut self, now: Mono, out: &mut Outputs) {
+        let target = self.chain().map_or(Seq::ZERO, |chain| chain.version_target);
+        if self.last() >= target
+            || self.head_refusal().is_some()
+            || self.has_mutant(Mutant::VersionTargetIgnored)
+        {
+            return;
+        }
+        let at = self.clock.tick(now);
+        let mut batch = self.begin_batch(at);
+        batch.skip_to(target);
+        self.append_batch(batch, out);
+    }
+}
 
 impl Writer<'_> {
     /// V1: skips the log to `floor` unless it has reached it. Returns the position that must be

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use catena_proto::report::EtcdState;
 use catena_security::{AuthMode, Security};
 use parking_lot::Mutex;
 
@@ -68,6 +69,11 @@ pub(crate) fn check(ctx: &ReadinessContext) -> Result<(), String> {
     let next = next.map_err(|unready| unready.to_string())?;
     if next != phase {
         *ctx.phase.lock() = next;
+    }
+    // A rolling restart would otherwise stop the last listener that serves.
+    let etcd = ctx.lifecycle.etcd.as_ref();
+    if etcd.is_some_and(|etcd| *etcd.state.borrow() == EtcdState::Starting) {
+        return Err("the listener for etcd clients is loading its index".to_owned());
     }
     Ok(())
 }

@@ -28,6 +28,7 @@ use crate::runtime::config::settings::SettingsStore;
 use crate::runtime::history::History;
 use crate::runtime::peer::liveness::Peers;
 use crate::runtime::quota::QuotaState;
+use crate::runtime::state::lifecycle::EtcdHandle;
 use crate::runtime::state::lifecycle::Lifecycle;
 use crate::runtime::state::topology::{Shard, Topology};
 use crate::runtime::storage::corruption::CorruptRows;
@@ -182,6 +183,7 @@ impl Reporter {
             config_source: (*ctx.topology.config_source.lock()).to_owned(),
             replicas,
             history_sources: ctx.history.needed_peers(),
+            etcd_listener: ctx.lifecycle.etcd.as_ref().and_then(EtcdHandle::report),
             quota_use: ctx.quotas.quota_use(),
             forwarded: ctx.peers.forwarded(&links),
             links,

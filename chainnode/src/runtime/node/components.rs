@@ -40,7 +40,7 @@ use crate::runtime::server::scan_permits::ScanPermits;
 use crate::runtime::server::unary::large_keys::{HEAVY_GETS_KIB, LargeKeys};
 use crate::runtime::server::watch::Watches;
 use crate::runtime::state::audit::AuditTrail;
-use crate::runtime::state::lifecycle::{AliveGuard, Lifecycle};
+use crate::runtime::state::lifecycle::{AliveGuard, EtcdHandle, Lifecycle};
 use crate::runtime::state::misrouted::Refusals;
 use crate::runtime::state::replies::ReplyRouter;
 use crate::runtime::state::settings::CurrentSettings;
@@ -101,6 +101,7 @@ impl Components {
         identity: NodeIdentity,
         advertised: AdvertisedInfo,
         started: Mono,
+        etcd: Option<EtcdHandle>,
         loaded: Loaded,
         storage: Storage,
         alive: AliveGuard,
@@ -114,7 +115,7 @@ impl Components {
         let metrics = Metrics::default();
         metrics.register_security(&access.security);
         let replies = Arc::new(ReplyRouter::default());
-        let lifecycle = Arc::new(Lifecycle::new(started, Arc::clone(&replies), alive));
+        let lifecycle = Arc::new(Lifecycle::new(started, etcd, Arc::clone(&replies), alive));
         let settings = Arc::clone(settings_store.current());
         let (topology, metrics) = (Arc::new(topology), Arc::new(metrics));
         let quotas = Arc::new(QuotaState::new(Arc::clone(&topology)));

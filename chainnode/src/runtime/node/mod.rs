@@ -39,7 +39,7 @@ use crate::runtime::control::leader_relay::Relay;
 use crate::runtime::peer::sentinels::{ProbeHandler, Prober};
 use crate::runtime::quota::QuotaState;
 use crate::runtime::server::pipe::LocalPipes;
-use crate::runtime::state::lifecycle::Fatal;
+use crate::runtime::state::lifecycle::{EtcdHandle, Fatal};
 use crate::runtime::state::topology::Topology;
 use crate::runtime::state::work::Work;
 use crate::runtime::storage::Storage;
@@ -98,9 +98,9 @@ pub struct NodeOptions {
     /// The listener for Redis clients, as the receiver of other listeners' probes.
     #[doc(hidden)]
     pub probe_handler: Option<Arc<dyn ProbeHandler>>,
-    /// The namespace of the listener for etcd clients, for the node's status.
+    /// The listener for etcd clients, for the node's status, readiness and reports.
     #[doc(hidden)]
-    pub etcd_namespace: Option<String>,
+    pub etcd: Option<EtcdHandle>,
     /// True if each node may be started only once the one with the previous ID is ready.
     #[doc(hidden)]
     pub ordered_start: bool,
@@ -262,7 +262,8 @@ impl Node {
             access,
         };
         let storage = Storage::new(engine, budget_bytes, data_dir, alive.clone());
-        let mut parts = Components::new(me, advertised, started, loaded, storage, alive);
+        let mut parts =
+            Components::new(me, advertised, started, limits.etcd, loaded, storage, alive);
         if let Some((store, options)) = limits.backup {
             parts.add_backup(&store, options);
         }
@@ -311,7 +312,7 @@ impl Node {
             Arc::clone(&parts.topology),
             parts.security.clone(),
         );
-        let extras = (health, limits.probe_handler, limits.etcd_namespace);
+        let extras = (health, limits.probe_handler);
         let server = services::serve_grpc(&parts, ctx, configs, masters, grpc, extras, stopping);
         let server = essential::spawn("grpc server", server);
         threads.push(tasks::start_spare_thread(&parts, options)?);

@@ -113,11 +113,7 @@ pub(super) fn serve_grpc(
     configs: Arc<ConfigStore>,
     masters: Vec<String>,
     socket: TcpListener,
-    (health, probe_handler, etcd_namespace): (
-        Health,
-        Option<Arc<dyn ProbeHandler>>,
-        Option<String>,
-    ),
+    (health, probe_handler): (Health, Option<Arc<dyn ProbeHandler>>),
     stop: watch::Receiver<bool>,
 ) -> impl Future<Output = ()> + Send + use<> {
     let metrics = Arc::clone(&parts.metrics);
@@ -183,7 +179,7 @@ pub(super) fn serve_grpc(
     let admin = wire::admin_server::AdminServer::new(AdminService {
         ctx,
         masters,
-        etcd_namespace,
+        etcd_namespace: parts.lifecycle.etcd.as_ref().map(|it| it.namespace.clone()),
     });
     let settings = Http2Settings {
         window_bytes: Some(WINDOW_BYTES),

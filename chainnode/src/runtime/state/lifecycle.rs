@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use catena_proto::report::{EtcdListener, EtcdState};
 use catena_proto::time::Mono;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -23,6 +24,26 @@ pub enum Fatal {
     Bug,
 }
 
+/// The listener for etcd clients that runs beside a node.
+#[derive(Clone, Debug)]
+pub struct EtcdHandle {
+    /// The namespace that it serves.
+    pub namespace: String,
+    /// Its state.
+    pub state: watch::Receiver<EtcdState>,
+}
+
+impl EtcdHandle {
+    /// Returns the listener for the node's report, unless it neither serves nor loads.
+    pub(crate) fn report(&self) -> Option<EtcdListener> {
+        let state = *self.state.borrow();
+        (state != EtcdState::Unavailable).then(|| EtcdListener {
+            namespace: self.namespace.clone(),
+            is_loading: state != EtcdState::Serving,
+        })
+    }
+}
+
 /// The run state of a node.
 #[derive(Debug)]
 pub(crate) struct Lifecycle {
@@ -35,6 +56,7 @@ pub(crate) struct Lifecycle {
     pub(crate) fatal: watch::Sender<Option<Fatal>>,
     /// True while the node can serve no request, because it reaches no other member.
     pub(crate) is_cut_off: watch::Sender<bool>,
+    pub(crate) etcd: Option<EtcdHandle>,
     stopping: AtomicBool,
     /// The same as `stopping`, for tasks that await it.
     closing: watch::Sender<bool>,
@@ -46,13 +68,19 @@ pub(crate) struct Lifecycle {
 pub(crate) type AliveGuard = mpsc::Sender<!>;
 
 impl Lifecycle {
-    pub(crate) fn new(started: Mono, replies: Arc<ReplyRouter>, alive: AliveGuard) -> Self {
+    pub(crate) fn new(
+        started: Mono,
+        etcd: Option<EtcdHandle>,
+        replies: Arc<ReplyRouter>,
+        alive: AliveGuard,
+    ) -> Self {
         Self {
             started,
             leaving: AtomicBool::new(false),
             restart_rebuilds_state: AtomicBool::new(false),
             fatal: watch::Sender::new(None),
             is_cut_off: watch::Sender::new(false),
+            etcd,
             stopping: AtomicBool::new(false),
             closing: watch::Sender::new(false),
             replies,

@@ -202,6 +202,7 @@ mod tests {
                 range: KeyRange::all(),
                 phase: ChainPhase::Serving,
                 recovered: Epoch::ZERO,
+                version_target: Default::default(),
                 members: vec![member],
             },
             synced_for: None,

@@ -185,7 +185,7 @@ mod tests {
         let (alive, _) = tokio::sync::mpsc::channel(1);
         let config = ClusterConfig::empty(ClusterId::new(1));
         RepairThrottle::new(
-            Arc::new(Lifecycle::new(clock::now(), Arc::default(), alive)),
+            Arc::new(Lifecycle::new(clock::now(), None, Arc::default(), alive)),
             Arc::new(CurrentSettings::new(limited(2 << 20))),
             Arc::new(Topology::new(config, "disk")),
             Arc::default(),

@@ -5,7 +5,7 @@ use catena_proto::ids::{Epoch, NodeId};
 use catena_proto::internal::transaction::batch_of;
 use catena_proto::op::Command;
 
-use crate::replica::{Apply, Event, Outputs, Replica};
+use crate::replica::{Apply, Event, Outputs, Persist, Replica};
 use crate::sim::cluster::world::World;
 
 impl World {
@@ -104,15 +104,23 @@ impl World {
             }
         }
         if let Some(replica) = node.replica.as_ref()
-            && out
-                .persist
-                .iter()
-                .any(|p| matches!(p, crate::replica::Persist::Append(_)))
+            && out.persist.iter().any(|p| matches!(p, Persist::Append(_)))
             && replica.status(self.now).standing == catena_proto::report::ReplicaRole::Learner
         {
             self.oracle.on_learner(id, replica.last());
         }
         let chain = node.replica.as_ref().and_then(Replica::chain);
+        for persist in &out.persist {
+            if let (Persist::Append(group), Some(chain)) = (persist, chain)
+                && group.first <= chain.version_target
+                && group.origin.epoch >= chain.recovered
+                && !(group.is_skip() || group.changes_range())
+            {
+                let what = format!("node {n} logs {} after the recovery", group.first);
+                self.oracle
+                    .report_violation("V3: versions never repeat", what);
+            }
+        }
         for event in &out.events {
             if let Event::InSync { epoch, .. } = event {
                 self.oracle.in_sync.insert((*epoch, id));

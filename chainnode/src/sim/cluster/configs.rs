@@ -50,6 +50,7 @@ impl World {
             range,
             phase,
             recovered: old.as_ref().map_or(Epoch::ZERO, |c| c.recovered),
+            version_target: old.as_ref().map_or(Seq::ZERO, |c| c.version_target),
             members,
         };
         let joiners = chain.members.iter().filter(|m| m.joined_epoch == epoch);
@@ -71,6 +72,11 @@ impl World {
     /// M3: recovers the chain from this node's data, as an operator would, and offers the config
     /// to all nodes.
     pub fn recover(&mut self, node: u64) -> Option<()> {
+        self.recover_above(node, Seq::ZERO)
+    }
+
+    /// Like [`Self::recover`], with a version target (V3). A pending merge leaves it out.
+    pub(in crate::sim) fn recover_above(&mut self, node: u64, version_target: Seq) -> Option<()> {
         let disk = self.disk_of(node)?;
         let all: Vec<u64> = self.nodes.keys().copied().collect();
         let old = self.chain.clone()?;
@@ -88,6 +94,7 @@ impl World {
         let chain = ChainConfig {
             epoch,
             recovered: epoch,
+            version_target,
             members: vec![member],
             ..old
         };

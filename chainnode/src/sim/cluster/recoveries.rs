@@ -13,6 +13,8 @@ use crate::sim::checks::oracle::Durable;
 
 /// The epochs that a chain skips when restored masters thaw.
 const EPOCHS_SKIPPED: u64 = 1_000;
+/// The version target of a recovery that loses writes, for each epoch of its chain.
+const VERSIONS_PER_EPOCH: u64 = 1_000_000;
 
 impl World {
     /// Returns true once a recovery may have discarded acknowledged writes. The clients' history is
@@ -31,7 +33,9 @@ impl World {
         }
         self.continue_from(n)?;
         self.has_lost_writes = true;
-        self.recover(n)
+        // As an operator's clock would, each recovery gives a higher target than the last.
+        let target = self.chain()?.epoch.get() * VERSIONS_PER_EPOCH;
+        self.recover_above(n, Seq::new(target))
     }
 
     /// Cuts the power of node `n` and replaces its disk, even if that has a chain's last copy.

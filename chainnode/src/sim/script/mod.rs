@@ -9,7 +9,7 @@
 //! | `offer 2`, `again 2 EPOCH` | offers the newest config, or that of an earlier epoch |
 //! | `older 2 EPOCH`, `creating 2`, `conflict 2` | offers a forged config: older, the first, or conflicting |
 //! | `recover 2` | recovers the chain from one member's data (M3) |
-//! | `recover 2 lossy` | the same on a node that may lack writes; the oracle continues from its rows |
+//! | `recover 2 lossy` | the same with a version target (V3), on a node that may lack writes; the oracle continues from its rows |
 //! | `unsplit [to 1,3\|nobody]` | undoes a shard's latest split, as a forced thaw does (P9) |
 //! | `min-copies 2 [here] [to …]` | sets the floor of all chains, or of this one (F1); the script follows F4 |
 //! | `learn 3 [off]` | starts or stops following as a learner |

@@ -1,13 +1,11 @@
 //! The floors in a cluster's status. They are in the config, so they need no master.
 
+use catena_proto::internal::floor::{REPLICAS_USUAL, default_min_copies};
 use catena_proto::level::Level;
 use catena_proto::wire;
 
 use super::{ChainSummary, FloorSummary};
 
-/// The floor of a new cluster, and the replicas from which it has one.
-const USUAL_FLOOR: u32 = 2;
-const USUAL_FROM_REPLICAS: u32 = 3;
 /// The most shards that a warning names.
 const LISTED_MAX: usize = 8;
 
@@ -36,10 +34,31 @@ pub(super) fn summarize(config: &wire::ClusterConfig, chains: &[ChainSummary]) -
             .replicas_wanted
             .map_or(chain.members.len(), |wanted| wanted as usize)
     });
-    let is_usual = lengths.max() >= Some(USUAL_FROM_REPLICAS as usize);
+    let floors = config.floors.clone().unwrap_or_default();
+    let replicas = floors.replicas.map(|it| it as usize).or(lengths.max());
+    let (replicas, nodes) = (replicas.unwrap_or(0), config.nodes.len());
+    let usual = default_min_copies(replicas);
+    // Without masters, a chain never gains or loses a member.
+    let has_masters = !config.masters.is_empty();
     let mut warnings = Vec::new();
-    // Without masters, a chain never loses a member.
-    if is_usual && min_copies < USUAL_FLOOR && !config.masters.is_empty() {
+    let possible = nodes.min(REPLICAS_USUAL);
+    if has_masters && (1..possible).contains(&replicas) {
+        let or_later = if floors.is_growing {
+            ", as the masters do once three nodes are healthy"
+        } else {
+            ""
+        };
+        warnings.push(format!(
+            "the number of replicas is {replicas}, although there are {nodes} nodes; \
+             `catena chain replicas {possible}` raises it{or_later}"
+        ));
+    }
+    let is_low = has_masters && (min_copies as usize) < usual;
+    if is_low && floors.replicas.is_some() && !floors.is_chosen {
+        warnings.push(format!(
+            "one copy is enough to acknowledge a write, until every chain has {replicas} members"
+        ));
+    } else if is_low {
         let state = if is_set {
             "the floor is lowered"
         } else {
@@ -52,7 +71,7 @@ pub(super) fn summarize(config: &wire::ClusterConfig, chains: &[ChainSummary]) -
         };
         warnings.push(format!(
             "{state}: one copy is enough to acknowledge a write; `catena chain min-copies \
-             {USUAL_FLOOR}` changes that{when}"
+             {usual}` changes that{when}"
         ));
     }
     if let Some(shards) = list(chains, |chain| chain.min_copies < min_copies) {

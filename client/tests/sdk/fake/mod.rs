@@ -59,6 +59,7 @@ impl Cluster {
             },
             phase: ChainPhase::Serving,
             recovered: Epoch::ZERO,
+            version_target: Default::default(),
             members: infos
                 .iter()
                 .map(|info| Member {

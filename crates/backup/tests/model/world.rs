@@ -158,6 +158,7 @@ impl World {
             range: KeyRange::all(),
             phase: ChainPhase::Serving,
             recovered: Epoch::ZERO,
+            version_target: Seq::ZERO,
             members: [1, 2]
                 .map(|no| Member {
                     node: NodeId::new(no),

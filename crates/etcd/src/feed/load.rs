@@ -147,11 +147,13 @@ impl Loader<'_> {
         let is_raised = self.feed.position - last > (VERSION_MARGIN / 2).cast_signed();
         let is_recovered = row.state.cluster == self.client.cluster().to_string()
             && row.state.recovered != self.feed.recovered.get();
+        let location = self.client.locate(&self.rows.prefix);
+        let has_target =
+            location.is_some_and(|it| it.recovered == self.feed.recovered && it.has_version_target);
         // Clients may have seen revisions that the recovery has discarded, and that new writes
         // would reuse for other states.
-        if is_recovered && !is_raised && !is_marked {
-            let shard = self.client.locate(&self.rows.prefix);
-            let shard = shard.map_or("SHARD".into(), |location| location.shard.to_string());
+        if is_recovered && !is_raised && !is_marked && !has_target {
+            let shard = location.map_or("SHARD".into(), |location| location.shard.to_string());
             return Err(End::Failed(Error::Refused(format!(
                 "the shard of `{prefix}` was recovered with data loss, and would use revisions \
                  twice: run `catena chain raise-versions {shard}`"

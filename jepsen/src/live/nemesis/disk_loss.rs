@@ -159,6 +159,7 @@ async fn recover_as_suggested(context: &FaultContext<'_>) -> Result<(), String> 
             let recover = wire::Recover {
                 node_id,
                 accept_data_loss: true,
+                version_target: 0,
             };
             change_chain(context, shard, Change::Recover(recover)).await?;
         }

@@ -131,6 +131,8 @@ catena_proto::named! {
         ShardMerge = "shard-merge",
         /// The chains have a floor of two or three copies, which an operator may change.
         MinCopies = "min-copies",
+        /// An operator raises or lowers the number of replicas, while the other faults go on.
+        Replicas = "replicas",
         /// As the only kind: one disk is destroyed, after each pattern of faults and at each step of the repair.
         LostDisk = "lost-disk",
         /// As the only kind: every node is restarted or gets a new disk, in each order, as soon as a gate allows it.

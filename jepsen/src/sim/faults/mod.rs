@@ -8,6 +8,7 @@ pub(super) mod intruder;
 pub(super) mod kinds;
 pub(super) mod masters;
 pub(super) mod merger;
+pub(super) mod replicas;
 pub(super) mod slowdowns;
 pub(super) mod splitter;
 

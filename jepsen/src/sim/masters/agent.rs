@@ -401,6 +401,7 @@ impl Agent {
             replicas,
             forwarded: self.forwarded(&links),
             history_sources: Vec::new(),
+            etcd_listener: None,
             quota_use: QuotaUse::default(),
             links,
             read_only: false,

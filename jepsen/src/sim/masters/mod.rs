@@ -190,6 +190,9 @@ impl Masters {
         {
             world.lower_promise(min_copies);
         }
+        if let (Change::SetReplicas { .. }, Some(config)) = (&command.change, self.truth.config()) {
+            world.lower_promise(config.floors.min_copies);
+        }
         let done = match &applied {
             Applied::Changed(_) => "done".to_owned(),
             Applied::Kept => "kept".to_owned(),

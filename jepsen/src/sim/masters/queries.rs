@@ -2,6 +2,7 @@
 
 use catena_chainnode::sim::World;
 use catena_master::control::PLACEMENT;
+use catena_master::state::ReplicasState;
 use catena_proto::config::{ChainConfig, ConfigPosition};
 use catena_proto::ids::{NodeId, ShardId};
 
@@ -52,8 +53,9 @@ impl Masters {
     }
 
     fn chain_lacks(&self, chain: &ChainConfig, world: &World) -> Option<String> {
-        let (count, wanted) = (chain.members.len(), self.replicas);
-        if count < wanted {
+        let (count, wanted) = (chain.members.len(), self.replicas());
+        let is_lowering = self.truth.replicas_state() == ReplicasState::Lowering;
+        if count < wanted || (is_lowering && count > wanted) {
             return Some(format!("the chain has {count} of {wanted} members"));
         }
         if let Some((left, right)) = self.truth.wanted_merge(chain.shard) {
@@ -120,14 +122,17 @@ impl Masters {
         self.leader
     }
 
-    /// Returns the replication factor.
+    /// Returns the replication factor, which an operator may have changed.
     pub(in crate::sim) const fn replicas(&self) -> usize {
-        self.replicas
+        match self.truth.replicas_wanted() {
+            0 => self.replicas,
+            wanted => wanted,
+        }
     }
 
     /// Returns true if `nodes` nodes are enough for the replication factor.
     pub(in crate::sim) const fn has_enough_nodes(&self, nodes: usize) -> bool {
-        nodes >= self.replicas
+        nodes >= self.replicas()
     }
 
     /// Returns true if node `n` must keep its replica for a pending move or reordering (M5).

@@ -3,7 +3,8 @@
 use catena_chainnode::sim::World;
 use catena_master::control::{DiscrepancyAges, Target, explain, recovery_changes};
 use catena_master::state::{ChainStep, Change};
-use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::ids::{NodeId, Seq, ShardId};
+use catena_proto::time::Mono;
 
 use super::Masters;
 
@@ -17,7 +18,7 @@ impl Masters {
                 Change::AdoptSplits { chains, .. } => adopted.clone_from(chains),
                 Change::ReconfigureChain {
                     shard,
-                    step: ChainStep::Recover { node },
+                    step: ChainStep::Recover { node, .. },
                     ..
                 } => {
                     let adopted = adopted.iter().find(|chain| chain.shard == *shard);
@@ -27,6 +28,11 @@ impl Masters {
             }
             self.submit(world, change);
         }
+    }
+
+    /// Returns the version target of a recovery, which follows the clock as an operator's does.
+    pub(super) fn version_target(now: Mono) -> Seq {
+        Seq::new(now.as_millis() * 100)
     }
 
     fn suggested_recovery(&self, world: &World, shard: ShardId) -> Option<Vec<Change>> {
@@ -57,6 +63,13 @@ impl Masters {
             .find_map(|line| line.split_once(&command))?;
         let node = NodeId::new(rest.split_once('`')?.0.parse().ok()?);
         let chain = state.config()?.chains.get(&shard)?;
-        Some(recovery_changes(state, observed, chain, node, now))
+        let target = Self::version_target(now);
+        Some(recovery_changes(
+            state,
+            observed,
+            chain,
+            (node, target),
+            now,
+        ))
     }
 }

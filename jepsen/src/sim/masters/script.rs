@@ -25,6 +25,7 @@
 //! | `op recover N` | an operator recovers the chain from N, accepting the loss of what N lacks |
 //! | `op recover suggested` | the same from the node that `catena why` names, which must lack no acknowledged write |
 //! | `op min-copies N [here]` | an operator sets the floor of all chains, or of the shard's |
+//! | `op replicas N`, `expect replicas N` | an operator sets the number of replicas; checks that number |
 //! | `op permit N` | an operator takes the permit to stop N, if it may stop |
 //! | `op drain N`, `op undrain N`, `op rest`, `op wake` | drains or undrains a node; pauses or resumes placement |
 //! | `op move F T`, `op order A,B,C` | replaces member F with node T; reorders the members |
@@ -132,6 +133,10 @@ impl Masters {
                 let (shard, min_copies) = (scope.first().map(|_| shard), copies.parse().ok()?);
                 self.submit(world, Change::SetMinCopies { shard, min_copies });
             }
+            ["op", "replicas", replicas] => {
+                let replicas = replicas.parse().ok()?;
+                self.submit(world, Change::SetReplicas { replicas });
+            }
             ["op", "permit", n] => self.take_stop_permit(world, n.parse().ok()?),
             ["op", "recover", "suggested"] => self.recover_as_suggested(world, shard),
             ["op", "recover", n] => {
@@ -139,7 +144,10 @@ impl Masters {
                 let change = Change::ReconfigureChain {
                     shard,
                     expected_epoch: world.chain_of(shard)?.epoch,
-                    step: ChainStep::Recover { node },
+                    step: ChainStep::Recover {
+                        node,
+                        version_target: Self::version_target(world.now),
+                    },
                 };
                 self.submit(world, change);
             }
@@ -216,6 +224,12 @@ impl Masters {
                 let is_behind = held < epoch.parse::<u64>().ok()?;
                 let violation = is_behind.then(|| format!("node {n} has epoch {held}"));
                 ("a throttled node gets its push in its turn", violation)
+            }
+            ["replicas", replicas] => {
+                let held = self.replicas();
+                let violation =
+                    (held != replicas.parse::<usize>().ok()?).then(|| format!("it is {held}"));
+                ("the number of replicas survives a restore", violation)
             }
             ["may-stop", n] => (gates::RULE, self.stop_obstacle(world, n.parse().ok()?)),
             ["ready", n] => (

@@ -58,6 +58,8 @@ fn start(hosts: u64, replicas: u64, leader: u64) -> Vec<String> {
         format!("hosts {}", list(&Vec::from_iter(1..=MASTER_HOSTS))),
         format!("lead {leader}"),
         format!("run {START_MS}"),
+        // Any subchain that works must serve, also one of a single member.
+        "op min-copies 1".to_owned(),
         // Chains under load have the usual, short leases.
         "serves 500".to_owned(),
     ]

@@ -22,7 +22,7 @@ use crate::control::discrepancy::Discrepancy;
 use crate::control::limits::{DELETED_AFTER, DELETIONS_PER_FRAME_MAX};
 use crate::control::observe::DiscrepancyAges;
 use crate::control::observe::Observed;
-use crate::state::{MasterState, Mutant};
+use crate::state::{MasterState, Mutant, ReplicasState};
 
 /// The reason why a removed replica keeps its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -43,6 +43,8 @@ pub(crate) enum KeepReason {
     Retired,
     #[error("the chain has fewer members than desired")]
     Short,
+    #[error("restored masters do not know the number of replicas: see `catena chain replicas`")]
+    ReplicasUnknown,
     #[error("node {0} is not in sync in the newest epoch")]
     NotInSync(NodeId),
     #[error("node {0} reports corrupt data")]
@@ -184,6 +186,9 @@ fn check_chain(
     // The parent's replica may be the only one left with the child's data.
     if desired.pending_split(shard).is_some() {
         return Err(KeepReason::Splitting);
+    }
+    if desired.replicas_state() == ReplicasState::Unknown {
+        return Err(KeepReason::ReplicasUnknown);
     }
     // A short chain takes a former member back, which then catches up from its own log.
     if chain.phase != ChainPhase::Serving

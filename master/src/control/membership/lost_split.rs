@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use catena_proto::config::{ChainConfig, KeyRange};
-use catena_proto::ids::{NodeId, ShardId};
+use catena_proto::ids::{NodeId, Seq, ShardId};
 use catena_proto::level::Level;
 use catena_proto::range::printable;
 use catena_proto::time::Mono;
@@ -31,7 +31,7 @@ pub fn recovery_changes(
     desired: &MasterState,
     observed: &Observed,
     chain: &ChainConfig,
-    node: NodeId,
+    (node, version_target): (NodeId, Seq),
     now: Mono,
 ) -> Vec<Change> {
     let recovery = Recovery {
@@ -55,7 +55,10 @@ pub fn recovery_changes(
         changes.push(Change::ReconfigureChain {
             shard,
             expected_epoch,
-            step: ChainStep::Recover { node },
+            step: ChainStep::Recover {
+                node,
+                version_target,
+            },
         });
     }
     changes

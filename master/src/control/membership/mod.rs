@@ -14,6 +14,7 @@ pub(crate) mod recovery;
 pub(super) mod register;
 pub(super) mod remedies;
 mod remnants;
+mod replicas;
 pub(super) mod shortage;
 pub(super) mod sync;
 
@@ -33,12 +34,14 @@ pub(super) fn run(round: &mut Round<'_>) {
     exclusion::run(round);
     stale::reissue(round);
     admission::run(round);
+    replicas::grow(round);
 }
 
 /// Raises the alarms that apply in this round, also while the controller is paused.
 pub(super) fn raise_alarms(round: &mut Round<'_>) {
     blocked::raise_alarms(round);
     shortage::raise_alarms(round);
+    replicas::raise_alarms(round);
     stale::raise_alarms(round);
     slow::raise_alarms(round);
     full_disk::raise_alarms(round);

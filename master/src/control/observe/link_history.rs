@@ -99,6 +99,12 @@ impl LinkHistory {
         self.unreliable(a, b).is_some()
     }
 
+    /// Returns true if the link has failed, and has not been seen to work since.
+    pub(crate) fn is_failed(&self, a: NodeId, b: NodeId) -> bool {
+        let entry = self.0.get(&(a.min(b), a.max(b)));
+        entry.is_some_and(|entry| entry.is_failed)
+    }
+
     pub(crate) fn has_unreliable(&self) -> bool {
         self.0.values().any(Entry::is_unreliable)
     }

@@ -150,6 +150,7 @@ mod tests {
             leaving: false,
             forwarded: Vec::new(),
             history_sources: Vec::new(),
+            etcd_listener: None,
             quota_use: QuotaUse::default(),
             load: NodeLoad {
                 shards: vec![load],
@@ -168,6 +169,7 @@ mod tests {
             range: KeyRange::all(),
             phase: ChainPhase::Serving,
             recovered: Epoch::ZERO,
+            version_target: Default::default(),
             members: (1..=3).map(member).collect(),
         };
         let totals = |observed: &Observed| {

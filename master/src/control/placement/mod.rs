@@ -8,6 +8,7 @@
 pub(super) mod detour;
 pub(super) mod load;
 pub(super) mod search;
+mod surplus;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -56,6 +57,7 @@ pub(super) fn compare(model: &LoadModel<'_>) -> Vec<Discrepancy> {
 /// Removes replaced members, cancels stuck moves, advances reorderings, and starts new steps.
 pub(super) fn run(round: &mut Round<'_>) {
     remove_replaced(round);
+    surplus::remove_surplus(round);
     cancel_stuck_moves(round);
     // A reordering removes a member that only the membership controller can add again.
     if !round.desired.is_paused(MEMBERSHIP) {
@@ -109,7 +111,10 @@ fn remove(round: &mut Round<'_>, chain: &ChainConfig, node: NodeId, cause: Strin
     if round.is_changed(shard) || chain.phase == ChainPhase::Creating || !others_in_sync {
         return;
     }
-    if let Ok(evidence) = evidence(round, shard, node) {
+    // A permit was given on the condition that the other members stay.
+    if !round.desired.is_counted_on(chain, node)
+        && let Ok(evidence) = evidence(round, shard, node)
+    {
         let removal = Removal { node, evidence };
         round.reconfigure(shard, cause, ChainStep::Remove(vec![removal]));
     }
@@ -195,8 +200,8 @@ fn reorder(round: &mut Round<'_>) {
             && !round.full.contains_key(&node)
             && all_in_sync_except(chain, record, None)
             && (is_detour || round.config.learners.len() < moves_max(round.config.nodes.len()))
-            // The permit was given on the condition that the other members stay.
-            && !round.desired.has_stop_permit(chain)
+            // A permit counts on the other members, and its holder might not come back.
+            && !members.iter().any(|member| round.desired.has_stop_permit(*member))
         {
             let picture = &round.reachability;
             if picture.needs(chain, node) || picture.blocks(order.iter().copied()) {

@@ -5,6 +5,7 @@
 //! its chains by the rule in `membership::leave`.
 
 mod history;
+mod listeners;
 mod permits;
 mod verdict;
 
@@ -24,7 +25,7 @@ pub use self::verdict::{Shortfall, SizeLimit, StopObstacle, StopVerdict};
 use super::membership::MEMBERSHIP;
 use super::observe::Observed;
 use super::observe::node_state::NodeState;
-use crate::state::MasterState;
+use crate::state::{MasterState, ReplicasState};
 
 /// The copies that a planned stop leaves, so that one lost disk meanwhile loses no data.
 const COPIES_KEPT: usize = 2;
@@ -64,7 +65,8 @@ pub struct StopFacts<'a> {
 /// Decides whether `process` may stop now. Every other process with a permit counts as stopped.
 ///
 /// A node may stop if the leader can hand off its chains, and each keeps its floor and two running
-/// copies in sync, or one if only two are configured. A master may stop if a majority remains.
+/// copies in sync, or as many as it can have without the node. A master may stop if a majority
+/// remains.
 #[must_use]
 pub fn may_stop(facts: &StopFacts<'_>, process: Process) -> StopVerdict {
     match process {
@@ -120,6 +122,8 @@ struct Endangered<'a> {
     chains: BTreeMap<&'a [u8], &'a ChainConfig>,
     /// The result of [`history_holders`].
     histories: BTreeMap<NodeId, ShardId>,
+    /// The result of [`listeners::last_serving`].
+    listeners: BTreeMap<NodeId, NodeId>,
 }
 
 fn endangered<'a>(facts: &StopFacts<'a>) -> Endangered<'a> {
@@ -134,6 +138,7 @@ fn endangered<'a>(facts: &StopFacts<'a>) -> Endangered<'a> {
             .map(|chain| (&chain.range.start[..], chain))
             .collect(),
         histories: history_holders(facts.state, facts.observed, facts.now),
+        listeners: listeners::last_serving(facts),
     }
 }
 
@@ -206,6 +211,8 @@ fn node_verdict(
     };
     let history = endangered.histories.get(&node).copied();
     let obstacle = obstacle.or(history.map(StopObstacle::HasNeededHistory));
+    let loading = endangered.listeners.get(&node).copied();
+    let obstacle = obstacle.or(loading.map(StopObstacle::HasLastListener));
     obstacle.map_or(StopVerdict::Yes, StopVerdict::No)
 }
 
@@ -213,9 +220,10 @@ fn node_verdict(
 fn copies_needed(state: &MasterState, config: &ClusterConfig, chain: &ChainConfig) -> usize {
     // A chain of two cannot keep two copies, and would otherwise allow no stop at all.
     let others = state.replicas_wanted().saturating_sub(1);
-    others
-        .min(COPIES_KEPT)
-        .max(config.floors.min_copies_of(chain.shard))
+    let floor = config.floors.min_copies_of(chain.shard);
+    // A small cluster waits for the copies that it can have, even if its writes then stop.
+    let other_nodes = config.nodes.len().saturating_sub(1);
+    others.min(COPIES_KEPT).max(floor).min(other_nodes.max(1))
 }
 
 fn size_limit(
@@ -223,19 +231,12 @@ fn size_limit(
     config: &ClusterConfig,
     chain: &ChainConfig,
 ) -> Option<SizeLimit> {
-    let (shard, nodes) = (chain.shard, config.nodes.len());
-    let needed = copies_needed(state, config, chain);
-    if state.replicas_wanted() == 1 && chain.members.len() == 1 {
-        Some(SizeLimit::OneReplica(shard))
-    } else {
-        // Restored masters may not know all nodes yet.
-        let is_limit = needed >= nodes && state.frozen().is_none();
-        is_limit.then_some(SizeLimit::TooFewNodes {
-            shard,
-            needed,
-            nodes,
-        })
+    let is_known = state.replicas_state() != ReplicasState::Unknown;
+    if is_known && state.replicas_wanted() == 1 && chain.members.len() == 1 {
+        return Some(SizeLimit::OneReplica(chain.shard));
     }
+    // Restored masters may not know all nodes yet.
+    (config.nodes.len() == 1 && state.frozen().is_none()).then_some(SizeLimit::OneNode)
 }
 
 /// Checks that `chain` can do without `node`.

@@ -53,6 +53,9 @@ pub enum StopObstacle {
     /// No other member of a chain has all the history that the node has.
     #[error("the members of shard {0} are still copying history from this node, for watches")]
     HasNeededHistory(ShardId),
+    /// The node has the last listener that serves a namespace, and the given node's will again.
+    #[error("its etcd listener is the last that serves, while that of node {0} loads or restarts")]
+    HasLastListener(NodeId),
     /// The members that would become neighbors do not reach each other.
     #[error("shard {shard} would be blocked, because node {to} does not hear node {from}")]
     BrokenLink {
@@ -120,16 +123,9 @@ pub enum SizeLimit {
     /// Each shard has one replica.
     #[error("shard {0} has one replica, and is unavailable while the node is down")]
     OneReplica(ShardId),
-    /// A chain needs a copy on every node.
-    #[error("shard {shard} needs {needed} copies, and the cluster has only {nodes} nodes")]
-    TooFewNodes {
-        /// The shard.
-        shard: ShardId,
-        /// The copies that must remain.
-        needed: usize,
-        /// The registered nodes.
-        nodes: usize,
-    },
+    /// No other node could have a copy.
+    #[error("the cluster has one node, and is unavailable while that is down")]
+    OneNode,
     /// One or two masters have no majority without one of them.
     #[error("with fewer than three masters, there is no failover while one is down")]
     TooFewMasters,

@@ -1,9 +1,11 @@
-//! The gRPC service `Copies`: operators' requests about the floors of the chains.
+//! The gRPC service `Copies`: operators' requests about the floors and the number of replicas.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use catena_proto::config::ClusterConfig;
 use catena_proto::ids::ShardId;
+use catena_proto::internal::floor::default_min_copies;
 use catena_proto::redirect::no_such;
 use catena_proto::wire;
 use tonic::{Request, Response, Status};
@@ -52,6 +54,86 @@ impl wire::copies_server::Copies for CopiesService {
             position: Some(after.position().into()),
         }))
     }
+
+    async fn set_replicas(
+        &self,
+        request: Request<wire::SetReplicasRequest>,
+    ) -> Result<Response<wire::SetReplicasResponse>, Status> {
+        let (context, operator) = (&self.0, Operator::of(&request));
+        let request = request.into_inner();
+        context.check_cluster_bytes(&request.cluster_id)?;
+        context.check_leading()?;
+        let (before, replicas) = (context.state(), request.replicas as usize);
+        let command = operator_command("", Change::SetReplicas { replicas })?;
+        // The trial checks the level: masters of the previous release cannot read this command.
+        let mut after = propose_or_simulate(context, &operator, command.clone(), true).await?;
+        if !request.dry_run {
+            after = propose_or_simulate(context, &operator, command, false).await?;
+        }
+        let Some((old, new)) = before.config().zip(after.config()) else {
+            return Err(Status::unavailable("the cluster is being created; retry"));
+        };
+        let held = before.replicas_wanted();
+        let (effects, risks) = describe_replicas(old, new, held, replicas);
+        Ok(Response::new(wire::SetReplicasResponse {
+            before: held as u32,
+            effects,
+            risks,
+            position: Some(after.position().into()),
+        }))
+    }
+}
+
+/// Returns the effects and the risks of a change from `held` replicas to `replicas`.
+fn describe_replicas(
+    old: &ClusterConfig,
+    new: &ClusterConfig,
+    held: usize,
+    replicas: usize,
+) -> (Vec<String>, Vec<String>) {
+    let (mut effects, mut risks) = (Vec::new(), Vec::new());
+    let lengths = || old.chains.values().map(|chain| chain.members.len());
+    let added: usize = lengths().map(|it| replicas.saturating_sub(it)).sum();
+    let removed: usize = lengths().map(|it| it.saturating_sub(replicas)).sum();
+    if added > 0 {
+        effects.push(format!(
+            "members to add, each with a copy of its shard: {added}"
+        ));
+    }
+    if removed > 0 {
+        effects.push(format!(
+            "members to remove, whose copies are deleted: {removed}"
+        ));
+    }
+    let zones = BTreeSet::from_iter(old.nodes.values().map(|info| info.zone.as_str()));
+    if zones.len() < replicas && !zones.contains("") {
+        let zones = zones.len();
+        effects.push(format!(
+            "some members share a zone, because the number of zones is {zones}"
+        ));
+    }
+    let (floor, default) = (new.floors.min_copies, default_min_copies(replicas));
+    if floor < old.floors.min_copies {
+        risks.push(format!(
+            "the floor falls to {floor}: while a member is down, the loss of one disk can lose \
+             acknowledged writes"
+        ));
+    } else if default > floor && !new.floors.is_chosen {
+        effects.push(format!(
+            "the floor rises to {default} once every chain is whole"
+        ));
+    } else if floor == replicas && replicas > 1 {
+        effects.push(format!(
+            "the floor stays {floor}, so each restart stops a chain's writes"
+        ));
+    }
+    if replicas < held || removed > 0 {
+        risks.push(match replicas {
+            1 => "the loss of one disk destroys its shards".to_owned(),
+            _ => format!("the loss of {replicas} disks can destroy a shard"),
+        });
+    }
+    (effects, risks)
 }
 
 fn effects(

@@ -2,7 +2,7 @@
 //! recovery.
 
 use catena_proto::config::{ChainConfig, ConfigPosition, Member};
-use catena_proto::ids::{Epoch, NodeId, ShardId};
+use catena_proto::ids::{Epoch, NodeId, Seq, ShardId};
 use catena_proto::internal::stop::Process;
 use catena_proto::level::Level;
 use catena_proto::redirect::{change_refused, no_such};
@@ -207,7 +207,8 @@ fn recovery(
     let remains = recovery.check(node);
     let remains = remains.map_err(|unfit| change_refused(unfit.to_string()))?;
     let lost_shards = recovery.lost_shards(node);
-    let changes = control::recovery_changes(state, observed, chain, node, now);
+    let target = Seq::new(recover.version_target);
+    let changes = control::recovery_changes(state, observed, chain, (node, target), now);
     let others = chain.members.iter().any(|member| member.node != node);
     let lost = if others {
         "writes that only other nodes have are lost"
@@ -340,7 +341,10 @@ mod tests {
             http: String::new(),
             zone: node.zone,
         }));
-        changes.push(Change::RaiseLevel { level });
+        changes.push(Change::RaiseLevel {
+            level,
+            is_replicas_unknown: false,
+        });
         let mut state = MasterState::new();
         for change in changes {
             apply(&mut state, change);
@@ -379,6 +383,7 @@ mod tests {
         let request = wire::Recover {
             node_id,
             accept_data_loss: true,
+            version_target: 0,
         };
         recovery(state, &observed, chain(state, shard), &request, now).expect("a plan")
     }

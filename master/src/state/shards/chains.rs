@@ -7,6 +7,7 @@ use std::sync::Arc;
 use catena_proto::config::{ChainConfig, DeltaItem, Learner, NodeInfo};
 use catena_proto::ids::{DiskId, Epoch, NodeId, ShardId};
 use catena_proto::level::Level;
+use catena_proto::limits::VERSION_FLOOR_MAX;
 
 use super::reconfigure::{self, StepContext};
 use crate::state::command::{Applied, ChainStep, Command, Controller, Evidence, Refused, Removal};
@@ -122,11 +123,16 @@ impl MasterState {
             self.check_unwanted(command, shard, *node)?;
             self.check_may_join(chain, *node)?;
         }
-        if let ChainStep::Recover { .. } = step {
+        if let ChainStep::Recover { version_target, .. } = step {
             self.check_parent_recovered(shard)?;
+            if version_target.get() > VERSION_FLOOR_MAX {
+                return Err(Refused::Invalid(format!(
+                    "the version target is {version_target}: choose at most {VERSION_FLOOR_MAX}"
+                )));
+            }
         }
         if let ChainStep::Remove(removals) = step {
-            self.check_placement_removal(command, chain)?;
+            self.check_placement_removal(command, chain, removals)?;
             self.check_voluntary_removal(command, shard, removals)?;
         }
         // This depends on the chain's length before the append.
@@ -153,7 +159,7 @@ impl MasterState {
             // From level 3 on, an entry with the node's former disk does not block recovery: the
             // shard then starts empty. Masters of 0.2 refuse this, and all masters must decide
             // alike.
-            ChainStep::Recover { node } if config.level >= Level::RELEASE_0_3 => {
+            ChainStep::Recover { node, .. } if config.level >= Level::RELEASE_0_3 => {
                 let mut unlisted = chain.clone();
                 unlisted.members.retain(|member| member.node != *node);
                 reconfigure::next_chain_config(&unlisted, step, &context)?
@@ -161,12 +167,15 @@ impl MasterState {
             _ => reconfigure::next_chain_config(chain, step, &context)?,
         };
         let mut items = Vec::new();
-        if let ChainStep::Append { node, .. } | ChainStep::Recover { node } = step {
+        if let ChainStep::Append { node, .. } | ChainStep::Recover { node, .. } = step {
             // Both changes go into one delta, so that no config has the node as a member and as a
             // learner.
             items.push(self.learners_without(shard, *node));
         }
-        if let ChainStep::Recover { .. } = step {
+        if let ChainStep::Recover { version_target, .. } = step {
+            if config.level >= Level::RELEASE_0_7 {
+                next.version_target = *version_target;
+            }
             let epoch = self.recovery_epoch(chain);
             (next.epoch, next.recovered) = (epoch, epoch);
             next.members[0].joined_epoch = epoch;
@@ -192,7 +201,7 @@ impl MasterState {
                 self.log(command, "reissue", &format!("shard {shard}"));
                 self.record_fact(command, Fact::Reissued(shard));
             }
-            ChainStep::Recover { node } => {
+            ChainStep::Recover { node, .. } => {
                 // M3: the node is declared in sync. Its data is authoritative from now on, and M2
                 // forbids removing it.
                 let record = self.record_mut(shard)?;

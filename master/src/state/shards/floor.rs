@@ -13,12 +13,6 @@ use catena_proto::level::Level;
 use crate::state::command::{Applied, Change, Command, Refused};
 use crate::state::{MasterState, Mutant};
 
-/// Returns the floor of a new cluster, if it gets one. With two replicas, a floor of two would stop
-/// writes at every restart.
-pub(crate) const fn default_min_copies(replicas: usize) -> Option<usize> {
-    if replicas >= 3 { Some(2) } else { None }
-}
-
 impl MasterState {
     /// Creates the cluster, and notes the floor that it gets as soon as it reaches level 6.
     pub(in crate::state) fn create_with_floor(
@@ -76,6 +70,7 @@ impl MasterState {
             None => {
                 floors.min_copies = min_copies;
                 floors.shards.clear();
+                floors.is_chosen = config.level >= Level::RELEASE_0_7;
             }
         }
         // F4: every write has one copy, so a half that needs no more does not wait for the other.
@@ -106,22 +101,13 @@ impl MasterState {
         }
         let checked = floors.check();
         checked.map_err(|error| Refused::Invalid(error.to_string()))?;
-        let applied = self.adopt_at_level_6(command, DeltaItem::Floors(floors.clone()));
-        self.want_enough_replicas();
+        let level = match floors.replicas {
+            Some(_) => Level::RELEASE_0_7,
+            None => Level::RELEASE_0_6,
+        };
+        let applied = self.adopt_at(command, level, DeltaItem::Floors(floors.clone()));
+        self.adopt_replicas();
         Ok(applied)
-    }
-
-    /// Raises the desired number of members to the highest floor. A state that was built from a
-    /// snapshot takes that number from the chains, which may all have been short.
-    pub(in crate::state) fn want_enough_replicas(&mut self) {
-        let floors = &self.created_config().floors;
-        let highest = floors
-            .shards
-            .values()
-            .fold(floors.min_copies, |a, b| a.max(*b));
-        if !floors.is_unset() {
-            self.plan.replicas = self.plan.replicas.max(highest);
-        }
     }
 
     /// Brings the floors in line with the outcome of a command, and returns the outcome of both.
@@ -140,6 +126,7 @@ impl MasterState {
             return applied;
         };
         self.log_short_splits(command, &floors);
+        self.log_followed_floor(command, &floors);
         let later = self.publish_floors(floors);
         Applied::Changed(match applied {
             Applied::Changed(mut delta) => {
@@ -159,17 +146,18 @@ impl MasterState {
         if config.level < Level::RELEASE_0_6 || self.frozen.is_some() {
             return None;
         }
-        if held.is_unset() {
+        let followed = self.floors_with_replicas();
+        if held.is_unset() && followed.is_none() {
             return self.plan.min_copies.map(|min_copies| Floors {
                 min_copies,
                 ..Floors::default()
             });
         }
         // A confirmation changes no config, but may give a short split the last copy that it needs.
-        if delta.is_none() && held.short_splits.is_empty() {
+        if delta.is_none() && held.short_splits.is_empty() && followed.is_none() {
             return None;
         }
-        let mut floors = held.clone();
+        let mut floors = followed.unwrap_or_else(|| held.clone());
         let mut changed = BTreeSet::new();
         for item in delta.iter().flat_map(|delta| &delta.items) {
             match item {

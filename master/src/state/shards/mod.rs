@@ -7,6 +7,7 @@ pub mod keep_together;
 pub(super) mod merge;
 pub mod placement;
 pub mod reconfigure;
+pub(super) mod replicas;
 pub(super) mod retired;
 pub(super) mod scaling;
 pub mod shard;

@@ -11,7 +11,7 @@ use catena_proto::level::Level;
 use serde::{Deserialize, Serialize};
 
 use super::reconfigure;
-use crate::state::command::{Applied, Command, Controller, Refused};
+use crate::state::command::{Applied, Command, Controller, Refused, Removal};
 use crate::state::ledger::Fact;
 use crate::state::{MasterState, Mutant, ShardRecord};
 
@@ -187,13 +187,23 @@ impl MasterState {
     }
 
     /// Checks a removal by the placement controller: the chain must have a surplus member, or a
-    /// pending reordering. An operator may have canceled the reordering while the removal was in
-    /// flight.
+    /// pending reordering, and no permit may count on the member. Either can have changed while the
+    /// removal was in flight.
     pub(in crate::state) fn check_placement_removal(
         &self,
         command: &Command,
         chain: &ChainConfig,
+        removals: &[Removal],
     ) -> Result<(), Refused> {
+        if command.by == Controller::Placement
+            && self.created_config().level >= Level::RELEASE_0_7
+            && removals.iter().any(|it| self.is_counted_on(chain, it.node))
+        {
+            return Err(Refused::Invalid(format!(
+                "a member of shard {} has a permit to stop: no other one is removed",
+                chain.shard
+            )));
+        }
         // Masters of the first release do not check this, and all masters must reach the same
         // state.
         let is_checked = self.created_config().level >= Level::RELEASE_0_2;

@@ -41,7 +41,7 @@ pub fn next_chain_config(
         ChainStep::Remove(removals) => remove(chain, removals, context)?,
         ChainStep::Append { node, disk } => append(chain, *node, *disk, context)?,
         ChainStep::Reissue => chain.members.clone(),
-        ChainStep::Recover { node } => recover(chain, *node, context)?,
+        ChainStep::Recover { node, .. } => recover(chain, *node, context)?,
     };
     let epoch = chain.epoch.next();
     let recovered = match step {

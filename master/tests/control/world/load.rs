@@ -17,7 +17,10 @@ impl World {
     /// Raises the level to the lowest one that allows splits.
     pub(crate) fn upgrade(&mut self) {
         let level = Level::RELEASE_0_3;
-        self.propose(Change::RaiseLevel { level });
+        self.propose(Change::RaiseLevel {
+            level,
+            is_replicas_unknown: false,
+        });
     }
 
     /// Adds the effects of the traffic to a report of `node`.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use catena_master::control::removal_evidence;
-use catena_master::state::{ChainStep, Change, Removal};
+use catena_master::state::{ChainStep, Change, MasterState, Removal};
 use catena_proto::ids::{NodeId, ShardId};
 
 use super::{PushBehavior, Space, World};
@@ -24,6 +24,28 @@ impl World {
             }
             Err(reason) => drop(writeln!(self.transcript, "  refused: {reason}")),
         }
+    }
+
+    /// Replaces the masters with ones that were restored from a current backup, and thaws them.
+    pub(crate) fn restore(&mut self, restored: MasterState) {
+        (self.state, self.printed) = (restored, 0);
+        let config = self.state.config().expect("created");
+        let (seen, settings_seen) = (config.position, config.settings.version);
+        self.propose(Change::Thaw {
+            seen,
+            settings_seen,
+        });
+        // The history begins at the thaw, so real nodes would load a snapshot.
+        let config = self.state.config().expect("created");
+        for node in self.nodes.values_mut() {
+            node.model.advance_to(config.position);
+            node.model.chains.clone_from(&config.chains);
+        }
+        self.new_leader();
+    }
+
+    pub(crate) fn has_replica(&self, id: NodeId) -> bool {
+        !self.nodes[&id].stored.is_empty()
     }
 
     /// Returns the members of each chain, head first.

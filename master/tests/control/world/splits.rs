@@ -33,7 +33,10 @@ impl World {
     pub(crate) fn split(&mut self, shard: ShardId, key: &str) {
         if self.state.config().expect("created").level < Level::RELEASE_0_3 {
             let level = Level::RELEASE_0_3;
-            self.propose(Change::RaiseLevel { level });
+            self.propose(Change::RaiseLevel {
+                level,
+                is_replicas_unknown: false,
+            });
             self.run(200);
         }
         if let Err(why) = check_split(&self.state, self.leader.observed(), shard, self.mono()) {
@@ -51,7 +54,13 @@ impl World {
     pub(crate) fn recover(&mut self, shard: ShardId, node: NodeId) {
         let chain = &self.state.config().expect("created").chains[&shard];
         let observed = self.leader.observed();
-        for change in recovery_changes(&self.state, observed, chain, node, self.mono()) {
+        for change in recovery_changes(
+            &self.state,
+            observed,
+            chain,
+            (node, Default::default()),
+            self.mono(),
+        ) {
             self.propose(change);
         }
     }

@@ -2,7 +2,9 @@
 
 use catena_master::internal::{MasterStanding, StopDecisions, StopVerdict, may_stop};
 use catena_master::state::Change;
+use catena_proto::ids::NodeId;
 use catena_proto::internal::stop::Process;
+use catena_proto::report::EtcdListener;
 
 use super::World;
 
@@ -27,6 +29,13 @@ impl World {
     pub(crate) fn release_stop_permit(&mut self, process: Process) {
         let change = self.leader.release_stop_permit(&self.state, process);
         change.into_iter().for_each(|change| self.propose(change));
+    }
+
+    pub(crate) fn set_etcd_listener(&mut self, id: NodeId, namespace: &str, is_loading: bool) {
+        self.node(id).etcd_listener = Some(EtcdListener {
+            namespace: namespace.to_owned(),
+            is_loading,
+        });
     }
 
     pub(crate) fn set_masters(&mut self, masters: Vec<MasterStanding>) {

@@ -77,6 +77,7 @@ impl Cluster {
 
 fn bootstrap() -> StartMode {
     StartMode::New(Bootstrap {
+        is_growing: false,
         scaling: false,
         split_keys: Vec::new(),
         replicas: 1,

@@ -150,6 +150,7 @@ mod tests {
             },
             phase: ChainPhase::Serving,
             recovered: Epoch::ZERO,
+            version_target: Seq::ZERO,
             members: Vec::from_iter((1..=limits::CHAIN_MEMBERS_MAX as u64).map(member)),
         }
     }

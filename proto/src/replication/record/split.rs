@@ -7,7 +7,7 @@ use super::read::{check_end, get_bytes, get_header, get_record, get_varint};
 use super::{Effects, Group, GroupBuilder, Record, RecordError, SKIPS, SPLITS, SessionChange};
 use super::{merge, put_bytes, put_varint};
 use crate::config::{ChainConfig, ChainPhase, KeyRange, Member};
-use crate::ids::{DiskId, Epoch, LogTime, NodeId, ShardId};
+use crate::ids::{DiskId, Epoch, LogTime, NodeId, Seq, ShardId};
 use crate::limits;
 use crate::op::Outcome;
 
@@ -104,7 +104,8 @@ fn decode_child(mut trailer: &[u8]) -> Result<ChainConfig, RecordError> {
     }
 }
 
-/// Encodes the config of a serving chain. An empty end stands for the end of the key space.
+/// Encodes the config of a serving chain, as the end of a record. An empty end key stands for the end
+/// of the key space.
 pub(super) fn encode_chain(child: &ChainConfig) -> Vec<u8> {
     let mut out = Vec::new();
     for number in [child.shard.get(), child.epoch.get(), child.recovered.get()] {
@@ -117,6 +118,10 @@ pub(super) fn encode_chain(child: &ChainConfig) -> Vec<u8> {
         put_varint(&mut out, member.node.get());
         put_bytes(&mut out, &member.disk.to_bytes());
         put_varint(&mut out, member.joined_epoch.get());
+    }
+    // Only a cluster at level 7 has a target, so earlier releases read every other record.
+    if !child.version_target.is_zero() {
+        put_varint(&mut out, child.version_target.get());
     }
     out
 }
@@ -137,12 +142,18 @@ pub(super) fn decode_chain(from: &mut &[u8]) -> Result<ChainConfig, RecordError>
             joined_epoch: Epoch::new(get_varint(from)?),
         });
     }
+    let version_target = if from.is_empty() {
+        Seq::ZERO
+    } else {
+        Seq::new(get_varint(from)?)
+    };
     Ok(ChainConfig {
         shard,
         epoch,
         range: KeyRange { start, end },
         phase: ChainPhase::Serving,
         recovered,
+        version_target,
         members,
     })
 }
@@ -163,6 +174,7 @@ mod tests {
             },
             phase: ChainPhase::Serving,
             recovered: Epoch::ZERO,
+            version_target: Seq::new(900),
             members: vec![Member {
                 node: NodeId::new(1),
                 disk: DiskId::new(7),

@@ -4,14 +4,15 @@ use catena_client::admin::{ChainGoal, ChainSummary, ClusterView, Progress};
 use catena_proto::wire;
 use serde::Serialize;
 
-use super::find_chain;
 use super::in_doubt::{InDoubt, PartLine};
+use super::{find_chain, raise};
 use crate::cli::Global;
 use crate::cli::change_flags::{ChangeFlags, confirm_data_loss, wait_with_timeout};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
 use crate::commands::admin::cluster;
 use crate::commands::admin::progress::{Spinner, format_copy_size};
+use crate::commands::admin::version_floor::VersionFloor;
 
 /// Flags of every command that changes a chain.
 #[derive(Clone, Debug, clap::Args)]
@@ -23,7 +24,7 @@ pub(super) struct ChainFlags {
     pub(super) expect_epoch: u64,
 }
 
-/// Arguments of `add-member`, `remove-member` and `recover`.
+/// Arguments of `add-member` and `remove-member`.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Args {
     /// ID of the chain's shard
@@ -32,6 +33,15 @@ pub(crate) struct Args {
     node: u64,
     #[command(flatten)]
     flags: ChainFlags,
+}
+
+/// Arguments of `catena chain recover`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct RecoverArgs {
+    #[command(flatten)]
+    member: Args,
+    #[command(flatten)]
+    above: raise::Above,
 }
 
 /// Arguments of `catena chain move`.
@@ -63,11 +73,20 @@ impl Args {
     /// Builds the chain change by calling `kind` with the node ID, and runs it.
     pub(crate) async fn run(
         self,
-        kind: fn(u64) -> Kind,
+        kind: impl FnOnce(u64) -> Kind,
         global: &Global,
         output: &mut Output,
     ) -> Result<(), Failure> {
         run(self.shard, kind(self.node), self.flags, global, output).await
+    }
+}
+
+impl RecoverArgs {
+    /// Runs `catena chain recover`.
+    pub(crate) async fn run(self, global: &Global, output: &mut Output) -> Result<(), Failure> {
+        let above = self.above.above;
+        let kind = |node| Kind::Recover { node, above };
+        self.member.run(kind, global, output).await
     }
 }
 
@@ -100,8 +119,8 @@ pub(crate) enum Kind {
     Remove(u64),
     /// Adds a member.
     Add(u64),
-    /// Makes this node the only member.
-    Recover(u64),
+    /// Makes `node` the only member. Later versions exceed `above`.
+    Recover { node: u64, above: Option<u64> },
     /// Replaces the first node with the second.
     Move(u64, u64),
     /// Puts the members in this order.
@@ -113,7 +132,7 @@ impl Kind {
         match self {
             Self::Remove(_) => "remove-member",
             Self::Add(_) => "add-member",
-            Self::Recover(_) => "recover",
+            Self::Recover { .. } => "recover",
             Self::Move(..) => "move",
             Self::Reorder(_) => "reorder",
         }
@@ -122,21 +141,22 @@ impl Kind {
     /// Returns the IDs of the nodes that the change names, in command-line order.
     fn nodes(&self) -> Vec<u64> {
         match self {
-            Self::Remove(node) | Self::Add(node) | Self::Recover(node) => vec![*node],
+            Self::Remove(node) | Self::Add(node) | Self::Recover { node, .. } => vec![*node],
             Self::Move(from, to) => vec![*from, *to],
             Self::Reorder(order) => order.clone(),
         }
     }
 
-    fn change(&self) -> wire::change_chain_request::Change {
+    fn change(&self, version_target: u64) -> wire::change_chain_request::Change {
         use wire::change_chain_request::Change;
         match self {
             Self::Remove(node) => Change::RemoveNodeId(*node),
             Self::Add(node) => Change::AddNodeId(*node),
             // The operator has confirmed, or this is a dry run.
-            Self::Recover(node) => Change::Recover(wire::Recover {
+            Self::Recover { node, .. } => Change::Recover(wire::Recover {
                 node_id: *node,
                 accept_data_loss: true,
+                version_target,
             }),
             Self::Move(from, to) => Change::Move(wire::MemberMove {
                 from_node_id: *from,
@@ -153,7 +173,7 @@ impl Kind {
         match self {
             Self::Remove(node) => ChainGoal::Removed { node: *node, epoch },
             Self::Add(node) => ChainGoal::Added { node: *node },
-            Self::Recover(_) => ChainGoal::InSync { epoch },
+            Self::Recover { .. } => ChainGoal::InSync { epoch },
             Self::Move(from, to) => ChainGoal::Moved {
                 from: *from,
                 to: *to,
@@ -222,16 +242,20 @@ async fn run(
         common: flags,
         expect_epoch,
     } = flags;
-    if matches!(kind, Kind::Recover(_)) {
+    if matches!(kind, Kind::Recover { .. }) {
         flags.check_terminal(&what)?;
     }
     let view = cluster::poll(global).await?;
     let chain = check_ids_exist(&what, shard, &nodes, &view)?;
+    let target = match kind {
+        Kind::Recover { above, .. } => Some(raise::choose_target(&what, &view, shard, above)?),
+        _ => None,
+    };
     let send = async |dry_run| {
         let request = wire::ChangeChainRequest {
             shard_id: shard,
             expected_epoch: expect_epoch,
-            change: Some(kind.change()),
+            change: Some(kind.change(target.map_or(0, |it| it.floor.get()))),
             dry_run,
             ..Default::default()
         };
@@ -240,15 +264,21 @@ async fn run(
         response.map_err(|error| Failure::write(what.clone(), &error))
     };
     let (mut in_doubt, mut in_doubt_effects) = (None, Vec::new());
-    if let Kind::Recover(node) = kind {
+    if let Kind::Recover { node, .. } = kind {
         // The masters may refuse, which must leave the transactions alone.
         let plan = send(true).await?;
         let found = InDoubt::find(&chain, &view, global).await?;
         in_doubt_effects = found.effects(node);
-        in_doubt_effects.push(format!(
-            "versions and fencing tokens can repeat, and etcd clients are refused, until you run \
-             `catena chain raise-versions {shard}`"
-        ));
+        match plan.after.map_or(0, |chain| chain.version_target) {
+            0 => in_doubt_effects.push(format!(
+                "below protocol level 7, versions and fencing tokens can repeat, and etcd clients are \
+                 refused, until you run `catena chain raise-versions {shard}`"
+            )),
+            version => {
+                in_doubt_effects.push(format!("versions and fencing tokens continue above {version}"));
+                in_doubt_effects.extend(target.into_iter().flat_map(VersionFloor::warnings));
+            }
+        }
         if flags.needs_confirmation() {
             confirm_data_loss(&what, &[plan.effects, in_doubt_effects.clone()].concat())?;
         }

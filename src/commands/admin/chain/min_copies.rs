@@ -13,13 +13,13 @@ use crate::commands::admin::progress::WaitReasons;
 
 /// The text after the options in `--help`.
 pub(super) const HELP: &str = "\
-A chain with fewer members refuses writes, and still serves reads. New clusters with three or more
-replicas start with 2, so that one lost disk loses no acknowledged write. The change takes effect
-without a rollout. Lowering the number shows the risk, and asks for confirmation. `catena chain
-list` shows the number of each chain.
+A chain with fewer members refuses writes, and still serves reads. Until you set it for the cluster,
+the number is 2 with three or more replicas, so that one lost disk loses no acknowledged write, and
+otherwise 1. The change takes effect without a rollout. Lowering the number shows the risk, and asks
+for confirmation. `catena chain list` shows the number of each chain.
 
 Examples:
-  catena chain min-copies 2                 # all chains, such as after an upgrade from 0.5
+  catena chain min-copies 3                 # all chains, such as with five replicas
   catena chain min-copies 1 --shard 3       # in an emergency: let shard 3 write to one copy
   catena chain min-copies 2 --shard 3       # and protect it again afterward";
 
@@ -91,40 +91,51 @@ impl Args {
             config_version: response.position.map(|position| position.version),
             in_force: flags.waits(),
         };
-        line.show(output)
+        if output.is_json() {
+            return output.json(&line);
+        }
+        let subject = match self.shard {
+            Some(shard) => format!("min_copies of shard {shard}"),
+            None => "min_copies of the cluster".to_owned(),
+        };
+        let change = (line.before, line.min_copies);
+        show_change(
+            &subject,
+            change,
+            flags,
+            (&line.effects, &line.risks),
+            output,
+        )
     }
 }
 
-impl MinCopiesLine {
-    fn show(&self, output: &mut Output) -> Result<(), Failure> {
-        if output.is_json() {
-            return output.json(self);
-        }
-        let subject = match self.shard {
-            Some(shard) => format!("shard {shard}"),
-            None => "the cluster".to_owned(),
-        };
-        let verb = match (self.dry_run, self.in_force) {
-            (true, _) => "would change",
-            (false, true) => "changed",
-            (false, false) => "is changing",
-        };
-        let (before, after) = (self.before, self.min_copies);
-        let line = if before == after {
-            format!("min_copies of {subject} stays {after}")
-        } else {
-            format!("min_copies of {subject} {verb}: {before} -> {after}")
-        };
-        output.line(line.as_bytes())?;
-        for effect in &self.effects {
-            output.line(format!("  {effect}").as_bytes())?;
-        }
-        for risk in &self.risks {
-            output.line(format!("  RISK: {risk}").as_bytes())?;
-        }
-        if self.dry_run {
-            output.line(b"nothing was changed")?;
-        }
-        Ok(())
+/// Prints the change of a number as text, with its effects and risks.
+pub(super) fn show_change(
+    subject: &str,
+    (before, after): (u32, u32),
+    flags: &ChangeFlags,
+    (effects, risks): (&[String], &[String]),
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let verb = match (flags.dry_run, flags.waits()) {
+        (true, _) => "would change",
+        (false, true) => "changed",
+        (false, false) => "is changing",
+    };
+    let line = if before == after {
+        format!("{subject} stays {after}")
+    } else {
+        format!("{subject} {verb}: {before} -> {after}")
+    };
+    output.line(line.as_bytes())?;
+    for effect in effects {
+        output.line(format!("  {effect}").as_bytes())?;
     }
+    for risk in risks {
+        output.line(format!("  RISK: {risk}").as_bytes())?;
+    }
+    if flags.dry_run {
+        output.line(b"nothing was changed")?;
+    }
+    Ok(())
 }

@@ -7,6 +7,7 @@ mod merge;
 mod min_copies;
 mod part;
 mod raise;
+mod replicas;
 mod split;
 
 use catena_client::admin::{ChainSummary, ClusterView, LearnerSummary, MemberSummary};
@@ -93,6 +94,9 @@ Examples:
     /// Declare key prefixes that no automatic split divides
     #[command(subcommand, after_help = keep_together::HELP)]
     KeepTogether(keep_together::Command),
+    /// Show or set the number of members of every chain
+    #[command(after_help = replicas::HELP)]
+    Replicas(replicas::Args),
     /// Set the number of members that must have a write on disk
     #[command(after_help = min_copies::HELP)]
     MinCopies(min_copies::Args),
@@ -104,26 +108,25 @@ any of the shard's data, the shard restarts empty. `catena why chain/SHARD` sugg
 Transactions that some shard has applied are completed in the other shards. The command shows what
 will be lost, with the keys of the remaining transactions, and asks for confirmation. The chain
 accepts writes again once it has `min_copies` members; `catena chain min-copies` lowers that number.
+Its versions continue from a number that follows this machine's clock, so none is assigned twice.
 
 Examples:
   catena chain recover 1 2 --dry-run
   catena chain recover 1 2                  # restart shard 1 from node 2")]
-    Recover(change::Args),
+    Recover(change::RecoverArgs),
     /// Make a shard's next versions higher than any that it may have lost
     #[command(after_help = "\
-After `catena chain recover`, a shard assigns the versions of lost writes again. This skips its log
-to a position that follows the clock, so that fencing tokens and etcd revisions only rise. It
-changes no key of an application, needs no master, and cannot be undone.
+After a recovery below protocol level 7, a shard assigns the versions of lost writes again. This
+skips its log to a position that follows the clock, so that fencing tokens and etcd revisions only
+rise. It changes no key of an application, needs no master, and cannot be undone.
 
 Examples:
   catena chain raise-versions 1")]
     RaiseVersions {
         /// ID of the shard
         shard: u64,
-        /// The highest version that clients may have seen. Needed only if the clock is wrong,
-        /// or if the recovery has lost a raise by catena 0.5, whose versions have 16 digits
-        #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(..catena_proto::limits::VERSION_FLOOR_MAX))]
-        above: Option<u64>,
+        #[command(flatten)]
+        above: raise::Above,
     },
 }
 
@@ -138,12 +141,15 @@ pub(crate) async fn run(
         Command::Show { shard } => show(shard, global, output).await,
         Command::RemoveMember(args) => args.run(change::Kind::Remove, global, output).await,
         Command::AddMember(args) => args.run(change::Kind::Add, global, output).await,
-        Command::Recover(args) => args.run(change::Kind::Recover, global, output).await,
-        Command::RaiseVersions { shard, above } => raise::run(shard, above, global, output).await,
+        Command::Recover(args) => args.run(global, output).await,
+        Command::RaiseVersions { shard, above } => {
+            raise::run(shard, above.above, global, output).await
+        }
         Command::Move(args) => args.run(global, output).await,
         Command::Reorder(args) => args.run(global, output).await,
         Command::Split(args) => args.run(global, output).await,
         Command::Merge(args) => args.run(global, output).await,
+        Command::Replicas(args) => args.run(global, output).await,
         Command::MinCopies(args) => args.run(global, output).await,
         Command::KeepTogether(command) => keep_together::run(command, global, output).await,
     }

@@ -1,8 +1,10 @@
-//! `catena chain raise-versions`: skips a shard's log past all versions that it may have lost.
+//! The position past all versions that a shard may have lost, and `catena chain raise-versions`,
+//! which skips the shard's log there.
 
-use catena_client::admin::ChainSummary;
+use catena_client::admin::{ChainSummary, ClusterView};
 use catena_client::{KeyRange, Options, Seq};
 use catena_daemon::clock::wall_ms;
+use catena_proto::limits::VERSION_FLOOR_MAX;
 use serde::Serialize;
 
 use super::find_chain;
@@ -11,6 +13,15 @@ use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, warn};
 use crate::commands::admin::cluster;
 use crate::commands::admin::version_floor::{LONG_VERSION, VersionFloor};
+
+/// The flag of the commands that choose a target.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct Above {
+    /// The highest version that clients may have seen. Needed only if the clock is wrong, or if the
+    /// recovery loses a raise by catena 0.5, whose versions have 16 digits
+    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(..VERSION_FLOOR_MAX))]
+    pub(super) above: Option<u64>,
+}
 
 /// The JSON output.
 #[derive(Debug, Serialize)]
@@ -35,6 +46,29 @@ fn highest_seen(last: u64, above: Option<u64>, highest: Option<u64>) -> u64 {
     last.max(above.or(long).unwrap_or(0))
 }
 
+/// Returns the position from which `shard` continues, by this machine's clock and by what any node
+/// that responds knows of the shard.
+pub(super) fn choose_target(
+    what: &str,
+    view: &ClusterView,
+    shard: u64,
+    above: Option<u64>,
+) -> Result<VersionFloor, Failure> {
+    let statuses = view.nodes.values().filter_map(|it| it.status.as_ref().ok());
+    let known = statuses.flat_map(|it| &it.replicas).filter_map(|replica| {
+        let chain = replica.chain.as_ref().filter(|it| it.shard_id == shard)?;
+        Some(replica.last_seq.max(chain.version_target))
+    });
+    // An earlier recovery may have had a higher target, which no remaining disk shows.
+    let chains = view.config.chains.iter().filter(|it| it.shard_id == shard);
+    let known = known.chain(chains.map(|it| it.version_target));
+    let highest = view.status().chains.iter().filter_map(last_seq).max();
+    let seen = highest_seen(known.max().unwrap_or(0), above, highest);
+    let target = VersionFloor::above(Seq::new(seen), wall_ms());
+    target.check(what, above)?;
+    Ok(target)
+}
+
 /// Runs `catena chain raise-versions`.
 pub(super) async fn run(
     shard: u64,
@@ -45,7 +79,7 @@ pub(super) async fn run(
     let what = format!("chain raise-versions {shard}");
     let view = cluster::poll(global).await?;
     let chain = find_chain(&what, &view, shard)?;
-    let Some(last) = last_seq(&chain) else {
+    if last_seq(&chain).is_none() {
         let why = "no member of the chain responds";
         let help = format!("see `catena why chain/{shard}`");
         return Err(Failure::new(
@@ -55,10 +89,8 @@ pub(super) async fn run(
             why,
             help,
         ));
-    };
-    let highest = view.status().chains.iter().filter_map(last_seq).max();
-    let floor = VersionFloor::above(Seq::new(highest_seen(last, above, highest)), wall_ms());
-    floor.check(&what, above)?;
+    }
+    let floor = choose_target(&what, &view, shard, above)?;
     let range = KeyRange {
         start: chain.start,
         end: chain.end,

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use catena_proto::internal::floor::REPLICAS_USUAL;
+
 use super::super::files::{ADMIN_ENV, CERTS};
 use super::super::host::Host;
 use super::super::steps::{Step, copy_step, list, path, start_steps, store_step};
@@ -27,6 +29,7 @@ pub(super) fn of(existing: &Existing, addition: &Addition<'_>) -> Vec<Step> {
     steps.extend(store_step(machines, backup.as_deref(), snapshot.as_deref()));
     steps.extend(start_steps(machines));
     steps.extend(join_step(existing, addition, &connect));
+    steps.extend(replicas_step(existing, addition, &connect));
     let text =
         "Check. A new node joins chains that have been short for 10 s, and the others later:";
     steps.push(Step::here(
@@ -36,7 +39,22 @@ pub(super) fn of(existing: &Existing, addition: &Addition<'_>) -> Vec<Step> {
     ));
     steps.extend(monitor_step(addition));
     steps.extend(endpoints_step(dir, addition));
+    steps.extend(more_endpoints_step(existing, addition));
     steps
+}
+
+/// Returns the step that gives a cluster the usual number of replicas, if its files set a lower one.
+fn replicas_step(existing: &Existing, addition: &Addition<'_>, connect: &str) -> Option<Step> {
+    let mut processes = existing.processes.iter();
+    let replicas: usize = processes.find_map(|it| it.get("replicas")?.parse().ok())?;
+    let adds_node = addition.machines.iter().any(|it| it.node.is_some());
+    let text = format!(
+        "The cluster was created with `replicas = {replicas}`, and new nodes do not change that. \
+         Once it has\nthree nodes, give each key three copies:"
+    );
+    let command = format!("catena chain replicas {REPLICAS_USUAL}");
+    (adds_node && replicas < REPLICAS_USUAL)
+        .then(|| Step::here("replicas", &text, vec![connect.to_owned(), command]))
 }
 
 /// Returns the step that removes the lost hosts from the cluster, which frees their addresses.
@@ -120,6 +138,20 @@ fn endpoints_step(dir: &Path, addition: &Addition<'_>) -> Option<Step> {
         path(dir, ADMIN_ENV)
     );
     (!gone.is_empty()).then(|| Step::here("endpoints", &text, Vec::new()))
+}
+
+/// Returns the step without which the clients of a small cluster would depend on its first hosts.
+fn more_endpoints_step(existing: &Existing, addition: &Addition<'_>) -> Option<Step> {
+    let nodes = existing.processes.iter().filter(|it| it.role == Role::Node);
+    let is_small = nodes.count() < REPLICAS_USUAL && addition.replaced.is_empty();
+    let new: Vec<&str> = addition.of(Role::Node).map(|it| it.host.as_str()).collect();
+    let text = format!(
+        "Add {} to the endpoints of your applications, and to CATENA_ENDPOINTS in {}.\n\
+         A new client needs one of its endpoints to respond.",
+        new.join(", "),
+        path(&existing.dir, ADMIN_ENV)
+    );
+    (is_small && !new.is_empty()).then(|| Step::here("endpoints", &text, Vec::new()))
 }
 
 /// Returns the text that is printed, and kept in the directory.

@@ -114,6 +114,7 @@ fn a_watch_ends_at_the_split_record_that_moves_its_keys() {
             },
             phase: ChainPhase::Serving,
             recovered: Epoch::ZERO,
+            version_target: Default::default(),
             members: vec![Member {
                 node: NodeId::new(1),
                 disk: DiskId::new(1),

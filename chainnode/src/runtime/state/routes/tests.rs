@@ -21,6 +21,7 @@ pub(in crate::runtime::state) fn chain(
         },
         phase: ChainPhase::Serving,
         recovered: Epoch::ZERO,
+        version_target: Default::default(),
         members: Vec::new(),
     }
 }

@@ -167,7 +167,15 @@ pub(crate) fn awaits_return(round: &Round<'_>, chain: &ChainConfig) -> bool {
         !round.full.contains_key(node)
             && !round.observed.states().get(*node).is_penalized
             && round.observed.probes.port(*node) != Port::Closed
+            && !is_cut_off(round, chain, *node)
     })
+}
+
+/// Returns true if the links between `node` and all members have failed, and none has returned.
+pub(super) fn is_cut_off(round: &Round<'_>, chain: &ChainConfig, node: NodeId) -> bool {
+    let links = &round.observed.history().links;
+    let mut members = chain.members.iter();
+    members.all(|member| links.is_failed(member.node, node))
 }
 
 /// Returns true if `node` left the chain for a restart, a failure or a reordering, and still has
@@ -274,7 +282,7 @@ fn reserve(round: &Round<'_>, chain: &ChainConfig) -> Option<NodeId> {
 /// Selects the best of `nodes` to join the chain: the one that lacks the least, and then a recent
 /// member. Spares are ranked by their link to the tail, by whether they add a new zone, by their
 /// running refills, by their load and data, and by their number of chains. Nodes that are not
-/// healthy, have a closed port or are short of disk space come last, except in their own reordering.
+/// healthy, cannot be reached or are short of disk space come last, except in their own reordering.
 /// Only the [`reserve`] comes after them.
 pub(crate) fn choose_among(
     round: &Round<'_>,
@@ -312,7 +320,7 @@ pub(crate) fn choose_among(
         let doubts = (
             reserve == Some(node),
             reason != SelectionReason::Reordering || is_closed,
-            !round.may_join(node),
+            !round.may_join(node) || is_cut_off(round, chain, node),
             matches!(round.state(node), NodeState::Evicted { .. }),
             !round.has_capacity(node) || round.desired.must_leave(shard, node),
         );

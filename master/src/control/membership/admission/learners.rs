@@ -11,7 +11,7 @@ use catena_proto::config::Learner;
 use catena_proto::ids::{NodeId, ShardId};
 
 use super::budget::TransferBudget;
-use super::candidates::{choose, may_append};
+use super::candidates::{choose, is_cut_off, may_append};
 use crate::control::alarms::Subject;
 use crate::control::discrepancy::Discrepancy;
 use crate::control::limits::{
@@ -113,7 +113,17 @@ pub(super) fn idle(round: &Round<'_>) -> BTreeSet<(ShardId, NodeId)> {
             let nodes = nodes.filter(|node| guards_child_rows(round, *node, *parent, *child));
             nodes.map(|node| (*parent, node))
         });
-    overdue.chain(doubtful).chain(guarding).collect()
+    // Such a node is a learner only because nothing else can show that its links have returned.
+    let cut_off = round.config.learners.iter().filter(|learner| {
+        let chain = round.config.chains.get(&learner.shard);
+        chain.is_some_and(|chain| is_cut_off(round, chain, learner.node))
+    });
+    let cut_off = cut_off.map(|learner| (learner.shard, learner.node));
+    overdue
+        .chain(doubtful)
+        .chain(guarding)
+        .chain(cut_off)
+        .collect()
 }
 
 /// F5: returns true if a learner of `parent` has missed the split, and is not joining `child`. It keeps

@@ -53,7 +53,10 @@ fn append(round: &mut Round<'_>) {
         };
         // A learner holds up no write, but a member does. The node may have failed since it was
         // chosen, so it is judged again.
-        if round.may_stay(*node) && may_append(round, *shard, *node) {
+        if round.may_stay(*node)
+            && may_append(round, *shard, *node)
+            && !awaits_stop(round, *shard, *node)
+        {
             let step = ChainStep::Append {
                 node: *node,
                 disk: *disk,
@@ -61,6 +64,11 @@ fn append(round: &mut Round<'_>) {
             round.reconfigure(*shard, discrepancy.to_string(), step);
         }
     }
+}
+
+/// Returns true if `node` has a permit to stop, which did not count this chain, and the chain can wait.
+fn awaits_stop(round: &Round<'_>, shard: ShardId, node: NodeId) -> bool {
+    round.desired.has_stop_permit(node) && round.has_healed(shard)
 }
 
 /// Adds a node that an operator requested as a learner, regardless of the chain's length.
