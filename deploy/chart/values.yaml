@@ -22,8 +22,8 @@ masters:
   resources:
     requests: {cpu: 100m, memory: 256Mi}
     limits: {memory: 1Gi}
-  # Keys of docs/reference/configuration.md. Those that describe a new cluster, such as these two
-  # and `shards`, have no effect once it exists.
+  # Keys of docs/reference/configuration.md. Those that describe a new cluster, such as `scaling`
+  # and `shards`, have no effect once it exists, except `replicas`.
   config:
     replicas: 3  # copies of each key
     scaling: true
@@ -117,6 +117,10 @@ stopWaitSeconds: 30
 # Run the hooks that resize the cluster at every upgrade, even if Helm sees that no count has
 # changed. Argo CD always runs them.
 alwaysResize: false
+
+# An upgrade is refused while a pod is not ready. With this value it is not, and restarts no pod:
+# each gets the new image and config when you delete it.
+manualRollout: false
 
 # These apply to all pods.
 env: []

@@ -57,6 +57,41 @@ def test_an_install_without_values_serves_and_replaces_lost_volumes(release: Rel
     assert not release.runner.exits
 
 
+def test_an_upgrade_beside_an_unready_pod_is_refused_unless_the_rollout_is_manual(
+    release: Release,
+) -> None:
+    release.apply(*QUICK, "masters.count=1")
+    release.cli().wait_healthy(masters=1)
+    release.kubectl("cordon", "--selector=kubernetes.io/hostname")
+    try:
+        release.kubectl("delete", "pod", "catena-node-1")
+        wait_until("a new pod waits for a machine", lambda: len(release.pods("node")) == 3)
+        # Only the hooks may still be placed.
+        tolerant = "cli.tolerations[0].operator=Exists"
+        before = release.servers()
+        change = f"--set=nodes.config.log=debug,{tolerant}"
+        upgrade = ("upgrade", "catena", str(release.chart), "--reset-then-reuse-values", change)
+        assert "all-pods-ready" in release.helm(*upgrade).stderr
+        release.apply("nodes.config.log=debug", "manualRollout=true", wait=False)
+        strategy = "--output=jsonpath={.spec.updateStrategy.type}"
+        assert release.kubectl("get", "statefulset/catena-node", strategy) == "OnDelete"
+        assert release.servers() == before
+    finally:
+        release.kubectl("uncordon", "--selector=kubernetes.io/hostname")
+
+
+@pytest.mark.long
+def test_the_number_of_copies_follows_its_value(release: Release) -> None:
+    release.apply(*QUICK, "masters.count=1", "nodes.count=1", "masters.config.replicas=1")
+    wait_until("a put succeeds", lambda: release.cli().succeeds("put greeting hello"))
+    for count in (3, 2):
+        release.apply(f"nodes.count={count}", f"masters.config.replicas={count}")
+        cli = release.cli()
+        cli.wait_healthy(masters=1, nodes=count)
+        assert [chain["copies"] for chain in cli.records("chain list")] == [count]
+        assert cli.run("get greeting").strip() == "hello"
+
+
 @pytest.mark.long
 def test_scaling_and_a_rolling_upgrade_lose_no_request(release: Release) -> None:
     release.apply(*QUICK, "masters.config.shards=4")
@@ -108,7 +143,6 @@ def test_a_cluster_survives_a_rollback_an_outage_and_a_reinstall(release: Releas
 
     for values, message in [
         ("nodes.count=2", "less than masters.config.replicas"),
-        ("nodes.count=2,masters.config.replicas=2", "pre-upgrade hooks failed"),
         (f"clusterId={'1' * 32}", "cannot change"),
         ("nodes.cuont=5", "cuont"),
     ]:

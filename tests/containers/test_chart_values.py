@@ -75,7 +75,9 @@ def find(kind: str, values: Object, directory: Path) -> list[Object]:
 
 
 def first_hook(values: Object, directory: Path) -> Object:
-    (job,) = (job for job in find("Job", values, directory) if "pre-upgrade" in hooks_of(job))
+    jobs = find("Job", values, directory)
+    (job,) = (job for job in jobs if job["metadata"]["name"].endswith("-pre-resize"))
+    assert "pre-upgrade" in hooks_of(job)
     return dict(job["spec"]["template"]["spec"])
 
 

@@ -44,7 +44,7 @@ backup_store: {{ quote . }}
 {{- fail "backup.store and backup.claim are both set: keep one of them" -}}
 {{- end -}}
 {{- if gt (int (dig "config" "replicas" 3 .Values.masters)) (int .Values.nodes.count) -}}
-{{- $fix := "raise it, or in a new cluster, lower the number of copies for good" -}}
+{{- $fix := "raise it, or lower the number of copies" -}}
 {{- fail (printf "nodes.count is less than masters.config.replicas: %s" $fix) -}}
 {{- end -}}
 {{- $name := printf "%s-master" (include "catena.name" .) -}}

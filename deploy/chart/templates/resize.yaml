@@ -1,8 +1,9 @@
 {{- /*
 Kubernetes stops surplus pods at once, so their replicas move to other nodes before an upgrade, and
-they are forgotten after it. An upgrade that is known to change no count runs no job. The change is
-unknown without an API server, as under Argo CD, and to a rollback, which uses the hooks of its
-target. The first hook then finds out by itself whether there is anything to do.
+they are forgotten after it. Likewise, the number of copies falls before, and rises after. An upgrade
+that is known to change no count runs neither job. The change is unknown without an API server, as
+under Argo CD, and to a rollback, which uses the hooks of its target. The first hook then finds out
+by itself whether there is anything to do.
 */}}
 {{- $runs := dict "pre" .Values.alwaysResize "post" .Values.alwaysResize }}
 {{- $shrinks := false }}
@@ -18,6 +19,13 @@ target. The first hook then finds out by itself whether there is anything to do.
 {{- end }}
 {{- end }}
 {{- $prefix := include "catena.name" . }}
+{{- $copies := (.Values.masters.config | default dict).replicas | default 0 | int }}
+{{- with lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-master" $prefix) }}
+{{- $applied := regexFind "(?m)^replicas = [0-9]" (get .data "master.toml") }}
+{{- if ne $copies ($applied | trimPrefix "replicas = " | int) }}
+{{- $runs = dict "pre" true "post" true }}
+{{- end }}
+{{- end }}
 {{- range $when, $mode := dict "pre" ($shrinks | ternary "shrink" "check") "post" "forget" }}
 {{- $command := list "sh" "-c" ($.Files.Get "resize.sh") "resize" $mode }}
 {{- range $role, $count := dict "master" $.Values.masters.count "node" $.Values.nodes.count }}
@@ -25,6 +33,7 @@ target. The first hook then finds out by itself whether there is anything to do.
 {{- $surplus := printf "%s-%s-%d.%s" $prefix $role (add1 $count) $domain }}
 {{- $command = concat $command (list (int $count | toString) $surplus) }}
 {{- end }}
+{{- $command = append $command (toString $copies) }}
 {{- $pod := include "catena.cliPod" (list $ "resize" $command) | fromYaml }}
 {{- if eq $when "pre" }}
 {{- $_ := include "catena.dropPrerequisites" (list $ $pod.spec) }}

@@ -34,6 +34,11 @@ spec:
   ordinals: {start: 1}
   # Otherwise a pod that cannot start would keep all later ones from starting.
   podManagementPolicy: Parallel
+  {{- if $.Values.manualRollout }}
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
+  {{- else }}
+  updateStrategy: {type: RollingUpdate}
+  {{- end }}
   minReadySeconds: {{ $values.minReadySeconds | default 0 }}
   serviceName: {{ $name }}
   selector:
