@@ -23,6 +23,7 @@ class Cluster(Scope):
     def serve(self, kind: str, number: int, **options: object) -> Process:
         """Starts or restarts one master or node, as an operator would."""
         own = {f"{kind}_id": number, "dir": self.dir / f"{kind}-{number}", "http": free_address()}
+        own["auth"] = "off"
         shared = flags(cluster_id=self.id, masters=",".join(self.masters), parent_pid=os.getpid())
         return self.spawn(self.binary, "serve", kind, *shared, *flags(**own | options))
 

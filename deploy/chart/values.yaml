@@ -63,6 +63,10 @@ etcd:
   enabled: false
   service: {type: ClusterIP, annotations: {}}
 
+# Without `tls`, run all the same. Every pod that reaches the cluster can then read and change its
+# data, and join it as a node or master.
+open: false
+
 # Set `secret` or `certManager.enabled` to require TLS and credentials.
 tls:
   # A Secret with the files of `catena cert`: ca.pem, and the .pem and .key of admin-root, of each

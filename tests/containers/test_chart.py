@@ -5,8 +5,8 @@ from release import Release
 
 from commands import output_of, wait_until
 
-# Shortens only the pauses of a rolling restart.
-QUICK = ("nodes.stopDelaySeconds=1", "nodes.minReadySeconds=1", "stopWaitSeconds=10")
+# An open cluster, with shorter pauses in a rolling restart.
+QUICK = ("open=true", "nodes.stopDelaySeconds=1", "nodes.minReadySeconds=1", "stopWaitSeconds=10")
 
 
 def report_unready_nodes(release: Release, unready: set[int]) -> None:
@@ -19,8 +19,8 @@ def report_unready_nodes(release: Release, unready: set[int]) -> None:
     release.kubectl("wait", counted, "poddisruptionbudget/catena-node")
 
 
-def test_an_install_without_values_serves_and_replaces_lost_volumes(release: Release) -> None:
-    release.apply()
+def test_an_open_install_serves_and_replaces_lost_volumes(release: Release) -> None:
+    release.apply("open=true")
     cli = release.cli()
     cli.wait_healthy()
     cli.run(f"put greeting hello --endpoints catena.{release.namespace}.svc:7401")
@@ -159,7 +159,7 @@ def test_a_cluster_survives_a_rollback_an_outage_and_a_reinstall(release: Releas
     # Every process returns at another address, and none is ready without the others.
     output_of(release.helm("uninstall", "catena", "--wait"))
     wait_until("all pods are gone", lambda: not release.servers())
-    release.apply("nodes.count=4")
+    release.apply("open=true", "nodes.count=4")
     cli = release.cli()
     cli.wait_healthy(nodes=4)
     assert cli.run("get greeting").strip() == "hello"

@@ -90,7 +90,7 @@ def test_without_an_api_server_one_set_of_values_installs_shrinks_and_migrates(
     cluster_id, domain = uuid.uuid4(), f"{release.namespace}.svc.cluster.local"
     values = [f"clusterId={cluster_id}", "masters.count=1", "masters.config.replicas=1"]
     values += ["masters.config.shards=4", "nodes.stopDelaySeconds=1", "nodes.minReadySeconds=0"]
-    release.sync(*values, "nodes.count=2")
+    release.sync(*values, "nodes.count=2", "open=true")
     cli = release.cli()
     cli.wait_healthy(masters=1, nodes=2)
     # One key in each shard, of which node 2 has the only copy of two.

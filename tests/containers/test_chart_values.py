@@ -16,9 +16,17 @@ CHART = REPOSITORY / "deploy/chart"
 
 
 def render(chart: Path, values: Object, directory: Path) -> Finished:
-    (directory / "values.json").write_text(json.dumps(values))
+    (directory / "values.json").write_text(json.dumps({"open": True} | values))
     flags = ("--kube-version=1.34.0", f"--values={directory}/values.json")
     return attempt("helm", "template", "my-catena", chart, *flags)
+
+
+def test_a_cluster_is_open_only_if_a_value_says_so(tmp_path: Path) -> None:
+    assert "open=true" in render(CHART, {"open": False}, tmp_path).stderr
+    assert output_of(render(CHART, {}, tmp_path)).count('auth = "off"') == 2
+    for is_open in (False, True):
+        values = {"open": is_open, "tls": {"certManager": {"enabled": True}}}
+        assert output_of(render(CHART, values, tmp_path)).count('auth = "enforce"') == 2
 
 
 def test_two_aliases_in_one_release_are_separate_clusters(tmp_path: Path) -> None:
@@ -26,7 +34,8 @@ def test_two_aliases_in_one_release_are_separate_clusters(tmp_path: Path) -> Non
     uses = [{"name": "catena", "version": "*", "alias": name} for name in ("orders", "userData")]
     parent = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": uses}
     (tmp_path / "shop/Chart.yaml").write_text(json.dumps(parent))
-    text = output_of(render(tmp_path / "shop", {}, tmp_path))
+    values = {name: {"open": True} for name in ("orders", "userData")}
+    text = output_of(render(tmp_path / "shop", values, tmp_path))
     names = re.findall(r"^kind: StatefulSet\nmetadata:\n  name: (.*)", text, re.MULTILINE)
     assert sorted(names) == [
         f"my-catena-{alias}-{role}"

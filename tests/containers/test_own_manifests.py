@@ -28,7 +28,8 @@ def with_defaults(stateful_set: Object, namespace: str) -> None:
 def test_default_stateful_sets_start_and_return_after_an_outage(
     release: Release, tmp_path: Path
 ) -> None:
-    text = output_of(release.helm("template", "catena", str(release.chart), "--no-hooks"))
+    flags = ("--no-hooks", "--set=open=true")
+    text = output_of(release.helm("template", "catena", str(release.chart), *flags))
     text = re.sub(r"(master|node)-(\d)\.", lambda name: f"{name[1]}-{int(name[2]) - 1}.", text)
     for item in objects_of(text):
         if item["kind"] == "StatefulSet":

@@ -45,7 +45,8 @@ def test_all_artifacts_have_checksums_and_work(sandbox: Path, tmp_path: Path) ->
     run(RELEASE, *flags, "--image=example.com/catena", cwd=tmp_path)
     checked = run("sha256sum", "--check", "SHA256SUMS", cwd=out).splitlines()
     assert len(checked) == len(list(out.iterdir())) - 1 == 5
-    rendered = run("helm", "template", next(out.glob("*.tgz")), "--kube-version=1.34.0")
+    chart = next(out.glob("*.tgz"))
+    rendered = run("helm", "template", chart, "--kube-version=1.34.0", "--set=open=true")
     assert 'image: "example.com/catena:' in rendered
 
     # On a minimal Debian, which has only the package's declared dependencies.

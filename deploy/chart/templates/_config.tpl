@@ -15,6 +15,8 @@ http: "{{ $any }}:{{ include "catena.port" $role | add1 }}"
 tls: {{ $.Values.tls.mode | quote }}
 auth: {{ $.Values.tls.auth | quote }}
 tls_dir: /etc/catena-tls
+{{- else }}
+auth: "off"
 {{- end }}
 {{- if eq $role "master" }}
 bootstrap: true
@@ -32,8 +34,12 @@ backup_store: {{ quote . }}
 {{- end }}
 {{- end -}}
 
-{{/* Refuses values that would install, but give a cluster that does not work. */}}
+{{/* Refuses values that would install, but give a cluster that is open by accident, or does not work. */}}
 {{- define "catena.check" -}}
+{{- if not (or (include "catena.tls" .) .Values.open) -}}
+{{- $why := "without certificates, every pod that reaches the cluster has full access" -}}
+{{- fail (printf "%s: set tls.certManager.enabled=true or tls.secret, or accept that with open=true" $why) -}}
+{{- end -}}
 {{- if and .Values.tls.secret .Values.tls.certManager.enabled -}}
 {{- fail "tls.secret and tls.certManager.enabled are both set: keep one of them" -}}
 {{- end -}}

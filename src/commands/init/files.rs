@@ -169,6 +169,8 @@ fn common_config(plan: &Plan, machine: &Machine, identity: &Identity, port: u16)
     if plan.is_secure() {
         text += "\ntls = \"require\"\nauth = \"enforce\"\n";
         text.extend(tls_file_keys(identity).map(|(key, path)| line(key, Some(path))));
+    } else {
+        text += "\n# Anyone who reaches a port has full access.\nauth = \"off\"\n";
     }
     text
 }

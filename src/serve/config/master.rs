@@ -126,6 +126,7 @@ fn merge(flags: MasterFlags, file: &str) -> Result<MasterStartup, Failure> {
     let me = Identity::Master(MasterId::new(id));
     let mut common = CommonConfig::resolve(flags.common, file.take_common(), &me, DEFAULT_PORT)?;
     common.warnings.append(&mut warnings);
+    common.check_closed(&[])?;
     check_masters(&common.masters)?;
     // A shared config file may still have `bootstrap` for a master that has since joined or moved.
     let is_founding = matches!(beginning, Some(StartMode::New(_) | StartMode::Restore(_)))
@@ -369,6 +370,7 @@ mod tests {
         master_id = 2
         dir = "/srv/catena/master"
         listen = "0.0.0.0:7000"
+        auth = "off"
         masters = ["m1:1", "m2:2", "m3:3"]
     "#;
 

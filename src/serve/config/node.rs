@@ -131,7 +131,9 @@ fn merge(flags: NodeFlags, file: &str) -> Result<NodeStartup, Failure> {
     let backup = flags.backup.resolve(&mut file, &mut common.warnings)?;
     let etcd = flags.etcd.resolve(&mut file)?;
     let resp_listen = listen_key("resp_listen", flags.resp_listen, file.resp_listen)?;
-    check_distinct(&common, resp_listen, etcd.as_ref().map(|etcd| etcd.listen))?;
+    let etcd_listen = etcd.as_ref().map(|etcd| etcd.listen);
+    check_distinct(&common, resp_listen, etcd_listen)?;
+    common.check_closed(&[("resp_listen", resp_listen), ("etcd_listen", etcd_listen)])?;
     let (flag, in_file) = (flags.plaintext_passwords, file.plaintext_passwords);
     let plaintext_passwords =
         key("plaintext_passwords", flag, in_file, parse_bool)?.unwrap_or(false);
@@ -229,6 +231,7 @@ mod tests {
         node_id = 3
         dir = "/srv/catena"
         listen = "0.0.0.0:7000"
+        auth = "off"
         advertise = "node-3:7000"
         masters = ["m1:1", "m2:2"]
         engine = "memory"
@@ -297,6 +300,7 @@ mod tests {
             "etcd_history = '10ms'",
             "etcd_txn_ops_max = 0",
             "etcd_txn_ops_max = 20001",
+            "etcd_request_bytes_max = '4MiB'",
             "etcd_version = '3.6'",
             "etcd_version = '2.3.8'",
             "etcd_version = '3.6.0-rc.1'",

@@ -15,6 +15,7 @@ use crate::cli::arguments;
 use crate::cli::exit::{DaemonExit, Failure};
 use crate::config::schema::{self, CommonKeys, List, Scalar};
 use crate::serve::logging::LogFormat;
+use crate::serve::security::is_exposed;
 use crate::serve::start_failure::not_yet;
 
 /// Flags of both `serve node` and `serve master`.
@@ -132,6 +133,8 @@ pub(crate) struct CommonConfig {
     pub(crate) log_filter: Option<String>,
     pub(crate) log_format: LogFormat,
     pub(crate) security: SecurityConfig,
+    /// True if the operator has chosen a value of `auth`.
+    is_auth_set: bool,
     /// True if the process with the next ID may be started only once this one is ready.
     pub(crate) ordered_start: bool,
     /// Warnings about the configuration, to be logged once logging has started.
@@ -175,12 +178,34 @@ impl CommonConfig {
             snapshot_store: snapshot_store(flags.snapshot_store.or(file.snapshot_store))?,
             log_filter: flags.log.or(file.log),
             log_format: log_format.unwrap_or_default(),
+            is_auth_set: flags.security.auth.is_some() || file.security.auth.is_some(),
             security: security::resolve(flags.security, file.security, me, &dir, &mut warnings)?,
             ordered_start: flags.pod_ordinal.is_some(),
             cluster,
             dir,
             warnings,
         })
+    }
+
+    /// Refuses a port beyond loopback unless `auth` is set, so that none is open by accident.
+    /// `client_ports` are a node's further ports, with their keys.
+    pub(super) fn check_closed(
+        &self,
+        client_ports: &[(&str, Option<SocketAddr>)],
+    ) -> Result<(), Failure> {
+        let own = [("listen", Some(self.listen)), ("http", Some(self.http))];
+        let ports = own.iter().chain(client_ports);
+        let mut ports = ports.filter_map(|(key, address)| Some((key, (*address)?)));
+        match ports.find(|(_, address)| is_exposed(*address)) {
+            Some((key, address)) if !self.is_auth_set => Err(bad_config(
+                "auth",
+                format!("`{key}` is {address}, which is not on loopback, and `auth` is not set"),
+                "to require credentials, set `tls = \"require\"` and `auth = \"enforce\"` as in \
+                 docs/operations/security.md; to let anyone who reaches the port read and change \
+                 everything, set `auth = \"off\"`, or pass --auth off",
+            )),
+            _ => Ok(()),
+        }
     }
 
     /// Returns the address that peers dial: `advertise`, or else `listen`.

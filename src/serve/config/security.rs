@@ -27,10 +27,10 @@ pub(crate) struct SecurityFlags {
           value_parser = mode_parser(TlsMode::ALL, TlsMode::name, TlsMode::about))]
     tls: Option<TlsMode>,
     /// Authorization of clients and operators; audit needs --tls dial or require, and enforce needs
-    /// --tls require [default: off]
+    /// --tls require. Required if a port is not on loopback [default: off]
     #[arg(long, env = "CATENA_AUTH", value_name = "MODE", help_heading = HEADING, ignore_case = true,
           value_parser = mode_parser(AuthMode::ALL, AuthMode::name, AuthMode::about))]
-    auth: Option<AuthMode>,
+    pub(super) auth: Option<AuthMode>,
     /// Directory with the files of `catena cert`. The process uses ca.pem, and the certificate and
     /// key of its own ID, unless --tls-ca, --tls-cert or --tls-key names another file
     #[arg(long, env = "CATENA_TLS_DIR", value_name = "DIR", help_heading = HEADING)]

@@ -103,11 +103,12 @@ fn dev_killed_at_any_stage_of_its_first_start_starts_with_the_same_command() {
 
 /// systemd does not restart a daemon after status 2.
 #[test]
-fn an_address_that_is_not_assigned_yet_ends_a_daemon_with_status_1() {
+fn another_address_than_loopback_needs_auth_and_may_be_assigned_later() {
     let scratch = tempfile::tempdir().expect("a directory");
     for (kind, flag) in [
         ("node", "--listen"),
         ("node", "--resp-listen"),
+        ("node", "--etcd-listen"),
         ("master", "--http"),
     ] {
         let mut daemon = crate::harness::catena();
@@ -119,12 +120,19 @@ fn an_address_that_is_not_assigned_yet_ends_a_daemon_with_status_1() {
             "--cluster-id",
             &"ab".repeat(16),
         ]);
-        daemon.arg("--dir").arg(scratch.path().join(kind));
+        let dir = scratch.path().join(flag);
+        daemon.arg("--dir").arg(&dir);
         daemon.args(["--masters", "127.0.0.1:1", "--advertise", "127.0.0.1:1"]);
         daemon.args((kind == "master").then_some("--bootstrap"));
         daemon.envs(["CATENA_LISTEN", "CATENA_HTTP"].map(|name| (name, "127.0.0.1:0")));
         // Binding sends no packet, and no interface has an address for documentation.
-        let ended = crate::harness::finish(daemon.args([flag, "203.0.113.7:7401"]), b"").ended(1);
+        let closed = crate::harness::finish(daemon.args([flag, "203.0.113.7:7401"]), b"").ended(2);
+        let names = |mode| closed.stderr.contains(&format!("`auth = \"{mode}\"`"));
+        assert!(
+            names("enforce") && names("off") && !dir.exists(),
+            "{closed:?}"
+        );
+        let ended = crate::harness::finish(daemon.args(["--auth", "off"]), b"").ended(1);
         assert!(ended.stderr.contains("has just booted"), "{ended:?}");
     }
 }

@@ -89,6 +89,8 @@ fn a_replacement_takes_over_the_roles_and_no_id_comes_back() {
     let dir = scratch.path();
     let init = "init a b c --masters a,b,m --zones x,y,z --plaintext --dir .";
     catena(dir, init).ended(0);
+    // As release 0.6 wrote it.
+    edit(dir, "c/node.toml", "auth = \"off\"", "");
     let before = contents(dir);
     let added = add(dir, "n c --replace m,c");
     assert_eq!(ids(&added), json!([[null, 4], [4, null]]));
@@ -98,6 +100,7 @@ fn a_replacement_takes_over_the_roles_and_no_id_comes_back() {
     );
     let node = config(dir, "c/node.toml");
     assert_eq!(node["zone"], "z");
+    assert_eq!(node["auth"], "off");
     assert_eq!(node["masters"], json!(["a:7501", "b:7501", "n:7501"]));
     let kept = &contents(dir)["replaced/c.1/node.toml"];
     assert_eq!(*kept, before["hosts/c/node.toml"]);

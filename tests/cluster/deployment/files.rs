@@ -83,6 +83,7 @@ fn options_reach_the_config_files() {
     for config in [master, node] {
         assert_eq!(config["snapshot_store"], "file:///srv/snap");
         assert_eq!(config.get("tls"), None);
+        assert_eq!(config["auth"], "off");
     }
     assert!(
         !files

@@ -84,6 +84,33 @@ fn the_debian_package_has_valid_units_and_runs_outside_the_checkout() {
     cluster.json(&["put", "k", "v"]);
 }
 
+#[test]
+fn the_package_refuses_an_upgrade_after_which_a_daemon_would_not_start() {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/debian/preinst");
+    let example = include_str!("../../../packaging/examples/node.toml");
+    for (config, variables, status) in [
+        ("", "", 0),
+        (example, "", 0),
+        ("listen = '[::1]:1'\nhttp = 'localhost:2'", "", 0),
+        ("listen = \"0.0.0.0:1\"\n# auth = \"enforce\"", "", 1),
+        ("listen = '127.0.0.1:1'\r\nresp_listen='db1:2'\r\n", "", 1),
+        ("\u{feff}auth = 'Off'\nhttp = '[::]:2'", "", 0),
+        (example, "CATENA_ETCD_LISTEN=10.0.0.1:2379", 1),
+        ("listen = '[::]:1'", "CATENA_AUTH=audit", 0),
+    ] {
+        let root = tempfile::tempdir().expect("a directory");
+        let dir = root.path().join("etc/catena");
+        std::fs::create_dir_all(&dir).expect("created");
+        harness::write(&dir, "node.toml", config);
+        harness::write(&dir, "node.env", variables);
+        let mut preinst = Command::new("sh");
+        preinst.args([script, "upgrade", "0.6.0"]);
+        let ended = finish(preinst.env("DPKG_ROOT", root.path()), b"");
+        assert_eq!(ended.status, status, "{config} {variables}: {ended:?}");
+        assert_eq!(ended.stderr.contains("auth = \"off\""), status == 1);
+    }
+}
+
 fn check_unit(root: &Path, role: &str) {
     let name = format!("catena-{role}.service");
     let unit = std::fs::read_to_string(root.join("usr/lib/systemd/system").join(&name));

@@ -175,6 +175,13 @@ fn config(
             set(key, path.into());
         }
     }
+    if model.get("auth").is_none() {
+        set("auth", "off".into());
+        warn(format!(
+            "{} has no `auth`, so the new hosts get \"off\": anyone who reaches them has full access",
+            model.path.display()
+        ));
+    }
     for (key, path) in FOREIGN_FILES.map(|key| (key, model.get(key))) {
         if let Some(path) = path {
             warn(format!(
