@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::State;
-use axum::http::StatusCode;
+use axum::http::header::ORIGIN;
+use axum::http::{HeaderMap, StatusCode};
 use axum::routing::{get, post};
 use catena_proto::ids::ClusterId;
 use catena_proto::internal::stop::Process;
@@ -80,7 +81,14 @@ pub fn routes(
         calls: Mutex::default(),
     };
     let handler = |method| {
-        move |State(forwarder): State<Arc<Forwarder>>| async move { forwarder.reply(method).await }
+        move |State(forwarder): State<Arc<Forwarder>>, headers: HeaderMap| async move {
+            // Any web page can make a browser post to a port that its user reaches.
+            if method != Method::Check && headers.contains_key(ORIGIN) {
+                let text = "no: web pages may not take or release permits\n";
+                return (StatusCode::FORBIDDEN, text.to_owned());
+            }
+            forwarder.reply(method).await
+        }
     };
     Router::new()
         .route("/may-stop", get(handler(Method::Check)))

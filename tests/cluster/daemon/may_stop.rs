@@ -129,6 +129,9 @@ fn over_http_only_a_post_takes_a_permit() {
             (response.status, response.body)
         };
         let yes = (200, "yes\n".to_owned());
+        let page = "Origin: https://example.com\r\n";
+        let posted = http::send(&pair[0].http, "POST /may-stop/permit", page, "");
+        assert_eq!(posted.status, 403);
         assert_eq!(call(1, "GET /may-stop"), yes);
         assert_eq!(call(1, "GET /may-stop/permit").0, 405);
         assert_eq!(call(0, "POST /may-stop/permit"), yes);
