@@ -121,6 +121,13 @@ fn a_change_on_another_node_invalidates_a_cached_key() {
     assert_eq!(target.read().items()[2], Value::bulks(&["b"]));
     assert_eq!(cache.run("CLIENT CACHING YES"), Value::ok());
     assert!(cache.run("GET b").is_nil());
+
+    // These replies exceed the socket's buffers, and are never read.
+    redirecting.run("SETRANGE large 3000000 x");
+    redirecting.send_raw(&[&b"GET large\n".repeat(8)[..], b"SET done 1\n"].concat());
+    wait_until("the pipeline has run", || !writer.run("GET done").is_nil());
+    writer.run("SET b 2");
+    assert_eq!(target.read().items()[2], Value::bulks(&["b"]));
 }
 
 #[test]

@@ -129,7 +129,12 @@ impl Connection {
         loop {
             let has_room = std::mem::take(&mut must_advance) || !self.wire.has_backlog();
             let feed = &self.resources.feed;
+            let redirects = self.session.redirect_id() > 0;
             let is_ready = |mail: &Mail| {
+                // This goes to another connection, whose client may be reading.
+                if redirects && matches!(mail, Mail::Changed(..) | Mail::Untracked(_)) {
+                    return true;
+                }
                 if let Mail::Confirmation(_, since) = mail {
                     unlisted_since =
                         since.filter(|since| !feed.is_finished(Chore::WriteDirectory, *since));
