@@ -66,4 +66,39 @@ fn a_prefix_over_its_quota_is_restored_completely_and_then_refuses_more() {
         assert_eq!(error["code"], "quota_exceeded", "{error}");
         assert!(error.to_string().contains("logs/"), "{error}");
     }
+
+    // A prefix that evicts would accept every write, and keep only some.
+    new.json(&["del", "--prefix", "logs/"]);
+    new.set_quota("logs/ --bytes 5MiB --evict lru");
+    let restore = |flags: &str| {
+        backup(
+            Some(&new),
+            &store,
+            "restore",
+            &Vec::from_iter(flags.split(' ')),
+        )
+    };
+    restore("--prefix logs/ --dry-run").ended(1);
+    assert!(
+        restore("--prefix logs/")
+            .ended(1)
+            .stderr
+            .contains("--allow-eviction")
+    );
+    new.run(&["import", &file]).ended(1);
+    assert!(contents(&new).is_empty());
+    assert_eq!(
+        restore("--prefix logs/000").ended(0).json()["complete"],
+        true
+    );
+    // These keys fit by themselves, but not beside the others.
+    new.set_quota("logs/ --bytes 1536KiB");
+    assert!(
+        restore("--prefix logs/001")
+            .ended(6)
+            .stderr
+            .contains("evicted")
+    );
+    let accepted = restore("--prefix logs/ --allow-eviction").ended(0);
+    assert_eq!(accepted.json()["complete"], false);
 }

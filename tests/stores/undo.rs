@@ -216,11 +216,8 @@ fn a_restore_with_the_wrong_flags_says_so_and_takes_no_version_back() {
     wait_restorable(&store, instant());
 
     let too_late = backup(Some(&cluster), &store, "restore", &["--prefix", "a"]);
-    let warnings = too_late.ended(0).json()["warnings"].to_string();
-    assert!(
-        warnings.contains("after a delete of prefix a"),
-        "{warnings}"
-    );
+    let error = too_late.ended(3).stderr;
+    assert!(error.contains("after a delete of prefix a"), "{error}");
     backup(
         Some(&cluster),
         &store,
@@ -247,8 +244,51 @@ fn a_restore_with_the_wrong_flags_says_so_and_takes_no_version_back() {
         .arg(&path)
         .env("TMPDIR", scratch.path().join("missing"));
     let export = finish(&mut export, b"").ended(0);
-    let import = finish(catena().args(["import", "-", "--dry-run"]), &export.stdout);
-    assert!(import.ended(0).stderr.contains("may lack keys"));
+    let mut import = catena();
+    import.args(["import", "-", "--dry-run", "--output=json"]);
+    let refused = finish(&mut import, &export.stdout).ended(1);
+    assert!(refused.stderr.contains("may lack keys"));
+    let accepted = finish(import.arg("--partial"), &export.stdout).ended(0);
+    assert_eq!(accepted.json()["complete"], false);
+}
+
+#[test]
+fn without_a_time_a_restore_gets_the_latest_moment_of_all_shards() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let store = directory(scratch.path());
+    let flags = ["--nodes", "2", "--replicas", "1", "--split-keys", "resp/1/"];
+    let mut cluster = start(&store, &[&flags[..], &SMALL[..2], &SMALL[4..]].concat());
+    cluster.json(&["put", "resp/0/a", "1"]);
+    cluster.json(&["put", "resp/1/z", "1"]);
+    wait_restorable(&store, instant());
+    // The first shard's backup ends here, and may lack writes that preceded the next one.
+    let [first, second] = [1, 2].map(|shard| {
+        let chain = cluster.json(&["chain", "show", &shard.to_string()]);
+        chain["members"][0]["node"].as_u64().expect("a member")
+    });
+    cluster.kill(first);
+    cluster.json(&["put", "resp/1/z", "2"]);
+    cluster.stop_node(second);
+
+    let restore = |flags: &[&str]| {
+        let file = scratch.path().join("rows").display().to_string();
+        let flags = [flags, &["--to-file", &file]].concat();
+        let report = backup(None, &store, "restore", &flags).ended(0).json();
+        let rows = std::fs::read_to_string(&file).expect("an export");
+        let has_later = rows.contains(r#""value":"2""#);
+        json!([
+            report["keys"],
+            has_later,
+            report["complete"],
+            report["per_shard_until"].is_string()
+        ])
+    };
+    assert_eq!(restore(&[]), json!([2, false, true, true]));
+    assert_eq!(restore(&["--per-shard"]), json!([2, true, false, false]));
+    assert_eq!(
+        restore(&["--redis-db", "1", "--prefix", "z"]),
+        json!([1, true, true, false])
+    );
 }
 
 #[test]

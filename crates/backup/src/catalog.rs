@@ -235,6 +235,17 @@ impl Catalog {
         intersect(&unite(spans), &timeline.unrepeated())
     }
 
+    /// Returns the time up to which the newest state claims to be complete, or 0. After a jump of a
+    /// clock, an older state may have a later time.
+    pub(crate) fn end_ms(&self) -> u64 {
+        let segments = self.segments.iter().map(|segment| segment.name);
+        let logged = segments.map(|name| (name.position(), name.complete_ms));
+        let entries = self.checkpoints.iter();
+        let confirmed = entries.map(|entry| (position_of(entry), entry.complete_ms));
+        let dated = logged.chain(confirmed).filter(|(_, at_ms)| *at_ms > 0);
+        dated.max().map_or(0, |(_, at_ms)| at_ms)
+    }
+
     /// Returns the checkpoint entry with the most progress. The others may name expired objects.
     pub(crate) fn newest_checkpoint(&self) -> Option<&ShardCheckpoint> {
         let progress =

@@ -105,6 +105,12 @@ pub(crate) enum Name<'a> {
     Other,
 }
 
+/// Returns the name of the row that holds a key of a namespace.
+#[must_use]
+pub fn row_of_key(namespace: &str, key: &[u8]) -> Bytes {
+    Rows::new(namespace).key(key)
+}
+
 impl Rows {
     pub(crate) fn new(name: &str) -> Self {
         let prefix = Bytes::from(format!("{ETCD_PREFIX}{name}/"));

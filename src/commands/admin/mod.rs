@@ -13,7 +13,7 @@ mod master;
 mod may_stop;
 mod node;
 mod progress;
-mod quota;
+pub(super) mod quota;
 mod resize;
 mod rollout;
 mod scaling;

@@ -14,6 +14,7 @@ mod get;
 mod import;
 mod object;
 mod range;
+pub(crate) mod room;
 mod scan;
 mod watch;
 

@@ -50,7 +50,7 @@ fn wait_restorable(store: &str, at_ms: u64) {
 fn balances(store: &str, at_ms: Option<u64>) -> Vec<i64> {
     let mut restore = catena();
     restore.args(["backup", "restore", store, "--to-file", "-"]);
-    restore.args(at_ms.map(|at_ms| format!("--to={at_ms}")));
+    restore.arg(at_ms.map_or("--per-shard".into(), |at_ms| format!("--to={at_ms}")));
     let lines = finish(&mut restore, b"").ended(0).lines();
     let balance = |line: &Value| line["value"].as_str()?.parse().ok();
     let balances: Vec<i64> = lines.iter().filter_map(balance).collect();
@@ -191,7 +191,15 @@ fn a_copy_from_a_transferred_replica_is_not_restored_ahead_of_another_shard() {
     drop(cluster);
 
     let values = || {
-        let restore = ["backup", "restore", store, "--partial", "--to-file", "-"];
+        let restore = [
+            "backup",
+            "restore",
+            store,
+            "--partial",
+            "--per-shard",
+            "--to-file",
+            "-",
+        ];
         let lines = finish(catena().args(restore), b"").ended(0).lines();
         let value = |line: &Value| line["value"].as_str()?.parse().ok();
         lines.iter().filter_map(value).collect::<Vec<i64>>()

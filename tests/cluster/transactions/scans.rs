@@ -261,13 +261,13 @@ fn beyond_64_shards_a_scan_is_refused_and_an_export_falls_back() {
     let file = dir.path().join("export").display().to_string();
     let export = |flags: &[&str]| {
         let done = cluster.run(&[&["export", &file, "--output", "json"], flags].concat());
-        let (warns, result) = (done.stderr.contains("at most 64"), done.ended(0).json());
-        json!([result["rows"], result["consistent"], warns])
+        let result = done.ended(0).json();
+        json!([result["rows"], result["consistent"], result["complete"]])
     };
-    assert_eq!(export(&["--to", "k64"]), json!([2, true, false]));
-    assert_eq!(export(&[]), json!([3, false, true]));
+    assert_eq!(export(&["--to", "k64"]), json!([2, true, true]));
     assert_eq!(export(&["--per-shard"]), json!([3, false, false]));
-    cluster.run(&["export", &file, "--snapshot"]).ended(1);
+    let refused = cluster.run(&["export", &file]).ended(1).stderr;
+    assert!(refused.contains("at most 64") && refused.contains("--per-shard"));
 
     // Each shard fits in memory, and all of them need a temporary file.
     for no in 1..=9 {
@@ -285,8 +285,8 @@ fn beyond_64_shards_a_scan_is_refused_and_an_export_falls_back() {
             String::from_utf8(done.stdout).unwrap().lines().count(),
         )
     };
-    assert_eq!(to_stdout(&[]), (true, 13));
-    assert_eq!(to_stdout(&["--snapshot"]), (false, 1));
+    assert_eq!(to_stdout(&["--per-shard"]), (true, 13));
+    assert_eq!(to_stdout(&[]), (false, 1));
 }
 
 #[test]

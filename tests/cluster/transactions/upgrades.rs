@@ -14,13 +14,12 @@ const OLD_LEVEL: &str = "needs protocol level 4";
 /// Checks that no command returns several shards as one snapshot, and that each names `cause`.
 #[track_caller]
 fn check_refused(cluster: &Cluster, cause: &str) {
-    for command in [&["scan", "--snapshot"][..], &["export", "-", "--snapshot"]] {
+    for command in [&["scan", "--snapshot"][..], &["export", "-"]] {
         let refused = cluster.run(command).ended(1);
         assert!(refused.stderr.contains(cause), "{refused:?}");
         assert!(!refused.text().contains("value"), "{refused:?}");
     }
-    let exported = cluster.run(&["export", "-"]).ended(0);
-    assert!(exported.stderr.contains(cause), "{exported:?}");
+    let exported = cluster.run(&["export", "-", "--per-shard"]).ended(0);
     assert_eq!(exported.text().matches(r#""value":"#).count(), 2);
 }
 

@@ -64,6 +64,25 @@ impl Backup {
             .any(|member| member.position_max > Seq::ZERO))
     }
 
+    /// Returns the shards that have keys of `range`, each with the time at which its backup ends,
+    /// earliest first. It reads no data.
+    ///
+    /// # Errors
+    /// The store is unavailable, or no config object is intact.
+    pub async fn ends(&self, range: &KeyRange) -> Result<Vec<(ShardId, u64)>, BackupError> {
+        let metadata = self.newest_metadata(&mut Vec::new()).await?;
+        let family = self.family(&metadata.config, NO_LATER_THAW, CACHED_SEGMENTS_MAX);
+        let (family, mut ends) = (family.await?, Vec::new());
+        for (shard, keys) in family.leaves(None) {
+            if keys.overlap(range).is_some() {
+                let history = family.history(shard, None).await?;
+                ends.push((shard, history.catalog.end_ms()));
+            }
+        }
+        ends.sort_by_key(|(_, end_ms)| *end_ms);
+        Ok(ends)
+    }
+
     /// Lists the backup without reading its data.
     ///
     /// # Errors

@@ -100,7 +100,7 @@ pub(super) async fn wait(
 }
 
 /// Validates a field of a response.
-pub(super) fn parse<W: Default, T>(what: &str, field: Option<W>) -> Result<T, Failure>
+pub(crate) fn parse<W: Default, T>(what: &str, field: Option<W>) -> Result<T, Failure>
 where
     T: TryFrom<W, Error = ParseError>,
 {
@@ -108,7 +108,8 @@ where
     parsed.map_err(|why| Failure::write(what, &Error::Failed(Cause::Internal(why.to_string()))))
 }
 
-async fn fetch(what: &str, global: &Global) -> Result<(Quotas, QuotaUse), Failure> {
+/// Reads the quotas and their use from the masters.
+pub(crate) async fn fetch(what: &str, global: &Global) -> Result<(Quotas, QuotaUse), Failure> {
     let listed = cluster::masters(global).await?.quotas(global.timeout).await;
     let listed = listed.map_err(|error| Failure::read(what, &error))?;
     Ok((parse(what, listed.quotas)?, parse(what, listed.used)?))

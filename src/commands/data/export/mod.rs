@@ -18,16 +18,18 @@ use super::{Encoding, connect};
 use crate::cli::Global;
 use crate::cli::arguments;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::output::{Output, format_keys, note, warn};
+use crate::cli::output::{Output, format_keys, note};
+
+const PER_SHARD_HELP: &str =
+    "pass --per-shard for a snapshot of each shard, which may divide a transaction";
 
 /// Arguments of `catena export`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 The range is exported from one consistent snapshot while writes continue. Where that is impossible,
-such as with more than 64 shards, each shard has its own snapshot, and a warning says so. The
-format is JSON lines, as in `catena scan --output json`, with a header and a checksum. `catena
-import` loads it into any cluster. When writing to stdout, each snapshot is buffered in $TMPDIR
-until it is complete. Exit status 0 means that every shard is complete.
+such as with more than 64 shards, the command fails unless you pass --per-shard. The format is JSON
+lines, as in `catena scan --output json`, with a header and a checksum. `catena import` loads it
+into any cluster. When writing to stdout, each snapshot is buffered in $TMPDIR until it is complete.
 
 Examples:
   catena export /srv/backup/users.jsonl --prefix user/
@@ -39,10 +41,11 @@ pub(crate) struct Args {
     file: PathBuf,
     #[command(flatten)]
     range: KeyRangeArgs,
-    /// Take a snapshot of each shard in turn, so that a node failure repeats only one shard
+    /// Take a snapshot of each shard in turn, which may divide a transaction; a node failure then
+    /// repeats only one shard
     #[arg(long)]
     per_shard: bool,
-    /// Fail unless all rows are from one snapshot
+    /// Take one snapshot of all shards, which is the default
     #[arg(long, conflicts_with = "per_shard")]
     snapshot: bool,
     #[command(flatten)]
@@ -56,6 +59,8 @@ struct ResultLine {
     bytes: u64,
     /// True if all rows are from one snapshot, and false if each shard had its own.
     consistent: bool,
+    /// The same, under the name that imports and restores use.
+    complete: bool,
 }
 
 /// Runs `catena export`.
@@ -69,28 +74,13 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     let mut writer = destination.begin(client.cluster(), false)?;
     let bar = ProgressBar::new_spinner();
     let copied = async {
-        if !args.per_shard {
-            match copy_consistent(&client, &mut selection, &mut writer, &what, &bar, output).await {
-                Ok(()) => return Ok(true),
-                Err(NoSnapshot::TooLarge(failure)) if !args.snapshot => {
-                    let why = failure.why;
-                    let message =
-                        format!("{what}: each shard is read from its own snapshot: {why}");
-                    warn(&message, output.is_json());
-                    writer.discard()?;
-                    selection.restart();
-                }
-                Err(NoSnapshot::TooLarge(failure) | NoSnapshot::Failed(failure)) => {
-                    return Err(failure);
-                }
-            }
+        if args.snapshot || !args.per_shard {
+            let copy = copy_consistent(&client, &mut selection, &mut writer, &what, &bar, output);
+            return copy.await.map(|()| true);
         }
         copy_shards(&client, &mut selection, &mut writer, &what, &bar, output).await?;
         while selection.select_deferred() {
-            let copy = copy_consistent(&client, &mut selection, &mut writer, &what, &bar, output);
-            if let Err(NoSnapshot::TooLarge(failure) | NoSnapshot::Failed(failure)) = copy.await {
-                return Err(failure);
-            }
+            copy_consistent(&client, &mut selection, &mut writer, &what, &bar, output).await?;
         }
         Ok(false)
     };
@@ -116,22 +106,10 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
             rows,
             bytes,
             consistent,
+            complete: consistent,
         });
     }
     output.line(format!("{file}: {}, {bytes} bytes", format_keys(rows)).as_bytes())
-}
-
-/// The reason why an export is not from one snapshot.
-enum NoSnapshot {
-    /// Snapshots of single shards may still succeed.
-    TooLarge(Failure),
-    Failed(Failure),
-}
-
-impl From<Failure> for NoSnapshot {
-    fn from(failure: Failure) -> Self {
-        Self::Failed(failure)
-    }
 }
 
 /// Writes one snapshot of `selection`, and starts again if that is lost.
@@ -142,7 +120,7 @@ async fn copy_consistent(
     what: &str,
     bar: &ProgressBar,
     output: &mut Output,
-) -> Result<(), NoSnapshot> {
+) -> Result<(), Failure> {
     writer.keep(output)?;
     let range = selection.scanned.clone();
     let (mut scan, mut restarts) = (client.scan_consistent(range.clone()), 0);
@@ -153,7 +131,10 @@ async fn copy_consistent(
                 selection.confirm(client, &rows, what).await?;
                 for row in rows.iter().filter(|row| selection.admits(row)) {
                     match writer.row(&row.key, &row.value, row.version.get(), row.ttl) {
-                        Err(full) if writer.is_stdout() => return Err(NoSnapshot::TooLarge(full)),
+                        Err(full) if writer.is_stdout() => {
+                            let help = format!("{}, or {PER_SHARD_HELP}", full.help);
+                            return Err(Failure { help, ..full });
+                        }
                         written => written?,
                     }
                 }
@@ -166,12 +147,15 @@ async fn copy_consistent(
                 (scan, restarts) = (client.scan_consistent(range.clone()), restarts + 1);
             }
             Err(error @ Error::Failed(Cause::CrossShard(_) | Cause::Interrupted(_))) => {
-                return Err(NoSnapshot::TooLarge(Failure {
-                    help: "export a smaller range, or leave out --snapshot".to_owned(),
+                return Err(Failure {
+                    help: format!(
+                        "export a smaller range, use `catena backup restore --to-file`, or \
+                         {PER_SHARD_HELP}"
+                    ),
                     ..Failure::read(what, &error)
-                }));
+                });
             }
-            Err(error) => return Err(Failure::read(what, &error).into()),
+            Err(error) => return Err(Failure::read(what, &error)),
         }
     }
 }

@@ -252,7 +252,12 @@ mod tests {
             let text = format!("key,value\n{row}");
             let mut rows = Rows::new(text.as_bytes(), IMPORT, escaping).expect(row);
             assert_eq!(rows.next_row().expect(row).expect(row).value, value);
-            let warnings = String::from_iter(rows.check().expect(row).warnings.into_values());
+            let warnings = String::from_iter(
+                rows.check(&mut Default::default())
+                    .expect(row)
+                    .warnings
+                    .into_values(),
+            );
             let is_expected = advice.map_or(warnings.is_empty(), |part| warnings.contains(part));
             assert!(is_expected, "{row:?}: {warnings}");
         }

@@ -99,10 +99,7 @@ impl State {
                         .text("cluster_id")?
                         .ok_or("`cluster_id` is missing")?,
                 );
-                if object.has("partial") {
-                    let why = "the export comes from a restore with --partial, and may lack keys";
-                    summary.warn(Warning::PartialExport, || why.into());
-                }
+                summary.is_partial = object.has("partial");
                 *self = Self::Export {
                     as_written: RowChecksum::default(),
                     canonical: RowChecksum::default(),

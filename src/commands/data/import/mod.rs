@@ -27,6 +27,7 @@ use self::csv_records::Escaping;
 use self::rows::{Row, Rows, Summary};
 use super::claims::{Claim, Skipped};
 use super::collections::{Copied, Copier, Incomplete, Target};
+use super::room::{EvictionArgs, Room};
 use crate::cli::Global;
 use crate::cli::arguments;
 use crate::cli::exit::{Exit, Failure};
@@ -52,8 +53,9 @@ If a key occurs twice, the last row wins. Existing keys are overwritten, and oth
 Catena's locks and etcd's leases are skipped, unless the cluster is empty and is not the one that
 exported them.
 
-The whole input is validated before anything is written; piped input is buffered in $TMPDIR. Exit
-status 6 means that some rows may have been written: run the import again.
+The whole input is validated, and compared with the quotas, before anything is written; piped input
+is buffered in $TMPDIR. Exit status 6 means that some rows may have been written: run the import
+again.
 
 Examples:
   catena import /srv/backup/users.jsonl --dry-run
@@ -71,7 +73,12 @@ pub(crate) struct Args {
     /// Skip the Redis keys with a TTL of at most 15 minutes, which may be locks
     #[arg(long)]
     skip_short_ttls: bool,
-    /// Validate the input and count its rows, without writing
+    /// Accept an export from `backup restore --partial`, which may lack keys
+    #[arg(long)]
+    partial: bool,
+    #[command(flatten)]
+    eviction: EvictionArgs,
+    /// Validate the input and count its rows, without writing; needs no cluster
     #[arg(long)]
     dry_run: bool,
 }
@@ -84,6 +91,8 @@ struct ResultLine {
     #[serde(skip_serializing_if = "Option::is_none")]
     from_cluster_id: Option<String>,
     dry_run: bool,
+    /// False if a flag has accepted that keys may be missing.
+    complete: bool,
     /// The locks and leases that were left out, by kind. `rows` does not count them.
     #[serde(skip_serializing_if = "Skipped::is_empty")]
     skipped: Skipped,
@@ -127,7 +136,7 @@ fn temporary_file_failed(why: io::Error) -> io::Error {
 
 /// Validates the entire input. Returns its summary and a file from which the input can be read
 /// again, except for a pipe in a dry run.
-fn check(args: &Args) -> io::Result<(File, Summary)> {
+fn check(args: &Args, room: &mut Room) -> io::Result<(File, Summary)> {
     let (path, escaping) = (&args.file, args.escaping);
     let mut file = if path.as_os_str() == "-" {
         File::from(io::stdin().as_fd().try_clone_to_owned()?)
@@ -136,12 +145,12 @@ fn check(args: &Args) -> io::Result<(File, Summary)> {
     };
     if file.metadata()?.is_file() {
         let start = file.stream_position()?;
-        let summary = Rows::new(&file, limits::IMPORT, escaping)?.check()?;
+        let summary = Rows::new(&file, limits::IMPORT, escaping)?.check(room)?;
         file.seek(io::SeekFrom::Start(start))?;
         return Ok((file, summary));
     }
     if args.dry_run {
-        let summary = Rows::new(&file, limits::IMPORT_PIPE, escaping)?.check()?;
+        let summary = Rows::new(&file, limits::IMPORT_PIPE, escaping)?.check(room)?;
         return Ok((file, summary));
     }
     let mut copy = tempfile::tempfile().map_err(temporary_file_failed)?;
@@ -149,7 +158,7 @@ fn check(args: &Args) -> io::Result<(File, Summary)> {
         input: &file,
         copy: &copy,
     };
-    let summary = Rows::new(tee, limits::IMPORT_PIPE, escaping)?.check()?;
+    let summary = Rows::new(tee, limits::IMPORT_PIPE, escaping)?.check(room)?;
     copy.rewind()?;
     Ok((copy, summary))
 }
@@ -166,14 +175,26 @@ fn unreadable(what: &str, why: &io::Error) -> Failure {
 /// Runs `catena import`.
 pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
     let what = format!("import {}", args.file.display());
+    // An error in the input is reported first, since it needs no cluster.
+    let (mut room, unreached) = match Room::read(&what, global, args.eviction, args.dry_run).await {
+        Ok(room) => (room, Ok(())),
+        Err(failure) => (Room::default(), Err(failure)),
+    };
     let spinner = ProgressBar::new_spinner().with_message("checking the input");
     spinner.enable_steady_tick(std::time::Duration::from_millis(200));
-    let checked = check(&args);
+    let checked = check(&args, &mut room);
     spinner.finish_and_clear();
     let (file, summary) = checked.map_err(|why| unreadable(&what, &why))?;
     for warning in summary.warnings.values() {
         note(&format!("warning: {what}: {warning}\n"));
     }
+    if summary.is_partial && !args.partial {
+        let why = "the export comes from a restore with --partial, and may lack keys";
+        let help = "nothing was written; pass --partial to import the keys that it has";
+        return Err(Failure::new(Exit::Failed, "damaged", what, why, help));
+    }
+    unreached?;
+    room.check(&what, global, false).await?;
     let mut skipped = Skipped::default();
     if args.skip_short_ttls {
         skipped.add_all(&summary.short_lived);
@@ -190,6 +211,7 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
             global,
         )
         .await?;
+        room.check_kept(&what, global).await?;
     } else if let Some(warning) = skipped.warning() {
         note(&format!("warning: {what}: {warning}\n"));
     }
@@ -198,6 +220,7 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         rows: summary.keys - skipped.count(),
         from_cluster_id: summary.cluster_id,
         dry_run: args.dry_run,
+        complete: !summary.is_partial && room.keeps_all(),
         skipped,
     };
     if output.is_json() {
@@ -350,6 +373,7 @@ mod tests {
             rows: 2,
             from_cluster_id: None,
             dry_run: true,
+            complete: true,
             skipped: Skipped::default(),
         };
         assert_eq!(result.text(), "input is valid; would import 2 keys");

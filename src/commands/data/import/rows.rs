@@ -18,6 +18,7 @@ use super::csv_rows::CsvRows;
 use super::json_rows::JsonRows;
 use crate::commands::data::claims::{Claim, Skipped};
 use crate::commands::data::collections::{Incomplete, Matcher, Role};
+use crate::commands::data::room::Room;
 
 /// The number of bytes at the start of the input that are examined to detect the format and find
 /// the CSV header.
@@ -73,6 +74,8 @@ pub(super) struct Summary {
     pub(super) incomplete: Incomplete,
     /// The cluster that an export was taken from.
     pub(super) cluster_id: Option<String>,
+    /// True for an export from a restore with `--partial`.
+    pub(super) is_partial: bool,
     /// The rows that a cluster in use does not get.
     pub(super) claims: Skipped,
     /// The rows that `--skip-short-ttls` leaves out.
@@ -96,7 +99,6 @@ impl Summary {
 /// A kind of warning about input that is ignored, altered or ambiguous.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Warning {
-    PartialExport,
     Collections,
     Title,
     Ignored,
@@ -190,10 +192,11 @@ impl<R: Read> Rows<R> {
         self.summary.rows
     }
 
-    /// Validates all remaining rows, and returns the summary of the input.
-    pub(super) fn check(mut self) -> io::Result<Summary> {
+    /// Validates all remaining rows, adds them to `room`, and returns the summary of the input.
+    pub(super) fn check(mut self, room: &mut Room) -> io::Result<Summary> {
         let mut matcher = None;
         while let Some(row) = self.next_row()? {
+            room.add(&row.key, row.key.len() + row.value.len());
             let summary = &mut self.summary;
             let matcher =
                 matcher.get_or_insert_with(|| Matcher::new([summary.seal().unwrap_or_default()]));

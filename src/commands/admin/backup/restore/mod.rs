@@ -6,6 +6,7 @@ mod exclusive;
 mod load;
 mod logged;
 mod metadata;
+mod moment;
 mod put_back;
 mod quotas;
 mod report;
@@ -13,14 +14,17 @@ mod rows;
 
 use std::path::PathBuf;
 
-use catena_backup::read::{Backup, Plan};
-use catena_backup::{BackupError, BackupStore};
+use bytes::Bytes;
+use catena_backup::BackupStore;
+use catena_backup::read::Backup;
 use catena_client::admin::restore::{OperationRecord, RestoredRow};
 use catena_client::{Client, KeyRange, Options};
 use catena_composite::internal::Seal;
-use catena_daemon::clock::wall_ms;
+use catena_etcd::internal::{parse_namespace, row_of_key};
 use catena_proto::ids::{ClusterId, Seq};
+use catena_proto::internal::accounts::ETCD_NAMESPACE_DEFAULT;
 use catena_proto::limits::VERSION_FLOOR_MAX;
+use catena_resp::internal::database_prefix;
 use futures::{StreamExt, stream};
 use tokio::sync::mpsc;
 
@@ -28,7 +32,7 @@ use self::metadata::MetadataChanges;
 use self::report::Report;
 pub(super) use self::rows::incomplete_collections;
 use self::rows::{Batches, RowSource};
-use super::store::{StoreArgs, describe_windows, incomplete, time, with_progress};
+use super::store::{StoreArgs, time};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
 use crate::cli::{Global, arguments};
@@ -38,9 +42,8 @@ use crate::commands::data::Encoding;
 use crate::commands::data::claims::Skipped;
 use crate::commands::data::collections::{self, Copied};
 use crate::commands::data::dump::Destination;
-
-/// The age below which a time that the backup lacks may only be waiting for its upload.
-const UPLOAD_PENDING_MS: u64 = 60_000;
+use crate::commands::data::room::{EvictionArgs, Room};
+use crate::commands::import_redis::parse_database;
 
 /// Arguments of `catena backup restore`.
 #[derive(Debug, clap::Args)]
@@ -53,29 +56,55 @@ until it has made no progress for --timeout. There are three ways to restore:
              than any old one. Redis and etcd clients are refused until the command has finished;
              keep other applications away.
   --prefix   Puts keys back into a cluster that is in use, as new writes. Keys that exist are kept,
-             and locks and leases are skipped.
+             and locks and leases are skipped. So do --all, --etcd-prefix and --redis-db.
   --to-file  Writes a file for `catena import`, and needs no cluster.
 
 Examples:
-  catena backup restore /mnt/backup                              # the latest state
+  catena backup restore /mnt/backup                              # the latest moment
   catena backup restore s3://bucket/catena --to 2026-03-01T12:00:00.250Z
   catena backup restore s3://bucket/catena --to '15m ago' --prefix user/ --dry-run
   catena backup restore s3://bucket/catena --to '15m ago' --prefix user/
+  catena backup restore s3://bucket/catena --to '15m ago' --etcd-prefix /app/
+  catena backup restore s3://bucket/catena --to '15m ago' --redis-db 0 --prefix session:
   catena backup restore s3://bucket/catena --to '1d ago' --to-file yesterday.jsonl")]
-#[command(group = clap::ArgGroup::new("put_back").args(["prefix", "all"]))]
+#[command(group = clap::ArgGroup::new("put_back").multiple(true))]
 pub(crate) struct Args {
     #[command(flatten)]
     source: StoreArgs,
     /// The time to restore: RFC 3339, a Unix time in seconds or milliseconds, or '10m ago'
-    /// [default: the latest state of each shard]
+    /// [default: the latest moment that every shard has]
     #[arg(long, visible_alias = "at", value_name = "TIME", value_parser = timestamp::parse)]
     to: Option<u64>,
+    /// Restore the latest state of each shard, which loses the least, but is not one moment
+    #[arg(long, conflicts_with = "to")]
+    per_shard: bool,
     /// Put back only the keys that start with PREFIX, into a cluster that may have other data
-    #[arg(long, value_name = "PREFIX", allow_hyphen_values = true)]
+    #[arg(
+        long,
+        value_name = "PREFIX",
+        allow_hyphen_values = true,
+        group = "put_back"
+    )]
     prefix: Option<String>,
     /// Like --prefix, for every key
-    #[arg(long)]
+    #[arg(long, group = "put_back", conflicts_with = "prefix")]
     all: bool,
+    /// Like --prefix, for keys as etcd clients name them
+    #[arg(
+        long,
+        value_name = "PREFIX",
+        allow_hyphen_values = true,
+        group = "put_back"
+    )]
+    #[arg(conflicts_with_all = ["prefix", "all"])]
+    etcd_prefix: Option<String>,
+    /// The namespace of --etcd-prefix [default: default]
+    #[arg(long, value_name = "NAME", requires = "etcd_prefix", value_parser = parse_namespace)]
+    etcd_namespace: Option<String>,
+    /// Like --prefix, for a Redis database; --prefix then selects its keys as Redis clients name them
+    #[arg(long, value_name = "DB", group = "put_back", value_parser = parse_database)]
+    #[arg(conflicts_with_all = ["all", "etcd_prefix"])]
+    redis_db: Option<u32>,
     /// With --prefix or --all, also replace the keys that have another value now
     #[arg(long, requires = "put_back", conflicts_with = "to_file")]
     overwrite: bool,
@@ -89,6 +118,8 @@ pub(crate) struct Args {
     /// state of each shard
     #[arg(long)]
     partial: bool,
+    #[command(flatten)]
+    eviction: EvictionArgs,
     /// Continue an interrupted restore: accept a cluster that has keys, and leave those as they are
     #[arg(long, conflicts_with_all = ["put_back", "to_file"])]
     resume: bool,
@@ -110,7 +141,12 @@ pub(crate) struct Args {
 
 impl Args {
     const fn puts_back(&self) -> bool {
-        self.prefix.is_some() || self.all
+        self.selects() || self.all
+    }
+
+    /// Returns true if a flag names some of the keys.
+    const fn selects(&self) -> bool {
+        self.prefix.is_some() || self.etcd_prefix.is_some() || self.redis_db.is_some()
     }
 
     const fn restores_metadata(&self) -> bool {
@@ -118,8 +154,8 @@ impl Args {
     }
 
     fn range(&self, what: &str) -> Result<KeyRange, Failure> {
-        let prefix = self.prefix.as_deref().unwrap_or_default();
-        if self.prefix.is_some() && prefix.is_empty() {
+        let given = self.prefix.as_deref().or(self.etcd_prefix.as_deref());
+        if given == Some("") {
             // An empty prefix usually comes from an unset variable in a script.
             let why = "the prefix is empty, which would restore every key";
             return Err(Failure::usage(
@@ -128,7 +164,14 @@ impl Args {
                 "pass a non-empty prefix, or use --all",
             ));
         }
-        Ok(KeyRange::prefix(self.encoding.bytes("prefix", prefix)?))
+        let prefix = self.encoding.bytes("prefix", given.unwrap_or_default())?;
+        Ok(KeyRange::prefix(if self.etcd_prefix.is_some() {
+            let namespace = self.etcd_namespace.as_deref();
+            row_of_key(namespace.unwrap_or(ETCD_NAMESPACE_DEFAULT), &prefix)
+        } else {
+            let database = self.redis_db.and_then(database_prefix).unwrap_or_default();
+            Bytes::from([database, &prefix].concat())
+        }))
     }
 }
 
@@ -139,7 +182,11 @@ enum Target {
     Cluster(Client),
 }
 
-pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
+pub(super) async fn run(
+    mut args: Args,
+    global: &Global,
+    output: &mut Output,
+) -> Result<(), Failure> {
     let what = &args.source.what("restore");
     let range = args.range(what)?;
     let (store, clusters) = args.source.open(what, global).await?;
@@ -153,7 +200,7 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         None => Target::Cluster(connect(what, &args, global).await?),
     };
     let (from, backup) = choose(what, &args.source, &store, &clusters).await?;
-    let plan = &check(what, &backup, &range, &args).await?;
+    let (plan, newest_ms) = &Box::pin(moment::plan(what, &backup, &range, &mut args)).await?;
     let seen = plan.position_max.max(Seq::new(args.above.unwrap_or(0)));
     let floor = VersionFloor::above(seen, plan.newest_ms().unwrap_or(u64::MAX));
     let reported = if args.new_versions {
@@ -161,7 +208,7 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     } else {
         floor.floor
     };
-    let mut report = Report::new(from, plan, reported, &args);
+    let mut report = Report::new(from, plan, reported, &args, *newest_ms);
     let source = RowSource {
         what,
         store: &args.source,
@@ -169,6 +216,11 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
         plan,
         seal: Seal::new(from.to_bytes()),
     };
+    let mut room = Room::default();
+    if args.to_file.is_none() {
+        room = Box::pin(quotas::check_room(source, &args, global)).await?;
+        report.complete &= room.keeps_all();
+    }
     match target {
         Target::DryRun => {
             if !args.new_versions && !args.puts_back() && args.to_file.is_none() {
@@ -195,12 +247,13 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
                 range,
                 floor,
                 source,
+                room,
             };
             Box::pin(job.run(&mut report)).await?;
             client.close().await;
         }
     }
-    report.explain_nothing(&args, &backup.operations());
+    report.explain_nothing(what, &args, &backup.operations())?;
     report.print(plan, &args, output)
 }
 
@@ -213,6 +266,7 @@ struct Job<'a> {
     range: KeyRange,
     floor: VersionFloor,
     source: RowSource<'a>,
+    room: Room,
 }
 
 impl Job<'_> {
@@ -226,6 +280,7 @@ impl Job<'_> {
     /// Returns the flags that select the restored state.
     fn flags(&self) -> String {
         let to = self.args.to.map(|at| format!(" --to {}", time(at)));
+        let to = to.or(self.args.per_shard.then(|| " --per-shard".to_owned()));
         let versions = if self.args.new_versions {
             " --new-versions"
         } else {
@@ -265,6 +320,7 @@ impl Job<'_> {
         let batches = stream::poll_fn(move |context| receiver.poll_recv(context));
         let copy = Box::pin(self.source.copy(Some(target), &mut is_wanted, send));
         let (copied, ()) = tokio::try_join!(copy, Box::pin(write(batches.boxed())))?;
+        self.room.check_kept(self.source.what, self.global).await?;
         Ok((copied, skipped))
     }
 
@@ -413,49 +469,4 @@ async fn choose(
                 "choose one with --from-cluster; `catena backup list` shows their times",
             )
         })
-}
-
-/// Plans the restore, and fails unless the plan is what the arguments ask for.
-async fn check(
-    what: &str,
-    backup: &Backup,
-    range: &KeyRange,
-    args: &Args,
-) -> Result<Plan, Failure> {
-    let failed = |why: BackupError| args.source.failure(what, &why);
-    let plan = with_progress(backup, backup.plan_range(args.to, range)).await;
-    let plan = plan.map_err(failed)?;
-    if plan.problems.is_empty() || (args.partial && !plan.shards.is_empty()) {
-        return Ok(plan);
-    }
-    let help = if plan.problems.iter().any(|why| why.object().is_some()) {
-        "put the objects back, choose another time with --to, or pass --partial to restore what is \
-         intact"
-            .to_owned()
-    } else {
-        let windows = backup.summarize().await.map_err(failed)?.windows;
-        let is_pending = args
-            .to
-            .zip(windows.last())
-            .is_some_and(|(to_ms, (_, end_ms))| {
-                to_ms > *end_ms
-                    && wall_ms()
-                        .checked_sub(to_ms)
-                        .is_some_and(|age| age < UPLOAD_PENDING_MS)
-            });
-        let wait = if is_pending {
-            "try again after the nodes' next upload, or "
-        } else {
-            ""
-        };
-        format!(
-            "{wait}choose another time with --to: {}",
-            describe_windows(&windows)
-        )
-    };
-    Err(incomplete(
-        what,
-        &plan.problems,
-        &format!("nothing was restored; {help}"),
-    ))
 }

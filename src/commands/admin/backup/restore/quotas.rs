@@ -3,10 +3,30 @@
 
 use catena_proto::internal::quota::{QuotaChange, Quotas};
 
-use super::Job;
 use super::report::Report;
+use super::rows::RowSource;
+use super::{Args, Job};
+use crate::cli::Global;
 use crate::cli::exit::{Exit, Failure};
 use crate::commands::admin::{cluster, quota};
+use crate::commands::data::room::Room;
+
+/// Fails if the rows exceed a quota that stays in force while they are written.
+pub(super) async fn check_room(
+    source: RowSource<'_>,
+    args: &Args,
+    global: &Global,
+) -> Result<Room, Failure> {
+    let mut room = Room::read(source.what, global, args.eviction, args.dry_run).await?;
+    if args.restores_metadata() {
+        room.lift(&source.plan.quotas.prefixes);
+    }
+    if !room.is_unlimited() {
+        source.measure(&mut room).await?;
+    }
+    room.check(source.what, global, false).await?;
+    Ok(room)
+}
 
 /// Removes the backup's quotas of prefixes if the cluster has them already, as in a restore in
 /// place. [`apply`] sets them again, also in a resumed restore.

@@ -7,6 +7,7 @@ use catena_proto::wire::{OperationKind, RecordedOperation};
 use serde::Serialize;
 
 use super::Args;
+use super::moment::SPREAD_MS_MAX;
 use super::put_back::Tally;
 use super::rows::Count;
 use crate::cli::exit::{Exit, Failure};
@@ -16,16 +17,19 @@ use crate::commands::admin::timestamp::rfc3339;
 use crate::commands::data::claims::Skipped;
 use crate::commands::data::collections::Incomplete;
 
-/// The difference between the ends of two shards' backups that is worth a warning. It is far more
-/// than uploads cause.
-const SPREAD_MS_MAX: u64 = 60_000;
-
 /// The result of a restore, and its JSON output.
 #[derive(Serialize)]
 pub(super) struct Report {
     dry_run: bool,
     /// True if `--partial` has accepted a problem. The warnings name it.
     partial: bool,
+    /// False if a flag has accepted missing keys, or shards of different moments.
+    pub(super) complete: bool,
+    /// The restored time, unless that is the latest state of each shard.
+    to: Option<String>,
+    /// If the command has chosen that time, the end of the newest shard's backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    per_shard_until: Option<String>,
     from_cluster_id: String,
     /// The keys that were loaded, put back or exported. A dry run counts those in the backup.
     keys: u64,
@@ -62,7 +66,13 @@ struct ShardLine {
 }
 
 impl Report {
-    pub(super) fn new(from: ClusterId, plan: &Plan, version_floor: Seq, args: &Args) -> Self {
+    pub(super) fn new(
+        from: ClusterId,
+        plan: &Plan,
+        version_floor: Seq,
+        args: &Args,
+        newest_ms: Option<u64>,
+    ) -> Self {
         let shards = plan.shards.iter().map(|shard| ShardLine {
             shard: shard.shard.get(),
             seq: shard.position.get(),
@@ -71,6 +81,9 @@ impl Report {
         Self {
             dry_run: args.dry_run,
             partial: !plan.problems.is_empty(),
+            complete: plan.problems.is_empty() && (args.to.is_some() || plan.shards.len() == 1),
+            to: args.to.and_then(rfc3339),
+            per_shard_until: newest_ms.filter(|it| Some(*it) > args.to).and_then(rfc3339),
             from_cluster_id: from.to_string(),
             keys: 0,
             bytes: 0,
@@ -119,32 +132,46 @@ impl Report {
             let help = "choose another time with --to, or pass --partial";
             return Err(Failure::new(Exit::Failed, "damaged", what, why, help));
         }
-        self.partial = true;
+        (self.partial, self.complete) = (true, false);
         self.warnings.push(format!("{why}, and are not restored"));
         Ok(())
     }
 
-    /// Warns if no key was restored, and names the range delete that may be the reason.
-    pub(super) fn explain_nothing(&mut self, args: &Args, operations: &[RecordedOperation]) {
+    /// Warns if no key was restored, and names the range delete that may be the reason. Fails if a
+    /// prefix has matched no key at all.
+    pub(super) fn explain_nothing(
+        &mut self,
+        what: &str,
+        args: &Args,
+        operations: &[RecordedOperation],
+    ) -> Result<(), Failure> {
         if self.keys > 0 || self.partial || !self.skipped.is_empty() {
-            return;
-        }
-        if self.kept.unwrap_or(0) + self.unchanged.unwrap_or(0) == 0 {
-            let which = args.prefix.as_ref().map_or("", |_| " with that prefix");
-            let why = format!("the backup has no keys{which} at that time");
-            self.warnings.push(why);
+            return Ok(());
         }
         let mut deletes = operations.iter().filter(|operation| {
             operation.kind() == OperationKind::DeleteRange
                 && args.to.is_none_or(|to_ms| operation.started_ms < to_ms)
         });
-        self.warnings.extend(deletes.next_back().map(|delete| {
+        let delete = deletes.next_back().map(|delete| {
             format!(
                 "that state is after a delete of {}; --to {} is just before it",
                 delete.range,
                 time(delete.started_ms)
             )
-        }));
+        });
+        if self.kept.unwrap_or(0) + self.unchanged.unwrap_or(0) == 0 {
+            if args.selects() && !args.partial {
+                let why = "the backup has no keys with that prefix at that time";
+                let why = delete.map_or_else(|| why.to_owned(), |more| format!("{why}; {more}"));
+                let help = "check --to; select the keys of etcd clients with --etcd-prefix, and \
+                            those of Redis clients with --redis-db; --partial accepts no keys";
+                return Err(Failure::new(Exit::NotFound, "not_found", what, why, help));
+            }
+            self.warnings
+                .push("the backup has no such keys at that time".into());
+        }
+        self.warnings.extend(delete);
+        Ok(())
     }
 
     fn describe(&self) -> String {
@@ -200,7 +227,10 @@ impl Report {
             note(&format!("warning: {warning}\n"));
         }
         let until = plan.shards.iter().map(|shard| shard.complete_ms).min();
-        let until = format!("complete until: {}", time(until.unwrap_or(0)));
+        let mut until = format!("complete until: {}", time(until.unwrap_or(0)));
+        if let Some(newest) = &self.per_shard_until {
+            until += &format!("; --per-shard would add some shards' writes until {newest}");
+        }
         if !has_stdout {
             let until = if self.partial { "partial" } else { &until };
             note(&format!("exported {}; {until}\n", format_keys(self.keys)));

@@ -24,6 +24,7 @@ use crate::commands::admin::progress::Spinner;
 use crate::commands::data::claims::{Claim, Skipped};
 use crate::commands::data::collections::{Copied, Copier, Incomplete, Matcher, Role, Target};
 use crate::commands::data::dump::Destination;
+use crate::commands::data::room::Room;
 
 /// A number of keys, and the size of their keys and values.
 #[derive(Clone, Copy, Debug, Default)]
@@ -156,6 +157,17 @@ impl<'a> RowSource<'a> {
             on_batch(others.map_err(|error| Failure::write(self.what, &error))?).await;
         }
         Ok(copied)
+    }
+
+    /// Adds all rows to `room`.
+    pub(super) async fn measure(self, room: &mut Room) -> Result<(), Failure> {
+        let mut runs = self.unordered();
+        while let Some((_, batch)) = runs.try_next().await? {
+            for row in batch {
+                room.add(&row.key, row.bytes());
+            }
+        }
+        Ok(())
     }
 
     /// Returns the function that recognizes the locks and leases of the restored state.
