@@ -46,6 +46,7 @@ pub use self::store::Store;
 /// Items for the `catena` binary, which the compatibility promises do not cover.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::commands::has_command;
     pub use crate::database_quotas::DatabaseQuotas;
     pub use crate::feed::SUBSCRIBERS_PREFIX;
     pub use crate::generations::{Build, HeadedShards, seal_of, sweep};

@@ -28,6 +28,12 @@ pub(super) struct Size {
 }
 
 impl Size {
+    /// Estimates the rows of the collection, each of which repeats the name of the key's `row`.
+    pub(super) const fn stored_bytes(self, row: &[u8]) -> usize {
+        self.bytes
+            .saturating_add(self.length.saturating_mul(row.len()))
+    }
+
     /// Returns true if one reply probably has the whole collection.
     pub(super) fn fits_one_page(self, window_bytes: usize) -> bool {
         self.kind != Kind::Stream && self.length < PAGE_ELEMENTS_MAX && self.bytes <= window_bytes

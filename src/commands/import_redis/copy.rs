@@ -13,6 +13,7 @@ use super::pages::Kind;
 use super::report::Report;
 use super::source::{Entry, Found, Skip, Source, SourceError};
 use crate::cli::exit::Failure;
+use crate::commands::data::room::Room;
 
 /// The number and the size of the keys that are collected and then written together.
 const CHUNK_KEYS_MAX: usize = 1000;
@@ -68,8 +69,11 @@ impl From<ImportError> for Stop {
 
 pub(super) struct Copier<'a, 'out> {
     pub(super) source: &'a mut Source,
-    /// `None` in a dry run.
+    /// `None` in the pass that only checks the keys, and adds their sizes to `room`.
     pub(super) importer: Option<&'a Importer>,
+    pub(super) room: &'a mut Room,
+    /// False if the cluster is not known to have collections.
+    pub(super) has_collections: bool,
     pub(super) report: &'a mut Report<'out>,
     /// The prefix of the rows to write; `None` if Catena has no such database.
     pub(super) prefix: Option<&'static [u8]>,
@@ -86,6 +90,7 @@ pub(super) struct Chunk {
 impl Copier<'_, '_> {
     /// Copies the keys of `database` that match `pattern`. Returns the number of keys scanned.
     pub(super) async fn run(&mut self, database: u32, pattern: &[u8]) -> Result<u64, CopyError> {
+        self.source.select(database).await?;
         let (mut cursor, mut scanned, mut measured_at) = (b"0".to_vec(), 0, Instant::now());
         loop {
             let (next, keys) = self.source.scan(&cursor, pattern).await?;
@@ -127,13 +132,21 @@ impl Copier<'_, '_> {
                 Err(why) => self.report.skip(key, why),
             }
         }
-        self.copy_strings(strings).await?;
+        self.copy_strings(prefix, strings).await?;
         Box::pin(self.copy_collections(prefix, collections)).await
     }
 
-    async fn copy_strings(&mut self, keys: Vec<(Vec<u8>, usize)>) -> Result<(), CopyError> {
+    async fn copy_strings(
+        &mut self,
+        prefix: &[u8],
+        keys: Vec<(Vec<u8>, usize)>,
+    ) -> Result<(), CopyError> {
         if self.importer.is_none() {
             self.report.copied += keys.len() as u64;
+            for (key, bytes) in keys {
+                let row = [prefix, &key].concat();
+                self.room.add(&row, row.len() + bytes);
+            }
             return Ok(());
         }
         for window in windows(keys, self.source.window_bytes) {
@@ -158,11 +171,11 @@ impl Copier<'_, '_> {
         for ((key, kind), size) in keys.into_iter().zip(sizes) {
             match (size, self.importer) {
                 (Err(why), _) => self.report.skip(key, why),
-                (Ok(_), None) => self.report.copied += 1,
-                (Ok(_), Some(importer))
-                    if !importer.has_collections().await.map_err(CopyError::Write)? =>
-                {
-                    self.report.skip(key, Skip::Unwritable(kind))
+                _ if !self.has_collections => self.report.skip(key, Skip::Unwritable(kind)),
+                (Ok(size), None) => {
+                    let row = [prefix, &key].concat();
+                    self.room.add(&row, size.stored_bytes(&row));
+                    self.report.copied += 1;
                 }
                 (Ok(size), _) if size.fits_one_page(self.source.window_bytes) => {
                     small.push(((key, size), size.bytes))

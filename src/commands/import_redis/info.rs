@@ -39,15 +39,27 @@ impl Info {
         (is_listed && !self.is_catena()).then_some(sizes)
     }
 
-    /// Returns true if fields of hashes have TTLs, as they can in Redis 7.4 and Valkey 9.
-    pub(super) fn has_field_ttls(&self) -> bool {
-        let mut counts = self
-            .0
-            .split([',', '\r'])
-            .filter_map(|part| part.split_once('='));
-        counts.any(|(name, count)| {
-            matches!(name, "subexpiry" | "keys_with_volatile_items") && count != "0"
-        })
+    /// Returns the number of hashes in `database`, or in all, that have TTLs on fields, as they can
+    /// in Redis 7.4 and Valkey 9.
+    pub(super) fn hashes_with_field_ttls(&self, database: Option<u32>) -> u64 {
+        let start = database.map_or_else(|| "db".to_owned(), |number| format!("db{number}:"));
+        let lines = self.0.lines().filter(|line| line.starts_with(&start));
+        let counts = lines.flat_map(|line| line.split(',')).filter_map(|part| {
+            let (name, count) = part.split_once('=')?;
+            let is_wanted = matches!(name, "subexpiry" | "keys_with_volatile_items");
+            count.parse::<u64>().ok().filter(|_| is_wanted)
+        });
+        counts.fold(0, u64::saturating_add)
+    }
+
+    pub(super) fn has_functions(&self) -> bool {
+        self.number("number_of_functions") > Some(0)
+    }
+
+    /// Returns the commands in the statistics, without their subcommands.
+    pub(super) fn used_commands(&self) -> impl Iterator<Item = &str> {
+        let lines = self.0.lines().filter(|line| !line.contains(":calls=0,"));
+        lines.filter_map(|line| line.strip_prefix("cmdstat_")?.split([':', '|']).next())
     }
 
     pub(super) fn is_catena(&self) -> bool {
@@ -76,8 +88,13 @@ mod tests {
 
     #[test]
     fn ttls_of_fields_are_noticed() {
-        let has = |count| Info(format!("db0:keys=2,expires=1,{count}\r\n")).has_field_ttls();
-        assert!(has("subexpiry=1") && has("keys_with_volatile_items=2") && !has("subexpiry=0"));
+        let info = Info(
+            "db1:keys=2,subexpiry=1\r\ndb2:keys=2,subexpiry=0\r\n\
+             db12:keys=2,keys_with_volatile_items=2\r\n"
+                .into(),
+        );
+        let counts = [None, Some(1), Some(2)].map(|it| info.hashes_with_field_ttls(it));
+        assert_eq!(counts, [3, 1, 0]);
     }
 
     #[test]

@@ -5,9 +5,11 @@ mod address;
 mod collections;
 mod connection;
 mod copy;
+mod features;
 mod info;
 mod layout;
 mod pages;
+mod passes;
 mod report;
 mod servers;
 mod source;
@@ -23,14 +25,15 @@ use catena_resp::internal::{Importer, database_prefix};
 
 use self::address::Address;
 use self::connection::REPLIES_BYTES_MAX;
-use self::copy::{Chunk, Copier, CopyError};
-use self::report::Report;
-use self::servers::{Located, Server, Servers};
+use self::features::Features;
+use self::passes::Run;
+use self::servers::{Located, Servers};
 use self::source::{Dialer, SourceError};
 use self::tls::TlsArgs;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::output::{Output, format_keys, note, printable};
+use crate::cli::output::{Output, format_keys, printable, warn};
 use crate::cli::{Global, arguments};
+use crate::commands::data::room::{EvictionArgs, Room};
 
 const NAME: &str = "import-redis";
 
@@ -40,14 +43,16 @@ const NAME: &str = "import-redis";
 Strings, hashes, lists, sets, sorted sets and streams are copied with their TTLs, and streams with
 their groups, consumers and pending entries. A key appears only once it is complete.
 
-Each skipped key is printed with its reason: its type, key_too_long, value_too_large, denied,
-database_above_15, changing if a collection changed each time that it was read, or gone if it
-disappeared during the copy. Only denied keys fail the command. A server that is loading, or a
-replica whose link to its master is down, is refused.
+Status 0 means that every key has arrived, except those that are gone from Redis. The keys are
+checked first, and each one that cannot be copied is printed with its reason: its type,
+key_too_long, value_too_large, denied, database_above_15, or changing if a collection changed each
+time that it was read. Such a key fails the command, as do TTLs on fields of hashes and any doubt
+that it has seen every key, unless you pass --partial. It warns of functions, users and commands
+that Redis's clients use and Catena lacks.
 
 Any node of a Redis or Valkey cluster stands for all its masters, except with --single-server. The
-command fails if a server evicts keys or restarts, or if slots are moving. It warns if it cannot
-show that it has seen every key.
+command fails if a server is loading, evicts keys or restarts, if it is a replica whose link to its
+master is down, or if slots are moving.
 
 The copy is not a snapshot, so stop the writers first. Existing keys are overwritten, and other keys
 are kept. Exit status 6 means that some keys may have been written: run the command again.
@@ -75,12 +80,18 @@ pub(crate) struct Args {
     redis_password_file: Option<PathBuf>,
     #[command(flatten)]
     tls: TlsArgs,
-    /// Count the keys and name those that would be skipped, without reading values or writing
+    /// Copy what can be copied, and succeed even if keys are or may be missing
+    #[arg(long)]
+    partial: bool,
+    #[command(flatten)]
+    eviction: EvictionArgs,
+    /// Only check the keys, without reading values or writing; needs no cluster
     #[arg(long)]
     dry_run: bool,
 }
 
-fn parse_database(text: &str) -> Result<u32, String> {
+/// Parses the number of a database that Catena has.
+pub(super) fn parse_database(text: &str) -> Result<u32, String> {
     let number = text.parse().ok();
     let number = number.filter(|number| database_prefix(*number).is_some());
     number.ok_or_else(|| "Catena has the databases 0 to 15".into())
@@ -88,7 +99,7 @@ fn parse_database(text: &str) -> Result<u32, String> {
 
 /// Runs `catena import-redis`.
 pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Result<(), Failure> {
-    let address = parse_address(&args)?;
+    let address = parse_address(&args, output.is_json())?;
     let what = format!("{NAME} {address}");
     let tls = args.tls.config(address.is_tls).map_err(|why| {
         let help = "check --redis-ca-file, --redis-cert-file and --redis-key-file";
@@ -97,7 +108,6 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     if !args.dry_run {
         global.endpoints()?;
     }
-    let failed = |(address, why): Located| source_failure(&address, why);
     let dialer = Dialer {
         tls,
         timeout: global.timeout,
@@ -105,71 +115,52 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
     let opened = Box::pin(Servers::open(&address, &dialer, args.single_server)).await;
     let mut servers = opened.map_err(|error| opening_failure(&address, error))?;
 
+    let mut features = Features::default();
+    for server in &mut servers.all {
+        let added = features.add(&mut server.source).await;
+        added.map_err(|why| source_failure(&server.source.address, why))?;
+    }
+    let mut run = Run {
+        what: &what,
+        args: &args,
+        servers,
+        room: Room::read(&what, global, args.eviction, args.dry_run).await?,
+        has_collections: true,
+        warnings: features.warnings(),
+    };
+    if run.servers.is_part {
+        let why = "this is one node of a cluster: run the command for each master";
+        run.warnings.push(why.into());
+    }
+    for warning in &run.warnings {
+        warn(warning, output.is_json());
+    }
+    if args.dry_run {
+        return Box::pin(run.check(global, output)).await;
+    }
     let options = Options {
         timeout: global.timeout,
         connect_timeout: global.timeout,
         ..Options::default()
     };
-    let mut client = None;
-    if !args.dry_run {
-        client = Some(global.connect(options).await?);
-    }
-    let importer = client.clone().map(Importer::new);
-    let is_filtered = args.pattern != "*";
-    let mut report = Report::new(output, servers.keys().filter(|_| !is_filtered));
-    let copying = async {
-        for server in &mut servers.all {
-            let copied = copy(server, importer.as_ref(), &args, &mut report).await;
-            copied.map_err(|error| match error {
-                CopyError::Source(why) => source_failure(&server.source.address, why),
-                CopyError::Write(error) => Failure::write(&what, &error),
-                CopyError::Output(failure) if args.dry_run => failure,
-                // A closed stdout is no success here, because the copy is incomplete.
-                CopyError::Output(failure) => {
-                    Failure::local(&what, failure.why, "send stdout to a file")
-                }
-            })?;
-        }
-        servers.warnings(is_filtered).await.map_err(failed)
-    };
-    let copied = Box::pin(copying).await;
-    report.clear_progress();
-    if let Some(client) = client {
-        client.close().await;
-    }
-    let failure = match copied {
-        Ok(mut warnings) if report.denied == 0 => {
-            warnings.extend(report.warnings.iter().map(ToString::to_string));
-            for warning in &warnings {
-                note(&format!("warning: the copy may be incomplete: {warning}\n"));
-            }
-            return report.print_result(args.dry_run, warnings.is_empty());
-        }
-        Ok(_) => {
-            // A closed stdout must not hide this failure.
-            let _ = report.print_result(args.dry_run, false);
-            let why = format!("the Redis user may not read {}", format_keys(report.denied));
-            let help = "allow that user all keys with the ACL rule %R~*, or leave the others out \
-                        with --match";
-            Failure::new(Exit::Denied, "source_refused", &what, why, help)
-        }
-        Err(failure) => failure,
-    };
-    let help = format!("{}; repeating the command is safe", failure.help);
-    let written = if args.dry_run { 0 } else { report.copied };
-    Err(Failure {
-        help,
-        ..failure.after_changes(written, "written")
-    })
+    let client = global.connect(options).await?;
+    let copied = Box::pin(run.copy(&Importer::new(client.clone()), global, output)).await;
+    client.close().await;
+    copied
 }
 
 /// Returns the address, with the password from wherever it was given.
-fn parse_address(args: &Args) -> Result<Address, Failure> {
+fn parse_address(args: &Args, is_json: bool) -> Result<Address, Failure> {
     let mut address = Address::parse(&args.url).map_err(|why| {
         let help =
             "write it as redis://HOST:6379/0, and pass a password with --redis-password-file";
         Failure::usage(NAME, why, help)
     })?;
+    if address.password.is_some() {
+        let why = "other users of this machine can see the password in the URL, as with `ps`: pass \
+                   it with --redis-password-file or REDISCLI_AUTH";
+        warn(why, is_json);
+    }
     match (address.database, args.to_db) {
         (None, Some(_)) => {
             let help = "name the database to copy, as in redis://HOST/0";
@@ -200,27 +191,6 @@ fn parse_address(args: &Args) -> Result<Address, Failure> {
         ));
     }
     Ok(address)
-}
-
-/// Copies the databases of one server. `importer` is `None` in a dry run.
-async fn copy(
-    server: &mut Server,
-    importer: Option<&Importer>,
-    args: &Args,
-    report: &mut Report<'_>,
-) -> Result<(), CopyError> {
-    for database in server.databases() {
-        server.source.select(database).await?;
-        let mut copier = Copier {
-            source: &mut server.source,
-            importer,
-            report,
-            prefix: database_prefix(args.to_db.unwrap_or(database)),
-            unwritten: Chunk::default(),
-        };
-        server.scanned += copier.run(database, args.pattern.as_bytes()).await?;
-    }
-    Ok(())
 }
 
 /// Returns the failure of the server in `url`, or of a master that it has named.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use indicatif::ProgressBar;
+use indicatif::{ProgressBar, ProgressFinish};
 use serde::Serialize;
 
 use super::source::Skip;
@@ -28,8 +28,9 @@ struct ResultLine<'a> {
     skipped: u64,
     skipped_by_reason: &'a BTreeMap<String, u64>,
     dry_run: bool,
-    /// True if every key of the source is known to be copied or named as skipped.
+    /// True if every key of the source is known to be copied, or gone.
     complete: bool,
+    warnings: &'a [String],
 }
 
 pub(super) struct Report<'a> {
@@ -39,8 +40,12 @@ pub(super) struct Report<'a> {
     pub(super) copied: u64,
     /// The skipped keys that the Redis user may not read.
     pub(super) denied: u64,
-    /// The causes of skipped keys that another run could copy.
-    pub(super) warnings: BTreeSet<&'static str>,
+    /// The skipped keys that still exist in Redis.
+    pub(super) left_behind: u64,
+    /// The ways to get some of those copied.
+    pub(super) remedies: BTreeSet<&'static str>,
+    /// Selects the skipped keys that are not reported, because a later pass will.
+    is_quiet: fn(&Skip) -> bool,
     skipped: u64,
     skipped_by_reason: BTreeMap<String, u64>,
     /// The skipped keys of the current page, which are not printed yet.
@@ -49,14 +54,22 @@ pub(super) struct Report<'a> {
 
 impl<'a> Report<'a> {
     /// Starts the report of a copy of about `keys` keys.
-    pub(super) fn new(output: &'a mut Output, keys: Option<u64>) -> Self {
+    pub(super) fn new(
+        output: &'a mut Output,
+        keys: Option<u64>,
+        is_quiet: fn(&Skip) -> bool,
+    ) -> Self {
         Self {
             output,
-            bar: keys.map_or_else(ProgressBar::new_spinner, ProgressBar::new),
+            bar: keys
+                .map_or_else(ProgressBar::new_spinner, ProgressBar::new)
+                .with_finish(ProgressFinish::AndClear),
             noted_at: Instant::now(),
             copied: 0,
             denied: 0,
-            warnings: BTreeSet::new(),
+            left_behind: 0,
+            remedies: BTreeSet::new(),
+            is_quiet,
             skipped: 0,
             skipped_by_reason: BTreeMap::new(),
             unprinted: Vec::new(),
@@ -64,8 +77,12 @@ impl<'a> Report<'a> {
     }
 
     pub(super) fn skip(&mut self, key: Vec<u8>, why: Skip) {
+        if (self.is_quiet)(&why) {
+            return;
+        }
         self.denied += u64::from(why == Skip::Denied);
-        self.warnings.extend(why.warning());
+        self.left_behind += u64::from(why != Skip::Gone);
+        self.remedies.extend(why.remedy());
         self.unprinted.push((key, why));
     }
 
@@ -110,11 +127,20 @@ impl<'a> Report<'a> {
         self.output.flush()
     }
 
+    pub(super) fn is_json(&self) -> bool {
+        self.output.is_json()
+    }
+
     pub(super) fn clear_progress(&self) {
         self.bar.finish_and_clear();
     }
 
-    pub(super) fn print_result(&mut self, dry_run: bool, complete: bool) -> Result<(), Failure> {
+    pub(super) fn print_result(
+        &mut self,
+        dry_run: bool,
+        complete: bool,
+        warnings: &[String],
+    ) -> Result<(), Failure> {
         if self.output.is_json() {
             return self.output.json(&ResultLine {
                 copied: self.copied,
@@ -122,6 +148,7 @@ impl<'a> Report<'a> {
                 skipped_by_reason: &self.skipped_by_reason,
                 dry_run,
                 complete,
+                warnings,
             });
         }
         let verb = if dry_run { "would copy" } else { "copied" };

@@ -31,6 +31,8 @@ pub(super) struct Servers {
     layout: Option<Layout>,
     /// The warnings about the masters of the cluster that are not copied.
     left_out: Vec<String>,
+    /// True if `--single-server` has selected one node of a cluster.
+    pub(super) is_part: bool,
 }
 
 impl Server {
@@ -139,6 +141,9 @@ impl Server {
         if evicted > 0 {
             return Err(SourceError::Evicted(evicted));
         }
+        // A field whose time ends during the copy may have been copied.
+        let expiring = |info: &Info| info.hashes_with_field_ttls(self.source.address.database);
+        let expiring = expiring(before).max(expiring(&after));
         Ok(match self.keys(&after) {
             _ if self.source.may_have_restarted => Some(format!(
                 "{address} closed a connection, and may have restarted"
@@ -149,8 +154,9 @@ impl Server {
                 let added = format_keys(keys - self.scanned);
                 Some(format!("{address} got {added} during the copy"))
             }
-            _ if after.has_field_ttls() => Some(format!(
-                "{address} has TTLs on fields of hashes, and the copied fields do not expire"
+            _ if expiring > 0 => Some(format!(
+                "{address} has TTLs on the hash fields of {}, and a copied field never expires",
+                format_keys(expiring)
             )),
             _ => None,
         })
@@ -196,9 +202,8 @@ impl Servers {
             for master in &layout.slotless {
                 left_out.extend(slotless_warning(&master.address(address), dialer).await);
             }
-        } else if first.mode() == Some("cluster") {
-            left_out.push("this is one node of a cluster: run the command for each master".into());
         }
+        let is_part = is_single && first.mode() == Some("cluster");
         let all = match &layout {
             Some(layout) if !is_single && layout.has_other_masters() => {
                 drop(first);
@@ -210,6 +215,7 @@ impl Servers {
             all,
             layout,
             left_out,
+            is_part,
         })
     }
 

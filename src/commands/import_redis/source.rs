@@ -89,9 +89,11 @@ impl fmt::Display for Skip {
 }
 
 impl Skip {
-    /// Returns a warning if another run could copy the key.
-    pub(super) const fn warning(&self) -> Option<&'static str> {
+    /// Returns the way to get the key copied by another run, if there is one.
+    pub(super) const fn remedy(&self) -> Option<&'static str> {
         Some(match self {
+            Self::Denied => "the Redis user may not read some keys: allow it %R~*",
+            Self::NoDatabase => "copy a database above 15 by itself, with --to-db",
             Self::Unreadable(_) => "the Redis user may not read collections: allow it +@read",
             Self::Unwritable(_) => {
                 "collections need protocol level 6: finish the upgrade, and copy as a Catena user who may run `catena status`"

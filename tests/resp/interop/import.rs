@@ -72,23 +72,26 @@ fn keys_are_copied_with_their_ttls_and_the_skipped_ones_are_named() {
     assert!(refused.contains("--redis-password-file"), "{refused}");
     let refused = import(&format!("redis://:hunter2@{addr}")).ended(7).stderr;
     assert!(refused.contains("WRONGPASS") && !refused.contains("hunter2"));
+    assert!(refused.contains("the password in the URL"), "{refused}");
     let untrusted = import(&format!("rediss://{tls_addr}")).ended(5).stderr;
     assert!(untrusted.contains("--redis-ca-file"), "{untrusted}");
     let planned = import(&format!("redis://:s3cret@{addr} --dry-run --match [hps]*"));
     assert_eq!(
-        planned.ended(0).text(),
+        planned.ended(1).text(),
         "skipped (value_too_large): db0 huge\nwould copy 2 keys; skipped 1: 1 value_too_large\n"
     );
+    let refused = import(&format!("redis://:s3cret@{addr}")).ended(1).stderr;
+    assert!(refused.contains("3 keys cannot be copied"), "{refused}");
     assert_eq!(catena.run("DBSIZE"), Value::Integer(0));
 
     let copied = import(&format!(
         "rediss://{tls_addr} --redis-password-file {password} --redis-ca-file {ca} \
-         --redis-cert-file {cert} --redis-key-file {key} --output json"
+         --redis-cert-file {cert} --redis-key-file {key} --output json --partial"
     ));
     let mut lines = copied.ended(0).lines();
     let result = lines.pop().expect("a result");
     assert!(
-        result["copied"] == 2508 && result["skipped"] == 3 && result["complete"] == true,
+        result["copied"] == 2508 && result["skipped"] == 3 && result["complete"] == false,
         "{result}"
     );
     lines.sort_by_key(|line| line["reason"].to_string());
@@ -110,13 +113,15 @@ fn keys_are_copied_with_their_ttls_and_the_skipped_ones_are_named() {
     assert_eq!(catena.call(&[&b"GET"[..], b"\xff\r\n"]), Value::bulk(""));
 
     // This user may read some keys, and may not send INFO.
-    let moved = import(&format!("redis://reader:p%40ss@{addr}/3 --to-db 5")).ended(6);
-    assert!(moved.stderr.contains("may not read 2 keys"), "{moved:?}");
+    let line = format!("redis://reader:p%40ss@{addr}/3 --to-db 5");
+    import(&line).ended(7);
+    let moved = import(&format!("{line} --partial")).ended(0);
+    assert!(moved.stderr.contains("may not read some keys"), "{moved:?}");
     assert!(moved.text().ends_with("1 key; skipped 2: 2 denied\n"));
     catena.run("SELECT 5");
     assert_eq!(catena.run("KEYS *"), Value::bulks(&["a"]));
     import(&format!("redis://reader:p%40ss@{addr}/3 --match b")).ended(7);
-    let unproven = import(&format!("redis://reader:p%40ss@{addr}/3 --match a")).ended(0);
+    let unproven = import(&format!("redis://reader:p%40ss@{addr}/3 --match a")).ended(1);
     assert!(
         unproven.stderr.contains("may be incomplete"),
         "{unproven:?}"
@@ -133,6 +138,37 @@ fn keys_are_copied_with_their_ttls_and_the_skipped_ones_are_named() {
     assert!(stale.stderr.contains("REPLICAOF NO ONE"), "{stale:?}");
     catena.run("SELECT 6");
     assert_eq!(catena.run("DBSIZE"), Value::Integer(0));
+}
+
+#[test]
+#[ignore = "slow"]
+fn what_stops_working_is_named_and_no_key_is_lost_to_a_quota() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let Some((_server, addr, mut redis)) = start_redis(dir.path(), "user shop on >pw ~* +@all")
+    else {
+        return;
+    };
+    let library = "#!lua name=mine\nredis.register_function('three', function() return 3 end)";
+    redis.call(&["FUNCTION", "LOAD", library]);
+    for line in ["GEOADD shops 10 50 one", "SETRANGE large 1500000 x", "SAVE"] {
+        assert!(!redis.run(line).is_error(""), "{line}");
+    }
+    let cluster = Cluster::start(&["--nodes", "1", "--masters", "1"]);
+    let import = |flags: &[&str]| {
+        cluster.run(&[&["import-redis", &addr.to_string(), "--output=json"], flags].concat())
+    };
+    let result = import(&["--dry-run"]).ended(0).json();
+    let warnings = result["warnings"].to_string();
+    for part in ["Catena lacks: GEOADD\"", "has functions", "add shop with"] {
+        assert!(warnings.contains(part), "{warnings}");
+    }
+    assert_eq!(result["complete"], true);
+
+    cluster.set_quota("resp/0/ --bytes 1MiB --evict lru");
+    for flags in [&["--dry-run"][..], &[]] {
+        assert!(import(flags).ended(1).stderr.contains("--allow-eviction"));
+    }
+    assert_eq!(cluster.run(&["scan", "--prefix", "resp/0/"]).text(), "");
 }
 
 type Redis = (Daemon, SocketAddr, Connection);
@@ -263,14 +299,14 @@ fn keys_on_a_master_without_slots_are_not_silently_left_out() {
     assert!(failed.stderr.contains("--cluster fix"), "{failed:?}");
     // After a failover, only the receiver knows that the slot is open.
     a.run("CLUSTER SETSLOT 3300 STABLE");
-    let warned = import().ended(0);
+    let warned = import().ended(1);
     assert!(
         warned.stderr.contains("no slot, and has 1 key"),
         "{warned:?}"
     );
     assert_eq!(warned.json()["complete"], false);
     a.run("ACL SETUSER default -cluster|nodes");
-    assert_eq!(import().ended(0).json()["complete"], false);
+    assert_eq!(import().ended(1).json()["complete"], false);
 }
 
 #[test]
@@ -288,7 +324,8 @@ fn a_copy_continues_on_a_new_connection_but_not_on_another_server() {
     let cluster = Cluster::start_with_resp(1);
     // The names of the skipped keys fill the pipe, so the copy waits in the middle of its scan.
     let import_across = |fault: &mut dyn FnMut()| {
-        let mut command = cluster.command(&["import-redis", &format!("redis://app:pw@{addr}")]);
+        let url = format!("redis://app:pw@{addr}");
+        let mut command = cluster.command(&["import-redis", &url, "--partial"]);
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("a process");
         let stdout = child.stdout.as_mut().expect("a pipe");
@@ -304,7 +341,10 @@ fn a_copy_continues_on_a_new_connection_but_not_on_another_server() {
     let (is_ok, stderr) = import_across(&mut || {
         assert_eq!(a.run("CLIENT KILL USER app"), Value::Integer(1));
     });
-    assert!(is_ok && !stderr.contains("incomplete"), "{stderr}");
+    assert!(
+        is_ok && stderr.contains("incomplete: 400 keys cannot be copied\n"),
+        "{stderr}"
+    );
     let mut catena = Connection::open(cluster.resp_addr(1));
     catena.run("SELECT 3");
     assert_eq!(catena.run("DBSIZE"), Value::Integer(2000));

@@ -97,7 +97,7 @@ fn every_type_is_copied_with_its_ttl_and_streams_with_their_groups() {
         &mut catena,
         &["HSET hash old 1", "SET list-large old EX 90000"],
     );
-    let import = |login: &str| {
+    let import = |login: &str, status| {
         let url = format!("redis://{login}{addr}");
         let copied = cluster.run(&[
             "import-redis",
@@ -107,17 +107,18 @@ fn every_type_is_copied_with_its_ttl_and_streams_with_their_groups() {
             "--timeout",
             "120s",
         ]);
-        copied.ended(0).lines().pop().expect("a result")
+        copied.ended(status).lines().pop().expect("a result")
     };
 
-    let result = import("strings:pw@");
+    let result = import("strings:pw@", 1);
     assert!(
         result["skipped_by_reason"]["hash"] == 2 && result["complete"] == false,
         "{result}"
     );
-    let result = import("");
+    // Only the copy reads the elements.
+    let result = import("", 6);
     assert!(
-        result["copied"] == 11 && result["complete"] == true,
+        result["copied"] == 11 && result["complete"] == false,
         "{result}"
     );
     assert_eq!(result["skipped_by_reason"], json!({"value_too_large": 1}));
@@ -168,7 +169,7 @@ fn a_collection_that_changes_between_pages_is_read_again_or_named() {
         let always = import_with_hook(&cluster, (login, addr), read, &mut |_| {
             run_all(&mut redis, &[change])
         });
-        let lines = always.ended(0).lines();
+        let lines = always.ended(1).lines();
         assert_eq!(
             lines[0],
             json!({"database": 0, "key": key, "reason": "changing"})

@@ -32,6 +32,7 @@ use bytes::Bytes;
 
 pub(crate) use self::cancellation::Cancellation;
 pub(crate) use self::streams::restore;
+pub use self::table::has_command;
 pub(crate) use self::table::{VERSION, all, find};
 pub(crate) use self::unsupported::unsupported;
 use crate::keyspace::Database;

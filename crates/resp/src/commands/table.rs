@@ -162,6 +162,12 @@ pub(crate) fn all() -> &'static [Spec] {
     &ALL
 }
 
+/// Returns true if the listener has a command of this name.
+#[must_use]
+pub fn has_command(name: &str) -> bool {
+    find(name.as_bytes()).is_some()
+}
+
 /// Returns the command with this name, in any case.
 pub(crate) fn find(name: &[u8]) -> Option<&'static Spec> {
     if name.len() > NAME_BYTES_MAX {

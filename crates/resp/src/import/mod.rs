@@ -14,7 +14,6 @@ use catena_proto::level::Level;
 use futures::future::{BoxFuture, try_join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use tokio::sync::OnceCell;
 
 use self::part::bytes_of;
 pub use self::part::{Part, PartKind};
@@ -50,17 +49,13 @@ impl From<Error> for ImportError {
 #[derive(Debug)]
 pub struct Importer {
     client: Client,
-    has_collections: OnceCell<bool>,
 }
 
 impl Importer {
     /// Creates an importer that writes through `client`.
     #[must_use]
-    pub fn new(client: Client) -> Self {
-        Self {
-            client,
-            has_collections: OnceCell::new(),
-        }
+    pub const fn new(client: Client) -> Self {
+        Self { client }
     }
 
     /// Returns true if a node reports a protocol level with collections to this user.
@@ -68,25 +63,20 @@ impl Importer {
     /// # Errors
     /// Fails if no node responds.
     pub async fn has_collections(&self) -> Result<bool, Error> {
-        let ask = || async {
-            let nodes = self.client.nodes().into_iter();
-            let mut statuses =
-                FuturesUnordered::from_iter(nodes.map(|node| self.client.node_status(node.node)));
-            let mut result = None;
-            while let Some(status) = statuses.next().await {
-                match status.map(|status| status.config) {
-                    Ok(Some(config)) if config.level >= Level::RELEASE_0_6.get() => {
-                        return Ok(true);
-                    }
-                    Err(error) if error.security().is_none() => {
-                        result = result.or(Some(Err(error)))
-                    }
-                    _ => result = Some(Ok(false)),
+        let nodes = self.client.nodes().into_iter();
+        let mut statuses =
+            FuturesUnordered::from_iter(nodes.map(|node| self.client.node_status(node.node)));
+        let mut result = None;
+        while let Some(status) = statuses.next().await {
+            match status.map(|status| status.config) {
+                Ok(Some(config)) if config.level >= Level::RELEASE_0_6.get() => {
+                    return Ok(true);
                 }
+                Err(error) if error.security().is_none() => result = result.or(Some(Err(error))),
+                _ => result = Some(Ok(false)),
             }
-            result.unwrap_or(Ok(false))
-        };
-        self.has_collections.get_or_try_init(ask).await.copied()
+        }
+        result.unwrap_or(Ok(false))
     }
 
     /// Begins to replace the key in `row`.
