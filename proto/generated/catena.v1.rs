@@ -11029,6 +11029,9 @@ pub struct NodeStatusResponse {
     /// The namespace that the node serves to etcd clients; empty if none, and before catena 0.6.
     #[prost(string, tag = "15")]
     pub etcd_namespace: ::prost::alloc::string::String,
+    /// The largest request that the node accepts from etcd clients; 0 if none, and before catena 0.7.
+    #[prost(uint64, tag = "16")]
+    pub etcd_request_bytes_max: u64,
 }
 impl ::prost::Name for NodeStatusResponse {
     const NAME: &'static str = "NodeStatusResponse";

@@ -93,6 +93,7 @@ server_files! {
         etcd_namespace: Scalar,
         etcd_history: Scalar,
         etcd_txn_ops_max: Scalar,
+        etcd_request_bytes_max: Scalar,
         etcd_version: Scalar,
         plaintext_passwords: Scalar,
         zone: Scalar,

@@ -247,6 +247,21 @@ async fn with_root(secure: &Secure) -> (Port, Port) {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn a_login_that_gets_no_turn_has_the_code_that_clients_retry() {
+    let secure = Secure::start();
+    with_root(&secure).await;
+    let anonymous = Port::at(secure.addr, &secure.anonymous);
+    // A user's attempts take turns, at most 100 a second, and each waits for 5 s.
+    let logins = (0..600).map(|no| anonymous.call(login("root", &format!("guess {no}"))));
+    let results = futures::future::join_all(logins).await;
+    let mut codes = Vec::from_iter(results.into_iter().map(|it| it.expect_err("a guess").0));
+    codes.retain(|code| *code != Code::InvalidArgument);
+    codes.dedup();
+    assert_eq!(codes, [Code::Unavailable]);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn the_masters_limit_the_changes_of_a_root_but_no_removal() {
     if skips_long_check() {
         return;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use catena_proto::ids::{ClusterId, NodeId};
 use catena_proto::internal::{ETCD_NAMESPACE_BYTES_MAX, is_etcd_namespace};
 use catena_proto::level::Level;
+use catena_proto::wire::RecordedOperation;
 
 /// The settings of one listener.
 #[derive(Clone, Debug)]
@@ -32,8 +33,12 @@ pub struct Config {
     pub scale_to_memory: fn(usize) -> usize,
     /// Maximum comparisons of a transaction, and operations in each of its branches.
     pub txn_ops_max: usize,
+    /// Maximum size of a request.
+    pub request_bytes_max: usize,
     /// The source of the cluster's protocol level.
     pub level: Arc<dyn LevelSource>,
+    /// The node's record of range deletes.
+    pub recorder: Arc<dyn Recorder>,
     /// True if every deletion writes tombstones (K17), whose values are then moved only on demand.
     /// Tests thus reach that state with small requests.
     pub defers_all_deletions: bool,
@@ -95,6 +100,12 @@ impl FromStr for Version {
 pub trait LevelSource: std::fmt::Debug + Send + Sync {
     /// Returns a level that every process of the cluster supports.
     fn level(&self) -> Level;
+}
+
+/// A record of operations, from which an operator learns the time to restore.
+pub trait Recorder: std::fmt::Debug + Send + Sync {
+    /// Adds an operation that has ended.
+    fn record(&self, operation: RecordedOperation);
 }
 
 /// A deliberate bug that a checker must catch.

@@ -5,7 +5,7 @@ use catena_client::Cause;
 use catena_client::internal::CauseDetail;
 use tonic::{Code, Status};
 
-use crate::limits::{KEY_BYTES_MAX, MESSAGE_BYTES_MAX};
+use crate::limits::KEY_BYTES_MAX;
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -43,8 +43,8 @@ pub(crate) enum Error {
     LeaseTtlTooLarge,
     #[error("etcdserver: request is too large")]
     RequestTooLarge,
-    #[error("grpc: received message larger than max ({0} vs. {MESSAGE_BYTES_MAX})")]
-    MessageTooLarge(usize),
+    #[error("grpc: received message larger than max ({0} vs. {1})")]
+    MessageTooLarge(usize, usize),
     #[error("etcdserver: too many requests")]
     TooManyRequests,
     #[error("etcdserver: no leader")]
@@ -154,7 +154,7 @@ impl Error {
                 Code::OutOfRange
             }
             Self::NoSpace
-            | Self::MessageTooLarge(_)
+            | Self::MessageTooLarge(..)
             | Self::TooManyRequests
             | Self::ResponseTooLarge(_)
             | Self::RangeTooLarge

@@ -48,12 +48,13 @@ pub mod internal {
         Account, AccountChanger, AccountCheck, Authenticator, Caller, ChangeError, Credentials,
         Need,
     };
-    pub use crate::config::{Config, LevelSource, Mutant, Version, parse_namespace};
+    pub use crate::config::{Config, LevelSource, Mutant, Recorder, Version, parse_namespace};
     pub use crate::copies::{DeletedValues, Deletions, finish_deletions};
     pub use crate::limits::{
-        CONNECTION_WINDOW_BYTES, REVISION_KEYS_MAX, STREAM_WINDOW_BYTES, TXN_OPS_DEFAULT,
+        CONNECTION_WINDOW_BYTES, REQUEST_BYTES_DEFAULT, REQUEST_BYTES_MAX, REVISION_KEYS_MAX,
+        STREAM_WINDOW_BYTES, TXN_OPS_DEFAULT,
     };
-    pub use crate::rows::{is_ephemeral_row, namespace_divided_by};
+    pub use crate::rows::{is_ephemeral_row, namespace_divided_by, row_of_key};
     pub use crate::server::{Connect, Server};
     pub use crate::store::mark_raised;
 

@@ -5,10 +5,12 @@ use std::time::Duration;
 /// Maximum length of a key. A row's key has 4,096 bytes, and that of a replaced value also holds the
 /// namespace and a revision.
 pub(crate) const KEY_BYTES_MAX: usize = 4000;
-/// Maximum size of a request, as in etcd. Watch responses are fragmented at the same size.
-pub(crate) const REQUEST_BYTES_MAX: usize = 1536 << 10;
-/// Size from which etcd refuses a request without reading it, with another error.
-pub(crate) const MESSAGE_BYTES_MAX: usize = 2 << 20;
+/// Default for the size of a request, as in etcd. Watch responses are fragmented at this size.
+pub const REQUEST_BYTES_DEFAULT: usize = 1536 << 10;
+/// The highest limit on the size of a request. A revision holds a value and the one that it replaces.
+pub const REQUEST_BYTES_MAX: usize = 3584 << 10;
+/// The excess from which etcd refuses a request without reading it, with another error.
+pub(crate) const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
 /// Maximum size of a request on a stream, which holds two keys at most.
 pub(crate) const STREAM_REQUEST_BYTES_MAX: usize = 32 << 10;
 /// Default for the comparisons of a transaction, and the operations in each branch, as in etcd.

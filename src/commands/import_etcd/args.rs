@@ -57,12 +57,16 @@ pub(crate) struct Args {
     /// Delete the keys of an import that has not finished, and open the empty namespace
     #[arg(long, group = "step")]
     pub(super) cancel: bool,
-    /// Only check that the namespace is empty, and that the keys and users fit
+    /// Only make the checks that precede an import, such as that the keys and users fit
     #[arg(long, group = "step")]
     pub(super) dry_run: bool,
-    /// Time for which etcd must have no write and no renewal in the last step
-    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = arguments::duration)]
-    pub(super) quiet_time: Duration,
+    /// Time for which etcd must have no write and no renewal in the last step [default: a third
+    /// of the longest TTL of a lease, from 1s to 30s; 1s after --follow]
+    #[arg(long, value_name = "DURATION", value_parser = arguments::duration)]
+    pub(super) quiet_time: Option<Duration>,
+    /// Copy an etcd that demands credentials into a cluster that does not
+    #[arg(long)]
+    pub(super) allow_open: bool,
     /// The users and roles to bring; those that exist are never changed
     #[arg(long, value_name = "WHICH", value_enum, default_value_t)]
     pub(super) users: Users,
@@ -75,7 +79,7 @@ pub(crate) struct Args {
     /// Client certificate for etcd
     #[arg(long, value_name = "FILE", value_parser = arguments::path(), help_heading = HEADING,
           requires = "etcd_key_file")]
-    etcd_cert_file: Option<PathBuf>,
+    pub(super) etcd_cert_file: Option<PathBuf>,
     /// Private key of that certificate
     #[arg(long, value_name = "FILE", value_parser = arguments::path(), help_heading = HEADING,
           requires = "etcd_cert_file")]

@@ -3,13 +3,18 @@
 use std::collections::BTreeSet;
 
 use catena_client::admin::ClusterView;
-use catena_etcd::internal::import::Size;
+use catena_etcd::internal::REQUEST_BYTES_DEFAULT;
+use catena_proto::internal::VERSION_MARGIN;
 use catena_proto::level::Level;
+use catena_proto::limits::VERSION_FLOOR_MAX;
 use catena_proto::wire::NodeStatusResponse;
+use catena_security::AuthMode;
+use futures::{StreamExt, stream};
 
 use super::NAME;
+use crate::cli::Global;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::output::{format_bytes, printable};
+use crate::commands::admin::cluster::REQUESTS_IN_FLIGHT_MAX;
 
 fn statuses(view: &ClusterView) -> impl Iterator<Item = &NodeStatusResponse> {
     view.nodes.values().flat_map(|node| &node.status)
@@ -44,15 +49,50 @@ pub(super) fn index_bytes_max(view: &ClusterView) -> u64 {
     budgets.filter(|bytes| *bytes > 0).min().unwrap_or(u64::MAX)
 }
 
-/// Checks that keys of this size fit into each quota on the namespace with this `prefix`.
-pub(super) fn check_quotas(view: &ClusterView, prefix: &[u8], size: Size) -> Result<(), Failure> {
-    let quotas = view.config.quotas.iter().flat_map(|table| &table.prefixes);
-    let mut quotas = quotas.filter(|quota| prefix.starts_with(&quota.prefix));
-    let Some(quota) = quotas.find(|quota| quota.bytes.is_some_and(|max| max < size.bytes)) else {
+/// Returns the largest request that every listener of `namespace` accepts.
+pub(super) fn request_bytes_max(view: &ClusterView, namespace: &str) -> usize {
+    let listeners = statuses(view).filter(|status| status.etcd_namespace == namespace);
+    let least = listeners.map(|status| status.etcd_request_bytes_max).min();
+    let least = least.and_then(|bytes| usize::try_from(bytes).ok());
+    least.unwrap_or(0).max(REQUEST_BYTES_DEFAULT)
+}
+
+/// Checks that versions can continue above etcd's `revision`.
+pub(super) fn check_revision(revision: i64) -> Result<(), Failure> {
+    let revision_max = VERSION_FLOOR_MAX - VERSION_MARGIN;
+    if revision.cast_unsigned() <= revision_max {
         return Ok(());
-    };
-    let (bytes, prefix) = (format_bytes(size.bytes), printable(&quota.prefix));
-    let why = format!("etcd's keys and values have {bytes}, more than the quota of {prefix}");
-    let help = "raise it with `catena quota set`, or copy fewer keys with --prefix";
+    }
+    let why =
+        format!("etcd is at revision {revision}; Catena can continue from {revision_max} at most");
+    let help = "copy the keys without their revisions, with `etcdctl make-mirror`";
     Err(Failure::new(Exit::Failed, "too_large", NAME, why, help))
+}
+
+/// Checks that every node that responds refuses callers without credentials.
+pub(super) async fn check_closed(view: &ClusterView, global: &Global) -> Result<(), Failure> {
+    let connector = &global.connector()?;
+    let nodes = view.nodes.iter().filter(|(_, node)| node.status.is_ok());
+    let asked = nodes.map(|(id, node)| async move {
+        (
+            id,
+            connector
+                .security_status_at(&node.info.addr, global.timeout)
+                .await,
+        )
+    });
+    let mut replies = stream::iter(asked).buffered(REQUESTS_IN_FLIGHT_MAX);
+    while let Some((id, status)) = replies.next().await {
+        let auth = status.map_err(|error| Failure::read(NAME, &error))?.auth;
+        if auth != AuthMode::Enforce.name() {
+            let why = format!(
+                "etcd demands credentials, and node {id} has `auth = \"{auth}\"`, so anyone could \
+                 read and change the copy"
+            );
+            let help = "secure the cluster as docs/operations/security.md describes, or pass \
+                        --allow-open";
+            return Err(Failure::new(Exit::Failed, "refused", NAME, why, help));
+        }
+    }
+    Ok(())
 }

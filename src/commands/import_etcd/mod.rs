@@ -15,7 +15,7 @@ use catena_client::admin::restore::raise_versions_in;
 use catena_client::{Client, Options, Seq};
 use catena_daemon::clock::wall_ms;
 use catena_etcd::internal::import::{
-    Import, ImportError, Imported, Progress, Source, Stage, Target,
+    Import, ImportError, Imported, LastStep, Progress, Source, Stage, Target,
 };
 use catena_proto::internal::VERSION_MARGIN;
 
@@ -24,6 +24,7 @@ use self::report::ProgressDisplay;
 use self::users::{NewUsers, read_passwords};
 use super::admin::cluster;
 use super::admin::version_floor::VersionFloor;
+use super::data::room::{EvictionArgs, Room};
 use crate::cli::Global;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, warn};
@@ -65,7 +66,7 @@ pub(super) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
 impl Run<'_> {
     async fn step(&self, output: &mut Output) -> Result<(), Failure> {
         let args = self.args;
-        let stage = self.target.stage().await.map_err(failure)?;
+        let stage = self.target.stage().await?;
         match stage {
             Stage::Importing if args.cancel => {
                 let canceled = self.target.cancel().await;
@@ -83,11 +84,11 @@ impl Run<'_> {
             )),
             Stage::Finished(imported) if args.finish => self.confirm(&imported, output).await,
             Stage::Importing => {
-                let prefix = self.target.prefix().await.map_err(failure)?;
+                let prefix = self.target.prefix().await?;
                 self.import(Some(prefix), output).await
             }
             _ if args.cancel || args.finish => Err(failure(ImportError::NotImporting)),
-            _ if self.target.is_empty().await.map_err(failure)? => self.import(None, output).await,
+            _ if self.target.is_empty().await? => self.import(None, output).await,
             _ => Err(failure(ImportError::NotEmpty)),
         }
     }
@@ -105,8 +106,12 @@ impl Run<'_> {
         let (passwords, is_new) = (read_passwords(args)?, running.is_none());
         let prefix = args.prefix.clone().map(Bytes::from).or(running);
         let prefix = prefix.unwrap_or_default();
-        let (source, view) = tokio::try_join!(self.connect(&prefix), cluster::poll(global))?;
+        let (mut source, view) = tokio::try_join!(self.connect(&prefix), cluster::poll(global))?;
         cluster_checks::check_ready(&view, &args.namespace)?;
+        if !args.allow_open && (source.has_login() || args.etcd_cert_file.is_some()) {
+            cluster_checks::check_closed(&view, global).await?;
+        }
+        source.request_bytes_max = cluster_checks::request_bytes_max(&view, &args.namespace);
         let index_bytes_max = cluster_checks::index_bytes_max(&view);
         let users = NewUsers::plan(
             (args, global),
@@ -126,34 +131,43 @@ impl Run<'_> {
             prefix,
             report: &mut |progress| display.show(progress),
         };
-        if args.dry_run {
-            if !is_new {
-                warn(
-                    "the namespace has an import that has not finished, and refuses clients",
-                    is_json,
-                );
-            }
-            let size = import.measure(index_bytes_max).await.map_err(failure)?;
-            cluster_checks::check_quotas(&view, &self.target.range().start, size)?;
-            if let Some(users) = users {
-                users.add(args, global, is_json).await?;
-            }
-            let urls = source.client_urls().await.map_err(failure)?;
-            drop(display);
-            return report::size(output, size, &urls);
-        }
-        let revision = source.revision().await.map_err(failure)?;
-        let floor = VersionFloor::above(Seq::new(revision.cast_unsigned()), wall_ms());
-        if is_new {
-            let size = import.measure(index_bytes_max).await.map_err(failure)?;
-            cluster_checks::check_quotas(&view, &self.target.range().start, size)?;
+        let revision = source.revision().await?;
+        cluster_checks::check_revision(revision)?;
+        let mut size = None;
+        if is_new || args.dry_run {
+            let mut room = Room::of(NAME, view.config.clone(), EvictionArgs::default())?;
+            let measuring = import.measure(index_bytes_max, |row, bytes| room.add(row, bytes));
+            size = Some(measuring.await?);
+            room.check(NAME, global, is_new).await?;
             // A raise to the first position changes nothing, and fails unless the user is an admin.
             let range = self.target.range();
             let probe = raise_versions_in(self.client, &range, Seq::new(1));
             probe.await.map_err(|error| Failure::write(NAME, &error))?;
         }
+        let add_users = async {
+            match users {
+                Some(users) => users.add(args, global, is_json).await,
+                None => Ok(()),
+            }
+        };
+        if let Some(size) = size.filter(|_| args.dry_run) {
+            if !is_new {
+                let why = "the namespace has an import that has not finished, and refuses clients";
+                warn(why, is_json);
+            }
+            add_users.await?;
+            let urls = source.client_urls().await?;
+            drop(display);
+            return report::size(output, size, &urls);
+        }
+        let floor = VersionFloor::above(Seq::new(revision.cast_unsigned()), wall_ms());
+        let mut step = LastStep {
+            quiet_time: args.quiet_time,
+            index_bytes_max,
+            unjudged_leases: Vec::new(),
+        };
         let began = Instant::now();
-        let position = import.begin(args.follow).await.map_err(failure)?;
+        let position = import.begin(args.follow).await?;
         let copying = async {
             if position.get() < revision.cast_unsigned() + VERSION_MARGIN / 2 {
                 let raised = floor.raise(self.client, &self.target.range()).await;
@@ -163,17 +177,14 @@ impl Run<'_> {
                     .into_iter()
                     .for_each(|text| warn(text, is_json));
             }
-            if let Some(users) = users {
-                users.add(args, global, is_json).await?;
-            }
             if args.follow {
+                add_users.await?;
                 return import.follow().await.map_err(failure);
             }
             if !args.finish {
-                import.copy().await.map_err(failure)?;
+                import.copy().await?;
             }
-            let finished = import.finish(args.quiet_time, index_bytes_max).await;
-            finished.map_err(failure)
+            import.finish(&mut step, add_users).await
         };
         let imported = Box::pin(copying).await.map_err(unfinished)?;
         display.show(Progress::Loading(imported.keys));
@@ -193,7 +204,7 @@ impl Run<'_> {
             );
         }
         drop(display);
-        report::finished(output, &imported)
+        report::finished(output, &imported, &step.unjudged_leases)
     }
 
     /// Repeats the result of the last step, whose outcome may have been unknown.
@@ -201,7 +212,7 @@ impl Run<'_> {
         let source = self.connect(&imported.prefix).await?;
         let prefix = self.args.prefix.as_ref().map(String::as_bytes);
         let checked = imported.check_source(&source, prefix.unwrap_or(&imported.prefix));
-        checked.map_err(failure)?;
+        checked?;
         let mut is_outdated = false;
         let stop_at_first = |_| {
             is_outdated = true;
@@ -220,8 +231,8 @@ impl Run<'_> {
                 help,
             ));
         }
-        searched.map_err(failure)?;
-        report::finished(output, imported)
+        searched?;
+        report::finished(output, imported, &[])
     }
 
     async fn check(&self, imported: &Imported, output: &mut Output) -> Result<(), Failure> {
@@ -232,10 +243,7 @@ impl Run<'_> {
             printed = report::later_write(output, &write);
             printed.is_ok()
         };
-        let later = imported
-            .later_writes(&source, print)
-            .await
-            .map_err(failure)?;
+        let later = imported.later_writes(&source, print).await?;
         let printed = printed.and_then(|()| report::checked(output, &later, writes));
         if writes == 0 && later.renewed_leases.is_empty() {
             return printed;
@@ -268,6 +276,12 @@ fn unfinished(failure: Failure) -> Failure {
         help,
         retryable: false,
         ..failure
+    }
+}
+
+impl From<ImportError> for Failure {
+    fn from(error: ImportError) -> Self {
+        failure(error)
     }
 }
 
@@ -306,6 +320,12 @@ fn failure(error: ImportError) -> Failure {
             Exit::Failed,
             "too_large",
             "delete that key in etcd, or leave it out with --prefix",
+        ),
+        ImportError::PutTooLarge(..) => (
+            Exit::Failed,
+            "too_large",
+            "raise `etcd_request_bytes_max` on every node, to 3584KiB at most, or leave that key out \
+             with --prefix",
         ),
         ImportError::IndexTooLarge(_) => (
             Exit::Failed,

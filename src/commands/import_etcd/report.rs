@@ -7,10 +7,12 @@ use indicatif::{ProgressBar, ProgressFinish};
 use serde_json::json;
 
 use crate::cli::exit::Failure;
-use crate::cli::output::{JsonBytes, Output, format_bytes, format_keys, note, printable};
+use crate::cli::output::{JsonBytes, Output, format_bytes, format_keys, note, printable, warn};
 
 /// Interval between lines of progress where stderr is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(2);
+/// The most leases that a warning names. The JSON result has all.
+const NAMED_LEASES_MAX: usize = 20;
 
 /// The display of the progress on stderr: a spinner on a terminal, and otherwise lines.
 pub(super) struct ProgressDisplay {
@@ -37,6 +39,7 @@ impl ProgressDisplay {
             Progress::Finishing(keys) => ("comparing", Some(keys)),
             Progress::Loading(keys) => ("loading", Some(keys)),
             Progress::Following { .. } => ("following", None),
+            Progress::Watching(time) => return self.show_watching(time.as_secs()),
         };
         let (detail, line) = if let Progress::Following { revision, lag } = progress {
             let behind = lag.map(|lag| format!(", {lag} behind"));
@@ -63,6 +66,19 @@ impl ProgressDisplay {
                 format!("{step}: {detail}\n")
             });
         }
+    }
+
+    fn show_watching(&self, seconds: u64) {
+        self.bar.suspend(|| {
+            note(&if self.is_json {
+                format!(
+                    "{}\n",
+                    json!({"type": "progress", "step": "watching", "seconds": seconds})
+                )
+            } else {
+                format!("watching: etcd must have no write and no renewal for {seconds} s\n")
+            });
+        });
     }
 }
 
@@ -95,14 +111,34 @@ pub(super) fn size(output: &mut Output, size: Size, urls: &[String]) -> Result<(
     print(output, &line, &text)
 }
 
-pub(super) fn finished(output: &mut Output, imported: &Imported) -> Result<(), Failure> {
+pub(super) fn finished(
+    output: &mut Output,
+    imported: &Imported,
+    unjudged: &[i64],
+) -> Result<(), Failure> {
+    let unjudged = Vec::from_iter(unjudged.iter().map(|id| format!("{id:016x}")));
+    if !unjudged.is_empty() {
+        let named = unjudged[..unjudged.len().min(NAMED_LEASES_MAX)].join(", ");
+        let why = format!(
+            "{} of the leases last too long to show whether a client still renews them in etcd, such \
+             as {named}: run --check after a third of their TTL",
+            unjudged.len()
+        );
+        warn(&why, output.is_json());
+    }
     let Imported {
         keys,
         leases,
         revision,
         ..
     } = imported;
-    let line = json!({"complete": true, "keys": keys, "leases": leases, "revision": revision});
+    let line = json!({
+        "complete": true,
+        "keys": keys,
+        "leases": leases,
+        "revision": revision,
+        "unjudged_leases": unjudged,
+    });
     let (keys, noun) = (
         format_keys(*keys),
         if *leases == 1 { "lease" } else { "leases" },

@@ -105,7 +105,7 @@ impl NewUsers {
                 return Failure::read(NAME, &error);
             }
             let help = "secure the cluster as docs/operations/security.md describes, or pass \
-                        --users none to let anyone use the keys";
+                        --users none --allow-open to let anyone use the keys";
             refused(
                 "etcd has users, and this cluster has no TLS, which users need",
                 help,

@@ -4,7 +4,10 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
-use catena_etcd::internal::{REVISION_KEYS_MAX, TXN_OPS_DEFAULT, Version, parse_namespace};
+use catena_etcd::internal::{
+    REQUEST_BYTES_DEFAULT, REQUEST_BYTES_MAX, REVISION_KEYS_MAX, TXN_OPS_DEFAULT, Version,
+    parse_namespace,
+};
 use catena_input::{address, quantity};
 use catena_proto::internal::accounts::ETCD_NAMESPACE_DEFAULT;
 
@@ -12,7 +15,6 @@ use super::process::{key, listen_key};
 use crate::cli::exit::Failure;
 use crate::config::schema::NodeFile;
 
-/// The namespace of a listener that names none.
 /// The shortest history. The listener compacts at most once a second.
 const HISTORY_MIN: Duration = Duration::from_secs(1);
 
@@ -42,6 +44,10 @@ pub(super) struct EtcdFlags {
     /// 1 to 20000 [default: 128]
     #[arg(long, env = "CATENA_ETCD_TXN_OPS_MAX", value_name = "COUNT", value_parser = txn_ops)]
     etcd_txn_ops_max: Option<usize>,
+    /// Maximum size of an etcd request, like etcd's --max-request-bytes; at most 3584KiB [default
+    /// and minimum: 1536KiB]
+    #[arg(long, env = "CATENA_ETCD_REQUEST_BYTES_MAX", value_name = "SIZE", value_parser = request_bytes)]
+    etcd_request_bytes_max: Option<usize>,
     /// Run without etcd clients if their port is not free
     #[arg(long, hide = true)]
     etcd_optional: bool,
@@ -58,6 +64,7 @@ pub(crate) struct EtcdStartup {
     pub(crate) history: Option<Duration>,
     pub(crate) version: Version,
     pub(crate) txn_ops_max: usize,
+    pub(crate) request_bytes_max: usize,
     /// True if the node also starts when it cannot listen.
     pub(crate) is_optional: bool,
 }
@@ -100,6 +107,19 @@ fn txn_ops(text: &str) -> Result<usize, String> {
     })
 }
 
+fn request_bytes(text: &str) -> Result<usize, String> {
+    let (least, most) = (REQUEST_BYTES_DEFAULT, REQUEST_BYTES_MAX);
+    let bytes = usize::try_from(quantity::size(text)?).ok();
+    let bytes = bytes.filter(|bytes| (least..=most).contains(bytes));
+    bytes.ok_or_else(|| {
+        format!(
+            "`{text}` is not from {}KiB to {}KiB",
+            least >> 10,
+            most >> 10
+        )
+    })
+}
+
 impl EtcdFlags {
     /// Merges the flags over the file. Returns `None` if the listener is off.
     pub(super) fn resolve(self, file: &mut NodeFile) -> Result<Option<EtcdStartup>, Failure> {
@@ -125,6 +145,11 @@ impl EtcdFlags {
         })?;
         let ops_max = file.etcd_txn_ops_max.take();
         let ops_max = key("etcd_txn_ops_max", self.etcd_txn_ops_max, ops_max, txn_ops)?;
+        let (flag, in_file) = (
+            self.etcd_request_bytes_max,
+            file.etcd_request_bytes_max.take(),
+        );
+        let bytes_max = key("etcd_request_bytes_max", flag, in_file, request_bytes)?;
         Ok(listen.map(|listen| EtcdStartup {
             listen,
             advertise,
@@ -132,6 +157,7 @@ impl EtcdFlags {
             history: history.filter(|history| !history.is_zero()),
             version: version.unwrap_or_default(),
             txn_ops_max: ops_max.unwrap_or(TXN_OPS_DEFAULT),
+            request_bytes_max: bytes_max.unwrap_or(REQUEST_BYTES_DEFAULT),
             is_optional: self.etcd_optional,
         }))
     }

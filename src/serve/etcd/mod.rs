@@ -11,10 +11,11 @@ use catena_chainnode::internal::{EtcdHandle, MetricsPage, scale_to_memory};
 use catena_chainnode::runtime::{LocalPipes, RunningNode, TESTING, default_memory_budget};
 use catena_daemon::essential;
 use catena_etcd::internal::{
-    CONNECTION_WINDOW_BYTES, Config, Connect, LevelSource, STREAM_WINDOW_BYTES, Server,
+    CONNECTION_WINDOW_BYTES, Config, Connect, LevelSource, Recorder, STREAM_WINDOW_BYTES, Server,
 };
 use catena_proto::access::Identity;
 use catena_proto::level::Level;
+use catena_proto::wire::RecordedOperation;
 use catena_security::{Security, TlsMode};
 use catena_transport::internal::{Credentials, EtcdLimits, EtcdService, PortState, serve_etcd};
 use catena_transport::open_files_max;
@@ -51,7 +52,27 @@ pub(super) struct BoundListener {
     socket: TcpListener,
     limits: EtcdLimits,
     connect: Connect,
+    request_bytes_max: usize,
+    recorder: Arc<NodeRecorder>,
     service: Arc<Service>,
+}
+
+/// The node's record of operations, once the node has started.
+#[derive(Default)]
+struct NodeRecorder(OnceLock<Box<dyn Fn(RecordedOperation) + Send + Sync>>);
+
+impl std::fmt::Debug for NodeRecorder {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("NodeRecorder")
+    }
+}
+
+impl Recorder for NodeRecorder {
+    fn record(&self, operation: RecordedOperation) {
+        if let Some(record) = self.0.get() {
+            record(operation);
+        }
+    }
 }
 
 /// A listener that accepts connections.
@@ -110,6 +131,7 @@ impl BoundListener {
         };
         let memory_bytes = start.memory_budget.unwrap_or_else(default_memory_budget);
         let mutant = std::env::var("CATENA_TESTING_ETCD_MUTANT").ok();
+        let recorder = Arc::<NodeRecorder>::default();
         let server = Server::new(Config {
             cluster: start.common.cluster,
             node: start.node,
@@ -120,6 +142,8 @@ impl BoundListener {
             history: etcd.history,
             index_bytes_max: usize::try_from(memory_bytes).unwrap_or(usize::MAX),
             txn_ops_max: etcd.txn_ops_max,
+            request_bytes_max: etcd.request_bytes_max,
+            recorder: Arc::<NodeRecorder>::clone(&recorder),
             scale_to_memory,
             level: Arc::new(cluster.clone()),
             defers_all_deletions: TESTING
@@ -139,6 +163,8 @@ impl BoundListener {
                 accepts_plaintext_passwords: start.plaintext_passwords,
             },
             connect: Box::new(connect),
+            request_bytes_max: etcd.request_bytes_max,
+            recorder,
             service: Arc::new(Service {
                 server,
                 security: security.clone(),
@@ -156,6 +182,7 @@ impl BoundListener {
     pub(super) fn handle(&self) -> EtcdHandle {
         EtcdHandle {
             namespace: self.service.namespace.to_string(),
+            request_bytes_max: self.request_bytes_max as u64,
             state: self.service.server.state(),
         }
     }
@@ -177,6 +204,7 @@ impl BoundListener {
     ) -> RunningListener {
         let service = self.service;
         service.changer.0.get_or_init(|| node.relay());
+        self.recorder.0.get_or_init(|| Box::new(node.recorder()));
         service.metrics.get_or_init(|| node.metrics_page());
         let (served, state) = (Arc::clone(&service), service.state.subscribe());
         let accepting = serve_etcd(self.socket, self.limits, &service.security, served, state);

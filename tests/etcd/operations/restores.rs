@@ -6,13 +6,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use catena_daemon::clock::wall_ms;
+use catena_etcd::internal::wire::request_op::Request;
 use catena_proto::internal::RESTORE_KEY;
 use catena_testkit::{eventually, eventually_some, require, wait_until};
 
 use super::{DEFER, LEASE, Seen, TTL, assert_lease_lives, assert_writable, rows};
 use crate::etcd::port::{COMPACTED, Port, address, revision, value_of};
 use crate::etcd::requests::{
-    compact, delete, get, get_at, grant, put, put_leased, time_to_live, watch,
+    compact, delete, get, get_at, grant, put, put_leased, time_to_live, txn, watch,
 };
 use crate::harness::{Cluster, catena, run};
 use crate::security::client::Credentials;
@@ -212,6 +213,58 @@ async fn the_listeners_refuse_clients_until_a_restore_has_finished() {
 }
 
 #[tokio::test]
+async fn a_deleted_prefix_has_an_event_and_comes_back_by_its_own_name() {
+    let source = Source::start();
+    let (cluster, port) = (&source.cluster, Port::of(&source.cluster, 1).await);
+    source.restorable_time();
+    port.fill("/app/", 3, 0).await;
+    port.fill("/other/", 3, 0).await;
+    port.put("/single", "1").await;
+    // A restore does not divide a millisecond.
+    source.restorable_time();
+    for keys in ["/single", "/nothing/*", "/app/*"] {
+        port.ok(delete(keys)).await;
+    }
+    port.ok(txn([Request::RequestDeleteRange(delete("/other/*"))]))
+        .await;
+    let mut events = Vec::new();
+    wait_until("both deletes have events", || {
+        events = cluster.run(&["events", "--output", "json"]).lines();
+        events.retain(|event| event["action"] == "delete-range");
+        events.len() >= 2
+    });
+    events.sort_by_key(|event| event["subject"].to_string());
+    let subjects = ["/app/", "/other/"].map(|prefix| format!("prefix etcd/default/k/{prefix}"));
+    assert!(
+        events.iter().map(|event| &event["subject"]).eq(&subjects),
+        "{events:?}"
+    );
+    source.restorable_time();
+    let at = events[0]["at"].as_str().expect("a time");
+    let native = [
+        "backup",
+        "restore",
+        &source.store,
+        "--to",
+        at,
+        "--prefix",
+        "/app/",
+    ];
+    assert!(
+        cluster
+            .run(&native)
+            .ended(3)
+            .stderr
+            .contains("--etcd-prefix")
+    );
+    source.restore(cluster, at, &["--etcd-prefix", "/app/"]);
+    eventually("the keys are back", async || {
+        port.call(get("*")).await.is_ok_and(|all| all.count == 3)
+    })
+    .await;
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn keys_that_are_put_back_or_imported_get_new_revisions() {
     let source = Source::start();
@@ -327,12 +380,16 @@ async fn the_unmoved_values_in_a_copy_neither_come_back_nor_replace_a_key() {
     let path = dir.path().join("part.jsonl").display().to_string();
     for prefix in ["etcd/default/", "etcd/default/k/"] {
         for (time, expected) in [(&unmoved.before.0, 3), (time, 0)] {
-            let flags = ["--prefix", prefix, "--to-file", &path];
+            let flags = ["--prefix", prefix, "--partial", "--to-file", &path];
             source.restore(&source.cluster, time, &flags);
             let rows = std::fs::read_to_string(&path).expect("a file");
             assert_eq!(rows.matches("/app/").count(), expected, "{prefix}: {rows}");
             let command = ["backup", "restore", &source.store, "--to", time];
-            let dry_run = [&command[..], &["--prefix", prefix, "--dry-run"]].concat();
+            let dry_run = [
+                &command[..],
+                &["--prefix", prefix, "--partial", "--dry-run"],
+            ]
+            .concat();
             let keys = rows.matches("{\"key\":").count();
             assert_eq!(source.cluster.json(&dry_run)["keys"], keys, "{prefix}");
         }
@@ -344,7 +401,11 @@ async fn the_unmoved_values_in_a_copy_neither_come_back_nor_replace_a_key() {
         assert_eq!(port.once_served(get("*")).await.kvs[0].value, "new");
     };
     for prefix in ["etcd/default/", "etcd/default/k/app/"] {
-        source.restore(&source.cluster, time, &["--prefix", prefix, "--overwrite"]);
+        source.restore(
+            &source.cluster,
+            time,
+            &["--prefix", prefix, "--partial", "--overwrite"],
+        );
         assert_unchanged().await;
     }
     source.cluster.run(&["import", file]).ended(0);

@@ -44,7 +44,6 @@ pub(crate) struct AdminService {
     pub(crate) ctx: Arc<AdminContext>,
     /// The master addresses that the node was started with.
     pub(crate) masters: Vec<String>,
-    pub(crate) etcd_namespace: Option<String>,
 }
 
 #[tonic::async_trait]
@@ -89,6 +88,7 @@ impl wire::admin_server::Admin for AdminService {
         });
         let alarms = fenced.chain(others).collect();
         let uptime = clock::now().since(ctx.lifecycle.started);
+        let etcd = ctx.lifecycle.etcd.as_ref();
         let mut response = Response::new(wire::NodeStatusResponse {
             cluster_id: Bytes::copy_from_slice(&ctx.identity.cluster.to_bytes()),
             node_id: ctx.identity.node.get(),
@@ -103,7 +103,8 @@ impl wire::admin_server::Admin for AdminService {
             masters: self.masters.clone(),
             settings_version: ctx.settings.get().version.get(),
             usage: Some(usage(ctx)),
-            etcd_namespace: self.etcd_namespace.clone().unwrap_or_default(),
+            etcd_namespace: etcd.map(|it| it.namespace.clone()).unwrap_or_default(),
+            etcd_request_bytes_max: etcd.map_or(0, |it| it.request_bytes_max),
             backup: Some(
                 ctx.backup
                     .as_deref()

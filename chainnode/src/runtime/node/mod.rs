@@ -18,6 +18,7 @@ use catena_daemon::essential;
 use catena_proto::ids::{ClusterId, NodeId};
 use catena_proto::internal::node_quotas::NodeQuotas;
 use catena_proto::level::{Level, ProtocolRange};
+use catena_proto::wire::RecordedOperation;
 use catena_snapshots::{SnapshotStore, StoreError};
 use catena_wal::LogError;
 use futures::future::BoxFuture;
@@ -39,6 +40,7 @@ use crate::runtime::control::leader_relay::Relay;
 use crate::runtime::peer::sentinels::{ProbeHandler, Prober};
 use crate::runtime::quota::QuotaState;
 use crate::runtime::server::pipe::LocalPipes;
+use crate::runtime::state::audit::{AuditTrail, Stage};
 use crate::runtime::state::lifecycle::{EtcdHandle, Fatal};
 use crate::runtime::state::topology::Topology;
 use crate::runtime::state::work::Work;
@@ -180,6 +182,7 @@ pub struct RunningNode {
     prober: Arc<Prober>,
     quotas: Arc<QuotaState>,
     relay: Arc<Relay>,
+    audit: Arc<AuditTrail>,
     metrics_page: MetricsPage,
     stop: watch::Sender<bool>,
     threads: Vec<std::thread::JoinHandle<()>>,
@@ -323,6 +326,7 @@ impl Node {
             pipes,
             prober: Arc::new(prober),
             quotas: parts.quotas.clone(),
+            audit: Arc::clone(&parts.audit),
             metrics_page,
             relay: Arc::new(Relay::new(
                 parts.identity.cluster,
@@ -375,6 +379,13 @@ impl RunningNode {
     #[must_use]
     pub fn relay(&self) -> Arc<Relay> {
         Arc::clone(&self.relay)
+    }
+
+    /// Returns a function that records an operation of a listener's client, which has ended.
+    #[doc(hidden)]
+    pub fn recorder(&self) -> impl Fn(RecordedOperation) + Send + Sync + use<> {
+        let audit = Arc::clone(&self.audit);
+        move |operation| audit.record(operation, Stage::Ended)
     }
 
     /// Returns the page `/metrics`, for another port.

@@ -176,11 +176,7 @@ pub(super) fn serve_grpc(
         duplicates: Arc::clone(&parts.duplicates),
         metrics: Arc::clone(&parts.metrics),
     });
-    let admin = wire::admin_server::AdminServer::new(AdminService {
-        ctx,
-        masters,
-        etcd_namespace: parts.lifecycle.etcd.as_ref().map(|it| it.namespace.clone()),
-    });
+    let admin = wire::admin_server::AdminServer::new(AdminService { ctx, masters });
     let settings = Http2Settings {
         window_bytes: Some(WINDOW_BYTES),
         frame_bytes: Some(HTTP2_FRAME_BYTES),

@@ -29,6 +29,8 @@ pub enum Fatal {
 pub struct EtcdHandle {
     /// The namespace that it serves.
     pub namespace: String,
+    /// The largest request that it accepts.
+    pub request_bytes_max: u64,
     /// Its state.
     pub state: watch::Receiver<EtcdState>,
 }

@@ -219,8 +219,10 @@ async fn unary(method: Method, call: Call, request: Bytes, is_tls: bool) -> Resu
             // This precedes the decoding, in which each empty operation grows from two bytes to
             // over a hundred.
             kv::count_parts(&request, call.store.namespace.config.txn_ops_max)?;
-            let request = decode(request)?;
-            reply!(kv::txn(&call, &request, &mut charge))
+            let (request, deletions) = (decode(request)?, kv::Deletions::begin(&call));
+            let response = Box::pin(kv::txn(&call, &request, &mut charge)).await?;
+            deletions.record_txn(&request, &response);
+            Ok(Reply::of(&response, charge))
         }
         Method::Compact => reply!(kv::compact(&call, decode(request)?)),
         Method::LeaseGrant => reply!(lease::grant(&call, decode(request)?)),

@@ -15,11 +15,8 @@ use super::json;
 use super::methods::Route;
 use crate::budget::Charge;
 use crate::error::{Error, Result};
-use crate::limits::{MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX, STREAM_REQUEST_BYTES_MAX};
+use crate::limits::{MESSAGE_OVERHEAD_BYTES, STREAM_REQUEST_BYTES_MAX};
 use crate::wire::{PREFIX_BYTES, decode};
-
-/// Maximum size of a request in JSON, which is more than that of the largest one in base64.
-const JSON_BYTES_MAX: usize = 3 << 20;
 
 /// The body of a request.
 pub(super) struct Input {
@@ -28,6 +25,8 @@ pub(super) struct Input {
     rest: Bytes,
     route: &'static Route,
     is_json: bool,
+    /// Maximum size of a unary request.
+    bytes_max: usize,
 }
 
 fn truncated() -> Error {
@@ -35,12 +34,18 @@ fn truncated() -> Error {
 }
 
 impl Input {
-    pub(super) const fn new(body: Body, route: &'static Route, is_json: bool) -> Self {
+    pub(super) const fn new(
+        body: Body,
+        route: &'static Route,
+        is_json: bool,
+        bytes_max: usize,
+    ) -> Self {
         Self {
             body,
             rest: Bytes::new(),
             route,
             is_json,
+            bytes_max,
         }
     }
 
@@ -61,7 +66,7 @@ impl Input {
             }
             request
         };
-        if request.len() > REQUEST_BYTES_MAX {
+        if request.len() > self.bytes_max {
             return Err(Error::RequestTooLarge);
         }
         Ok(request)
@@ -121,8 +126,9 @@ impl Input {
             let why = "compressed requests are not supported: turn compression off in the client";
             return Err(Error::Unimplemented(why.into()));
         }
+        let read_max = self.bytes_max + MESSAGE_OVERHEAD_BYTES;
         match prefix.get_u32() as usize {
-            bytes if bytes > MESSAGE_BYTES_MAX => Err(Error::MessageTooLarge(bytes)),
+            bytes if bytes > read_max => Err(Error::MessageTooLarge(bytes, read_max)),
             bytes if bytes > STREAM_REQUEST_BYTES_MAX && !self.route.method.may_be_large() => {
                 Err(Error::RequestTooLarge)
             }
@@ -133,7 +139,8 @@ impl Input {
     async fn complete_json(&mut self, charge: &mut Charge) -> Result<Bytes> {
         let is_large = self.route.method.may_be_large();
         let bytes_max = if is_large {
-            JSON_BYTES_MAX
+            // This exceeds the largest request in base64.
+            2 * self.bytes_max
         } else {
             STREAM_REQUEST_BYTES_MAX
         };
@@ -212,7 +219,7 @@ mod tests {
     fn read(bytes: &[u8], part_bytes: usize, is_json: bool) -> Result<Vec<i64>> {
         let parts = Vec::from_iter(bytes.chunks(part_bytes).map(Bytes::copy_from_slice));
         let route = grpc_route("/etcdserverpb.Lease/LeaseKeepAlive").expect("a route");
-        let input = Input::new(Body::new(Parts(parts.into_iter())), route, is_json);
+        let input = Input::new(Body::new(Parts(parts.into_iter())), route, is_json, 0);
         let ids = input
             .stream()
             .map_ok(|request: LeaseKeepAliveRequest| request.id);

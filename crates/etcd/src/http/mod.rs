@@ -27,7 +27,7 @@ use tonic::codegen::http::{self, HeaderValue, Request, Response, StatusCode};
 
 use self::dispatch::{Head, dispatch};
 use self::input::Input;
-use self::methods::{Route, advice, grpc_route, json_route};
+use self::methods::{Method, Route, advice, grpc_route, json_route};
 use self::output::Output;
 use self::probes::{can_read, health_problem, probe};
 use crate::access::Credentials;
@@ -48,9 +48,10 @@ pub(crate) fn call(
 ) -> BoxFuture<'static, Result<Response<Body>, !>> {
     let (server, (parts, body)) = (server.clone(), request.into_parts());
     let path = parts.uri.path();
+    let bytes_max = server.namespace().config.request_bytes_max;
     if let Some(route) = grpc_route(path) {
         let head = Head::new(route.method, &parts.headers, credentials);
-        let input = Input::new(body, route, false);
+        let input = Input::new(body, route, false, bytes_max);
         return Box::pin(async move {
             Ok(match measured(&server, route, head, input).await {
                 Ok((reply, permit)) => respond(reply, GRPC, Some(permit)),
@@ -73,7 +74,8 @@ pub(crate) fn call(
     }
     let head = Head::new(route.method, &parts.headers, credentials);
     Box::pin(async move {
-        let responding = Box::pin(gateway(&server, route, head, Input::new(body, route, true)));
+        let input = Input::new(body, route, true, bytes_max);
+        let responding = Box::pin(gateway(&server, route, head, input));
         let is_stream = route.method.is_stream();
         Ok(responding
             .await
@@ -88,7 +90,11 @@ async fn measured(
     input: Input,
 ) -> Result<(Reply, Share)> {
     let began = Instant::now();
-    let result = dispatch(server, head, input).await;
+    let result = match dispatch(server, head, input).await {
+        // etcd's client repeats a login only after `UNAVAILABLE`, and otherwise ends its watches.
+        Err(Error::TooManyRequests) if route.method == Method::Authenticate => Err(Error::TimedOut),
+        result => result,
+    };
     let counters = &server.namespace().counters;
     counters.record(route.name, result.as_ref().err(), began.elapsed());
     result

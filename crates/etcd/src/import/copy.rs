@@ -41,10 +41,10 @@ pub(super) struct Compared {
 }
 
 impl Compared {
-    pub(super) fn add(&mut self, kv: &KeyValue) -> Result<()> {
+    pub(super) fn add(&mut self, kv: &KeyValue) {
         let checksum = self.checksums.entry(kv.lease).or_default();
         *checksum ^= xxh3_64_with_seed(&kv.key, kv.mod_revision.cast_unsigned());
-        self.size.add(kv)
+        self.size.add(kv);
     }
 
     /// Returns the leases that have keys.
@@ -84,7 +84,8 @@ impl Import<'_> {
                 break;
             };
             for kv in &page.kvs {
-                compared.add(kv)?;
+                self.source.check_size(kv)?;
+                compared.add(kv);
                 writer.seen.add(kv, true);
                 let name = rows.key(&kv.key);
                 copied.delete_before(Some(&name), writer).await?;

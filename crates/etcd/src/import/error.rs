@@ -22,9 +22,12 @@ pub enum ImportError {
     /// The source's endpoints belong to several clusters.
     #[error("the endpoints of etcd belong to different clusters")]
     MixedSources,
-    /// A key of the source, or its value, is too large.
+    /// A key of the source is too long.
     #[error("{0}")]
     TooLarge(String),
+    /// A put of this key, of this size, exceeds the listeners' limit.
+    #[error("a put of the key {0} has {1} bytes, and the nodes accept at most {2}")]
+    PutTooLarge(String, usize, usize),
     /// The index would not fit into a listener.
     #[error(
         "the index of the keys would exceed {0} bytes, three quarters of a node's memory budget"

@@ -14,7 +14,7 @@ use super::error::{ImportError, Result};
 use super::leases::{Leases, Times, find_with_keys};
 use super::pages::{Pages, check_index};
 use super::writer::Writer;
-use super::{Import, Imported, Source, Stage};
+use super::{Import, Imported, Progress, Source, Stage};
 
 /// The allowance for rounding and for the clocks of two machines, in seconds.
 const CLOCK_SLACK_S: i64 = 3;
@@ -22,6 +22,22 @@ const CLOCK_SLACK_S: i64 = 3;
 /// The time that the listeners may need to load their index, as a multiple of that of the comparison,
 /// which reads the same rows. No lease can be renewed meanwhile.
 const LOAD_TIME_FACTOR: u32 = 2;
+
+/// The default time for which the source must be quiet, at least and at most. After a follower it is
+/// the least, because the clients are cut off and waiting.
+const QUIET_TIME_MIN: Duration = Duration::from_secs(1);
+const QUIET_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// The options of the last step, and what it finds beside its result.
+#[derive(Debug)]
+pub struct LastStep {
+    /// The time for which no client may use the source; `None` to derive it from the leases.
+    pub quiet_time: Option<Duration>,
+    /// The limit of a listener's index.
+    pub index_bytes_max: u64,
+    /// The leases whose holders, if they have any, renew too rarely to be noticed in that time.
+    pub unjudged_leases: Vec<i64>,
+}
 
 /// The activity of the source since an import has finished, beside the writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,15 +66,20 @@ fn unix_seconds() -> i64 {
 }
 
 impl<'a> Import<'a> {
-    /// Proves that both sides are equal and that no client has used the source for `quiet_time`,
+    /// Proves that both sides are equal and that no client uses the source, runs `once_proven`,
     /// copies the leases, and opens the namespace.
     ///
     /// # Errors
-    /// [`ImportError`]. The namespace then stays closed, unless the cluster is unavailable.
-    pub async fn finish(&mut self, quiet_time: Duration, index_bytes_max: u64) -> Result<Imported> {
+    /// [`ImportError`], or that of `once_proven`. The namespace then stays closed, unless the cluster
+    /// is unavailable.
+    pub async fn finish<E: From<ImportError>>(
+        &mut self,
+        step: &mut LastStep,
+        once_proven: impl Future<Output = Result<(), E>>,
+    ) -> Result<Imported, E> {
         let finishing = async {
             let lock = self.target.lock_import().await?;
-            let finished = self.finish_locked(&lock, quiet_time, index_bytes_max).await;
+            let finished = self.finish_locked(&lock, step, once_proven).await;
             // The lock also ends by itself, so a failure here changes no result.
             let _ = lock.release().await;
             finished
@@ -74,12 +95,12 @@ impl<'a> Import<'a> {
         }
     }
 
-    async fn finish_locked(
+    async fn finish_locked<E: From<ImportError>>(
         &mut self,
         lock: &Lock,
-        quiet_time: Duration,
-        index_bytes_max: u64,
-    ) -> Result<Imported> {
+        step: &mut LastStep,
+        once_proven: impl Future<Output = Result<(), E>>,
+    ) -> Result<Imported, E> {
         let (source, target) = (self.source, self.target);
         let importing = target.check_importing().await?;
         let (revision, began) = (source.revision().await?, Instant::now());
@@ -88,7 +109,21 @@ impl<'a> Import<'a> {
         let comparing = self.make_equal(&mut writer, revision);
         let (leases, equal) = tokio::try_join!(Leases::read(source), comparing)?;
         let grace = began.elapsed().max(equal.unloaded) * LOAD_TIME_FACTOR;
-        check_index(equal.index_bytes, index_bytes_max)?;
+        check_index(equal.index_bytes, step.index_bytes_max)?;
+        let mut attached = BTreeSet::from_iter(equal.compared.iter().flat_map(Compared::leases));
+        // With a follower, the operator has cut the holders off.
+        let mut watched = leases.ids();
+        watched.retain(|id| {
+            !importing.has_followed && (self.prefix.is_empty() || attached.contains(id))
+        });
+        let intervals = watched.iter().map(|id| leases.by_id[id].renewal_interval());
+        let longest = intervals.max().unwrap_or_default();
+        let quiet_time = step
+            .quiet_time
+            .unwrap_or(longest.clamp(QUIET_TIME_MIN, QUIET_TIME_MAX));
+        if quiet_time > QUIET_TIME_MIN {
+            (self.report)(Progress::Watching(quiet_time));
+        }
         sleep_until(leases.ended + quiet_time).await;
 
         let current = source.revision().await?;
@@ -105,19 +140,23 @@ impl<'a> Import<'a> {
         let mut changes = Changes::after(source, revision, true);
         let alive = later.ids();
         let expired = changes.find_writes(current, &alive, stop_at_first).await?;
-        let mut attached = BTreeSet::from_iter(expired.into_keys());
-        attached.extend(equal.compared.iter().flat_map(Compared::leases));
+        attached.extend(expired.into_keys());
         if change.is_none() {
             let is_complete = equal.compared.is_some();
             let found = self.lease_change(&leases, &later, &attached, is_complete);
             change = found.await?;
         }
         if let Some(change) = change {
-            return Err(ImportError::StillChanging(change));
+            return Err(ImportError::StillChanging(change).into());
         }
         if let Some(compared) = equal.compared.filter(|_| !changes.watches_all_keys()) {
             self.check_unchanged(&compared, current, &later).await?;
         }
+        let is_unjudged =
+            |times: &Times| times.renewal_interval() > quiet_time && !times.is_abandoned();
+        watched.retain(|id| later.by_id.get(id).is_some_and(is_unjudged));
+        step.unjudged_leases = Vec::from_iter(watched);
+        once_proven.await?;
 
         // A lease that has run out meanwhile gets no timer, and so ends in the copy too.
         let earlier = &leases.ids() | &attached;
@@ -224,7 +263,7 @@ impl<'a> Import<'a> {
         let mut pages = Pages::new(self.source.keys.clone(), revision);
         let mut after = Compared::default();
         while let Some(page) = pages.next(self.source, 0).await? {
-            page.kvs.iter().try_for_each(|kv| after.add(kv))?;
+            page.kvs.iter().for_each(|kv| after.add(kv));
         }
         let mut ids = alive.by_id.keys().chain([&0]);
         if ids.any(|id| before.checksums.get(id) != after.checksums.get(id)) {

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use catena_client::Lock;
 use catena_proto::limits::BATCH_OPS_MAX;
+use catena_proto::range::KeyRange;
 use futures::{StreamExt, TryStreamExt};
 use tokio::time::Instant;
 
-use super::error::Result;
+use super::error::{ImportError, Result};
+use super::pages::Pages;
 use super::source::{RESPONSE_BYTES_MAX, Source};
 use super::target::Target;
 use crate::lease::start_timer;
@@ -59,22 +61,51 @@ async fn time_to_live(source: &Source, id: i64, keys: bool) -> Result<LeaseTimeT
     lease.await
 }
 
+/// Returns the IDs of all leases. etcd may refuse that list to a user who cannot read the keys of
+/// one, who then gets the leases of the keys to copy.
+async fn list(source: &Source) -> Result<BTreeSet<i64>> {
+    let list = source.call(LeaseLeasesRequest {}, |channel, request| async {
+        let client = LeaseClient::new(channel);
+        let mut client = client.max_decoding_message_size(RESPONSE_BYTES_MAX);
+        client.lease_leases(request).await
+    });
+    match list.await {
+        Err(ImportError::SourceDenied(_)) if source.keys != KeyRange::all() => {}
+        list => {
+            let list = list?;
+            source.check(list.header)?;
+            return Ok(list.leases.iter().map(|lease| lease.id).collect());
+        }
+    }
+    let (mut pages, mut ids) = (Pages::new(source.keys.clone(), 0), BTreeSet::new());
+    while let Some(page) = pages.next(source, 0).await? {
+        ids.extend(page.kvs.iter().map(|kv| kv.lease).filter(|id| *id != 0));
+    }
+    Ok(ids)
+}
+
+impl Times {
+    /// Returns the time within which a holder renews the lease. Clients do that after a third of its
+    /// TTL, and etcd's own up to a second later.
+    pub(super) const fn renewal_interval(self) -> Duration {
+        Duration::from_secs(self.granted.unsigned_abs() / 3 + 1)
+    }
+
+    /// Returns true if the lease has gone without a renewal for longer than a holder would let it.
+    pub(super) const fn is_abandoned(self) -> bool {
+        (self.granted - self.remaining).unsigned_abs() > self.renewal_interval().as_secs()
+    }
+}
+
 impl Leases {
     pub(super) async fn read(source: &Source) -> Result<Self> {
         let began = Instant::now();
-        let list = source.call(LeaseLeasesRequest {}, |channel, request| async {
-            let client = LeaseClient::new(channel);
-            let mut client = client.max_decoding_message_size(RESPONSE_BYTES_MAX);
-            client.lease_leases(request).await
-        });
-        let list = list.await?;
-        source.check(list.header)?;
         let read = |id| async move {
             let lease = time_to_live(source, id, false).await?;
             let (granted, remaining) = (lease.granted_ttl, lease.ttl.max(0));
             Ok((granted > 0).then_some((id, Times { granted, remaining })))
         };
-        let reads = futures::stream::iter(list.leases).map(|lease| read(lease.id));
+        let reads = futures::stream::iter(list(source).await?).map(read);
         let alive = reads.buffer_unordered(READS_AT_ONCE);
         let by_id: Result<_> = alive
             .try_filter_map(|lease| async move { Ok(lease) })

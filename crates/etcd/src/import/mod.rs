@@ -32,14 +32,14 @@ pub use self::changes::LaterWrite;
 use self::checkpoint::{Audit, Checkpoint};
 pub use self::error::ImportError;
 use self::error::Result;
-pub use self::finish::LaterWrites;
+pub use self::finish::{LastStep, LaterWrites};
 pub use self::pages::Size;
 use self::pages::{Pages, check_index};
 pub use self::source::Source;
 pub use self::target::{Stage, Target};
 pub use self::users::{SourceUsers, UserPlan};
 pub(crate) use self::witnesses::Witnesses;
-use self::writer::Writer;
+use self::writer::{Writer, row_of};
 pub use crate::rows::Imported;
 use crate::rows::Importing;
 
@@ -64,6 +64,8 @@ pub enum Progress {
     },
     /// This many keys have been compared in the last step.
     Finishing(u64),
+    /// The last step waits this long for a renewal of a lease.
+    Watching(Duration),
     /// The listeners are loading this many keys.
     Loading(u64),
 }
@@ -85,11 +87,16 @@ impl Import<'_> {
         &self.target.client
     }
 
-    /// Reads all keys of the source, and returns their size.
+    /// Reads all keys of the source, and returns their size. `add_row` gets the name and the size of
+    /// the row for each.
     ///
     /// # Errors
     /// A key or a value is too large for Catena, or the index for `index_bytes_max`.
-    pub async fn measure(&mut self, index_bytes_max: u64) -> Result<Size> {
+    pub async fn measure(
+        &mut self,
+        index_bytes_max: u64,
+        mut add_row: impl FnMut(&[u8], usize),
+    ) -> Result<Size> {
         let mut witnesses = Witnesses::default();
         self.source.check_members(&witnesses).await?;
         // A user who may not read the leases must learn that before the clients are cut off.
@@ -101,7 +108,10 @@ impl Import<'_> {
         );
         while let Some(page) = pages.next(self.source, 0).await? {
             for kv in &page.kvs {
-                size.add(kv)?;
+                self.source.check_size(kv)?;
+                let (name, (contents, _)) = (self.target.rows.key(&kv.key), row_of(kv));
+                add_row(&name, name.len() + contents.len());
+                size.add(kv);
                 witnesses.add(kv);
             }
             check_index(size.index_bytes(), index_bytes_max)?;

@@ -5,13 +5,11 @@
 //! only the keys that share a prefix with its start, and the length of that prefix adapts.
 
 use bytes::Bytes;
-use catena_proto::limits::VALUE_BYTES_MAX;
-use catena_proto::range::{KeyRange, key_after, printable};
+use catena_proto::range::{KeyRange, key_after};
 
 use super::error::{ImportError, Result};
 use super::source::Source;
 use crate::index::Index;
-use crate::limits::KEY_BYTES_MAX;
 use crate::wire::{KeyValue, RangeRequest, RangeResponse, key_and_end};
 
 /// The size of a page to aim for.
@@ -21,8 +19,6 @@ const UNKNOWN_KEYS_MAX: usize = 64;
 pub(super) const KNOWN_KEYS_MAX: usize = 1024;
 /// The number of keys in a range above which the next request is narrower.
 const COUNTED_KEYS_MAX: i64 = 4096;
-/// The most that a row adds to a value.
-const ROW_OVERHEAD_BYTES: usize = 64;
 
 /// The size of the keys that were read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,23 +33,10 @@ pub struct Size {
 }
 
 impl Size {
-    /// Counts a key, unless it does not fit into a row.
-    pub(super) fn add(&mut self, kv: &KeyValue) -> Result<()> {
-        let value_bytes_max = VALUE_BYTES_MAX - ROW_OVERHEAD_BYTES;
-        for (part, bytes, max) in [
-            ("key", kv.key.len(), KEY_BYTES_MAX),
-            ("value of", kv.value.len(), value_bytes_max),
-        ] {
-            if bytes > max {
-                let key = printable(&kv.key[..kv.key.len().min(128)]);
-                let why = format!("the {part} {key} has {bytes} bytes; at most {max} are allowed");
-                return Err(ImportError::TooLarge(why));
-            }
-        }
+    pub(super) fn add(&mut self, kv: &KeyValue) {
         self.keys += 1;
         self.bytes += (kv.key.len() + kv.value.len()) as u64;
         self.index_bytes += Index::bytes_of_key(&kv.key, kv.lease != 0) as u64;
-        Ok(())
     }
 
     pub(super) const fn index_bytes(&self) -> u64 {

@@ -8,9 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use catena_client::internal::quiet_channel;
 use catena_client::{Channel, Connector};
-use catena_proto::range::KeyRange;
-use futures::future::join_all;
+use catena_proto::range::{KeyRange, printable};
+use futures::future::{join_all, select_ok};
 use parking_lot::Mutex;
+use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::{AsciiMetadataValue, MetadataValue};
 use tonic::{Code, Request, Response, Status};
@@ -18,12 +19,13 @@ use tonic::{Code, Request, Response, Status};
 use super::error::{ImportError, Result};
 use super::witnesses::Witnesses;
 use crate::error::Error;
+use crate::limits::{KEY_BYTES_MAX, REQUEST_BYTES_MAX};
 use crate::wire::auth_client::AuthClient;
 use crate::wire::cluster_client::ClusterClient;
 use crate::wire::kv_client::KvClient;
 use crate::wire::{
-    AuthenticateRequest, KeyValue, MemberListRequest, RangeRequest, RangeResponse, ResponseHeader,
-    key_and_end,
+    AuthenticateRequest, KeyValue, MemberListRequest, PutRequest, RangeRequest, RangeResponse,
+    ResponseHeader, key_and_end,
 };
 
 /// The time for which a call is repeated, as a multiple of its time limit. It outlasts an election.
@@ -49,6 +51,8 @@ pub struct Source {
     pub(super) keys: KeyRange,
     /// A key that the user may read, or at least the first of those to copy.
     probe: RangeRequest,
+    /// The largest request that the listeners accept. Clients could not write a larger key again.
+    pub request_bytes_max: usize,
 }
 
 /// Returns true if `status` is this error of etcd, whose clients know errors by their texts.
@@ -69,7 +73,7 @@ fn describe(address: &str, status: &Status) -> String {
 }
 
 impl Source {
-    /// Connects to the first of `addresses` that responds, as the user of `login` if there is one.
+    /// Connects to the one of `addresses` that responds first, as the user of `login` if there is one.
     ///
     /// # Errors
     /// None responds, or the user may not read the keys with `prefix`.
@@ -81,7 +85,24 @@ impl Source {
         timeout: Duration,
     ) -> Result<Self> {
         let member = |address: &String| Ok((address.clone(), quiet_channel(connector, address)?));
-        let members = addresses.iter().map(member).collect::<Result<_>>()?;
+        let mut members = addresses.iter().map(member).collect::<Result<Vec<_>>>()?;
+        if members.len() > 1 {
+            // A member that hangs would otherwise add a timeout to the clients' pause.
+            let probe = async |(at, member)| match Self::new(vec![member], None, prefix, timeout)
+                .revision()
+                .await
+            {
+                Err(error @ ImportError::SourceUnavailable(_)) => Err(error),
+                _ => Ok(at),
+            };
+            let probes = members
+                .iter()
+                .cloned()
+                .enumerate()
+                .map(|it| Box::pin(probe(it)));
+            let (first, _) = select_ok(probes).await?;
+            members.rotate_left(first);
+        }
         let login = login.map(|(name, password)| AuthenticateRequest { name, password });
         let source = Self::new(members, login, prefix, timeout);
         source.revision().await?;
@@ -109,7 +130,41 @@ impl Source {
                 count_only: true,
                 ..RangeRequest::default()
             },
+            request_bytes_max: REQUEST_BYTES_MAX,
         }
+    }
+
+    /// Returns true if the source has demanded a password.
+    #[must_use]
+    pub fn has_login(&self) -> bool {
+        self.token
+            .lock()
+            .as_ref()
+            .is_some_and(|token| !token.is_empty())
+    }
+
+    /// Checks that a client could put `kv` into the namespace.
+    pub(super) fn check_size(&self, kv: &KeyValue) -> Result<()> {
+        let name = || printable(&kv.key[..kv.key.len().min(128)]);
+        let bytes = kv.key.len();
+        if bytes > KEY_BYTES_MAX {
+            let why = format!(
+                "the key {} has {bytes} bytes; at most {KEY_BYTES_MAX} are allowed",
+                name()
+            );
+            return Err(ImportError::TooLarge(why));
+        }
+        let put = PutRequest {
+            key: kv.key.clone(),
+            value: kv.value.clone(),
+            lease: kv.lease,
+            ..PutRequest::default()
+        };
+        let (bytes, bytes_max) = (put.encoded_len(), self.request_bytes_max);
+        if bytes > bytes_max {
+            return Err(ImportError::PutTooLarge(name(), bytes, bytes_max));
+        }
+        Ok(())
     }
 
     pub(super) fn cluster_id(&self) -> u64 {

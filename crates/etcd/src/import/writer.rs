@@ -12,7 +12,6 @@ use tokio::time::Instant;
 use super::changes::Changes;
 use super::checkpoint::{Audit, Seen};
 use super::error::{ImportError, Result};
-use super::pages::Size;
 use super::{Source, Target};
 use crate::index::Record;
 use crate::rows::{Name, encode_value};
@@ -87,7 +86,7 @@ impl<'a> Writer<'a> {
         for event in events {
             let is_put = event.r#type() == EventType::Put;
             let Some(kv) = event.kv else { continue };
-            Size::default().add(&kv)?;
+            self.source.check_size(&kv)?;
             if is_put {
                 self.seen.add(&kv, kv.version == 1);
             }
@@ -190,7 +189,7 @@ impl<'a> Writer<'a> {
         };
         let pairs = try_join_all(names.iter().map(read)).await?;
         for (name, (kv, old)) in names.iter().zip(pairs) {
-            kv.iter().try_for_each(|kv| Size::default().add(kv))?;
+            kv.iter().try_for_each(|kv| source.check_size(kv))?;
             let new = kv.as_ref().map(row_of);
             if new != old {
                 // A copy, because the name would keep the watch's message in memory.

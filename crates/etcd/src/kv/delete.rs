@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use super::alone;
 use super::range::{ENTRY_BYTES, encoded_bytes};
+use super::{Deletions, alone};
 use crate::budget::Charge;
 use crate::call::Call;
 use crate::error::{Error, Result};
@@ -24,6 +24,21 @@ const OVERTAKEN_MAX: usize = 8;
 const ROOM_PAUSE: Duration = Duration::from_millis(100);
 
 pub(crate) async fn delete_range(
+    call: &Call,
+    request: DeleteRangeRequest,
+    charge: &mut Charge,
+) -> Result<DeleteRangeResponse> {
+    let deletions = Deletions::begin(call);
+    let result = delete(call, request.clone(), charge).await;
+    match &result {
+        Ok(response) => deletions.record(&request, Some(response.deleted)),
+        Err(Error::TimedOut | Error::Incomplete(_)) => deletions.record(&request, None),
+        Err(_) => {}
+    }
+    result
+}
+
+async fn delete(
     call: &Call,
     request: DeleteRangeRequest,
     charge: &mut Charge,

@@ -6,6 +6,7 @@ mod compare;
 mod delete;
 mod hash;
 mod range;
+mod record;
 mod txn;
 mod values;
 
@@ -13,6 +14,7 @@ pub(crate) use self::check::count_parts;
 pub(crate) use self::delete::delete_range;
 pub(crate) use self::hash::{hash, hash_kv};
 pub(crate) use self::range::{GRPC_BYTES_MAX, encoded_bytes, range};
+pub(crate) use self::record::Deletions;
 pub(crate) use self::txn::txn;
 use crate::budget::Charge;
 use crate::call::Call;

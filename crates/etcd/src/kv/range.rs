@@ -18,7 +18,7 @@ use crate::budget::{Charge, Chunk};
 use crate::call::{Call, Reply};
 use crate::error::{Error, Result};
 use crate::index::{HistoryPoint, Key, Record};
-use crate::limits::{PAGE_BYTES, PIN_WAIT, REQUEST_BYTES_MAX, WAIT_TIMEOUT};
+use crate::limits::{PAGE_BYTES, PIN_WAIT, WAIT_TIMEOUT};
 use crate::store::{Entry, Pin, Store};
 use crate::wire::range_request::{SortOrder, SortTarget};
 use crate::wire::{KeyValue, RangeRequest, RangeResponse, put_fields, put_prefix, span};
@@ -352,7 +352,9 @@ impl Pages {
         self.pin.renew().await;
         let mut charge = self.call.charge().patient();
         // The last key may exceed the page by one value. Reserving that too saves a second wait.
-        charge.add(PAGE_BYTES + REQUEST_BYTES_MAX).await?;
+        charge
+            .add(PAGE_BYTES + store.namespace.config.request_bytes_max)
+            .await?;
         let span = self.span.clone();
         let records = page(store, request, span, self.at, self.keys_left, PAGE_BYTES).await?;
         self.span.start = key_after(&records.last().ok_or(Error::Purged)?.0);

@@ -96,7 +96,7 @@ impl Footprint {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits::REQUEST_BYTES_MAX;
+    use crate::limits::REQUEST_BYTES_DEFAULT;
     use catena_proto::internal::ETCD_NAMESPACE_BYTES_MAX;
 
     fn deleting(keys: usize, key_bytes: usize, value_bytes: usize, may_defer: bool) -> Footprint {
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn the_documented_deletions_fit_whatever_their_values() {
-        for value_bytes in [0, 1024, REQUEST_BYTES_MAX] {
+        for value_bytes in [0, 1024, REQUEST_BYTES_DEFAULT] {
             assert!(deleting(10_000, 500, value_bytes, true).fits());
             assert!(deleting(20_000, 150, value_bytes, true).fits());
             assert!(!deleting(20_001, 1, value_bytes, true).fits());

@@ -14,7 +14,7 @@ use crate::call::Call;
 use crate::error::{Error, Result};
 use crate::index::{Event, Index};
 use crate::kv::GRPC_BYTES_MAX;
-use crate::limits::{PAGE_BYTES, REQUEST_BYTES_MAX, WATCH_RESPONSE_BYTES_MAX};
+use crate::limits::{PAGE_BYTES, REQUEST_BYTES_DEFAULT, WATCH_RESPONSE_BYTES_MAX};
 use crate::store::{Pin, Store};
 use crate::wire::{WatchResponse, put_fields, put_message, put_prefix};
 
@@ -35,7 +35,7 @@ pub(super) struct Large {
 /// Returns true if these events are too large for one response that is built in memory.
 pub(super) fn needs_pages(events: &[&Event], wants: Wants) -> bool {
     let bytes_max = if wants.fragments {
-        REQUEST_BYTES_MAX
+        REQUEST_BYTES_DEFAULT
     } else {
         WATCH_RESPONSE_BYTES_MAX
     };
@@ -92,7 +92,8 @@ impl Large {
         call.check_span(&self.span)?;
         self.pin.renew().await;
         // One event may exceed a page, with two of the largest values.
-        charge.add(PAGE_BYTES + 2 * REQUEST_BYTES_MAX).await?;
+        let value_bytes = call.store.namespace.config.request_bytes_max;
+        charge.add(PAGE_BYTES + 2 * value_bytes).await?;
         let events = self.take_events(&*call.store.index()?)?;
         let events = with_values(&call.store, &Vec::from_iter(&events), self.wants).await;
         let events = events.map_err(interrupted)?;

@@ -39,7 +39,9 @@ async fn keys_keep_their_revisions_and_leases() {
     let dry = etcd.import(&cluster, "--dry-run").ended(0).json();
     assert_eq!((&dry["keys"], new.count("*").await), (&313.into(), 0));
     assert_eq!([&dry["leases"], &dry["shortest_ttl_s"]], [3, 600]);
-    let result = etcd.import(&cluster, "").ended(0).json();
+    let mut result = etcd.import(&cluster, "--quiet-time 1s").ended(0).json();
+    let unjudged = std::mem::replace(&mut result["unjudged_leases"], serde_json::json!([]));
+    assert_eq!(unjudged[2], "0000000000000009");
     assert_eq!(
         [&result["keys"], &result["leases"], &result["revision"]],
         [313, 3, last]

@@ -143,9 +143,39 @@ async fn an_import_that_has_filled_its_quota_can_be_canceled() {
         put().stderr.contains("quota exceeded")
     });
     cluster.run(&["import-etcd", "--cancel"]).ended(0);
-    assert!(failed(etcd.import(&cluster, ""), 1, "too_large").contains("quota"));
+    for flags in ["--dry-run", ""] {
+        failed(etcd.import(&cluster, flags), 1, "quota_exceeded");
+    }
     let new = Port::of(&cluster, 1).await;
     assert_eq!(new.once_served(get("*")).await.count, 0);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_value_is_copied_only_if_its_writer_can_write_it_again() {
+    let Some(etcd) = RealEtcd::start_3_5(&["--max-request-bytes=4194304"]) else {
+        return;
+    };
+    let (mut cluster, value) = (Cluster::start(&["--nodes", "1"]), "v".repeat(3_600_000));
+    etcd.port().put("large", &value).await;
+    let refused = etcd.import(&cluster, "--dry-run");
+    assert!(refused.stderr.contains("etcd_request_bytes_max"));
+    assert!(failed(refused, 1, "too_large").contains("key large"));
+
+    let limit = ("CATENA_ETCD_REQUEST_BYTES_MAX".into(), "3584KiB".into());
+    cluster.kill(1);
+    cluster.restart_with_env(1, &[], &[limit]);
+    let new = Port::of(&cluster, 1).await;
+    // The first address accepts connections, and never responds.
+    let hung = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let members = format!("{},{}", hung.local_addr().expect("an address"), etcd.addr);
+    let _follower = etcd.follow(&cluster, "");
+    cluster
+        .run(&["import-etcd", &members, "--finish", "--timeout", "1h"])
+        .ended(0);
+    new.once_served(get("large")).await;
+    new.put("large", &value).await;
+    assert!(new.ok(get("large")).await.kvs[0].value == value);
 }
 
 #[tokio::test]

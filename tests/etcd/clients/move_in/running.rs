@@ -213,6 +213,23 @@ async fn a_follower_writes_again_what_it_does_not_read_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
+async fn without_a_follower_the_last_step_notices_a_holder_that_renews_rarely() {
+    let Some(etcd) = RealEtcd::start() else {
+        return;
+    };
+    let (old, cluster) = (etcd.port(), Cluster::start(&["--nodes", "1"]));
+    old.ok(grant(8, 18)).await;
+    old.ok(put_leased("leader", 8)).await;
+    let renew = async |_| {
+        assert_eq!(old.renew(8).await, Ok(18));
+        tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+    };
+    let refused = beside(renew, || etcd.import(&cluster, "")).await;
+    assert!(failed(refused, 6, "source_changed").contains("renewed"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_lease_that_runs_out_during_the_last_step_ends_in_the_copy_too() {
     let Some(etcd) = RealEtcd::start() else {
         return;

@@ -60,6 +60,10 @@ fn an_import_brings_users_and_changes_none_that_exist() {
     // A user of a prefix can follow and copy it.
     let own = "--etcd-user web --etcd-password-file web.password --users none";
     let own = format!("--etcd-ca-file {certs}/ca.pem --prefix /app/ {own}");
+    let open = Cluster::start(&["--nodes", "1"]);
+    assert!(failed(etcd.import(&open, &own), 1, "refused").contains("anyone"));
+    etcd.import(&open, &format!("{own} --allow-open")).ended(0);
+    drop(open);
     let mut follower = etcd.follow(&cluster, &own);
     let root = old.with("--user=root:top");
     root.run("put /app/y 3");
@@ -81,6 +85,17 @@ fn an_import_brings_users_and_changes_none_that_exist() {
             .contains(&format!("--passwords-file has for {user}"))
     };
     assert_eq!([is_refused("web"), is_refused("root")], [true, false]);
+    // A last step that is refused adds none.
+    let users = || admin(&cluster, "user list").ended(0).text();
+    let before = users();
+    std::thread::scope(|scope| {
+        let finishing = scope.spawn(|| import("root", "--users partial --finish --quiet-time 3s"));
+        while !finishing.is_finished() {
+            root.run("put /app/y 4");
+        }
+        failed(finishing.join().expect("a result"), 6, "source_changed");
+    });
+    assert_eq!(users(), before);
     root.run("user delete fired");
     let warnings = import("root", "--users partial --finish").ended(0).stderr;
     for part in [
