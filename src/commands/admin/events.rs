@@ -122,7 +122,7 @@ pub(crate) async fn run(args: Args, global: &Global, output: &mut Output) -> Res
                 rows.push(event.row());
             }
         }
-        Ok(rows)
+        Ok::<_, Failure>(rows)
     };
     // A master that freezes in the middle of the stream must not block the command forever.
     let limit = global.timeout * 2;

@@ -110,7 +110,7 @@ pub(crate) async fn run(args: &Args, global: &Global, output: &mut Output) -> Re
                 stop.reason
             ),
             (_, Some(left)) => format!("yes: {process} may stop within {} s", left.as_secs()),
-            (_, None) => format!("yes: {process} may stop, but has no permit"),
+            (_, None) => format!("yes: {process} may stop; this has taken no permit"),
         };
         output.line(line.as_bytes())?;
     }

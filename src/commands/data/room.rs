@@ -10,9 +10,9 @@ use catena_proto::internal::quota::{PrefixQuota, PrefixUse, Quotas};
 use catena_proto::wire;
 use futures::future::select_ok;
 
+use crate::cli::Global;
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::output::{format_bytes, format_keys, printable, warn};
-use crate::cli::{Format, Global};
+use crate::cli::output::{Format, format_bytes, format_keys, printable, warn};
 use crate::commands::admin::quota;
 
 /// The time in which an eviction or a size reaches the masters, through two reports.

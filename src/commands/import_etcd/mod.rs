@@ -184,7 +184,7 @@ impl Run<'_> {
             if !args.finish {
                 import.copy().await?;
             }
-            import.finish(&mut step, add_users).await
+            Box::pin(import.finish(&mut step, add_users)).await
         };
         let imported = Box::pin(copying).await.map_err(unfinished)?;
         display.show(Progress::Loading(imported.keys));

@@ -105,7 +105,7 @@ impl fmt::Display for Shortfall {
             Self::Stopping => "is stopping",
             Self::HasPermit => "has a permit to stop",
             Self::NotInSync => "is not in sync",
-            Self::NotJoined => "has not joined yet",
+            Self::NotJoined => "is down, or has not joined yet",
         })
     }
 }

@@ -18,7 +18,7 @@ use crate::control::membership::shortage;
 use crate::control::placement::detour;
 use crate::control::round::Round;
 use crate::control::split;
-use crate::state::ShardRecord;
+use crate::state::{ReplicasState, ShardRecord};
 
 pub(super) fn explain(
     round: &Round<'_>,
@@ -38,6 +38,12 @@ pub(super) fn explain(
     };
     if chain.phase == ChainPhase::Creating {
         let line = "the chain is being created: every member must be in sync first (C4)";
+        explanation.waits_for.push(line.to_owned());
+    }
+    let is_lowering = round.desired.replicas_state() == ReplicasState::Lowering;
+    if is_lowering && chain.members.len() > wanted {
+        let line = "the removal of a surplus member, which needs the others in sync, no permit to \
+                    stop that counts on it, and the controller `placement` not paused";
         explanation.waits_for.push(line.to_owned());
     }
     if let Some(pending) = round.desired.pending_split(shard) {

@@ -74,7 +74,7 @@ impl wire::copies_server::Copies for CopiesService {
             return Err(Status::unavailable("the cluster is being created; retry"));
         };
         let held = before.replicas_wanted();
-        let (effects, risks) = describe_replicas(old, new, held, replicas);
+        let (effects, risks) = describe_replicas(old, new, replicas);
         Ok(Response::new(wire::SetReplicasResponse {
             before: held as u32,
             effects,
@@ -84,11 +84,10 @@ impl wire::copies_server::Copies for CopiesService {
     }
 }
 
-/// Returns the effects and the risks of a change from `held` replicas to `replicas`.
+/// Returns the effects and the risks of a change to this number of `replicas`.
 fn describe_replicas(
     old: &ClusterConfig,
     new: &ClusterConfig,
-    held: usize,
     replicas: usize,
 ) -> (Vec<String>, Vec<String>) {
     let (mut effects, mut risks) = (Vec::new(), Vec::new());
@@ -127,7 +126,7 @@ fn describe_replicas(
             "the floor stays {floor}, so each restart stops a chain's writes"
         ));
     }
-    if replicas < held || removed > 0 {
+    if removed > 0 {
         risks.push(match replicas {
             1 => "the loss of one disk destroys its shards".to_owned(),
             _ => format!("the loss of {replicas} disks can destroy a shard"),

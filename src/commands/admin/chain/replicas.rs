@@ -27,6 +27,7 @@ Examples:
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Args {
     /// Number of members of each chain, from 1 to 7 [default: show the number]
+    #[arg(value_parser = crate::serve::count::<7>)]
     replicas: Option<u32>,
     #[command(flatten)]
     flags: ChangeFlags,

@@ -150,6 +150,7 @@ mod tests {
     use super::super::csv_records::Escaping;
     use super::super::rows::{Row, Rows};
     use super::*;
+    use crate::commands::data::room::Room;
 
     fn read(text: &[u8], escaping: Escaping) -> io::Result<Vec<Row>> {
         let mut rows = Rows::new(text, IMPORT, Some(escaping))?;
@@ -227,7 +228,10 @@ mod tests {
             let values = Vec::from_iter(rows.into_iter().map(|row| row.value));
             assert_eq!(values, [value, "2"], "{rest:?}");
             let rows = Rows::new(&text[..], IMPORT, Some(Escaping::Backslash));
-            let warnings = rows.and_then(Rows::check).expect(rest).warnings;
+            let warnings = rows
+                .and_then(|rows| rows.check(&mut Room::default()))
+                .expect(rest)
+                .warnings;
             assert!(warnings.into_keys().eq(warning), "{rest:?}");
         }
     }
@@ -253,7 +257,7 @@ mod tests {
             let mut rows = Rows::new(text.as_bytes(), IMPORT, escaping).expect(row);
             assert_eq!(rows.next_row().expect(row).expect(row).value, value);
             let warnings = String::from_iter(
-                rows.check(&mut Default::default())
+                rows.check(&mut Room::default())
                     .expect(row)
                     .warnings
                     .into_values(),

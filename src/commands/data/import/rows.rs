@@ -304,7 +304,8 @@ mod tests {
             .iter()
             .map(show)
             .collect();
-        let summary = Rows::new(text.as_bytes(), IMPORT, None).and_then(Rows::check);
+        let summary = Rows::new(text.as_bytes(), IMPORT, None)
+            .and_then(|rows| rows.check(&mut Room::default()));
         let warnings = summary.expect(text).warnings.into_keys().collect();
         (String::from_utf8(rows.join(&b'|')).expect(text), warnings)
     }
