@@ -3,11 +3,10 @@
 ARG BASE=docker.io/library/debian:bookworm-slim
 
 FROM ${BASE} AS base
-# Buckets need the CA certificates, and the health checks in the Compose file of 0.4 need curl. A
-# base image that has both needs no network here.
-RUN (test -e /etc/ssl/certs/ca-certificates.crt && command -v curl) \
+# Buckets need the CA certificates. A base image that has them needs no network here.
+RUN test -e /etc/ssl/certs/ca-certificates.crt \
     || (apt-get update \
-        && apt-get install --yes --no-install-recommends ca-certificates curl \
+        && apt-get install --yes --no-install-recommends ca-certificates \
         && rm -rf /var/lib/apt/lists/*)
 # A new volume gets the owner of the directory that it is mounted on.
 RUN groupadd --gid 10001 catena \

@@ -16,7 +16,6 @@
 //!
 //! Only `engine` and `runtime` do I/O. See `docs/internals/architecture.md`.
 
-mod compat;
 pub mod control;
 pub mod engine;
 mod eviction;
@@ -33,9 +32,6 @@ pub mod runtime;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 mod space;
-
-#[doc(hidden)]
-pub use crate::compat::root::*;
 
 /// Items for tests and the harness, which the compatibility promises do not cover.
 #[doc(hidden)]

@@ -17,8 +17,6 @@ use catena_wal::{
     SpaceLimit, StoredGroup, Tail, Usage,
 };
 
-#[doc(hidden)]
-pub use crate::compat::node_log::*;
 use crate::history::{Run, RunRead};
 use crate::repair::Volume;
 use crate::replica::{Input, Meta, MetaNo, Persist, Recovered, StateProgress, WatchEnd};

@@ -72,7 +72,6 @@ mod batch;
 mod builder;
 mod call;
 mod client;
-mod compat;
 mod connector;
 mod context;
 mod error;
@@ -105,8 +104,6 @@ pub use catena_proto::ids::{ClusterId, NodeId, Seq, ShardId};
 pub use catena_proto::op::Expect;
 pub use catena_proto::watch::KeyChange;
 pub use client::Client;
-#[doc(hidden)]
-pub use compat::root::*;
 #[doc(hidden)]
 pub use connector::{ByteStream, Transport};
 pub use connector::{Channel, Connector, ConnectorBuilder};

@@ -2,13 +2,9 @@
 //! and history checkers. No server code may depend on it.
 
 pub mod check;
-mod compat;
 #[doc(hidden)]
 pub mod internal;
 pub mod live;
 pub mod model;
 pub mod scale;
 pub mod sim;
-
-#[doc(hidden)]
-pub use crate::compat::harness::crowd;

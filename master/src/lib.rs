@@ -18,7 +18,6 @@
 )]
 
 pub mod backup;
-mod compat;
 pub mod control;
 #[doc(hidden)]
 pub mod internal;
@@ -28,6 +27,3 @@ pub mod rollout;
 pub mod runtime;
 pub mod size;
 pub mod state;
-
-#[doc(hidden)]
-pub use crate::compat::{bootstrap, push, weight};

@@ -6,7 +6,6 @@
 pub mod access;
 mod cluster;
 pub mod codec;
-mod compat;
 pub mod conversion;
 pub mod errors;
 pub mod ids;
@@ -24,8 +23,6 @@ pub use crate::cluster::{
     candidate, config, level, load, masters, redirect, report, settings, snapshot, split_policy,
     stats,
 };
-#[doc(hidden)]
-pub use crate::compat::figures;
 pub use crate::replication::{message, record, repair, restore};
 #[doc(hidden)]
 pub use crate::request::batch;

@@ -7,9 +7,6 @@ use std::time::Duration;
 
 use crate::internal::transaction::{DEPENDENCY_BYTES_MAX, OPEN_BYTES_MAX, OPEN_RECORDS_MAX};
 
-#[doc(hidden)]
-pub use crate::compat::limits::*;
-
 /// Maximum key size in bytes. Overlays and indexes hold keys in memory, and typical etcd and TiKV
 /// keys are far smaller.
 pub const KEY_BYTES_MAX: usize = 4 << 10;

@@ -40,8 +40,8 @@ fn graph(dir: &str, files: &[(String, String)]) -> Graph {
             (path, module, source)
         })
         .collect();
-    // Test modules and aliases of released paths may import anything.
-    let mut exempt = vec![vec!["compat"]];
+    // Test modules may import anything.
+    let mut exempt = Vec::new();
     let mut exports = BTreeMap::new();
     for (_, module, source) in &sources {
         let tests = source.test_modules.iter();

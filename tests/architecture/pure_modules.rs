@@ -46,16 +46,6 @@ pub(crate) struct Exemption {
 /// All exemptions from the purity rules.
 pub(crate) const EXEMPTIONS: &[Exemption] = &[
     Exemption {
-        prefix: "chainnode/src/",
-        may_use: &["crate::compat"],
-        reason: "modules re-export the released names of their own items",
-    },
-    Exemption {
-        prefix: "master/src/",
-        may_use: &["crate::compat"],
-        reason: "modules re-export the released names of their own items",
-    },
-    Exemption {
         prefix: "proto/src/conversion",
         may_use: &["crate::wire", "crate::conversion", "tonic", "prost"],
         reason: "it converts between wire types and domain types",
@@ -64,20 +54,6 @@ pub(crate) const EXEMPTIONS: &[Exemption] = &[
         prefix: "proto/src/access/token",
         may_use: &["ring::digest"],
         reason: "a hash is deterministic; the rest of the crate includes a random source",
-    },
-    Exemption {
-        prefix: "proto/src/compat",
-        may_use: &["crate::conversion"],
-        reason: "it re-exports renamed conversion items under their released names",
-    },
-    Exemption {
-        prefix: "client/src/plan",
-        may_use: &[
-            "crate::compat::retry",
-            "crate::compat::session",
-            "crate::compat::watch",
-        ],
-        reason: "these modules contain only aliases of types in `plan`",
     },
     Exemption {
         prefix: "proto/src/codec",
@@ -128,19 +104,9 @@ pub(crate) const EXEMPTIONS: &[Exemption] = &[
         reason: "it re-exports the real disk and does not use it",
     },
     Exemption {
-        prefix: "crates/wal/src/compat.rs",
-        may_use: &["crate::RealDisk"],
-        reason: "it keeps a released method name of the real disk",
-    },
-    Exemption {
         prefix: "crates/wal/src/lib.rs",
         may_use: &["self::disk::RealDisk"],
         reason: "it re-exports the real disk and does not use it",
-    },
-    Exemption {
-        prefix: "jepsen/src/",
-        may_use: &["crate::compat"],
-        reason: "modules re-export the released names of their own items",
     },
     Exemption {
         prefix: "jepsen/src/sim",

@@ -50,8 +50,8 @@ class Project:
 
 
 @pytest.fixture
-def project(network: Network, image: str, request: pytest.FixtureRequest) -> Iterator[Project]:
-    yield Project(network, image, REPOSITORY / getattr(request, "param", "compose.yaml"))
+def project(network: Network, image: str) -> Iterator[Project]:
+    yield Project(network, image, REPOSITORY / "compose.yaml")
     for name in SERVERS:
         checks = attempt("podman", "inspect", "--format={{.State.Health}}", name).stdout
         print(f"--- {name}", checks, attempt("podman", "logs", "--tail=30", name).stderr, sep="\n")
@@ -72,8 +72,6 @@ def test_three_hosts_serve_through_a_kill_and_replaced_volumes(project: Project)
     for name in SERVERS[1:]:
         project.run(name, "--detach")
     wait_until("all health checks pass", lambda: all(map(is_healthy, SERVERS)))
-    old_probe = ("curl", "--fail", "--noproxy", "*", "http://127.0.0.1:7502/readyz")
-    wait_until("the probe of 0.4 passes", lambda: execute("master1", *old_probe).returncode == 0)
     assert execute("node1", "find", "/etc/catena", "/srv", "-name", "ca.key").stdout == ""
     project.run("cli", "--detach", "--entrypoint=sleep", command=["infinity"])
     cli = Cli("cli")
@@ -106,13 +104,3 @@ def test_three_hosts_serve_through_a_kill_and_replaced_volumes(project: Project)
     cli.run("may-stop node/3 --wait --wait-timeout 60s")
     run("podman", "stop", "--time=60", "node3")
     assert run("podman", "inspect", "--format={{.State.ExitCode}}", "node3").strip() == "0"
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("project", ["tests/compat/fixtures/0.4/compose.yaml"], indirect=True)
-def test_the_file_of_an_earlier_release_works_with_this_image(project: Project) -> None:
-    project.run("init", "--rm")
-    for name in SERVERS:
-        project.run(name, "--detach")
-    wait_until("all health checks pass", lambda: all(map(is_healthy, SERVERS)))
-    project.run("cli", "--rm", command=["put", "greeting", "hello", "--timeout=60s"])

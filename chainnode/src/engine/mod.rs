@@ -63,8 +63,6 @@ pub use self::types::{
     RowChange, RowDigests, RowRepair, SessionRowChange, SlotRow, StoredRow, StoredSession,
     TransferProgress,
 };
-#[doc(hidden)]
-pub use crate::compat::engine::*;
 pub use crate::replica::{ExpiryPosition, ExpirySearch, ExpirySearchResult, PageLimit};
 
 /// A snapshot of the whole engine. It is cheap to take and never blocks writers.

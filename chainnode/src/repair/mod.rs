@@ -20,8 +20,6 @@ pub use self::rate_limit::RateLimiter;
 pub use self::slots::TransferSlots;
 pub(crate) use self::slots::Urgency;
 pub use self::throttle::{TransferThrottle, Volume};
-#[doc(hidden)]
-pub use crate::compat::repair::*;
 
 /// The digest of a replica's row for a key; `None` if the key is absent.
 pub type KeyDigest = Option<RowDigest>;

@@ -228,7 +228,6 @@ mod tests {
     }
 
     #[test]
-    #[allow(deprecated, reason = "the released predicates must agree")]
     fn an_ended_shard_leaves_an_orphan_only_if_it_has_data() {
         let mut world = World::default();
         for (script, expected) in [
@@ -241,8 +240,6 @@ mod tests {
             replica.step(world.now, input, &mut Outputs::default());
             assert_eq!(replica.ownership(), expected);
             assert_eq!(replica.condition(), Condition::Outside);
-            assert!(replica.is_orphan());
-            assert_eq!(replica.is_void(), expected == Ownership::Void);
         }
     }
 }

@@ -124,8 +124,6 @@ pub(crate) use self::write::backlog::Backlog;
 pub(crate) use self::write::in_flight::InFlight;
 pub use self::write::preread::PrereadRows;
 pub use self::write::refusal::Refusal;
-#[doc(hidden)]
-pub use crate::compat::replica::*;
 
 /// One node's replica of one shard.
 // The fields of each concern are private to its directory, and `invariants` asserts the relations

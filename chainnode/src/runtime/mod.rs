@@ -65,5 +65,3 @@ pub use self::peer::sentinels::{ProbeHandler, Prober};
 pub use self::server::pipe::LocalPipes;
 pub use self::state::lifecycle::Fatal;
 pub use self::storage::data_dir;
-#[doc(hidden)]
-pub use crate::compat::runtime::*;

@@ -12,9 +12,6 @@ use super::mutant::Mutant;
 use crate::limits::LOCK_WAIT_RETRY_MIN;
 use crate::{Cause, Error, SecurityFailure};
 
-#[doc(hidden)]
-pub use crate::compat::retry::*;
-
 /// The class of an operation, which determines whether it may be resent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {

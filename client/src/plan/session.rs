@@ -9,9 +9,6 @@ use catena_proto::ids::{RequestNo, SessionId, SlotNo};
 use catena_proto::limits::SESSION_SLOTS_MAX;
 use catena_proto::op::RequestId;
 
-#[doc(hidden)]
-pub use crate::compat::session::*;
-
 /// The reason why no request ID is available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoRequestId {

@@ -7,9 +7,6 @@ use catena_proto::watch::{WatchBatch, WatchChange, WatchFrom, WatchPosition};
 
 use super::Mutant;
 
-#[doc(hidden)]
-pub use crate::compat::watch::*;
-
 /// The position of a watch in one shard. It filters duplicates and rejects out-of-order changes,
 /// whatever nodes send.
 #[derive(Clone, Debug)]

@@ -49,7 +49,6 @@
 //! [`Log::mark`].
 
 mod append;
-mod compat;
 mod disk;
 mod entry;
 mod error;

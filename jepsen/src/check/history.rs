@@ -17,9 +17,6 @@ use super::workload::lock::{LockOp, LockOperation, LockResponse};
 use super::workload::scan::{CompletedScan, Row, Scan};
 use super::workload::watch::WatchRecord;
 
-#[doc(hidden)]
-pub use crate::compat::check_history::*;
-
 /// The maximum number of events in a history; event indices have 32 bits.
 pub const EVENTS_MAX: u32 = u32::MAX - 1;
 

@@ -8,9 +8,6 @@ use std::fmt;
 use bytes::Bytes;
 use catena_proto::ids::Seq;
 
-#[doc(hidden)]
-pub use crate::compat::check_operation::*;
-
 /// A logical client, which has at most one operation in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Process(u64);

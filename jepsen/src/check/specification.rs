@@ -12,9 +12,6 @@ use super::report::{Report, Verdict};
 use super::workload::{bank, lock, page, pipeline, watch};
 use super::{Options, check_history, list_append};
 
-#[doc(hidden)]
-pub use crate::compat::check_specification::*;
-
 /// A check: a single-key model, or a property that spans keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Specification {

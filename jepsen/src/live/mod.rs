@@ -35,6 +35,3 @@ pub mod summary;
 pub mod testbed;
 pub mod timeline;
 pub mod verify;
-
-#[doc(hidden)]
-pub use crate::compat::harness::{absent, lab, proof};

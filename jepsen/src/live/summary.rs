@@ -9,9 +9,6 @@ use super::timeline::TimeSeries;
 use super::verify::WorkloadResults;
 use crate::check::report::Verdict;
 
-#[doc(hidden)]
-pub use crate::compat::harness::summary::*;
-
 /// A fault as it was executed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FaultRecord {

@@ -13,9 +13,6 @@ use parking_lot::Mutex;
 use super::latencies::Latencies;
 use super::testbed::Member;
 
-#[doc(hidden)]
-pub use crate::compat::harness::timeline::*;
-
 /// Maximum number of slots: about as many as a chart can show.
 const SLOTS_MAX: usize = 480;
 /// The initial duration of a slot.

@@ -71,6 +71,3 @@ pub use self::replay::script;
 pub use self::rules::Rules;
 pub use self::state::State;
 pub use self::step::{Step, format_steps};
-
-#[doc(hidden)]
-pub use crate::compat::model::*;

@@ -61,6 +61,3 @@ pub use self::schedules::{SCHEDULES, Schedule};
 pub use self::setup::{ConfigSource, Outcome, Setup};
 pub use self::summary::{Summary, run};
 pub use self::trace::Trace;
-
-#[doc(hidden)]
-pub use crate::compat::sim::*;

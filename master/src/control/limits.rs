@@ -6,9 +6,6 @@ use catena_proto::limits::{LEASE_MAX, LINK_SILENCE_MS_DEFAULT};
 
 use crate::state::ledger;
 
-#[doc(hidden)]
-pub use crate::compat::control_limits::*;
-
 /// The time without a report after which a connected node seems dead (stopped or hung). Nodes
 /// report every second, and a busy machine may be half a second late.
 pub const SILENT_AFTER: Duration = Duration::from_millis(1_500);

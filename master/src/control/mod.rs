@@ -57,6 +57,3 @@ pub(crate) use self::split::merging_member;
 pub use self::upgrade::{raise_level, raise_level_without_nodes};
 pub(crate) use self::why::blocked_chains;
 pub use self::why::{Explanation, ParseTargetError, Target, explain};
-
-#[doc(hidden)]
-pub use crate::compat::control::*;

@@ -83,9 +83,6 @@ use self::transport::network::PeerClient;
 use self::transport::peers::Peers;
 use crate::state::{Applied, Command, MasterState};
 
-#[doc(hidden)]
-pub use crate::compat::raft::*;
-
 /// The startup configuration of a master's Raft.
 #[derive(Clone, Debug)]
 pub struct RaftConfig {

@@ -10,9 +10,6 @@ use super::limits::{
     WINDOW,
 };
 
-#[doc(hidden)]
-pub use crate::compat::rollout_gate::*;
-
 /// The result of the health gate for one window.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {

@@ -2,9 +2,6 @@
 
 use std::time::Duration;
 
-#[doc(hidden)]
-pub use crate::compat::rollout_limits::*;
-
 /// The window over which request statistics are compared. Reports arrive every second, so their
 /// timing blurs at most a third of it.
 pub const WINDOW: Duration = Duration::from_secs(3);

@@ -29,9 +29,6 @@ use crate::control::{Observed, Window, WindowStats};
 use crate::state::rollout::{Rollout, RolloutStep};
 use crate::state::{Change, Command, Controller, MasterState, Mutant, WallMs};
 
-#[doc(hidden)]
-pub use crate::compat::rollout::*;
-
 /// The name under which the rollout controller is paused. No wave starts then, but the health
 /// checks continue.
 pub const ROLLOUT: &str = "rollout";

@@ -74,9 +74,6 @@ use crate::backup::Backup;
 use crate::raft::{self, BootstrapOptions, Fatal, RaftConfig, RaftHandle, Timing};
 use crate::state::MasterState;
 
-#[doc(hidden)]
-pub use crate::compat::runtime::*;
-
 /// The capacity of the leader task's inbox. When it is full, the nodes' streams get backpressure.
 const INBOX_MAX: usize = 4096;
 /// The time for which a stopping master waits for its connections to close.

@@ -76,9 +76,6 @@ pub use mutant::Mutant;
 pub use restore::{Frozen, NothingToRestore, SHARD_IDS_SKIPPED};
 pub use settings::{SETTINGS_VERSIONS_MAX, SettingsEntry};
 
-#[doc(hidden)]
-pub use crate::compat::state::*;
-
 /// The names of the controllers that can be paused.
 pub const CONTROLLERS: &[&str] = &["membership", "placement", "rollout", SCALING];
 

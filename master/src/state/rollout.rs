@@ -17,9 +17,6 @@ use super::MasterState;
 use super::command::{Applied, Command, Controller, Refused, WallMs};
 use super::settings::changes;
 
-#[doc(hidden)]
-pub use crate::compat::state_rollout::*;
-
 /// The maximum number of waves in a plan. More would mean one wave per node in a small cluster, and
 /// take days in a large one.
 pub const WAVES_MAX: usize = 16;

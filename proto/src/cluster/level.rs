@@ -14,9 +14,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden)]
-pub use crate::compat::level::*;
-
 /// A protocol version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]

@@ -17,9 +17,6 @@ use crate::level::ProtocolRange;
 use crate::load::NodeLoad;
 use crate::stats::RequestStats;
 
-#[doc(hidden)]
-pub use crate::compat::report::*;
-
 /// Name of the alarm of a node that refuses writes for lack of disk space.
 pub const DISK_FULL: &str = "DISK_FULL";
 /// Name of the alarm of a node whose free disk space is below the warning threshold.

@@ -17,10 +17,6 @@ mod faults;
 #[cfg(feature = "testing")]
 pub use faults::InjectedFaults;
 
-#[cfg(feature = "testing")]
-#[doc(hidden)]
-pub use crate::compat::settings::*;
-
 /// One version of the cluster settings. [`SETTINGS`] describes each field and its bounds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {

@@ -16,9 +16,6 @@ use crate::level::{Level, ProtocolRange};
 use crate::shared_map::SharedMap;
 use crate::{limits, wire};
 
-#[doc(hidden)]
-pub use crate::compat::conversion_config::*;
-
 impl From<&Member> for wire::Member {
     fn from(member: &Member) -> Self {
         Self {

@@ -18,9 +18,6 @@ use crate::internal::turn::GrantRequest;
 use crate::op::{Command, Outcome, Row, WriteOp};
 use crate::wire;
 
-#[doc(hidden)]
-pub use crate::compat::conversion_pipe::*;
-
 impl From<Call> for wire::Request {
     fn from(call: Call) -> Self {
         use wire::request::Op;

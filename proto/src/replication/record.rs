@@ -27,9 +27,6 @@ pub(crate) use self::read::get_varint;
 pub use self::read::{EffectAt, Header, RecordView};
 pub(crate) use self::transaction::{decode_effects, encode_effects};
 
-#[doc(hidden)]
-pub use crate::compat::record::*;
-
 /// A contiguous batch of encoded records from one origin.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Group {

@@ -8,9 +8,6 @@ use crate::config::KeyRange;
 use crate::ids::{Epoch, Seq, ShardId};
 use crate::message::StateRow;
 
-#[doc(hidden)]
-pub use crate::compat::repair::*;
-
 /// The digest of one row in a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RowDigest {

@@ -14,9 +14,6 @@ use crate::ids::{ClusterId, Epoch, Seq, SessionId, ShardId};
 use crate::internal::turn::Granted;
 use crate::op::{Command, Found, Outcome, RequestId, Row, WriteOp};
 
-#[doc(hidden)]
-pub use crate::compat::call::*;
-
 /// The gRPC metadata key with which a unary call or a scan names the chain epoch of its route, in
 /// decimal. It has the effect of [`Call::epoch`].
 pub const ROUTE_EPOCH_METADATA: &str = "catena-route-epoch";

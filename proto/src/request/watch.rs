@@ -10,9 +10,6 @@ use crate::config::KeyRange;
 use crate::ids::{Epoch, Seq, ShardId};
 use crate::op::Row;
 
-#[doc(hidden)]
-pub use crate::compat::watch::*;
-
 /// A position in the change stream of one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WatchPosition {

@@ -5,9 +5,6 @@ use super::jepsen_log;
 use super::json_lines;
 use crate::check::history::{History, HistoryError};
 
-#[doc(hidden)]
-pub use crate::compat::check_parse::*;
-
 /// The maximum number of values in one event. It bounds memory: a parsed value takes at least 32
 /// bytes, however short its text is.
 pub(in crate::check) const EVENT_VALUES_MAX: usize = 2_000_000;

@@ -13,9 +13,6 @@ use catena_proto::ids::Seq;
 use crate::check::history::History;
 use crate::check::operation::{EventIndex, Op, Operation, Outcome, Process, Response};
 
-#[doc(hidden)]
-pub use crate::compat::check_scan::*;
-
 /// The maximum number of single-key reads that are created from scans, about 500 MB. Further scans
 /// are counted as not checked.
 const READS_MAX: usize = 4_000_000;

@@ -14,9 +14,6 @@ use crate::check::history::History;
 use crate::check::operation::{Op, Operation, Outcome, Process, Response};
 use crate::check::property::PropertyReport;
 
-#[doc(hidden)]
-pub use crate::compat::check_watch::*;
-
 /// Everything that one watch of a shard delivered, across all its reconnections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchRecord {

@@ -42,9 +42,6 @@ pub use self::slow::SlowDisk;
 pub use self::small::SmallDisk;
 use self::tree::Tree;
 
-#[doc(hidden)]
-pub use crate::compat::harness::damage;
-
 /// An in-memory FUSE file system with fault injection. It is unmounted when this handle is dropped
 /// or the process ends.
 ///

@@ -39,8 +39,6 @@ use std::str::FromStr;
 use bytes::Bytes;
 
 pub(crate) use self::resp::ReplyStats;
-#[doc(hidden)]
-pub use crate::compat::harness::chapter;
 
 /// A kind of client workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -31,6 +31,3 @@ pub use executor::{FaultContext, FaultEvent, Phase, execute};
 pub use fault::{Fault, Topology};
 pub use kind::Kind;
 pub use plan::{Planned, plan};
-
-#[doc(hidden)]
-pub use crate::compat::harness::nemesis::*;

@@ -31,9 +31,6 @@ use super::verify::{self, WorkloadResults};
 use super::{penalties, probe};
 use crate::check::report::Verdict;
 
-#[doc(hidden)]
-pub use crate::compat::harness::run::*;
-
 /// The duration of a history segment. Its history has about ten megabytes and takes a second or two
 /// to check.
 const SEGMENT_DURATION: Duration = Duration::from_secs(180);

@@ -15,9 +15,6 @@ use crate::state::command::{Applied, Command, Controller, Refused, Removal};
 use crate::state::ledger::Fact;
 use crate::state::{MasterState, Mutant, ShardRecord};
 
-#[doc(hidden)]
-pub use crate::compat::state_placement::*;
-
 /// The state that an operator has requested for a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DesiredNodeState {

@@ -17,9 +17,6 @@ pub use self::responses::{Responses, put_response};
 use super::ParseError;
 use crate::call::CallId;
 
-#[doc(hidden)]
-pub use crate::compat::conversion_frames::*;
-
 /// One call or response of a frame, with its ID. The inner error affects only this item; the outer
 /// error means that the rest of the frame is unreadable.
 pub type FrameItem<T> = Result<(CallId, Result<T, ParseError>), ParseError>;
