@@ -7,11 +7,19 @@ use bytes::Bytes;
 use catena_client::{Consistency, Seq};
 pub(crate) use catena_input::address::parse as address;
 pub(crate) use catena_input::quantity::duration;
+use catena_resp::internal::database_prefix;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 
 /// A key's time to live; `None` means that it never expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ttl(pub(crate) Option<Duration>);
+
+/// Parses the number of a Redis database that Catena has.
+pub(crate) fn redis_database(text: &str) -> Result<u32, String> {
+    let number = text.parse().ok();
+    let number = number.filter(|number| database_prefix(*number).is_some());
+    number.ok_or_else(|| "Catena has the databases 0 to 15".into())
+}
 
 /// Parses a duration or `never`.
 pub(crate) fn ttl(text: &str) -> Result<Ttl, String> {

@@ -5,6 +5,7 @@
 pub(crate) mod arguments;
 pub(crate) mod atomic_file;
 pub(crate) mod change_flags;
+pub(crate) mod cluster;
 pub(crate) mod connection;
 pub(crate) mod exit;
 pub(crate) mod output;

@@ -4,9 +4,9 @@ use catena_client::admin::{AccessVersions, NodeSummary};
 use clap::Subcommand;
 use serde::Serialize;
 
-use super::cluster;
 use super::status::table::number_or_dash;
 use crate::cli::Global;
+use crate::cli::cluster;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 

@@ -5,8 +5,8 @@ use catena_master::state::SCALING;
 use clap::Subcommand;
 use serde::Serialize;
 
-use super::cluster;
 use crate::cli::Global;
+use crate::cli::cluster;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 

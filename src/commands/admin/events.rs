@@ -6,9 +6,9 @@ use catena_client::{Cause, Error};
 use catena_proto::wire;
 use serde::Serialize;
 
-use super::cluster;
 use super::timestamp::rfc3339;
 use crate::cli::Global;
+use crate::cli::cluster;
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, note};
 

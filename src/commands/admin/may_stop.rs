@@ -12,9 +12,9 @@ use catena_proto::wire;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::cluster;
 use super::progress::WaitReasons;
 use super::status::json::StopLine;
+use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
 use crate::cli::{Global, arguments};

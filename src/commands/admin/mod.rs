@@ -5,7 +5,6 @@
 pub(super) mod access;
 mod backup;
 mod chain;
-pub(super) mod cluster;
 mod config;
 mod controller;
 mod events;
@@ -13,7 +12,7 @@ mod master;
 mod may_stop;
 mod node;
 mod progress;
-pub(super) mod quota;
+mod quota;
 mod resize;
 mod rollout;
 mod scaling;

@@ -7,9 +7,10 @@ use std::time::Duration;
 use catena_client::admin::ClusterView;
 use catena_proto::wire::NodeChange;
 
-use super::{cluster, master, node};
+use super::{master, node};
 use crate::cli::Global;
 use crate::cli::change_flags::{ChangeFlags, wait_with_timeout};
+use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, note};
 

@@ -7,8 +7,8 @@ use catena_proto::wire;
 use clap::{Subcommand, ValueEnum};
 use serde::Serialize;
 
-use super::cluster;
 use crate::cli::Global;
+use crate::cli::cluster;
 use crate::cli::exit::Failure;
 use crate::cli::output::{JsonBytes, Output, format_bytes};
 

@@ -3,8 +3,8 @@
 use catena_proto::wire;
 use serde::Serialize;
 
-use super::cluster;
 use crate::cli::Global;
+use crate::cli::cluster;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 

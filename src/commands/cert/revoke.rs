@@ -7,11 +7,11 @@ use catena_proto::access::{AccessChange, Digest};
 use futures::StreamExt;
 
 use crate::cert_dir::{cluster_of, first_certificate, read_certificates};
+use crate::cli::cluster::{self, REQUESTS_IN_FLIGHT_MAX};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
 use crate::cli::{Global, arguments};
 use crate::commands::admin::access::change::{Request, WaitFlags};
-use crate::commands::admin::cluster::{self, REQUESTS_IN_FLIGHT_MAX};
 
 /// Arguments of `catena cert revoke` and `unrevoke`.
 #[derive(Debug, clap::Args)]

@@ -11,9 +11,9 @@ use catena_proto::wire;
 use futures::future::select_ok;
 
 use crate::cli::Global;
+use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Format, format_bytes, format_keys, printable, warn};
-use crate::commands::admin::quota;
 
 /// The time in which an eviction or a size reaches the masters, through two reports.
 const REPORTED_AFTER: Duration = Duration::from_millis(2500);
@@ -73,7 +73,7 @@ impl Room {
         config: wire::ClusterConfig,
         args: EvictionArgs,
     ) -> Result<Self, Failure> {
-        let quotas: Quotas = quota::parse(what, config.quotas)?;
+        let quotas: Quotas = cluster::parse(what, config.quotas)?;
         let limited = quotas.prefixes.into_iter().filter_map(|quota| {
             Some(Filled {
                 limit: quota.bytes?,
@@ -203,7 +203,7 @@ async fn read_table(what: &str, global: &Global) -> Result<Option<wire::ClusterC
 }
 
 async fn read_use(what: &str, global: &Global) -> Result<Vec<PrefixUse>, Failure> {
-    let (_, used) = quota::fetch(what, global)
+    let (_, used) = cluster::quotas(what, global)
         .await
         .map_err(|failure| Failure {
             why: format!("cannot read the use of the quotas: {}", failure.why),

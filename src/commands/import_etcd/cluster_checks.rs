@@ -13,8 +13,8 @@ use futures::{StreamExt, stream};
 
 use super::NAME;
 use crate::cli::Global;
+use crate::cli::cluster::REQUESTS_IN_FLIGHT_MAX;
 use crate::cli::exit::{Exit, Failure};
-use crate::commands::admin::cluster::REQUESTS_IN_FLIGHT_MAX;
 
 fn statuses(view: &ClusterView) -> impl Iterator<Item = &NodeStatusResponse> {
     view.nodes.values().flat_map(|node| &node.status)

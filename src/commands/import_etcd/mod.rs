@@ -22,10 +22,10 @@ use catena_proto::internal::VERSION_MARGIN;
 pub(super) use self::args::Args;
 use self::report::ProgressDisplay;
 use self::users::{NewUsers, read_passwords};
-use super::admin::cluster;
 use super::admin::version_floor::VersionFloor;
 use super::data::room::{EvictionArgs, Room};
 use crate::cli::Global;
+use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, warn};
 

@@ -70,7 +70,7 @@ pub(crate) struct Args {
     #[arg(long = "match", value_name = "PATTERN", default_value = "*")]
     pattern: String,
     /// Database of Catena to write, 0 to 15; needs a DB in the URL [default: the same number]
-    #[arg(long, value_name = "DB", value_parser = parse_database)]
+    #[arg(long, value_name = "DB", value_parser = arguments::redis_database)]
     to_db: Option<u32>,
     /// Copy only the server in the URL, and not the other masters of its cluster
     #[arg(long)]
@@ -88,13 +88,6 @@ pub(crate) struct Args {
     /// Only check the keys, without reading values or writing; needs no cluster
     #[arg(long)]
     dry_run: bool,
-}
-
-/// Parses the number of a database that Catena has.
-pub(super) fn parse_database(text: &str) -> Result<u32, String> {
-    let number = text.parse().ok();
-    let number = number.filter(|number| database_prefix(*number).is_some());
-    number.ok_or_else(|| "Catena has the databases 0 to 15".into())
 }
 
 /// Runs `catena import-redis`.

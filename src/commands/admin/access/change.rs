@@ -14,10 +14,10 @@ use serde::Serialize;
 
 use super::list_or_dash;
 use super::token::NewToken;
+use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, note};
 use crate::cli::{Global, arguments};
-use crate::commands::admin::cluster;
 use crate::commands::admin::progress::Spinner;
 
 /// Interval between updates of the progress line.

@@ -10,8 +10,8 @@ mod whoami;
 
 use catena_proto::access::{AccessTable, Name};
 
-use super::cluster;
 use crate::cli::Global;
+use crate::cli::cluster;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 

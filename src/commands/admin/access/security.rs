@@ -10,9 +10,9 @@ use serde::Serialize;
 use super::list_or_dash;
 use crate::cli::Global;
 use crate::cli::arguments::to_hex;
+use crate::cli::cluster::{self, REQUESTS_IN_FLIGHT_MAX};
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, printable};
-use crate::commands::admin::cluster::{self, REQUESTS_IN_FLIGHT_MAX};
 use crate::commands::admin::timestamp::rfc3339;
 
 /// The digits of a key's digest that the tables show.

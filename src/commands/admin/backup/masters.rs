@@ -8,9 +8,9 @@ use serde::Serialize;
 
 use crate::cli::Global;
 use crate::cli::atomic_file::AtomicFile;
+use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
-use crate::commands::admin::cluster;
 
 /// The JSON output of `catena backup create` and `verify`.
 #[derive(Clone, Debug, Serialize)]

@@ -8,9 +8,9 @@ use super::in_doubt::{InDoubt, PartLine};
 use super::{find_chain, raise};
 use crate::cli::Global;
 use crate::cli::change_flags::{ChangeFlags, confirm_data_loss, wait_with_timeout};
+use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
-use crate::commands::admin::cluster;
 use crate::commands::admin::progress::{Spinner, format_copy_size};
 use crate::commands::admin::version_floor::VersionFloor;
 

@@ -19,9 +19,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Response, Status};
 
 use crate::cli::Global;
+use crate::cli::cluster::REQUESTS_IN_FLIGHT_MAX;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{format_keys, printable};
-use crate::commands::admin::cluster::REQUESTS_IN_FLIGHT_MAX;
 use crate::commands::admin::progress::Spinner;
 
 /// The time in which a node must search its log, which is 1 GiB by default.

@@ -5,9 +5,9 @@ use clap::Subcommand;
 use serde::Serialize;
 
 use crate::cli::Global;
+use crate::cli::cluster;
 use crate::cli::exit::Failure;
 use crate::cli::output::{JsonBytes, Output, note};
-use crate::commands::admin::cluster;
 use crate::commands::data::Encoding;
 
 pub(super) const HELP: &str = "\

@@ -13,9 +13,9 @@ mod split;
 use catena_client::admin::{ChainSummary, ClusterView, LearnerSummary, MemberSummary};
 use clap::Subcommand;
 
-use super::cluster;
 use super::status::{json, table};
 use crate::cli::Global;
+use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
 

@@ -9,9 +9,9 @@ use serde::Serialize;
 
 use super::find_chain;
 use crate::cli::Global;
+use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, warn};
-use crate::commands::admin::cluster;
 use crate::commands::admin::version_floor::{LONG_VERSION, VersionFloor};
 
 /// The flag of the commands that choose a target.

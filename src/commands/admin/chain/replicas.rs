@@ -6,9 +6,9 @@ use serde::Serialize;
 
 use crate::cli::Global;
 use crate::cli::change_flags::{ChangeFlags, confirm_data_loss, wait_with_timeout};
+use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
-use crate::commands::admin::cluster;
 use crate::commands::admin::progress::{WaitReasons, format_copy_size};
 
 /// The text after the options in `--help`.

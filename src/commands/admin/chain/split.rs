@@ -12,9 +12,9 @@ use super::find_chain;
 use super::part::{self, Part};
 use crate::cli::Global;
 use crate::cli::change_flags::wait_with_timeout;
+use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{JsonBytes, Output, note};
-use crate::commands::admin::cluster;
 use crate::commands::admin::progress::Spinner;
 use crate::commands::data::Encoding;
 

@@ -6,9 +6,9 @@ use serde::Serialize;
 
 use crate::cli::Global;
 use crate::cli::change_flags::{ChangeFlags, wait_with_timeout};
+use crate::cli::cluster;
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, confirm};
-use crate::commands::admin::cluster;
 use crate::commands::admin::progress::Spinner;
 
 /// A change of the masters' Raft membership or leadership.

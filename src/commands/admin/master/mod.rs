@@ -5,10 +5,10 @@ mod thaw;
 
 use clap::Subcommand;
 
-use super::cluster;
 use super::status::{json, table};
 use crate::cli::Global;
 use crate::cli::change_flags::ChangeFlags;
+use crate::cli::cluster;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 use change::Kind;

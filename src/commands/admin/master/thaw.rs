@@ -3,9 +3,9 @@
 use serde::Serialize;
 
 use crate::cli::Global;
+use crate::cli::cluster;
 use crate::cli::exit::Failure;
 use crate::cli::output::{Output, confirm};
-use crate::commands::admin::cluster;
 
 /// Arguments of `catena master thaw`.
 #[derive(Clone, Debug, clap::Args)]

@@ -8,9 +8,9 @@ use serde::Serialize;
 
 use crate::cli::Global;
 use crate::cli::change_flags::{ChangeFlags, wait_with_timeout};
+use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Output, note};
-use crate::commands::admin::cluster;
 use crate::commands::admin::progress::{Spinner, format_copy_size};
 
 /// Arguments of the commands that change a node.

@@ -11,10 +11,10 @@ use serde::Serialize;
 use super::no_such_node;
 use crate::cli::Global;
 use crate::cli::change_flags::confirm_data_loss;
+use crate::cli::cluster;
 use crate::cli::exit::Failure;
 use crate::cli::output::format_bytes;
 use crate::cli::output::{Output, note};
-use crate::commands::admin::cluster;
 
 /// The redraw interval of the progress bar, which keeps its elapsed time current during a long
 /// compaction step.

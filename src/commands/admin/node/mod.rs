@@ -7,9 +7,9 @@ use catena_client::admin::ClusterView;
 use catena_proto::wire::NodeChange;
 use clap::Subcommand;
 
-use super::cluster;
 use super::status::{json, table};
 use crate::cli::Global;
+use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::Output;
 

@@ -5,15 +5,14 @@
 mod args;
 
 use catena_client::{Cause, Error};
-use catena_proto::conversion::ParseError;
-use catena_proto::internal::quota::{LimitStatus, Measure, Policy, QuotaChange, QuotaUse, Quotas};
+use catena_proto::internal::quota::{LimitStatus, Measure, Policy, QuotaChange, Quotas};
 use catena_proto::wire;
 use serde::Serialize;
 use serde_json::json;
 
 pub(super) use self::args::Command;
-use super::cluster;
 use crate::cli::Global;
+use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::{Format, JsonBytes, Output, format_bytes, warn};
 use crate::commands::data::Encoding;
@@ -51,7 +50,7 @@ pub(super) async fn run(
         }
         Command::Remove(subject) => {
             let (what, wanted) = ("quota remove", subject.removal()?);
-            if !wanted.has_entry_in(&fetch(what, global).await?.0) {
+            if !wanted.has_entry_in(&cluster::quotas(what, global).await?.0) {
                 let why = format!("{} has no quota", wanted.subject());
                 let help = "`catena quota list` shows the existing quotas";
                 return Err(Failure::new(Exit::NotFound, "not_found", what, why, help));
@@ -82,7 +81,7 @@ pub(super) async fn change(
         _ => Failure::write(what, &error),
     })?;
     wait(&response, global).await?;
-    parse(what, response.quotas)
+    cluster::parse(what, response.quotas)
 }
 
 /// Waits until the nodes have a change. It is stored, so a late node is only a warning.
@@ -99,24 +98,8 @@ pub(super) async fn wait(
     Ok(())
 }
 
-/// Validates a field of a response.
-pub(crate) fn parse<W: Default, T>(what: &str, field: Option<W>) -> Result<T, Failure>
-where
-    T: TryFrom<W, Error = ParseError>,
-{
-    let parsed = T::try_from(field.unwrap_or_default());
-    parsed.map_err(|why| Failure::write(what, &Error::Failed(Cause::Internal(why.to_string()))))
-}
-
-/// Reads the quotas and their use from the masters.
-pub(crate) async fn fetch(what: &str, global: &Global) -> Result<(Quotas, QuotaUse), Failure> {
-    let listed = cluster::masters(global).await?.quotas(global.timeout).await;
-    let listed = listed.map_err(|error| Failure::read(what, &error))?;
-    Ok((parse(what, listed.quotas)?, parse(what, listed.used)?))
-}
-
 async fn list(encoding: Encoding, global: &Global, output: &mut Output) -> Result<(), Failure> {
-    let (quotas, used) = fetch("quota list", global).await?;
+    let (quotas, used) = cluster::quotas("quota list", global).await?;
     let statuses = quotas.statuses(Some(&used));
     if !output.is_json() {
         let headers = [

@@ -8,11 +8,11 @@ use catena_proto::wire;
 use clap::Subcommand;
 
 use self::line::RolloutLine;
-use super::cluster;
 use super::progress::Spinner;
 use super::settings::{self, RolloutPlan};
 use crate::cli::Global;
 use crate::cli::change_flags::wait_with_timeout;
+use crate::cli::cluster;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 

@@ -10,9 +10,9 @@ use catena_proto::wire;
 use clap::Subcommand;
 use serde::Serialize;
 
-use super::cluster;
 use super::timestamp::rfc3339;
 use crate::cli::Global;
+use crate::cli::cluster;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 pub(crate) use plan::RolloutPlan;

@@ -6,9 +6,9 @@ pub(super) mod table;
 #[cfg(test)]
 mod tests;
 
-use super::cluster;
 use super::timestamp::rfc3339;
 use crate::cli::Global;
+use crate::cli::cluster;
 use crate::cli::exit::Failure;
 use crate::cli::output::Output;
 

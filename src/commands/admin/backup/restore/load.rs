@@ -14,9 +14,9 @@ use super::metadata::read_events;
 use super::put_back::{finish_etcd_deletions, put_back};
 use super::report::Report;
 use super::rows::{Batches, Count};
+use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::output::format_keys;
-use crate::commands::admin::cluster;
 
 /// The error code for a cluster that has keys which the restore does not.
 pub(super) const NOT_EMPTY: &str = "not_empty";

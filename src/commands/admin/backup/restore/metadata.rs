@@ -19,8 +19,8 @@ use catena_proto::wire;
 use super::Job;
 use super::access::{access_changes, keep_later_changes, restorable_accounts};
 use super::report::Report;
+use crate::cli::cluster;
 use crate::cli::exit::Failure;
-use crate::commands::admin::cluster;
 use crate::commands::admin::settings::{at_level, decode_settings};
 
 /// The cause of the events.

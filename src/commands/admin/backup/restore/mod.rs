@@ -43,7 +43,6 @@ use crate::commands::data::claims::Skipped;
 use crate::commands::data::collections::{self, Copied};
 use crate::commands::data::dump::Destination;
 use crate::commands::data::room::{EvictionArgs, Room};
-use crate::commands::import_redis::parse_database;
 
 /// Arguments of `catena backup restore`.
 #[derive(Debug, clap::Args)]
@@ -102,7 +101,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "NAME", requires = "etcd_prefix", value_parser = parse_namespace)]
     etcd_namespace: Option<String>,
     /// Like --prefix, for a Redis database; --prefix then selects its keys as Redis clients name them
-    #[arg(long, value_name = "DB", group = "put_back", value_parser = parse_database)]
+    #[arg(long, value_name = "DB", group = "put_back", value_parser = arguments::redis_database)]
     #[arg(conflicts_with_all = ["all", "etcd_prefix"])]
     redis_db: Option<u32>,
     /// With --prefix or --all, also replace the keys that have another value now

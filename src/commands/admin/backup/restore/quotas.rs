@@ -7,8 +7,9 @@ use super::report::Report;
 use super::rows::RowSource;
 use super::{Args, Job};
 use crate::cli::Global;
+use crate::cli::cluster;
 use crate::cli::exit::{Exit, Failure};
-use crate::commands::admin::{cluster, quota};
+use crate::commands::admin::quota;
 use crate::commands::data::room::Room;
 
 /// Fails if the rows exceed a quota that stays in force while they are written.
@@ -85,7 +86,7 @@ pub(super) async fn apply(job: &Job<'_>, report: &mut Report) -> Result<(), Fail
 async fn held_quotas(job: &Job<'_>) -> Result<Quotas, Failure> {
     let view = cluster::poll(job.global).await?;
     let known = view.leader().and_then(|leader| leader.config.as_ref());
-    quota::parse(
+    cluster::parse(
         job.source.what,
         known.unwrap_or(&view.config).quotas.clone(),
     )

@@ -1,7 +1,9 @@
 //! Access to the cluster through the SDK, with errors converted for the command line.
 
-use catena_client::Masters;
 use catena_client::admin::{ClusterMonitor, ClusterView};
+use catena_client::{Cause, Error, Masters};
+use catena_proto::conversion::ParseError;
+use catena_proto::internal::quota::{QuotaUse, Quotas};
 use catena_proto::level::Level;
 
 use crate::cli::Global;
@@ -11,7 +13,7 @@ use crate::cli::exit::Failure;
 pub(crate) const REQUESTS_IN_FLIGHT_MAX: usize = 64;
 
 /// Returns a monitor for the cluster that `--endpoints` names.
-pub(super) fn monitor(global: &Global) -> Result<ClusterMonitor, Failure> {
+pub(crate) fn monitor(global: &Global) -> Result<ClusterMonitor, Failure> {
     let (endpoints, connector) = (global.endpoints()?, global.connector()?);
     Ok(ClusterMonitor::new_with(
         connector,
@@ -28,12 +30,28 @@ pub(crate) async fn poll(global: &Global) -> Result<ClusterView, Failure> {
 }
 
 /// Discovers the masters and returns a client for them.
-pub(super) async fn masters(global: &Global) -> Result<Masters, Failure> {
+pub(crate) async fn masters(global: &Global) -> Result<Masters, Failure> {
     Ok(poll(global).await?.masters_client())
 }
 
 /// Like [`masters`], and also returns the cluster's level.
-pub(super) async fn masters_and_level(global: &Global) -> Result<(Masters, Level), Failure> {
+pub(crate) async fn masters_and_level(global: &Global) -> Result<(Masters, Level), Failure> {
     let view = poll(global).await?;
     Ok((view.masters_client(), Level::new(view.config.level)))
+}
+
+/// Validates a field of a response.
+pub(crate) fn parse<W: Default, T>(what: &str, field: Option<W>) -> Result<T, Failure>
+where
+    T: TryFrom<W, Error = ParseError>,
+{
+    let parsed = T::try_from(field.unwrap_or_default());
+    parsed.map_err(|why| Failure::write(what, &Error::Failed(Cause::Internal(why.to_string()))))
+}
+
+/// Reads the quotas and their use from the masters.
+pub(crate) async fn quotas(what: &str, global: &Global) -> Result<(Quotas, QuotaUse), Failure> {
+    let listed = masters(global).await?.quotas(global.timeout).await;
+    let listed = listed.map_err(|error| Failure::read(what, &error))?;
+    Ok((parse(what, listed.quotas)?, parse(what, listed.used)?))
 }
