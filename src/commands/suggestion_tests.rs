@@ -77,7 +77,7 @@ const ADVICE: [&str; 14] = [
     "crates/backup/src",
     "chainnode/src",
     "client/src",
-    "crates/console",
+    "listeners/console",
     "crates/daemon/src",
     "deploy",
     "docs",
@@ -85,7 +85,7 @@ const ADVICE: [&str; 14] = [
     "master/src",
     "packaging",
     "proto/src",
-    "crates/resp/src",
+    "listeners/redis/src",
     "src",
 ];
 

@@ -8,8 +8,8 @@ const ADMISSION: &str = "chainnode/src/runtime/server/admit.rs";
 /// The code that serves clients.
 const SERVERS: &[&str] = &[
     "chainnode/src",
-    "crates/etcd/src",
-    "crates/resp/src",
+    "listeners/etcd/src",
+    "listeners/redis/src",
     "src/serve",
 ];
 /// The files in which a listener checks a command of its own protocol, before it sends requests.

@@ -119,7 +119,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     ),
     (
         "catena-console",
-        "crates/console",
+        "listeners/console",
         &[
             "catena-proto",
             "catena-security",
@@ -130,12 +130,12 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str, &[&str])] = &[
     ),
     (
         "catena-etcd",
-        "crates/etcd",
+        "listeners/etcd",
         &["catena-proto", "catena-shares", "catena-client"],
     ),
     (
         "catena-resp",
-        "crates/resp",
+        "listeners/redis",
         &[
             "catena-composite",
             "catena-proto",

@@ -31,7 +31,7 @@ const CONVERSIONS: &[&str] = &[
     "client/src/pipe/connection.rs",
     "crates/daemon/src/metrics/mod.rs",
     "crates/input/src/internal/lookup.rs",
-    "crates/resp/src/lua/errors.rs",
+    "listeners/redis/src/lua/errors.rs",
     "src/commands/data/object.rs",
     "src/commands/import_redis/source.rs",
 ];

@@ -84,7 +84,7 @@ fn http_paths() -> BTreeSet<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut left = [
         "chainnode/src",
-        "crates/console/src",
+        "listeners/console/src",
         "master/src",
         "crates/daemon/src",
         "crates/transport/src",

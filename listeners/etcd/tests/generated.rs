@@ -44,7 +44,7 @@ fn the_generated_code_matches_the_proto_files() -> Result<(), Box<dyn Error>> {
         }
         assert!(
             std::env::var_os("UPDATE").is_some(),
-            "crates/etcd/generated/{name} is out of date; run \
+            "listeners/etcd/generated/{name} is out of date; run \
              `UPDATE=1 cargo test --workspace generated::`"
         );
         fs::write(checked_in, expected)?;
